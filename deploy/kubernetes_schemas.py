@@ -1,4 +1,4 @@
-"""Creates ``controlplane/api/encoding/kubernetes-1.34.zip``, which contains the schemas of Kubernetes' own kinds.
+"""Creates ``controlplane/api/encoding/kubernetes.zip``, which contains the schemas of Kubernetes' own kinds.
 
     pip download --no-deps --dest build kubernetes-validate==1.37.0
     python deploy/kubernetes_schemas.py build/kubernetes_validate-1.37.0-py3-none-any.whl
@@ -17,9 +17,9 @@ import zipfile
 from pathlib import Path
 from typing import Any, Final
 
-_VERSION: Final = "1.34"
+_VERSION: Final = "1.37"
 _SOURCE: Final = f"kubernetes_validate/kubernetes-json-schema/v{_VERSION}.0-local/_definitions.json"
-_TARGET: Final = Path(__file__).resolve().parents[1] / "controlplane/api/encoding" / f"kubernetes-{_VERSION}.zip"
+_TARGET: Final = Path(__file__).resolve().parents[1] / "controlplane/api/encoding" / "kubernetes.zip"
 _REFERENCE: Final = "#/components/schemas/"
 _UNSTABLE: Final = re.compile(r"v\d+(alpha|beta)\d+")
 
@@ -58,13 +58,20 @@ def published(node: dict[str, Any]) -> dict[str, Any]:
     return out
 
 
+def _stable(source: dict[str, Any]) -> set[str]:
+    """Return the names of the stable definitions, and of the alpha and beta definitions that their fields refer to."""
+    found = [name for name in source if not _UNSTABLE.fullmatch(name.split(".")[-2])]
+    for name in found:  # the list grows during the loop
+        referred = set(re.findall(r'"#/\$defs/([^"]+)"', json.dumps(source[name])))
+        found += referred.difference(found)
+    return set(found)
+
+
 def converted(source: dict[str, Any]) -> dict[str, dict[str, Any]]:
     """Return the definitions of each file, by file name. The file ``kinds`` lists the definitions of whole objects."""
-    files: dict[str, dict[str, Any]] = {"kinds": {}}
-    for name, node in sorted(source.items()):
-        package, _, _ = name.rpartition(".")
-        if _UNSTABLE.fullmatch(package.rpartition(".")[2]):
-            continue
+    files: dict[str, dict[str, Any]] = {"kinds": {}, "release": {"version": _VERSION}}
+    for name in sorted(_stable(source)):
+        node, package = source[name], name.rpartition(".")[0]
         found = published(node)
         for field, default in _DEFAULTS.get(name, {}).items():
             found["properties"][field]["default"] = default

@@ -153,6 +153,7 @@ _SPECIAL: Final[dict[str, _Special]] = {
     f"{_META}MicroTime": _Special(lambda v, m: _time_from(v, m, micro=True), lambda m: _time_to(m, micro=True)),
     **{f"k8s.io.api.{group}.v1.ExtraValue": _Special(_texts_from, lambda m: list(m.items))
        for group in ("authentication", "authorization", "certificates")},
+    "k8s.io.api.authentication.v1.AttestationValue": _Special(_texts_from, lambda m: list(m.items)),
 }  # fmt: skip
 
 

@@ -2,7 +2,7 @@
 
 All code that needs the fields of such an object uses this tree.
 
-The schemas of Kubernetes' own kinds are in ``kubernetes-1.34.zip``, which ``deploy/kubernetes_schemas.py`` creates. The
+The schemas of Kubernetes' own kinds are in ``kubernetes.zip``, which ``deploy/kubernetes_schemas.py`` creates. The
 archive has one file for each package of definitions, and a file is read when a field refers to it. The schema of a
 custom kind comes from its CustomResourceDefinition.
 """
@@ -17,11 +17,11 @@ from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, Final
 
-__all__ = ["REFERENCE", "Schema", "custom", "definition", "published", "published_kinds"]
+__all__ = ["REFERENCE", "Schema", "custom", "definition", "kubernetes_version", "published", "published_kinds"]
 
 #: Prefix of references to Kubernetes' definitions.
 REFERENCE: Final = "#/components/schemas/"
-_DATA: Final = Path(__file__).with_name("kubernetes-1.34.zip")
+_DATA: Final = Path(__file__).with_name("kubernetes.zip")
 _OBJECT_META: Final = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"
 #: The schemas of apiVersion, kind and metadata are taken from this kind, because its file is small.
 _SMALL_KIND: Final = "io.k8s.api.coordination.v1.Lease"
@@ -188,6 +188,11 @@ def definition(name: str) -> dict[str, Any]:
 def published_kinds() -> dict[str, str]:
     """Return the names of the definitions by kind, such as ``apps/v1/Deployment``."""
     return _file("kinds")
+
+
+def kubernetes_version() -> str:
+    """Return the release of Kubernetes whose API is served, as ``MAJOR.MINOR``. It is the release of the schemas."""
+    return str(_file("release")["version"])
 
 
 @cache

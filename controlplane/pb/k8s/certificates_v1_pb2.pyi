@@ -174,6 +174,52 @@ class CertificateSigningRequestStatus(_message.Message):
 Global___CertificateSigningRequestStatus: _TypeAlias = CertificateSigningRequestStatus  # noqa: Y015
 
 @_typing.final
+class ClusterTrustBundle(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    METADATA_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def metadata(self) -> _meta_v1_pb2.ObjectMeta: ...
+    @_builtins.property
+    def spec(self) -> Global___ClusterTrustBundleSpec: ...
+    def __init__(
+        self,
+        *,
+        metadata: _meta_v1_pb2.ObjectMeta | None = ...,
+        spec: Global___ClusterTrustBundleSpec | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "spec", b"spec"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClusterTrustBundle: _TypeAlias = ClusterTrustBundle  # noqa: Y015
+
+@_typing.final
+class ClusterTrustBundleSpec(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SIGNERNAME_FIELD_NUMBER: _builtins.int
+    TRUSTBUNDLE_FIELD_NUMBER: _builtins.int
+    signerName: _builtins.str
+    trustBundle: _builtins.str
+    def __init__(
+        self,
+        *,
+        signerName: _builtins.str | None = ...,
+        trustBundle: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["signerName", b"signerName", "trustBundle", b"trustBundle"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["signerName", b"signerName", "trustBundle", b"trustBundle"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClusterTrustBundleSpec: _TypeAlias = ClusterTrustBundleSpec  # noqa: Y015
+
+@_typing.final
 class ExtraValue(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -192,3 +238,133 @@ class ExtraValue(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExtraValue: _TypeAlias = ExtraValue  # noqa: Y015
+
+@_typing.final
+class PodCertificateRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    METADATA_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def metadata(self) -> _meta_v1_pb2.ObjectMeta: ...
+    @_builtins.property
+    def spec(self) -> Global___PodCertificateRequestSpec: ...
+    @_builtins.property
+    def status(self) -> Global___PodCertificateRequestStatus: ...
+    def __init__(
+        self,
+        *,
+        metadata: _meta_v1_pb2.ObjectMeta | None = ...,
+        spec: Global___PodCertificateRequestSpec | None = ...,
+        status: Global___PodCertificateRequestStatus | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PodCertificateRequest: _TypeAlias = PodCertificateRequest  # noqa: Y015
+
+@_typing.final
+class PodCertificateRequestSpec(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class UnverifiedUserAnnotationsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str | None = ...,
+            value: _builtins.str | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SIGNERNAME_FIELD_NUMBER: _builtins.int
+    PODNAME_FIELD_NUMBER: _builtins.int
+    PODUID_FIELD_NUMBER: _builtins.int
+    SERVICEACCOUNTNAME_FIELD_NUMBER: _builtins.int
+    SERVICEACCOUNTUID_FIELD_NUMBER: _builtins.int
+    NODENAME_FIELD_NUMBER: _builtins.int
+    NODEUID_FIELD_NUMBER: _builtins.int
+    MAXEXPIRATIONSECONDS_FIELD_NUMBER: _builtins.int
+    STUBPKCS10REQUEST_FIELD_NUMBER: _builtins.int
+    UNVERIFIEDUSERANNOTATIONS_FIELD_NUMBER: _builtins.int
+    signerName: _builtins.str
+    podName: _builtins.str
+    podUID: _builtins.str
+    serviceAccountName: _builtins.str
+    serviceAccountUID: _builtins.str
+    nodeName: _builtins.str
+    nodeUID: _builtins.str
+    maxExpirationSeconds: _builtins.int
+    stubPKCS10Request: _builtins.bytes
+    @_builtins.property
+    def unverifiedUserAnnotations(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        signerName: _builtins.str | None = ...,
+        podName: _builtins.str | None = ...,
+        podUID: _builtins.str | None = ...,
+        serviceAccountName: _builtins.str | None = ...,
+        serviceAccountUID: _builtins.str | None = ...,
+        nodeName: _builtins.str | None = ...,
+        nodeUID: _builtins.str | None = ...,
+        maxExpirationSeconds: _builtins.int | None = ...,
+        stubPKCS10Request: _builtins.bytes | None = ...,
+        unverifiedUserAnnotations: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["maxExpirationSeconds", b"maxExpirationSeconds", "nodeName", b"nodeName", "nodeUID", b"nodeUID", "podName", b"podName", "podUID", b"podUID", "serviceAccountName", b"serviceAccountName", "serviceAccountUID", b"serviceAccountUID", "signerName", b"signerName", "stubPKCS10Request", b"stubPKCS10Request"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["maxExpirationSeconds", b"maxExpirationSeconds", "nodeName", b"nodeName", "nodeUID", b"nodeUID", "podName", b"podName", "podUID", b"podUID", "serviceAccountName", b"serviceAccountName", "serviceAccountUID", b"serviceAccountUID", "signerName", b"signerName", "stubPKCS10Request", b"stubPKCS10Request", "unverifiedUserAnnotations", b"unverifiedUserAnnotations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PodCertificateRequestSpec: _TypeAlias = PodCertificateRequestSpec  # noqa: Y015
+
+@_typing.final
+class PodCertificateRequestStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONDITIONS_FIELD_NUMBER: _builtins.int
+    CERTIFICATECHAIN_FIELD_NUMBER: _builtins.int
+    NOTBEFORE_FIELD_NUMBER: _builtins.int
+    BEGINREFRESHAT_FIELD_NUMBER: _builtins.int
+    NOTAFTER_FIELD_NUMBER: _builtins.int
+    certificateChain: _builtins.str
+    @_builtins.property
+    def conditions(self) -> _containers.RepeatedCompositeFieldContainer[_meta_v1_pb2.Condition]: ...
+    @_builtins.property
+    def notBefore(self) -> _meta_v1_pb2.Time: ...
+    @_builtins.property
+    def beginRefreshAt(self) -> _meta_v1_pb2.Time: ...
+    @_builtins.property
+    def notAfter(self) -> _meta_v1_pb2.Time: ...
+    def __init__(
+        self,
+        *,
+        conditions: _abc.Iterable[_meta_v1_pb2.Condition] | None = ...,
+        certificateChain: _builtins.str | None = ...,
+        notBefore: _meta_v1_pb2.Time | None = ...,
+        beginRefreshAt: _meta_v1_pb2.Time | None = ...,
+        notAfter: _meta_v1_pb2.Time | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["beginRefreshAt", b"beginRefreshAt", "certificateChain", b"certificateChain", "notAfter", b"notAfter", "notBefore", b"notBefore"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["beginRefreshAt", b"beginRefreshAt", "certificateChain", b"certificateChain", "conditions", b"conditions", "notAfter", b"notAfter", "notBefore", b"notBefore"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PodCertificateRequestStatus: _TypeAlias = PodCertificateRequestStatus  # noqa: Y015

@@ -283,6 +283,59 @@ class CSIPersistentVolumeSource(_message.Message):
 Global___CSIPersistentVolumeSource: _TypeAlias = CSIPersistentVolumeSource  # noqa: Y015
 
 @_typing.final
+class CSIVolumeSource(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class VolumeAttributesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str | None = ...,
+            value: _builtins.str | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    DRIVER_FIELD_NUMBER: _builtins.int
+    READONLY_FIELD_NUMBER: _builtins.int
+    FSTYPE_FIELD_NUMBER: _builtins.int
+    VOLUMEATTRIBUTES_FIELD_NUMBER: _builtins.int
+    NODEPUBLISHSECRETREF_FIELD_NUMBER: _builtins.int
+    driver: _builtins.str
+    readOnly: _builtins.bool
+    fsType: _builtins.str
+    @_builtins.property
+    def volumeAttributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def nodePublishSecretRef(self) -> Global___LocalObjectReference: ...
+    def __init__(
+        self,
+        *,
+        driver: _builtins.str | None = ...,
+        readOnly: _builtins.bool | None = ...,
+        fsType: _builtins.str | None = ...,
+        volumeAttributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        nodePublishSecretRef: Global___LocalObjectReference | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "fsType", b"fsType", "nodePublishSecretRef", b"nodePublishSecretRef", "readOnly", b"readOnly"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "fsType", b"fsType", "nodePublishSecretRef", b"nodePublishSecretRef", "readOnly", b"readOnly", "volumeAttributes", b"volumeAttributes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CSIVolumeSource: _TypeAlias = CSIVolumeSource  # noqa: Y015
+
+@_typing.final
 class Capabilities(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2125,6 +2178,28 @@ class ISCSIPersistentVolumeSource(_message.Message):
 Global___ISCSIPersistentVolumeSource: _TypeAlias = ISCSIPersistentVolumeSource  # noqa: Y015
 
 @_typing.final
+class ImageVolumeSource(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    PULLPOLICY_FIELD_NUMBER: _builtins.int
+    reference: _builtins.str
+    pullPolicy: _builtins.str
+    def __init__(
+        self,
+        *,
+        reference: _builtins.str | None = ...,
+        pullPolicy: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["pullPolicy", b"pullPolicy", "reference", b"reference"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pullPolicy", b"pullPolicy", "reference", b"reference"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageVolumeSource: _TypeAlias = ImageVolumeSource  # noqa: Y015
+
+@_typing.final
 class ImageVolumeStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3291,6 +3366,7 @@ class NodeSystemInfo(_message.Message):
     OPERATINGSYSTEM_FIELD_NUMBER: _builtins.int
     ARCHITECTURE_FIELD_NUMBER: _builtins.int
     SWAP_FIELD_NUMBER: _builtins.int
+    RUNNINGINUSERNAMESPACE_FIELD_NUMBER: _builtins.int
     machineID: _builtins.str
     systemUUID: _builtins.str
     bootID: _builtins.str
@@ -3301,6 +3377,7 @@ class NodeSystemInfo(_message.Message):
     kubeProxyVersion: _builtins.str
     operatingSystem: _builtins.str
     architecture: _builtins.str
+    runningInUserNamespace: _builtins.bool
     @_builtins.property
     def swap(self) -> Global___NodeSwapStatus: ...
     def __init__(
@@ -3317,10 +3394,11 @@ class NodeSystemInfo(_message.Message):
         operatingSystem: _builtins.str | None = ...,
         architecture: _builtins.str | None = ...,
         swap: Global___NodeSwapStatus | None = ...,
+        runningInUserNamespace: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "bootID", b"bootID", "containerRuntimeVersion", b"containerRuntimeVersion", "kernelVersion", b"kernelVersion", "kubeProxyVersion", b"kubeProxyVersion", "kubeletVersion", b"kubeletVersion", "machineID", b"machineID", "operatingSystem", b"operatingSystem", "osImage", b"osImage", "swap", b"swap", "systemUUID", b"systemUUID"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "bootID", b"bootID", "containerRuntimeVersion", b"containerRuntimeVersion", "kernelVersion", b"kernelVersion", "kubeProxyVersion", b"kubeProxyVersion", "kubeletVersion", b"kubeletVersion", "machineID", b"machineID", "operatingSystem", b"operatingSystem", "osImage", b"osImage", "runningInUserNamespace", b"runningInUserNamespace", "swap", b"swap", "systemUUID", b"systemUUID"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "bootID", b"bootID", "containerRuntimeVersion", b"containerRuntimeVersion", "kernelVersion", b"kernelVersion", "kubeProxyVersion", b"kubeProxyVersion", "kubeletVersion", b"kubeletVersion", "machineID", b"machineID", "operatingSystem", b"operatingSystem", "osImage", b"osImage", "swap", b"swap", "systemUUID", b"systemUUID"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "bootID", b"bootID", "containerRuntimeVersion", b"containerRuntimeVersion", "kernelVersion", b"kernelVersion", "kubeProxyVersion", b"kubeProxyVersion", "kubeletVersion", b"kubeletVersion", "machineID", b"machineID", "operatingSystem", b"operatingSystem", "osImage", b"osImage", "runningInUserNamespace", b"runningInUserNamespace", "swap", b"swap", "systemUUID", b"systemUUID"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3599,6 +3677,7 @@ class PersistentVolumeClaimStatus(_message.Message):
     ALLOCATEDRESOURCESTATUSES_FIELD_NUMBER: _builtins.int
     CURRENTVOLUMEATTRIBUTESCLASSNAME_FIELD_NUMBER: _builtins.int
     MODIFYVOLUMESTATUS_FIELD_NUMBER: _builtins.int
+    HEALTHSTATUS_FIELD_NUMBER: _builtins.int
     phase: _builtins.str
     currentVolumeAttributesClassName: _builtins.str
     @_builtins.property
@@ -3613,6 +3692,8 @@ class PersistentVolumeClaimStatus(_message.Message):
     def allocatedResourceStatuses(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def modifyVolumeStatus(self) -> Global___ModifyVolumeStatus: ...
+    @_builtins.property
+    def healthStatus(self) -> Global___VolumeHealthStatus: ...
     def __init__(
         self,
         *,
@@ -3624,10 +3705,11 @@ class PersistentVolumeClaimStatus(_message.Message):
         allocatedResourceStatuses: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         currentVolumeAttributesClassName: _builtins.str | None = ...,
         modifyVolumeStatus: Global___ModifyVolumeStatus | None = ...,
+        healthStatus: Global___VolumeHealthStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["currentVolumeAttributesClassName", b"currentVolumeAttributesClassName", "modifyVolumeStatus", b"modifyVolumeStatus", "phase", b"phase"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["currentVolumeAttributesClassName", b"currentVolumeAttributesClassName", "healthStatus", b"healthStatus", "modifyVolumeStatus", b"modifyVolumeStatus", "phase", b"phase"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accessModes", b"accessModes", "allocatedResourceStatuses", b"allocatedResourceStatuses", "allocatedResources", b"allocatedResources", "capacity", b"capacity", "conditions", b"conditions", "currentVolumeAttributesClassName", b"currentVolumeAttributesClassName", "modifyVolumeStatus", b"modifyVolumeStatus", "phase", b"phase"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accessModes", b"accessModes", "allocatedResourceStatuses", b"allocatedResourceStatuses", "allocatedResources", b"allocatedResources", "capacity", b"capacity", "conditions", b"conditions", "currentVolumeAttributesClassName", b"currentVolumeAttributesClassName", "healthStatus", b"healthStatus", "modifyVolumeStatus", b"modifyVolumeStatus", "phase", b"phase"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -6532,6 +6614,30 @@ class VolumeHealthCondition(_message.Message):
 Global___VolumeHealthCondition: _TypeAlias = VolumeHealthCondition  # noqa: Y015
 
 @_typing.final
+class VolumeHealthStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEALTHCONDITIONS_FIELD_NUMBER: _builtins.int
+    LASTTRANSITIONTIME_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def healthConditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeHealthCondition]: ...
+    @_builtins.property
+    def lastTransitionTime(self) -> _meta_v1_pb2.Time: ...
+    def __init__(
+        self,
+        *,
+        healthConditions: _abc.Iterable[Global___VolumeHealthCondition] | None = ...,
+        lastTransitionTime: _meta_v1_pb2.Time | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["lastTransitionTime", b"lastTransitionTime"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["healthConditions", b"healthConditions", "lastTransitionTime", b"lastTransitionTime"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeHealthStatus: _TypeAlias = VolumeHealthStatus  # noqa: Y015
+
+@_typing.final
 class VolumeMount(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -6742,6 +6848,8 @@ class VolumeSource(_message.Message):
     CONFIGMAP_FIELD_NUMBER: _builtins.int
     PROJECTED_FIELD_NUMBER: _builtins.int
     EPHEMERAL_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
+    CSI_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hostPath(self) -> Global___HostPathVolumeSource: ...
     @_builtins.property
@@ -6758,6 +6866,10 @@ class VolumeSource(_message.Message):
     def projected(self) -> Global___ProjectedVolumeSource: ...
     @_builtins.property
     def ephemeral(self) -> Global___EphemeralVolumeSource: ...
+    @_builtins.property
+    def image(self) -> Global___ImageVolumeSource: ...
+    @_builtins.property
+    def csi(self) -> Global___CSIVolumeSource: ...
     def __init__(
         self,
         *,
@@ -6769,10 +6881,12 @@ class VolumeSource(_message.Message):
         configMap: Global___ConfigMapVolumeSource | None = ...,
         projected: Global___ProjectedVolumeSource | None = ...,
         ephemeral: Global___EphemeralVolumeSource | None = ...,
+        image: Global___ImageVolumeSource | None = ...,
+        csi: Global___CSIVolumeSource | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["configMap", b"configMap", "downwardAPI", b"downwardAPI", "emptyDir", b"emptyDir", "ephemeral", b"ephemeral", "hostPath", b"hostPath", "persistentVolumeClaim", b"persistentVolumeClaim", "projected", b"projected", "secret", b"secret"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["configMap", b"configMap", "csi", b"csi", "downwardAPI", b"downwardAPI", "emptyDir", b"emptyDir", "ephemeral", b"ephemeral", "hostPath", b"hostPath", "image", b"image", "persistentVolumeClaim", b"persistentVolumeClaim", "projected", b"projected", "secret", b"secret"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configMap", b"configMap", "downwardAPI", b"downwardAPI", "emptyDir", b"emptyDir", "ephemeral", b"ephemeral", "hostPath", b"hostPath", "persistentVolumeClaim", b"persistentVolumeClaim", "projected", b"projected", "secret", b"secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configMap", b"configMap", "csi", b"csi", "downwardAPI", b"downwardAPI", "emptyDir", b"emptyDir", "ephemeral", b"ephemeral", "hostPath", b"hostPath", "image", b"image", "persistentVolumeClaim", b"persistentVolumeClaim", "projected", b"projected", "secret", b"secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

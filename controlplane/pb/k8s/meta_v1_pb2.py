@@ -26,7 +26,7 @@ from controlplane.pb.k8s import go_pb2 as controlplane_dot_pb_dot_k8s_dot_go__pb
 from controlplane.pb.k8s import runtime_pb2 as controlplane_dot_pb_dot_k8s_dot_runtime__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!controlplane/pb/k8s/meta_v1.proto\x12$k8s.io.apimachinery.pkg.apis.meta.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/runtime.proto\"\xba\x01\n\tCondition\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0e\n\x06status\x18\x02 \x01(\t\x12\x1a\n\x12observedGeneration\x18\x03 \x01(\x03\x12L\n\x12lastTransitionTime\x18\x04 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x15\n\x07message\x18\x06 \x01(\tB\x04\x88\xb5\x18\x01\"N\n\rCreateOptions\x12\x0e\n\x06\x64ryRun\x18\x01 \x03(\t\x12\x14\n\x0c\x66ieldManager\x18\x03 \x01(\t\x12\x17\n\x0f\x66ieldValidation\x18\x04 \x01(\t\"\x8e\x02\n\rDeleteOptions\x12 \n\x12gracePeriodSeconds\x18\x01 \x01(\x03\x42\x04\x88\xb5\x18\x01\x12J\n\rpreconditions\x18\x02 \x01(\x0b\x32\x33.k8s.io.apimachinery.pkg.apis.meta.v1.Preconditions\x12\x1e\n\x10orphanDependents\x18\x03 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x1f\n\x11propagationPolicy\x18\x04 \x01(\tB\x04\x88\xb5\x18\x01\x12\x0e\n\x06\x64ryRun\x18\x05 \x03(\t\x12>\n0ignoreStoreReadErrorWithClusterBreakingPotential\x18\x06 \x01(\x08\x42\x04\x88\xb5\x18\x01\"I\n\x18\x46ieldSelectorRequirement\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x10\n\x08operator\x18\x02 \x01(\t\x12\x0e\n\x06values\x18\x03 \x03(\t\"\x17\n\x08\x46ieldsV1\x12\x0b\n\x03Raw\x18\x01 \x01(\x0c\"%\n\nGetOptions\x12\x17\n\x0fresourceVersion\x18\x01 \x01(\t\"\xf8\x01\n\rLabelSelector\x12Y\n\x0bmatchLabels\x18\x01 \x03(\x0b\x32\x44.k8s.io.apimachinery.pkg.apis.meta.v1.LabelSelector.MatchLabelsEntry\x12X\n\x10matchExpressions\x18\x02 \x03(\x0b\x32>.k8s.io.apimachinery.pkg.apis.meta.v1.LabelSelectorRequirement\x1a\x32\n\x10MatchLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"I\n\x18LabelSelectorRequirement\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x10\n\x08operator\x18\x02 \x01(\t\x12\x0e\n\x06values\x18\x03 \x03(\t\"\xa7\x01\n\x08ListMeta\x12\x10\n\x08selfLink\x18\x01 \x01(\t\x12\x17\n\x0fresourceVersion\x18\x02 \x01(\t\x12\x10\n\x08\x63ontinue\x18\x03 \x01(\t\x12\x1a\n\x12remainingItemCount\x18\x04 \x01(\x03\x12\x42\n\tshardInfo\x18\x05 \x01(\x0b\x32/.k8s.io.apimachinery.pkg.apis.meta.v1.ShardInfo\"\x89\x02\n\x0bListOptions\x12\x15\n\rlabelSelector\x18\x01 \x01(\t\x12\x15\n\rfieldSelector\x18\x02 \x01(\t\x12\r\n\x05watch\x18\x03 \x01(\x08\x12\x17\n\x0fresourceVersion\x18\x04 \x01(\t\x12\x16\n\x0etimeoutSeconds\x18\x05 \x01(\x03\x12\r\n\x05limit\x18\x07 \x01(\x03\x12\x10\n\x08\x63ontinue\x18\x08 \x01(\t\x12\x1b\n\x13\x61llowWatchBookmarks\x18\t \x01(\x08\x12\x1c\n\x14resourceVersionMatch\x18\n \x01(\t\x12\x19\n\x11sendInitialEvents\x18\x0b \x01(\x08\x12\x15\n\rshardSelector\x18\x0f \x01(\t\"\xf1\x01\n\x12ManagedFieldsEntry\x12\x0f\n\x07manager\x18\x01 \x01(\t\x12\x11\n\toperation\x18\x02 \x01(\t\x12\x12\n\napiVersion\x18\x03 \x01(\t\x12\x38\n\x04time\x18\x04 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12\x12\n\nfieldsType\x18\x06 \x01(\t\x12@\n\x08\x66ieldsV1\x18\x07 \x01(\x0b\x32..k8s.io.apimachinery.pkg.apis.meta.v1.FieldsV1\x12\x13\n\x0bsubresource\x18\x08 \x01(\t\"+\n\tMicroTime\x12\x0f\n\x07seconds\x18\x01 \x01(\x03\x12\r\n\x05nanos\x18\x02 \x01(\x05\"\x8a\x06\n\nObjectMeta\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0cgenerateName\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x10\n\x08selfLink\x18\x04 \x01(\t\x12\x0b\n\x03uid\x18\x05 \x01(\t\x12\x17\n\x0fresourceVersion\x18\x06 \x01(\t\x12\x12\n\ngeneration\x18\x07 \x01(\x03\x12K\n\x11\x63reationTimestamp\x18\x08 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12\x45\n\x11\x64\x65letionTimestamp\x18\t \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12(\n\x1a\x64\x65letionGracePeriodSeconds\x18\n \x01(\x03\x42\x04\x88\xb5\x18\x01\x12L\n\x06labels\x18\x0b \x03(\x0b\x32<.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMeta.LabelsEntry\x12V\n\x0b\x61nnotations\x18\x0c \x03(\x0b\x32\x41.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMeta.AnnotationsEntry\x12M\n\x0fownerReferences\x18\r \x03(\x0b\x32\x34.k8s.io.apimachinery.pkg.apis.meta.v1.OwnerReference\x12\x12\n\nfinalizers\x18\x0e \x03(\t\x12O\n\rmanagedFields\x18\x11 \x03(\x0b\x32\x38.k8s.io.apimachinery.pkg.apis.meta.v1.ManagedFieldsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x32\n\x10\x41nnotationsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x89\x01\n\x0eOwnerReference\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0b\n\x03uid\x18\x04 \x01(\t\x12\x12\n\napiVersion\x18\x05 \x01(\t\x12\x18\n\ncontroller\x18\x06 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12 \n\x12\x62lockOwnerDeletion\x18\x07 \x01(\x08\x42\x04\x88\xb5\x18\x01\"[\n\x15PartialObjectMetadata\x12\x42\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMeta\"\xa9\x01\n\x19PartialObjectMetadataList\x12@\n\x08metadata\x18\x01 \x01(\x0b\x32..k8s.io.apimachinery.pkg.apis.meta.v1.ListMeta\x12J\n\x05items\x18\x02 \x03(\x0b\x32;.k8s.io.apimachinery.pkg.apis.meta.v1.PartialObjectMetadata\"\\\n\x0cPatchOptions\x12\x0e\n\x06\x64ryRun\x18\x01 \x03(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\x12\x14\n\x0c\x66ieldManager\x18\x03 \x01(\t\x12\x17\n\x0f\x66ieldValidation\x18\x04 \x01(\t\"A\n\rPreconditions\x12\x11\n\x03uid\x18\x01 \x01(\tB\x04\x88\xb5\x18\x01\x12\x1d\n\x0fresourceVersion\x18\x02 \x01(\tB\x04\x88\xb5\x18\x01\"\x1d\n\tShardInfo\x12\x10\n\x08selector\x18\x01 \x01(\t\"\xcf\x01\n\x06Status\x12@\n\x08metadata\x18\x01 \x01(\x0b\x32..k8s.io.apimachinery.pkg.apis.meta.v1.ListMeta\x12\x0e\n\x06status\x18\x02 \x01(\t\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x44\n\x07\x64\x65tails\x18\x05 \x01(\x0b\x32\x33.k8s.io.apimachinery.pkg.apis.meta.v1.StatusDetails\x12\x0c\n\x04\x63ode\x18\x06 \x01(\x05\"=\n\x0bStatusCause\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\r\n\x05\x66ield\x18\x03 \x01(\t\"\xa5\x01\n\rStatusDetails\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0c\n\x04kind\x18\x03 \x01(\t\x12\x41\n\x06\x63\x61uses\x18\x04 \x03(\x0b\x32\x31.k8s.io.apimachinery.pkg.apis.meta.v1.StatusCause\x12\x19\n\x11retryAfterSeconds\x18\x05 \x01(\x05\x12\x0b\n\x03uid\x18\x06 \x01(\t\"&\n\x04Time\x12\x0f\n\x07seconds\x18\x01 \x01(\x03\x12\r\n\x05nanos\x18\x02 \x01(\x05\"N\n\rUpdateOptions\x12\x0e\n\x06\x64ryRun\x18\x01 \x03(\t\x12\x14\n\x0c\x66ieldManager\x18\x02 \x01(\t\x12\x17\n\x0f\x66ieldValidation\x18\x03 \x01(\t\"Y\n\nWatchEvent\x12\x0c\n\x04type\x18\x01 \x01(\t\x12=\n\x06object\x18\x02 \x01(\x0b\x32-.k8s.io.apimachinery.pkg.runtime.RawExtension')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!controlplane/pb/k8s/meta_v1.proto\x12$k8s.io.apimachinery.pkg.apis.meta.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/runtime.proto\"\xba\x01\n\tCondition\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0e\n\x06status\x18\x02 \x01(\t\x12\x1a\n\x12observedGeneration\x18\x03 \x01(\x03\x12L\n\x12lastTransitionTime\x18\x04 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x15\n\x07message\x18\x06 \x01(\tB\x04\x88\xb5\x18\x01\"N\n\rCreateOptions\x12\x0e\n\x06\x64ryRun\x18\x01 \x03(\t\x12\x14\n\x0c\x66ieldManager\x18\x03 \x01(\t\x12\x17\n\x0f\x66ieldValidation\x18\x04 \x01(\t\"\x8e\x02\n\rDeleteOptions\x12 \n\x12gracePeriodSeconds\x18\x01 \x01(\x03\x42\x04\x88\xb5\x18\x01\x12J\n\rpreconditions\x18\x02 \x01(\x0b\x32\x33.k8s.io.apimachinery.pkg.apis.meta.v1.Preconditions\x12\x1e\n\x10orphanDependents\x18\x03 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x1f\n\x11propagationPolicy\x18\x04 \x01(\tB\x04\x88\xb5\x18\x01\x12\x0e\n\x06\x64ryRun\x18\x05 \x03(\t\x12>\n0ignoreStoreReadErrorWithClusterBreakingPotential\x18\x06 \x01(\x08\x42\x04\x88\xb5\x18\x01\"I\n\x18\x46ieldSelectorRequirement\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x10\n\x08operator\x18\x02 \x01(\t\x12\x0e\n\x06values\x18\x03 \x03(\t\"\x17\n\x08\x46ieldsV1\x12\x0b\n\x03Raw\x18\x01 \x01(\x0c\"%\n\nGetOptions\x12\x17\n\x0fresourceVersion\x18\x01 \x01(\t\"6\n\rGroupResource\x12\x13\n\x05group\x18\x01 \x01(\tB\x04\x98\xb5\x18\x01\x12\x10\n\x08resource\x18\x02 \x01(\t\"\xf8\x01\n\rLabelSelector\x12Y\n\x0bmatchLabels\x18\x01 \x03(\x0b\x32\x44.k8s.io.apimachinery.pkg.apis.meta.v1.LabelSelector.MatchLabelsEntry\x12X\n\x10matchExpressions\x18\x02 \x03(\x0b\x32>.k8s.io.apimachinery.pkg.apis.meta.v1.LabelSelectorRequirement\x1a\x32\n\x10MatchLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"I\n\x18LabelSelectorRequirement\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x10\n\x08operator\x18\x02 \x01(\t\x12\x0e\n\x06values\x18\x03 \x03(\t\"\xa7\x01\n\x08ListMeta\x12\x10\n\x08selfLink\x18\x01 \x01(\t\x12\x17\n\x0fresourceVersion\x18\x02 \x01(\t\x12\x10\n\x08\x63ontinue\x18\x03 \x01(\t\x12\x1a\n\x12remainingItemCount\x18\x04 \x01(\x03\x12\x42\n\tshardInfo\x18\x05 \x01(\x0b\x32/.k8s.io.apimachinery.pkg.apis.meta.v1.ShardInfo\"\x89\x02\n\x0bListOptions\x12\x15\n\rlabelSelector\x18\x01 \x01(\t\x12\x15\n\rfieldSelector\x18\x02 \x01(\t\x12\r\n\x05watch\x18\x03 \x01(\x08\x12\x17\n\x0fresourceVersion\x18\x04 \x01(\t\x12\x16\n\x0etimeoutSeconds\x18\x05 \x01(\x03\x12\r\n\x05limit\x18\x07 \x01(\x03\x12\x10\n\x08\x63ontinue\x18\x08 \x01(\t\x12\x1b\n\x13\x61llowWatchBookmarks\x18\t \x01(\x08\x12\x1c\n\x14resourceVersionMatch\x18\n \x01(\t\x12\x19\n\x11sendInitialEvents\x18\x0b \x01(\x08\x12\x15\n\rshardSelector\x18\x0f \x01(\t\"\xf1\x01\n\x12ManagedFieldsEntry\x12\x0f\n\x07manager\x18\x01 \x01(\t\x12\x11\n\toperation\x18\x02 \x01(\t\x12\x12\n\napiVersion\x18\x03 \x01(\t\x12\x38\n\x04time\x18\x04 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12\x12\n\nfieldsType\x18\x06 \x01(\t\x12@\n\x08\x66ieldsV1\x18\x07 \x01(\x0b\x32..k8s.io.apimachinery.pkg.apis.meta.v1.FieldsV1\x12\x13\n\x0bsubresource\x18\x08 \x01(\t\"+\n\tMicroTime\x12\x0f\n\x07seconds\x18\x01 \x01(\x03\x12\r\n\x05nanos\x18\x02 \x01(\x05\"\x8a\x06\n\nObjectMeta\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0cgenerateName\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x10\n\x08selfLink\x18\x04 \x01(\t\x12\x0b\n\x03uid\x18\x05 \x01(\t\x12\x17\n\x0fresourceVersion\x18\x06 \x01(\t\x12\x12\n\ngeneration\x18\x07 \x01(\x03\x12K\n\x11\x63reationTimestamp\x18\x08 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12\x45\n\x11\x64\x65letionTimestamp\x18\t \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12(\n\x1a\x64\x65letionGracePeriodSeconds\x18\n \x01(\x03\x42\x04\x88\xb5\x18\x01\x12L\n\x06labels\x18\x0b \x03(\x0b\x32<.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMeta.LabelsEntry\x12V\n\x0b\x61nnotations\x18\x0c \x03(\x0b\x32\x41.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMeta.AnnotationsEntry\x12M\n\x0fownerReferences\x18\r \x03(\x0b\x32\x34.k8s.io.apimachinery.pkg.apis.meta.v1.OwnerReference\x12\x12\n\nfinalizers\x18\x0e \x03(\t\x12O\n\rmanagedFields\x18\x11 \x03(\x0b\x32\x38.k8s.io.apimachinery.pkg.apis.meta.v1.ManagedFieldsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x32\n\x10\x41nnotationsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x89\x01\n\x0eOwnerReference\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0b\n\x03uid\x18\x04 \x01(\t\x12\x12\n\napiVersion\x18\x05 \x01(\t\x12\x18\n\ncontroller\x18\x06 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12 \n\x12\x62lockOwnerDeletion\x18\x07 \x01(\x08\x42\x04\x88\xb5\x18\x01\"[\n\x15PartialObjectMetadata\x12\x42\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMeta\"\xa9\x01\n\x19PartialObjectMetadataList\x12@\n\x08metadata\x18\x01 \x01(\x0b\x32..k8s.io.apimachinery.pkg.apis.meta.v1.ListMeta\x12J\n\x05items\x18\x02 \x03(\x0b\x32;.k8s.io.apimachinery.pkg.apis.meta.v1.PartialObjectMetadata\"\\\n\x0cPatchOptions\x12\x0e\n\x06\x64ryRun\x18\x01 \x03(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\x12\x14\n\x0c\x66ieldManager\x18\x03 \x01(\t\x12\x17\n\x0f\x66ieldValidation\x18\x04 \x01(\t\"A\n\rPreconditions\x12\x11\n\x03uid\x18\x01 \x01(\tB\x04\x88\xb5\x18\x01\x12\x1d\n\x0fresourceVersion\x18\x02 \x01(\tB\x04\x88\xb5\x18\x01\"\x1d\n\tShardInfo\x12\x10\n\x08selector\x18\x01 \x01(\t\"\xcf\x01\n\x06Status\x12@\n\x08metadata\x18\x01 \x01(\x0b\x32..k8s.io.apimachinery.pkg.apis.meta.v1.ListMeta\x12\x0e\n\x06status\x18\x02 \x01(\t\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x44\n\x07\x64\x65tails\x18\x05 \x01(\x0b\x32\x33.k8s.io.apimachinery.pkg.apis.meta.v1.StatusDetails\x12\x0c\n\x04\x63ode\x18\x06 \x01(\x05\"=\n\x0bStatusCause\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\r\n\x05\x66ield\x18\x03 \x01(\t\"\xa5\x01\n\rStatusDetails\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0c\n\x04kind\x18\x03 \x01(\t\x12\x41\n\x06\x63\x61uses\x18\x04 \x03(\x0b\x32\x31.k8s.io.apimachinery.pkg.apis.meta.v1.StatusCause\x12\x19\n\x11retryAfterSeconds\x18\x05 \x01(\x05\x12\x0b\n\x03uid\x18\x06 \x01(\t\"&\n\x04Time\x12\x0f\n\x07seconds\x18\x01 \x01(\x03\x12\r\n\x05nanos\x18\x02 \x01(\x05\"N\n\rUpdateOptions\x12\x0e\n\x06\x64ryRun\x18\x01 \x03(\t\x12\x14\n\x0c\x66ieldManager\x18\x02 \x01(\t\x12\x17\n\x0f\x66ieldValidation\x18\x03 \x01(\t\"Y\n\nWatchEvent\x12\x0c\n\x04type\x18\x01 \x01(\t\x12=\n\x06object\x18\x02 \x01(\x0b\x32-.k8s.io.apimachinery.pkg.runtime.RawExtension')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,6 +45,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_DELETEOPTIONS'].fields_by_name['propagationPolicy']._serialized_options = b'\210\265\030\001'
   _globals['_DELETEOPTIONS'].fields_by_name['ignoreStoreReadErrorWithClusterBreakingPotential']._loaded_options = None
   _globals['_DELETEOPTIONS'].fields_by_name['ignoreStoreReadErrorWithClusterBreakingPotential']._serialized_options = b'\210\265\030\001'
+  _globals['_GROUPRESOURCE'].fields_by_name['group']._loaded_options = None
+  _globals['_GROUPRESOURCE'].fields_by_name['group']._serialized_options = b'\230\265\030\001'
   _globals['_LABELSELECTOR_MATCHLABELSENTRY']._loaded_options = None
   _globals['_LABELSELECTOR_MATCHLABELSENTRY']._serialized_options = b'8\001'
   _globals['_OBJECTMETA_LABELSENTRY']._loaded_options = None
@@ -75,48 +77,50 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_FIELDSV1']._serialized_end=780
   _globals['_GETOPTIONS']._serialized_start=782
   _globals['_GETOPTIONS']._serialized_end=819
-  _globals['_LABELSELECTOR']._serialized_start=822
-  _globals['_LABELSELECTOR']._serialized_end=1070
-  _globals['_LABELSELECTOR_MATCHLABELSENTRY']._serialized_start=1020
-  _globals['_LABELSELECTOR_MATCHLABELSENTRY']._serialized_end=1070
-  _globals['_LABELSELECTORREQUIREMENT']._serialized_start=1072
-  _globals['_LABELSELECTORREQUIREMENT']._serialized_end=1145
-  _globals['_LISTMETA']._serialized_start=1148
-  _globals['_LISTMETA']._serialized_end=1315
-  _globals['_LISTOPTIONS']._serialized_start=1318
-  _globals['_LISTOPTIONS']._serialized_end=1583
-  _globals['_MANAGEDFIELDSENTRY']._serialized_start=1586
-  _globals['_MANAGEDFIELDSENTRY']._serialized_end=1827
-  _globals['_MICROTIME']._serialized_start=1829
-  _globals['_MICROTIME']._serialized_end=1872
-  _globals['_OBJECTMETA']._serialized_start=1875
-  _globals['_OBJECTMETA']._serialized_end=2653
-  _globals['_OBJECTMETA_LABELSENTRY']._serialized_start=2556
-  _globals['_OBJECTMETA_LABELSENTRY']._serialized_end=2601
-  _globals['_OBJECTMETA_ANNOTATIONSENTRY']._serialized_start=2603
-  _globals['_OBJECTMETA_ANNOTATIONSENTRY']._serialized_end=2653
-  _globals['_OWNERREFERENCE']._serialized_start=2656
-  _globals['_OWNERREFERENCE']._serialized_end=2793
-  _globals['_PARTIALOBJECTMETADATA']._serialized_start=2795
-  _globals['_PARTIALOBJECTMETADATA']._serialized_end=2886
-  _globals['_PARTIALOBJECTMETADATALIST']._serialized_start=2889
-  _globals['_PARTIALOBJECTMETADATALIST']._serialized_end=3058
-  _globals['_PATCHOPTIONS']._serialized_start=3060
-  _globals['_PATCHOPTIONS']._serialized_end=3152
-  _globals['_PRECONDITIONS']._serialized_start=3154
-  _globals['_PRECONDITIONS']._serialized_end=3219
-  _globals['_SHARDINFO']._serialized_start=3221
-  _globals['_SHARDINFO']._serialized_end=3250
-  _globals['_STATUS']._serialized_start=3253
-  _globals['_STATUS']._serialized_end=3460
-  _globals['_STATUSCAUSE']._serialized_start=3462
-  _globals['_STATUSCAUSE']._serialized_end=3523
-  _globals['_STATUSDETAILS']._serialized_start=3526
-  _globals['_STATUSDETAILS']._serialized_end=3691
-  _globals['_TIME']._serialized_start=3693
-  _globals['_TIME']._serialized_end=3731
-  _globals['_UPDATEOPTIONS']._serialized_start=3733
-  _globals['_UPDATEOPTIONS']._serialized_end=3811
-  _globals['_WATCHEVENT']._serialized_start=3813
-  _globals['_WATCHEVENT']._serialized_end=3902
+  _globals['_GROUPRESOURCE']._serialized_start=821
+  _globals['_GROUPRESOURCE']._serialized_end=875
+  _globals['_LABELSELECTOR']._serialized_start=878
+  _globals['_LABELSELECTOR']._serialized_end=1126
+  _globals['_LABELSELECTOR_MATCHLABELSENTRY']._serialized_start=1076
+  _globals['_LABELSELECTOR_MATCHLABELSENTRY']._serialized_end=1126
+  _globals['_LABELSELECTORREQUIREMENT']._serialized_start=1128
+  _globals['_LABELSELECTORREQUIREMENT']._serialized_end=1201
+  _globals['_LISTMETA']._serialized_start=1204
+  _globals['_LISTMETA']._serialized_end=1371
+  _globals['_LISTOPTIONS']._serialized_start=1374
+  _globals['_LISTOPTIONS']._serialized_end=1639
+  _globals['_MANAGEDFIELDSENTRY']._serialized_start=1642
+  _globals['_MANAGEDFIELDSENTRY']._serialized_end=1883
+  _globals['_MICROTIME']._serialized_start=1885
+  _globals['_MICROTIME']._serialized_end=1928
+  _globals['_OBJECTMETA']._serialized_start=1931
+  _globals['_OBJECTMETA']._serialized_end=2709
+  _globals['_OBJECTMETA_LABELSENTRY']._serialized_start=2612
+  _globals['_OBJECTMETA_LABELSENTRY']._serialized_end=2657
+  _globals['_OBJECTMETA_ANNOTATIONSENTRY']._serialized_start=2659
+  _globals['_OBJECTMETA_ANNOTATIONSENTRY']._serialized_end=2709
+  _globals['_OWNERREFERENCE']._serialized_start=2712
+  _globals['_OWNERREFERENCE']._serialized_end=2849
+  _globals['_PARTIALOBJECTMETADATA']._serialized_start=2851
+  _globals['_PARTIALOBJECTMETADATA']._serialized_end=2942
+  _globals['_PARTIALOBJECTMETADATALIST']._serialized_start=2945
+  _globals['_PARTIALOBJECTMETADATALIST']._serialized_end=3114
+  _globals['_PATCHOPTIONS']._serialized_start=3116
+  _globals['_PATCHOPTIONS']._serialized_end=3208
+  _globals['_PRECONDITIONS']._serialized_start=3210
+  _globals['_PRECONDITIONS']._serialized_end=3275
+  _globals['_SHARDINFO']._serialized_start=3277
+  _globals['_SHARDINFO']._serialized_end=3306
+  _globals['_STATUS']._serialized_start=3309
+  _globals['_STATUS']._serialized_end=3516
+  _globals['_STATUSCAUSE']._serialized_start=3518
+  _globals['_STATUSCAUSE']._serialized_end=3579
+  _globals['_STATUSDETAILS']._serialized_start=3582
+  _globals['_STATUSDETAILS']._serialized_end=3747
+  _globals['_TIME']._serialized_start=3749
+  _globals['_TIME']._serialized_end=3787
+  _globals['_UPDATEOPTIONS']._serialized_start=3789
+  _globals['_UPDATEOPTIONS']._serialized_end=3867
+  _globals['_WATCHEVENT']._serialized_start=3869
+  _globals['_WATCHEVENT']._serialized_end=3958
 # @@protoc_insertion_point(module_scope)

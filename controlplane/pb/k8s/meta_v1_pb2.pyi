@@ -184,6 +184,28 @@ class GetOptions(_message.Message):
 Global___GetOptions: _TypeAlias = GetOptions  # noqa: Y015
 
 @_typing.final
+class GroupResource(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    RESOURCE_FIELD_NUMBER: _builtins.int
+    group: _builtins.str
+    resource: _builtins.str
+    def __init__(
+        self,
+        *,
+        group: _builtins.str | None = ...,
+        resource: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "resource", b"resource"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "resource", b"resource"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GroupResource: _TypeAlias = GroupResource  # noqa: Y015
+
+@_typing.final
 class LabelSelector(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

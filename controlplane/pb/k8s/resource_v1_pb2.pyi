@@ -714,22 +714,48 @@ class DeviceCounterConsumption(_message.Message):
 
     COUNTERSET_FIELD_NUMBER: _builtins.int
     COUNTERS_FIELD_NUMBER: _builtins.int
+    COMPATIBILITYGROUPS_FIELD_NUMBER: _builtins.int
     counterSet: _builtins.str
     @_builtins.property
     def counters(self) -> _containers.MessageMap[_builtins.str, Global___Counter]: ...
+    @_builtins.property
+    def compatibilityGroups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         counterSet: _builtins.str | None = ...,
         counters: _abc.Mapping[_builtins.str, Global___Counter] | None = ...,
+        compatibilityGroups: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["counterSet", b"counterSet"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counterSet", b"counterSet", "counters", b"counters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compatibilityGroups", b"compatibilityGroups", "counterSet", b"counterSet", "counters", b"counters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeviceCounterConsumption: _TypeAlias = DeviceCounterConsumption  # noqa: Y015
+
+@_typing.final
+class DeviceDerivedAttribute(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    EXPRESSION_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    expression: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str | None = ...,
+        expression: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expression", b"expression", "name", b"name"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expression", b"expression", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeviceDerivedAttribute: _TypeAlias = DeviceDerivedAttribute  # noqa: Y015
 
 @_typing.final
 class DeviceRequest(_message.Message):
@@ -864,6 +890,7 @@ class DeviceSubRequest(_message.Message):
     COUNT_FIELD_NUMBER: _builtins.int
     TOLERATIONS_FIELD_NUMBER: _builtins.int
     CAPACITY_FIELD_NUMBER: _builtins.int
+    DERIVEDATTRIBUTES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     deviceClassName: _builtins.str
     allocationMode: _builtins.str
@@ -874,6 +901,8 @@ class DeviceSubRequest(_message.Message):
     def tolerations(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceToleration]: ...
     @_builtins.property
     def capacity(self) -> Global___CapacityRequirements: ...
+    @_builtins.property
+    def derivedAttributes(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceDerivedAttribute]: ...
     def __init__(
         self,
         *,
@@ -884,10 +913,11 @@ class DeviceSubRequest(_message.Message):
         count: _builtins.int | None = ...,
         tolerations: _abc.Iterable[Global___DeviceToleration] | None = ...,
         capacity: Global___CapacityRequirements | None = ...,
+        derivedAttributes: _abc.Iterable[Global___DeviceDerivedAttribute] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["allocationMode", b"allocationMode", "capacity", b"capacity", "count", b"count", "deviceClassName", b"deviceClassName", "name", b"name"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocationMode", b"allocationMode", "capacity", b"capacity", "count", b"count", "deviceClassName", b"deviceClassName", "name", b"name", "selectors", b"selectors", "tolerations", b"tolerations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocationMode", b"allocationMode", "capacity", b"capacity", "count", b"count", "derivedAttributes", b"derivedAttributes", "deviceClassName", b"deviceClassName", "name", b"name", "selectors", b"selectors", "tolerations", b"tolerations"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -921,6 +951,103 @@ class DeviceTaint(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeviceTaint: _TypeAlias = DeviceTaint  # noqa: Y015
+
+@_typing.final
+class DeviceTaintRule(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    METADATA_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def metadata(self) -> _meta_v1_pb2.ObjectMeta: ...
+    @_builtins.property
+    def spec(self) -> Global___DeviceTaintRuleSpec: ...
+    @_builtins.property
+    def status(self) -> Global___DeviceTaintRuleStatus: ...
+    def __init__(
+        self,
+        *,
+        metadata: _meta_v1_pb2.ObjectMeta | None = ...,
+        spec: Global___DeviceTaintRuleSpec | None = ...,
+        status: Global___DeviceTaintRuleStatus | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeviceTaintRule: _TypeAlias = DeviceTaintRule  # noqa: Y015
+
+@_typing.final
+class DeviceTaintRuleSpec(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DEVICESELECTOR_FIELD_NUMBER: _builtins.int
+    TAINT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def deviceSelector(self) -> Global___DeviceTaintSelector: ...
+    @_builtins.property
+    def taint(self) -> Global___DeviceTaint: ...
+    def __init__(
+        self,
+        *,
+        deviceSelector: Global___DeviceTaintSelector | None = ...,
+        taint: Global___DeviceTaint | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deviceSelector", b"deviceSelector", "taint", b"taint"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deviceSelector", b"deviceSelector", "taint", b"taint"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeviceTaintRuleSpec: _TypeAlias = DeviceTaintRuleSpec  # noqa: Y015
+
+@_typing.final
+class DeviceTaintRuleStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONDITIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def conditions(self) -> _containers.RepeatedCompositeFieldContainer[_meta_v1_pb2.Condition]: ...
+    def __init__(
+        self,
+        *,
+        conditions: _abc.Iterable[_meta_v1_pb2.Condition] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeviceTaintRuleStatus: _TypeAlias = DeviceTaintRuleStatus  # noqa: Y015
+
+@_typing.final
+class DeviceTaintSelector(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DRIVER_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    DEVICE_FIELD_NUMBER: _builtins.int
+    driver: _builtins.str
+    pool: _builtins.str
+    device: _builtins.str
+    def __init__(
+        self,
+        *,
+        driver: _builtins.str | None = ...,
+        pool: _builtins.str | None = ...,
+        device: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["device", b"device", "driver", b"driver", "pool", b"pool"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["device", b"device", "driver", b"driver", "pool", b"pool"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeviceTaintSelector: _TypeAlias = DeviceTaintSelector  # noqa: Y015
 
 @_typing.final
 class DeviceToleration(_message.Message):
@@ -964,6 +1091,7 @@ class ExactDeviceRequest(_message.Message):
     ADMINACCESS_FIELD_NUMBER: _builtins.int
     TOLERATIONS_FIELD_NUMBER: _builtins.int
     CAPACITY_FIELD_NUMBER: _builtins.int
+    DERIVEDATTRIBUTES_FIELD_NUMBER: _builtins.int
     deviceClassName: _builtins.str
     allocationMode: _builtins.str
     count: _builtins.int
@@ -974,6 +1102,8 @@ class ExactDeviceRequest(_message.Message):
     def tolerations(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceToleration]: ...
     @_builtins.property
     def capacity(self) -> Global___CapacityRequirements: ...
+    @_builtins.property
+    def derivedAttributes(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceDerivedAttribute]: ...
     def __init__(
         self,
         *,
@@ -984,10 +1114,11 @@ class ExactDeviceRequest(_message.Message):
         adminAccess: _builtins.bool | None = ...,
         tolerations: _abc.Iterable[Global___DeviceToleration] | None = ...,
         capacity: Global___CapacityRequirements | None = ...,
+        derivedAttributes: _abc.Iterable[Global___DeviceDerivedAttribute] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["adminAccess", b"adminAccess", "allocationMode", b"allocationMode", "capacity", b"capacity", "count", b"count", "deviceClassName", b"deviceClassName"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adminAccess", b"adminAccess", "allocationMode", b"allocationMode", "capacity", b"capacity", "count", b"count", "deviceClassName", b"deviceClassName", "selectors", b"selectors", "tolerations", b"tolerations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adminAccess", b"adminAccess", "allocationMode", b"allocationMode", "capacity", b"capacity", "count", b"count", "derivedAttributes", b"derivedAttributes", "deviceClassName", b"deviceClassName", "selectors", b"selectors", "tolerations", b"tolerations"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

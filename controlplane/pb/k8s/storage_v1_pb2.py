@@ -28,7 +28,7 @@ from controlplane.pb.k8s import meta_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_m
 from controlplane.pb.k8s import resource_pb2 as controlplane_dot_pb_dot_k8s_dot_resource__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$controlplane/pb/k8s/storage_v1.proto\x12\x15k8s.io.api.storage.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/core_v1.proto\x1a!controlplane/pb/k8s/meta_v1.proto\x1a\"controlplane/pb/k8s/resource.proto\"\x8f\x01\n\tCSIDriver\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x38\n\x04spec\x18\x02 \x01(\x0b\x32$.k8s.io.api.storage.v1.CSIDriverSpecB\x04\x90\xb5\x18\x01\"\xa9\x03\n\rCSIDriverSpec\x12\x1c\n\x0e\x61ttachRequired\x18\x01 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x1c\n\x0epodInfoOnMount\x18\x02 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x1c\n\x14volumeLifecycleModes\x18\x03 \x03(\t\x12\x1d\n\x0fstorageCapacity\x18\x04 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x1b\n\rfsGroupPolicy\x18\x05 \x01(\tB\x04\x88\xb5\x18\x01\x12:\n\rtokenRequests\x18\x06 \x03(\x0b\x32#.k8s.io.api.storage.v1.TokenRequest\x12\x1f\n\x11requiresRepublish\x18\x07 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x1a\n\x0cseLinuxMount\x18\x08 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x30\n\"nodeAllocatableUpdatePeriodSeconds\x18\t \x01(\x03\x42\x04\x88\xb5\x18\x01\x12*\n\x1cserviceAccountTokenInSecrets\x18\n \x01(\x08\x42\x04\x88\xb5\x18\x01\x12+\n\x1dpreventPodSchedulingIfMissing\x18\x0b \x01(\x08\x42\x04\x88\xb5\x18\x01\"\x8b\x01\n\x07\x43SINode\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x36\n\x04spec\x18\x02 \x01(\x0b\x32\".k8s.io.api.storage.v1.CSINodeSpecB\x04\x90\xb5\x18\x01\"\x84\x01\n\rCSINodeDriver\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06nodeID\x18\x02 \x01(\t\x12\x14\n\x0ctopologyKeys\x18\x03 \x03(\t\x12?\n\x0b\x61llocatable\x18\x04 \x01(\x0b\x32*.k8s.io.api.storage.v1.VolumeNodeResources\"D\n\x0b\x43SINodeSpec\x12\x35\n\x07\x64rivers\x18\x01 \x03(\x0b\x32$.k8s.io.api.storage.v1.CSINodeDriver\"\xd0\x02\n\x12\x43SIStorageCapacity\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12I\n\x0cnodeTopology\x18\x02 \x01(\x0b\x32\x33.k8s.io.apimachinery.pkg.apis.meta.v1.LabelSelector\x12\x18\n\x10storageClassName\x18\x03 \x01(\t\x12@\n\x08\x63\x61pacity\x18\x04 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity\x12I\n\x11maximumVolumeSize\x18\x05 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity\"\xa6\x03\n\x0cStorageClass\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x13\n\x0bprovisioner\x18\x02 \x01(\t\x12G\n\nparameters\x18\x03 \x03(\x0b\x32\x33.k8s.io.api.storage.v1.StorageClass.ParametersEntry\x12\x1b\n\rreclaimPolicy\x18\x04 \x01(\tB\x04\x88\xb5\x18\x01\x12\x14\n\x0cmountOptions\x18\x05 \x03(\t\x12\"\n\x14\x61llowVolumeExpansion\x18\x06 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x1f\n\x11volumeBindingMode\x18\x07 \x01(\tB\x04\x88\xb5\x18\x01\x12\x43\n\x11\x61llowedTopologies\x18\x08 \x03(\x0b\x32(.k8s.io.api.core.v1.TopologySelectorTerm\x1a\x31\n\x0fParametersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"A\n\x0cTokenRequest\x12\x10\n\x08\x61udience\x18\x01 \x01(\t\x12\x1f\n\x11\x65xpirationSeconds\x18\x02 \x01(\x03\x42\x04\x88\xb5\x18\x01\"\xe2\x01\n\x10VolumeAttachment\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12?\n\x04spec\x18\x02 \x01(\x0b\x32+.k8s.io.api.storage.v1.VolumeAttachmentSpecB\x04\x90\xb5\x18\x01\x12\x43\n\x06status\x18\x03 \x01(\x0b\x32-.k8s.io.api.storage.v1.VolumeAttachmentStatusB\x04\x90\xb5\x18\x01\"\x80\x01\n\x16VolumeAttachmentSource\x12\"\n\x14persistentVolumeName\x18\x01 \x01(\tB\x04\x88\xb5\x18\x01\x12\x42\n\x10inlineVolumeSpec\x18\x02 \x01(\x0b\x32(.k8s.io.api.core.v1.PersistentVolumeSpec\"\x7f\n\x14VolumeAttachmentSpec\x12\x10\n\x08\x61ttacher\x18\x01 \x01(\t\x12\x43\n\x06source\x18\x02 \x01(\x0b\x32-.k8s.io.api.storage.v1.VolumeAttachmentSourceB\x04\x90\xb5\x18\x01\x12\x10\n\x08nodeName\x18\x03 \x01(\t\"\xc0\x02\n\x16VolumeAttachmentStatus\x12\x16\n\x08\x61ttached\x18\x01 \x01(\x08\x42\x04\x98\xb5\x18\x01\x12\x61\n\x12\x61ttachmentMetadata\x18\x02 \x03(\x0b\x32\x45.k8s.io.api.storage.v1.VolumeAttachmentStatus.AttachmentMetadataEntry\x12\x37\n\x0b\x61ttachError\x18\x03 \x01(\x0b\x32\".k8s.io.api.storage.v1.VolumeError\x12\x37\n\x0b\x64\x65tachError\x18\x04 \x01(\x0b\x32\".k8s.io.api.storage.v1.VolumeError\x1a\x39\n\x17\x41ttachmentMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xfa\x01\n\x15VolumeAttributesClass\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x12\n\ndriverName\x18\x02 \x01(\t\x12P\n\nparameters\x18\x03 \x03(\x0b\x32<.k8s.io.api.storage.v1.VolumeAttributesClass.ParametersEntry\x1a\x31\n\x0fParametersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"w\n\x0bVolumeError\x12>\n\x04time\x18\x01 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x17\n\terrorCode\x18\x03 \x01(\x05\x42\x04\x88\xb5\x18\x01\"*\n\x13VolumeNodeResources\x12\x13\n\x05\x63ount\x18\x01 \x01(\x05\x42\x04\x88\xb5\x18\x01\x42\x15\x8a\xb5\x18\x11storage.k8s.io/v1')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$controlplane/pb/k8s/storage_v1.proto\x12\x15k8s.io.api.storage.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/core_v1.proto\x1a!controlplane/pb/k8s/meta_v1.proto\x1a\"controlplane/pb/k8s/resource.proto\"\x8f\x01\n\tCSIDriver\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x38\n\x04spec\x18\x02 \x01(\x0b\x32$.k8s.io.api.storage.v1.CSIDriverSpecB\x04\x90\xb5\x18\x01\"\xa9\x03\n\rCSIDriverSpec\x12\x1c\n\x0e\x61ttachRequired\x18\x01 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x1c\n\x0epodInfoOnMount\x18\x02 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x1c\n\x14volumeLifecycleModes\x18\x03 \x03(\t\x12\x1d\n\x0fstorageCapacity\x18\x04 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x1b\n\rfsGroupPolicy\x18\x05 \x01(\tB\x04\x88\xb5\x18\x01\x12:\n\rtokenRequests\x18\x06 \x03(\x0b\x32#.k8s.io.api.storage.v1.TokenRequest\x12\x1f\n\x11requiresRepublish\x18\x07 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x1a\n\x0cseLinuxMount\x18\x08 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x30\n\"nodeAllocatableUpdatePeriodSeconds\x18\t \x01(\x03\x42\x04\x88\xb5\x18\x01\x12*\n\x1cserviceAccountTokenInSecrets\x18\n \x01(\x08\x42\x04\x88\xb5\x18\x01\x12+\n\x1dpreventPodSchedulingIfMissing\x18\x0b \x01(\x08\x42\x04\x88\xb5\x18\x01\"\xc7\x01\n\x07\x43SINode\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x36\n\x04spec\x18\x02 \x01(\x0b\x32\".k8s.io.api.storage.v1.CSINodeSpecB\x04\x90\xb5\x18\x01\x12:\n\x06status\x18\x03 \x01(\x0b\x32$.k8s.io.api.storage.v1.CSINodeStatusB\x04\x90\xb5\x18\x01\"\x84\x01\n\rCSINodeDriver\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06nodeID\x18\x02 \x01(\t\x12\x14\n\x0ctopologyKeys\x18\x03 \x03(\t\x12?\n\x0b\x61llocatable\x18\x04 \x01(\x0b\x32*.k8s.io.api.storage.v1.VolumeNodeResources\"D\n\x0b\x43SINodeSpec\x12\x35\n\x07\x64rivers\x18\x01 \x03(\x0b\x32$.k8s.io.api.storage.v1.CSINodeDriver\"L\n\rCSINodeStatus\x12;\n\rstorageHealth\x18\x01 \x03(\x0b\x32$.k8s.io.api.storage.v1.StorageHealth\"\xd0\x02\n\x12\x43SIStorageCapacity\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12I\n\x0cnodeTopology\x18\x02 \x01(\x0b\x32\x33.k8s.io.apimachinery.pkg.apis.meta.v1.LabelSelector\x12\x18\n\x10storageClassName\x18\x03 \x01(\t\x12@\n\x08\x63\x61pacity\x18\x04 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity\x12I\n\x11maximumVolumeSize\x18\x05 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity\"\xa6\x03\n\x0cStorageClass\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x13\n\x0bprovisioner\x18\x02 \x01(\t\x12G\n\nparameters\x18\x03 \x03(\x0b\x32\x33.k8s.io.api.storage.v1.StorageClass.ParametersEntry\x12\x1b\n\rreclaimPolicy\x18\x04 \x01(\tB\x04\x88\xb5\x18\x01\x12\x14\n\x0cmountOptions\x18\x05 \x03(\t\x12\"\n\x14\x61llowVolumeExpansion\x18\x06 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x1f\n\x11volumeBindingMode\x18\x07 \x01(\tB\x04\x88\xb5\x18\x01\x12\x43\n\x11\x61llowedTopologies\x18\x08 \x03(\x0b\x32(.k8s.io.api.core.v1.TopologySelectorTerm\x1a\x31\n\x0fParametersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"f\n\rStorageHealth\x12\x0c\n\x04name\x18\x01 \x01(\t\x12G\n\x10healthConditions\x18\x02 \x03(\x0b\x32-.k8s.io.api.storage.v1.StorageHealthCondition\"\xcb\x01\n\x16StorageHealthCondition\x12\x0e\n\x06status\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x18\n\naccessMode\x18\x04 \x01(\tB\x04\x88\xb5\x18\x01\x12\x18\n\nvolumeMode\x18\x05 \x01(\tB\x04\x88\xb5\x18\x01\x12L\n\x12lastTransitionTime\x18\x06 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\"A\n\x0cTokenRequest\x12\x10\n\x08\x61udience\x18\x01 \x01(\t\x12\x1f\n\x11\x65xpirationSeconds\x18\x02 \x01(\x03\x42\x04\x88\xb5\x18\x01\"\xe2\x01\n\x10VolumeAttachment\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12?\n\x04spec\x18\x02 \x01(\x0b\x32+.k8s.io.api.storage.v1.VolumeAttachmentSpecB\x04\x90\xb5\x18\x01\x12\x43\n\x06status\x18\x03 \x01(\x0b\x32-.k8s.io.api.storage.v1.VolumeAttachmentStatusB\x04\x90\xb5\x18\x01\"\x80\x01\n\x16VolumeAttachmentSource\x12\"\n\x14persistentVolumeName\x18\x01 \x01(\tB\x04\x88\xb5\x18\x01\x12\x42\n\x10inlineVolumeSpec\x18\x02 \x01(\x0b\x32(.k8s.io.api.core.v1.PersistentVolumeSpec\"\x7f\n\x14VolumeAttachmentSpec\x12\x10\n\x08\x61ttacher\x18\x01 \x01(\t\x12\x43\n\x06source\x18\x02 \x01(\x0b\x32-.k8s.io.api.storage.v1.VolumeAttachmentSourceB\x04\x90\xb5\x18\x01\x12\x10\n\x08nodeName\x18\x03 \x01(\t\"\xc0\x02\n\x16VolumeAttachmentStatus\x12\x16\n\x08\x61ttached\x18\x01 \x01(\x08\x42\x04\x98\xb5\x18\x01\x12\x61\n\x12\x61ttachmentMetadata\x18\x02 \x03(\x0b\x32\x45.k8s.io.api.storage.v1.VolumeAttachmentStatus.AttachmentMetadataEntry\x12\x37\n\x0b\x61ttachError\x18\x03 \x01(\x0b\x32\".k8s.io.api.storage.v1.VolumeError\x12\x37\n\x0b\x64\x65tachError\x18\x04 \x01(\x0b\x32\".k8s.io.api.storage.v1.VolumeError\x1a\x39\n\x17\x41ttachmentMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xfa\x01\n\x15VolumeAttributesClass\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x12\n\ndriverName\x18\x02 \x01(\t\x12P\n\nparameters\x18\x03 \x03(\x0b\x32<.k8s.io.api.storage.v1.VolumeAttributesClass.ParametersEntry\x1a\x31\n\x0fParametersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"w\n\x0bVolumeError\x12>\n\x04time\x18\x01 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x17\n\terrorCode\x18\x03 \x01(\x05\x42\x04\x88\xb5\x18\x01\"*\n\x13VolumeNodeResources\x12\x13\n\x05\x63ount\x18\x01 \x01(\x05\x42\x04\x88\xb5\x18\x01\x42\x15\x8a\xb5\x18\x11storage.k8s.io/v1')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -62,6 +62,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CSINODE'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
   _globals['_CSINODE'].fields_by_name['spec']._loaded_options = None
   _globals['_CSINODE'].fields_by_name['spec']._serialized_options = b'\220\265\030\001'
+  _globals['_CSINODE'].fields_by_name['status']._loaded_options = None
+  _globals['_CSINODE'].fields_by_name['status']._serialized_options = b'\220\265\030\001'
   _globals['_CSISTORAGECAPACITY'].fields_by_name['metadata']._loaded_options = None
   _globals['_CSISTORAGECAPACITY'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
   _globals['_STORAGECLASS_PARAMETERSENTRY']._loaded_options = None
@@ -74,6 +76,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STORAGECLASS'].fields_by_name['allowVolumeExpansion']._serialized_options = b'\210\265\030\001'
   _globals['_STORAGECLASS'].fields_by_name['volumeBindingMode']._loaded_options = None
   _globals['_STORAGECLASS'].fields_by_name['volumeBindingMode']._serialized_options = b'\210\265\030\001'
+  _globals['_STORAGEHEALTHCONDITION'].fields_by_name['accessMode']._loaded_options = None
+  _globals['_STORAGEHEALTHCONDITION'].fields_by_name['accessMode']._serialized_options = b'\210\265\030\001'
+  _globals['_STORAGEHEALTHCONDITION'].fields_by_name['volumeMode']._loaded_options = None
+  _globals['_STORAGEHEALTHCONDITION'].fields_by_name['volumeMode']._serialized_options = b'\210\265\030\001'
+  _globals['_STORAGEHEALTHCONDITION'].fields_by_name['lastTransitionTime']._loaded_options = None
+  _globals['_STORAGEHEALTHCONDITION'].fields_by_name['lastTransitionTime']._serialized_options = b'\220\265\030\001'
   _globals['_TOKENREQUEST'].fields_by_name['expirationSeconds']._loaded_options = None
   _globals['_TOKENREQUEST'].fields_by_name['expirationSeconds']._serialized_options = b'\210\265\030\001'
   _globals['_VOLUMEATTACHMENT'].fields_by_name['metadata']._loaded_options = None
@@ -105,35 +113,41 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CSIDRIVERSPEC']._serialized_start=346
   _globals['_CSIDRIVERSPEC']._serialized_end=771
   _globals['_CSINODE']._serialized_start=774
-  _globals['_CSINODE']._serialized_end=913
-  _globals['_CSINODEDRIVER']._serialized_start=916
-  _globals['_CSINODEDRIVER']._serialized_end=1048
-  _globals['_CSINODESPEC']._serialized_start=1050
-  _globals['_CSINODESPEC']._serialized_end=1118
-  _globals['_CSISTORAGECAPACITY']._serialized_start=1121
-  _globals['_CSISTORAGECAPACITY']._serialized_end=1457
-  _globals['_STORAGECLASS']._serialized_start=1460
-  _globals['_STORAGECLASS']._serialized_end=1882
-  _globals['_STORAGECLASS_PARAMETERSENTRY']._serialized_start=1833
-  _globals['_STORAGECLASS_PARAMETERSENTRY']._serialized_end=1882
-  _globals['_TOKENREQUEST']._serialized_start=1884
-  _globals['_TOKENREQUEST']._serialized_end=1949
-  _globals['_VOLUMEATTACHMENT']._serialized_start=1952
-  _globals['_VOLUMEATTACHMENT']._serialized_end=2178
-  _globals['_VOLUMEATTACHMENTSOURCE']._serialized_start=2181
-  _globals['_VOLUMEATTACHMENTSOURCE']._serialized_end=2309
-  _globals['_VOLUMEATTACHMENTSPEC']._serialized_start=2311
-  _globals['_VOLUMEATTACHMENTSPEC']._serialized_end=2438
-  _globals['_VOLUMEATTACHMENTSTATUS']._serialized_start=2441
-  _globals['_VOLUMEATTACHMENTSTATUS']._serialized_end=2761
-  _globals['_VOLUMEATTACHMENTSTATUS_ATTACHMENTMETADATAENTRY']._serialized_start=2704
-  _globals['_VOLUMEATTACHMENTSTATUS_ATTACHMENTMETADATAENTRY']._serialized_end=2761
-  _globals['_VOLUMEATTRIBUTESCLASS']._serialized_start=2764
-  _globals['_VOLUMEATTRIBUTESCLASS']._serialized_end=3014
-  _globals['_VOLUMEATTRIBUTESCLASS_PARAMETERSENTRY']._serialized_start=1833
-  _globals['_VOLUMEATTRIBUTESCLASS_PARAMETERSENTRY']._serialized_end=1882
-  _globals['_VOLUMEERROR']._serialized_start=3016
-  _globals['_VOLUMEERROR']._serialized_end=3135
-  _globals['_VOLUMENODERESOURCES']._serialized_start=3137
-  _globals['_VOLUMENODERESOURCES']._serialized_end=3179
+  _globals['_CSINODE']._serialized_end=973
+  _globals['_CSINODEDRIVER']._serialized_start=976
+  _globals['_CSINODEDRIVER']._serialized_end=1108
+  _globals['_CSINODESPEC']._serialized_start=1110
+  _globals['_CSINODESPEC']._serialized_end=1178
+  _globals['_CSINODESTATUS']._serialized_start=1180
+  _globals['_CSINODESTATUS']._serialized_end=1256
+  _globals['_CSISTORAGECAPACITY']._serialized_start=1259
+  _globals['_CSISTORAGECAPACITY']._serialized_end=1595
+  _globals['_STORAGECLASS']._serialized_start=1598
+  _globals['_STORAGECLASS']._serialized_end=2020
+  _globals['_STORAGECLASS_PARAMETERSENTRY']._serialized_start=1971
+  _globals['_STORAGECLASS_PARAMETERSENTRY']._serialized_end=2020
+  _globals['_STORAGEHEALTH']._serialized_start=2022
+  _globals['_STORAGEHEALTH']._serialized_end=2124
+  _globals['_STORAGEHEALTHCONDITION']._serialized_start=2127
+  _globals['_STORAGEHEALTHCONDITION']._serialized_end=2330
+  _globals['_TOKENREQUEST']._serialized_start=2332
+  _globals['_TOKENREQUEST']._serialized_end=2397
+  _globals['_VOLUMEATTACHMENT']._serialized_start=2400
+  _globals['_VOLUMEATTACHMENT']._serialized_end=2626
+  _globals['_VOLUMEATTACHMENTSOURCE']._serialized_start=2629
+  _globals['_VOLUMEATTACHMENTSOURCE']._serialized_end=2757
+  _globals['_VOLUMEATTACHMENTSPEC']._serialized_start=2759
+  _globals['_VOLUMEATTACHMENTSPEC']._serialized_end=2886
+  _globals['_VOLUMEATTACHMENTSTATUS']._serialized_start=2889
+  _globals['_VOLUMEATTACHMENTSTATUS']._serialized_end=3209
+  _globals['_VOLUMEATTACHMENTSTATUS_ATTACHMENTMETADATAENTRY']._serialized_start=3152
+  _globals['_VOLUMEATTACHMENTSTATUS_ATTACHMENTMETADATAENTRY']._serialized_end=3209
+  _globals['_VOLUMEATTRIBUTESCLASS']._serialized_start=3212
+  _globals['_VOLUMEATTRIBUTESCLASS']._serialized_end=3462
+  _globals['_VOLUMEATTRIBUTESCLASS_PARAMETERSENTRY']._serialized_start=1971
+  _globals['_VOLUMEATTRIBUTESCLASS_PARAMETERSENTRY']._serialized_end=2020
+  _globals['_VOLUMEERROR']._serialized_start=3464
+  _globals['_VOLUMEERROR']._serialized_end=3583
+  _globals['_VOLUMENODERESOURCES']._serialized_start=3585
+  _globals['_VOLUMENODERESOURCES']._serialized_end=3627
 # @@protoc_insertion_point(module_scope)

@@ -111,8 +111,8 @@ async def test_both_forms_of_discovery_name_every_kind(site: Site) -> None:
 async def test_the_version_is_that_of_kubernetes_with_ours_behind_it(site: Site) -> None:
     """Regression: the version was v0.1.0, so Helm refused charts for Kubernetes 1.25 and later."""
     _, told = await site.ask("GET", "/version?timeout=32s")
-    assert (told["major"], told["minor"]) == ("1", "34")
-    assert re.fullmatch(r"v1\.34\.0\+quarterdeck\.[0-9A-Za-z.-]+", told["gitVersion"])
+    assert (told["major"], told["minor"]) == ("1", "37")
+    assert re.fullmatch(r"v1\.37\.0\+quarterdeck\.[0-9A-Za-z.-]+", told["gitVersion"])
     assert all(told.values())
     assert told["gitVersion"].endswith(told["gitCommit"])
 

@@ -193,7 +193,7 @@ def test_kubernetes_own_kinds_take_what_go_takes() -> None:
     assert binding is not None
     assert said(role, {"rules": None, "metadata": {"creationTimestamp": None}}) == []
     assert said(policy, {"spec": {}}) == []
-    assert said(binding, {}) == [f"roleRef.{name}: Required value" for name in ("apiGroup", "kind", "name")]
+    assert said(binding, {}) == [f"roleRef.{name}: Required value" for name in ("kind", "name")]
     assert check(policy, {"spec": {"ingres": []}}).unknown == ("spec.ingres",)
 
 
