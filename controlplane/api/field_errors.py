@@ -45,6 +45,10 @@ class FieldErrors:
         """Add an error: the field may not be set, or not be changed."""
         self._add(path, f"Forbidden: {why}", "FieldValueForbidden")
 
+    def too_long(self, path: str, limit: int) -> None:
+        """Add an error: the value has more than ``limit`` bytes."""
+        self._add(path, f"Too long: may not be more than {limit} bytes", "FieldValueTooLong")
+
     def check(self, path: str, value: object, problem: str | None) -> None:
         """Add an error if ``problem`` is not None."""
         if problem is not None:

@@ -8,13 +8,14 @@ as a Deployment. The object is ``Unstructured`` on its way to and from the store
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
 from controlplane.api.encoding.jsonpb import VALUES_MAX, MessageReader, to_json
-from controlplane.api.encoding.presence import keep_form, leave_out_empty
+from controlplane.api.encoding.presence import keep_form, leave_out_empty, same
 from controlplane.api.encoding.schema import published
 from controlplane.api.encoding.unstructured import by_schema, fields_of, set_fields
 from controlplane.api.errors import FieldCause
@@ -22,7 +23,7 @@ from controlplane.api.field_errors import FieldErrors
 from controlplane.api.kind import Kind
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
-__all__ = ["as_message", "as_unstructured", "stored_as_json"]
+__all__ = ["as_message", "as_unstructured", "immutable_spec", "stored_as_json"]
 
 #: Maximum number of values that are read from one object. Schema validation already refuses more, so a larger object
 #: need not be read completely.
@@ -72,6 +73,16 @@ def as_unstructured(obj: Any, api_version: str) -> Unstructured:
         leave_out_empty(obj.status, VALUES_MAX)
     set_fields(made, to_json(obj))
     return made
+
+
+def immutable_spec(message: type[Any]) -> Callable[[Unstructured, Unstructured, FieldErrors], None]:
+    """Return the function ``validate_update`` for a kind whose spec never changes and whose rules read JSON."""
+
+    def validate_update(new: Unstructured, old: Unstructured, faults: FieldErrors) -> None:
+        if not same(_read(new, message)[0].spec, _read(old, message)[0].spec):
+            faults.invalid("spec", "<value omitted>", "field is immutable")
+
+    return validate_update
 
 
 def stored_as_json(row: Kind) -> Kind:

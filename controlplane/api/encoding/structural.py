@@ -251,7 +251,7 @@ class _Judge:
 
     def _require(self, schema: Schema, names: list[str], value: Mapping[str, Any], path: str) -> None:
         for name in names:
-            if name in value:
+            if name in value or (schema.lenient and name == "message"):  # a condition's message may be empty
                 continue
             field, at = schema.field(name), _below(path, name)
             if not schema.lenient or field is None or field.type == "string":

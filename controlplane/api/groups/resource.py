@@ -6,8 +6,8 @@ from typing import Final
 
 from controlplane.api.encoding.unstructured import text_at
 from controlplane.api.kind import Kind
-from controlplane.api.rules import plain_defaults
-from controlplane.api.stored_columns import AGE, Values, at, field, text
+from controlplane.api.rules import device_taint_rules, plain_defaults
+from controlplane.api.stored_columns import AGE, Values, at, field, text, time
 
 __all__ = ["KINDS"]
 
@@ -23,6 +23,21 @@ def _claim_state(values: Values) -> str:
 KINDS: Final = (
     Kind("resource.k8s.io/v1", "DeviceClass", "deviceclasses", (), False, acted_on=False),
     Kind(
+        "resource.k8s.io/v1", "DeviceTaintRule", "devicetaintrules", (), False,
+        with_status=True, versioned_updates=True,
+        on_create=device_taint_rules.new_rule,
+        validate=device_taint_rules.validate,
+        status_metadata=(),
+        acted_on=False,
+        columns=(
+            field("Key", "spec", "taint", "key"),
+            field("Value", "spec", "taint", "value"),
+            field("Effect", "spec", "taint", "effect"),
+            time("TimeAdded", "spec", "taint", "timeAdded", absent=""),
+            AGE,
+        ),
+    ),
+    Kind(
         "resource.k8s.io/v1", "ResourceClaim", "resourceclaims", with_status=True,
         fill=plain_defaults.resource_claim,
         status_metadata=(),
@@ -36,7 +51,7 @@ KINDS: Final = (
     ),
     Kind(
         "resource.k8s.io/v1", "ResourceSlice", "resourceslices", (), False,
-        selectable={"spec.driver": text_at("spec", "driver"), "spec.nodeName": text_at("spec", "nodeName")},
+        selectable={path: text_at(*path.split(".")) for path in ("spec.driver", "spec.nodeName", "spec.pool.name")},
         acted_on=False,
         columns=(
             field("Node", "spec", "nodeName"),

@@ -20,6 +20,7 @@ __all__ = [
     "check_name_subdomain",
     "check_path_segment",
     "check_port_name",
+    "check_signer_name",
 ]
 
 #: Length of the random part of a generated name.
@@ -130,3 +131,16 @@ def check_env_name(name: str) -> str | None:
     if not _ENV.fullmatch(name):
         return "a valid environment variable name consists of printable ASCII characters other than '='"
     return None
+
+
+def check_signer_name(name: str) -> str | None:
+    """Check the name of a signer of certificates: ``example.com/signer-name``."""
+    if len(name) > 571:
+        return "must be no more than 571 characters"
+    domain, slash, path = name.partition("/")
+    if not slash or "/" in path:
+        return "must be a fully qualified domain and path of the form 'example.com/signer-name'"
+    if "." not in domain:
+        return "should be a domain with at least two segments separated by dots"
+    problems = (*map(check_name_label, domain.split(".")), *map(check_name_subdomain, (domain, *path.split("."))))
+    return next(filter(None, problems), None)

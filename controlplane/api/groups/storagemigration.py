@@ -1,0 +1,38 @@
+"""The kind of the group ``storagemigration.k8s.io``."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from controlplane.api.kind import Kind
+from controlplane.api.rules import migration_rules
+from controlplane.api.rules.conditions import true_conditions
+from controlplane.api.stored_columns import Values, at, text
+from controlplane.api.workloads import immutable_spec
+from controlplane.pb.k8s.storagemigration_v1_pb2 import StorageVersionMigration
+
+__all__ = ["KINDS"]
+
+
+def _resource(values: Values) -> str:
+    return ".".join(filter(None, (at(values, "spec", "resource", name) for name in ("resource", "group"))))
+
+
+def _state(values: Values) -> str:
+    reached = true_conditions(values)
+    return next((state for state in ("Succeeded", "Failed", "Running") if state in reached), "Unknown")
+
+
+KINDS: Final = (
+    Kind(
+        "storagemigration.k8s.io/v1", "StorageVersionMigration", "storageversionmigrations", (), False,
+        with_status=True, versioned_updates=True,
+        model=StorageVersionMigration, rules_read_json=True,
+        fill=migration_rules.fill,
+        validate=migration_rules.validate,
+        validate_update=immutable_spec(StorageVersionMigration),
+        ask_rules=migration_rules.validate_progress,
+        status_metadata=(),
+        columns=(text("Resource", _resource), text("Status", _state)),
+    ),
+)  # fmt: skip

@@ -1,0 +1,44 @@
+"""Read and validate the standard conditions in the status of an object. This module does no I/O and reads no clock."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from controlplane.api.field_errors import FieldErrors
+from controlplane.api.rules.names import check_label_key
+
+__all__ = ["conditions_of", "true_conditions", "validate_conditions"]
+
+_REASON: Final = re.compile(r"[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?")
+_REASON_MAX: Final = 1024
+_MESSAGE_MAX: Final = 32 * 1024
+
+
+def conditions_of(values: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the conditions of an object that is given as plain values. Malformed items are left out."""
+    status = values.get("status")
+    found = status.get("conditions") if isinstance(status, dict) else None
+    return [one for one in found if isinstance(one, dict)] if isinstance(found, list) else []
+
+
+def true_conditions(values: Mapping[str, Any]) -> list[str]:
+    """Return the types of the conditions whose status is True."""
+    return [str(one.get("type")) for one in conditions_of(values) if one.get("status") == "True"]
+
+
+def validate_conditions(values: Mapping[str, Any], faults: FieldErrors) -> None:
+    """Validate the conditions of an object that fits its schema."""
+    for index, one in enumerate(conditions_of(values)):
+        at, reason = f"status.conditions[{index}]", one.get("reason") or ""
+        faults.check(f"{at}.type", one.get("type"), check_label_key(one.get("type") or ""))
+        faults.one_of(f"{at}.status", one.get("status") or "", ("False", "True", "Unknown"))
+        faults.at_least(f"{at}.observedGeneration", one.get("observedGeneration") or 0, 0)
+        if len(reason) > _REASON_MAX:
+            faults.too_long(f"{at}.reason", _REASON_MAX)
+        elif not _REASON.fullmatch(reason):
+            why = "must start with a letter and consist of letters, digits, '_', ',' and ':' (e.g. 'MyReason')"
+            faults.invalid(f"{at}.reason", reason, why)
+        if len(one.get("message") or "") > _MESSAGE_MAX:
+            faults.too_long(f"{at}.message", _MESSAGE_MAX)

@@ -1,0 +1,149 @@
+"""ClusterTrustBundles and PodCertificateRequests follow the rules of Kubernetes."""
+
+from __future__ import annotations
+
+import base64
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from tests.unit.rest.test_server import Site
+
+GROUP = "certificates.k8s.io/v1"
+BUNDLES = f"/apis/{GROUP}/clustertrustbundles"
+REQUESTS = f"/apis/{GROUP}/namespaces/default/podcertificaterequests"
+KEY, OTHER_KEY = (ec.derive_private_key(number, ec.SECP256R1()) for number in (1, 2))
+START = datetime(2030, 1, 1, tzinfo=UTC)
+
+
+@pytest.fixture
+async def site():
+    async with Site() as site:
+        yield site
+
+
+def certificate(key: ec.EllipticCurvePrivateKey = KEY, *, ca: bool = True, hours: float = 2) -> str:
+    name = x509.Name.from_rfc4514_string("CN=test")
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, START, START + timedelta(hours=hours))
+    signed = builder.add_extension(x509.BasicConstraints(ca, None), critical=True).sign(key, hashes.SHA256())
+    return signed.public_bytes(Encoding.PEM).decode()
+
+
+def key_request(key: ec.EllipticCurvePrivateKey = KEY) -> bytes:
+    return x509.CertificateSigningRequestBuilder(x509.Name([])).sign(key, hashes.SHA256()).public_bytes(Encoding.DER)
+
+
+ANCHOR = certificate()
+
+
+def bundle(name: str = "roots", **spec: Any) -> dict[str, Any]:
+    head = {"apiVersion": GROUP, "kind": "ClusterTrustBundle", "metadata": {"name": name}}
+    return {**head, "spec": {"trustBundle": ANCHOR, **spec}}
+
+
+def request(der: bytes = key_request(), **spec: Any) -> dict[str, Any]:
+    owners = {f"{owner}{part}": "a" for owner in ("pod", "serviceAccount", "node") for part in ("Name", "UID")}
+    spec = {"signerName": "example.com/s", "stubPKCS10Request": base64.b64encode(der).decode(), **owners, **spec}
+    return {"apiVersion": GROUP, "kind": "PodCertificateRequest", "metadata": {"name": "r"}, "spec": spec}
+
+
+def outcome(*types: str) -> dict[str, Any]:
+    common = {"status": "True", "reason": "Decided", "lastTransitionTime": "2030-01-01T00:00:00Z"}
+    return {"conditions": [{"type": one, **common} for one in types]}
+
+
+def issued(**changes: Any) -> dict[str, Any]:
+    times = {"notBefore": "00", "beginRefreshAt": "01", "notAfter": "02"}
+    status = {name: f"2030-01-01T{hour}:00:00Z" for name, hour in times.items()}
+    return {**outcome("Issued"), "certificateChain": certificate(ca=False) + ANCHOR, **status, **changes}
+
+
+async def test_bundles_are_selected_by_their_signer_which_never_changes(site):
+    assert (await site.ask("POST", BUNDLES, bundle(trustBundle=f"a comment\n{ANCHOR}{certificate(OTHER_KEY)}")))[
+        0
+    ] == 201
+    _, made = await site.ask("POST", BUNDLES, bundle("example.com:s:1", signerName="example.com/s"))
+    _, found = await site.ask("GET", f"{BUNDLES}?fieldSelector=spec.signerName=example.com/s")
+    assert [one["metadata"]["name"] for one in found["items"]] == ["example.com:s:1"]
+    made["spec"]["signerName"] = "example.com/t"
+    status, refused = await site.ask("PUT", f"{BUNDLES}/example.com:s:1", made)
+    assert (status, "field is immutable" in refused["message"]) == (422, True)
+
+
+INVALID_BUNDLES = {
+    'must not have ":"': bundle("a:b"),
+    "must be named with prefix example.com:s:": bundle(signerName="example.com/s"),
+    "RFC 1123 subdomain": bundle("example.com:s:UPPER", signerName="example.com/s"),
+    "at least two segments": bundle("example:s:a", signerName="example/s"),
+    "at least one trust anchor": bundle(trustBundle="nothing"),
+    "duplicate trust anchor (indices [0 1])": bundle(trustBundle=ANCHOR * 2),
+    "entry 1 does not have the CA bit set": bundle(trustBundle=ANCHOR + certificate(ca=False)),
+    "bad block type: PRIVATE KEY": bundle(trustBundle=ANCHOR.replace("CERTIFICATE", "PRIVATE KEY")),
+    "has PEM block headers": bundle(trustBundle=ANCHOR.replace("-\n", "-\nName: value\n\n", 1)),
+    "does not parse as X.509": bundle(trustBundle=ANCHOR.replace("MII", "AAA", 1)),
+}
+
+
+@pytest.mark.parametrize("error", INVALID_BUNDLES)
+async def test_an_invalid_bundle_is_refused(site, error):
+    status, refused = await site.ask("POST", BUNDLES, INVALID_BUNDLES[error])
+    assert status == 422
+    assert error in refused["message"]
+
+
+INVALID_REQUESTS = {
+    "must be a valid PKCS#10 CSR": request(b"no request"),
+    "invalid signature": request(bytes(byte ^ (at == 0) for at, byte in enumerate(key_request()[::-1]))[::-1]),
+    "must use curve P256": request(key_request(ec.derive_private_key(1, ec.SECP256K1()))),
+    "spec.podUID: Invalid": request(podUID=""),
+    "spec.nodeName: Required": request(nodeName=None),
+    "[3600, 7862400]": request(maxExpirationSeconds=3599),
+    "[3600, 86400]": request(signerName="kubernetes.io/s", maxExpirationSeconds=86401),
+    "domain-prefixed": request(unverifiedUserAnnotations={"plain": "x"}),
+}
+
+
+@pytest.mark.parametrize("error", INVALID_REQUESTS)
+async def test_an_invalid_request_is_refused(site, error):
+    status, refused = await site.ask("POST", REQUESTS, INVALID_REQUESTS[error])
+    assert status == 422
+    assert error in refused["message"]
+
+
+@pytest.mark.parametrize("answer", [issued(), outcome("Denied"), outcome("Failed")])
+async def test_a_request_is_answered_once_and_its_spec_never_changes(site, answer):
+    _, made = await site.ask("POST", REQUESTS, request())
+    assert made["spec"]["maxExpirationSeconds"] == 86400
+    assert (await site.ask("PUT", f"{REQUESTS}/r", {**made, "spec": {**made["spec"], "podUID": "b"}}))[0] == 422
+    status, answered = await site.ask("PUT", f"{REQUESTS}/r/status", {**made, "status": answer})
+    assert status == 200, answered
+    assert (await site.ask("PUT", f"{REQUESTS}/r/status", answered))[0] == 200
+    assert (await site.ask("PUT", f"{REQUESTS}/r/status", {**answered, "status": {}}))[0] == 422
+    answered["metadata"]["labels"] = {"a": "b"}
+    assert (await site.ask("PUT", f"{REQUESTS}/r", answered))[0] == 200
+
+
+INVALID_ANSWERS = {
+    "at most one condition": outcome("Denied", "Failed"),
+    'Unsupported value: "Approved"': outcome("Approved"),
+    "must be empty unless": issued(**outcome("Denied")),
+    "at least one certificate": issued(certificateChain=""),
+    "not issued to the requested public key": issued(certificateChain=certificate(OTHER_KEY)),
+    "lifetime must be": issued(certificateChain=certificate(hours=25)),
+    "status.notAfter: Invalid": issued(notAfter="2030-01-01T03:00:00Z"),
+    "status.notBefore: Required": issued(notBefore=None),
+    "at least 10 minutes": issued(beginRefreshAt="2030-01-01T01:55:00Z"),
+}
+
+
+@pytest.mark.parametrize("error", INVALID_ANSWERS)
+async def test_an_invalid_answer_is_refused(site, error):
+    _, made = await site.ask("POST", REQUESTS, request())
+    status, refused = await site.ask("PUT", f"{REQUESTS}/r/status", {**made, "status": INVALID_ANSWERS[error]})
+    assert status == 422
+    assert error in refused["message"]
