@@ -9,6 +9,7 @@ import platform
 from collections.abc import Iterable
 from typing import Any, Final
 
+from controlplane.api.encoding.schema import kubernetes_version
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import Kind
 from controlplane.base import process
@@ -70,10 +71,13 @@ def release() -> dict[str, str]:
     """
     ours = process.version()
     machine = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
+    major, minor = kubernetes_version().split(".")
     return {
-        "major": "1",
-        "minor": "34",
-        "gitVersion": f"v1.34.0+quarterdeck.{ours.replace('+', '.')}",
+        "major": major,
+        "minor": minor,
+        "emulationMajor": major,
+        "emulationMinor": minor,
+        "gitVersion": f"v{major}.{minor}.0+quarterdeck.{ours.replace('+', '.')}",
         "gitCommit": ours.partition("+")[2],
         "gitTreeState": "archive",
         "buildDate": "1970-01-01T00:00:00Z",
