@@ -141,7 +141,14 @@ class Agent:
             events=self._events,
             host_ip=config.host_ip,
         )
-        self.pods = NodePods(self._layout, deps, self._ips, report=self._pod_changed, drop=self._pod_gone)
+        self.pods = NodePods(
+            self._layout,
+            deps,
+            self._ips,
+            report=self._pod_changed,
+            drop=self._pod_gone,
+            allocatable=lambda: resources_of(config),
+        )
         self._host_ports = HostPorts(
             config.host_ip,
             clock=clock,

@@ -7,7 +7,6 @@ a request. The pod's annotation ``quarterdeck.dev/open-files-max`` sets RLIMIT_N
 
 from __future__ import annotations
 
-import math
 import os
 from collections.abc import Callable, Mapping
 from typing import Final, Literal
@@ -19,7 +18,8 @@ from node.environment import ContainerConfigError, LocalPodInfo, build_env, conf
 from node.layout import Layout
 from node.pod_names import PodNames, hostname_of
 from node.pod_sources import NotNowError, PodSources, SharedSources
-from node.quantity import parse_quantity, round_up
+from node.quantity import parse_quantity
+from node.resize import ContainerSize
 from node.runtime.base import HOST_IMAGE, NO_SANDBOX, ContainerConfig, ContainerRuntimeError, CreateError
 from node.service_links import ServiceLinks
 from node.volumes import PodVolumes, mounts_of
@@ -92,15 +92,12 @@ class ContainerConfigs:
         if any("\0" in part for part in argv):
             raise ContainerConfigError("command and args cannot contain a NUL character")
         try:
-            memory = container.resources.limits["memory"].string if "memory" in container.resources.limits else "0"
             requests = container.resources.requests
             asks_cpu = "cpu" in requests and parse_quantity(requests["cpu"].string) > 0
             open_files = int(pod.metadata.annotations.get(OPEN_FILES_ANNOTATION, "0"))
-            memory_bytes = round_up(memory)
-            limits = container.resources.limits
-            cpu_millis = math.ceil(parse_quantity(limits["cpu"].string) * 1000) if "cpu" in limits else 0
         except ValueError as error:
             raise CreateError("CreateContainerError", f"resources: {error}") from error
+        size = ContainerSize.of(pod, container)
         return ContainerConfig(
             name=container.name,
             attempt=attempt,
@@ -115,8 +112,8 @@ class ContainerConfigs:
             stdin_once=container.stdinOnce,
             tty=container.tty,
             hostname=hostname_of(pod),
-            memory_bytes_max=memory_bytes,
-            cpu_millis_max=cpu_millis,
+            memory_bytes_max=size.limit("memory"),
+            cpu_millis_max=size.limit("cpu"),
             open_files_max=open_files,
             nice=0 if asks_cpu else _NICE_WITHOUT_REQUEST,
             stop_signal=container.lifecycle.stopSignal or "SIGTERM",

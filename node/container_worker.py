@@ -3,6 +3,7 @@
 - The worker starts a container only after a replica has confirmed that the pod belongs to this node. But it adopts a
   container that is already running.
 - If the image in the pod's object changes, the worker restarts the container, whatever its restart policy.
+- If the container's resources change, the worker resizes or restarts it, according to its resize policy.
 - The worker keeps the last two runs, so that the logs of the previous run can be read.
 
 The pod's worker cancels this worker when the pod ends.
@@ -23,6 +24,7 @@ from node.container_end import end_container
 from node.pod_scope import PodScope
 from node.pod_status import ContainerView
 from node.reconcile import grace_s_of
+from node.resize import ContainerSize
 from node.restart import RestartBackoff, policy_of, restarts
 from node.runtime.base import ContainerInfo, ContainerRuntimeError, ContainerState
 from node.supervision import supervise
@@ -33,6 +35,8 @@ log = logging.getLogger("quarterdeck.pods")
 
 #: The number of runs kept for each container, for ``logs --previous``.
 _RUNS_KEPT: Final = 2
+#: The pause before another attempt to resize a container.
+_RESIZE_RETRY_S: Final = 5.0
 
 
 class ContainerWorker:
@@ -63,8 +67,11 @@ class ContainerWorker:
         status = self._scope.pod.status
         statuses = (*status.initContainerStatuses, *status.containerStatuses)
         before = next((s for s in statuses if s.name == self.container.name), None)
+        view.size = self._allocated
         if runs[-1].state is not ContainerState.RUNNING or before is None:
             return False
+        if before.HasField("resources") and before.containerID.endswith(f"://{runs[-1].id}"):
+            view.size = ContainerSize(before.resources, status.resources)  # a resize may have been interrupted
         view.ready, view.started = before.ready, before.started
         return True
 
@@ -96,6 +103,10 @@ class ContainerWorker:
                 return
             await self._back_off(backoff, ended)
 
+    @property
+    def _allocated(self) -> ContainerSize:
+        return ContainerSize.of(self._scope.pod, self.container)
+
     async def _until_outdated(self, run: ContainerInfo) -> None:
         """Return when the container's image differs from that of a run. Runs of earlier releases may have no recorded
         image. Such a run counts as up to date."""
@@ -103,14 +114,50 @@ class ContainerWorker:
             self._redefined.clear()
             await self._redefined.wait()
 
-    async def _replace(self, run: ContainerInfo) -> None:
-        """Wait until the container's image has changed, and then end the run, so that the container is restarted."""
-        scope, name = self._scope, self.container.name
+    async def _follow_changes(self, run: ContainerInfo, *, may_be_replaced: bool) -> None:
+        """Apply changes of the container's definition to a run. If a change needs a restart, end the run."""
+        scope, view = self._scope, self.view
         await scope.confirmed.wait()
-        await self._until_outdated(run)
-        self._is_replaced = True
-        scope.event("Normal", "Killing", f"Container {name} definition changed, will be restarted")
-        await end_container(scope, self.container, run, grace_s_of(scope.pod))
+        while True:
+            self._redefined.clear()
+            if may_be_replaced and (why := self._why_restart(run)):
+                self._is_replaced = True
+                scope.event("Normal", "Killing", f"Container {self.container.name} {why}")
+                await end_container(scope, self.container, run, grace_s_of(scope.pod))
+                return
+            if view.size == self._allocated:
+                view.resize_error = ""
+                await self._redefined.wait()
+            elif not await self._resize(run):
+                await run_until_first(scope.deps.clock.sleep(_RESIZE_RETRY_S), self._until_redefined())
+
+    async def _until_redefined(self) -> None:
+        await self._redefined.wait()
+
+    def _why_restart(self, run: ContainerInfo) -> str:
+        """Return why a run must be replaced by a new one. Empty if it can continue."""
+        if run.image not in ("", self.container.image):
+            return "definition changed, will be restarted"
+        if self.view.size is not None and self.view.size.needs_restart(self.container, self._allocated):
+            return "resize requires restart"
+        return ""
+
+    async def _resize(self, run: ContainerInfo) -> bool:
+        """Give a run the allocated size. Return False if the runtime cannot do that now."""
+        scope, view, size = self._scope, self.view, self._allocated
+        try:
+            await scope.call("update_container", scope.deps.runtime.update_resources(run.id, size))
+        except ContainerRuntimeError as error:
+            message = f"cannot resize container {self.container.name}: {error}"
+            if not view.resize_error:
+                scope.event("Warning", "ResizeError", message)
+                view.resize_error = message
+                scope.changed()
+            return False
+        view.size, view.resize_error = size, ""
+        scope.event("Normal", "ResizeCompleted", f"Resized container {self.container.name}")
+        scope.changed()
+        return True
 
     async def _back_off(self, backoff: RestartBackoff, ended: ContainerInfo) -> None:
         scope, view, name = self._scope, self.view, self.container.name
@@ -142,15 +189,14 @@ class ContainerWorker:
         if current.state is not ContainerState.RUNNING:
             return current
         scope.changed()
-        replacing = asyncio.get_running_loop().create_task(self._replace(current)) if may_be_replaced else None
+        following = asyncio.create_task(self._follow_changes(current, may_be_replaced=may_be_replaced))
         try:
             view.current = await supervise(scope, self.container, view, current, new=new)
         finally:
-            if replacing is not None:
-                replacing.cancel()
-                (failed,) = await asyncio.gather(replacing, return_exceptions=True)
-                if isinstance(failed, Exception):
-                    log.error("container not replaced pod=%s name=%s", scope.uid, self.container.name, exc_info=failed)
+            following.cancel()
+            (failed,) = await asyncio.gather(following, return_exceptions=True)
+            if isinstance(failed, Exception):
+                log.error("container not updated pod=%s name=%s", scope.uid, self.container.name, exc_info=failed)
         view.ready = view.started = False
         scope.changed()
         return view.current
@@ -163,13 +209,14 @@ class ContainerWorker:
         attempt = view.restart_count + 1 if view.current is not None else 0
 
         async def create() -> None:
-            container = self.container
+            pod, container = scope.pod, self.container
             deps.runtime.check_image(container.image)
             await scope.make_sandbox()
-            config = replace(await deps.configs.make(scope.pod, container, scope.ip, attempt), tell=scope.tell)
+            config = replace(await deps.configs.make(pod, container, scope.ip, attempt), tell=scope.tell)
             created = await scope.call("create_container", deps.runtime.create_container(scope.uid, config))
             info = await scope.call("start_container", deps.runtime.start_container(created))
             view.current, view.restart_count = info, attempt
+            view.size, view.resize_error = ContainerSize.of(pod, container), ""
             view.ready = view.started = False
 
         await scope.until_done(create, [view], lambda: self.container.image)

@@ -55,7 +55,7 @@ class PodScope:
     """The state and the services that the workers of one pod's containers share.
 
     Attributes:
-        pod: the current object of the pod.
+        pod: the current object of the pod, with the allocated size.
         ip: the address of the pod.
         changed: is called when the status of the pod may have changed.
         make_sandbox: creates the pod's sandbox if it does not exist. It may have ended since the last container

@@ -1,8 +1,8 @@
 """Creates a pod's status from the states of its containers, by Kubernetes' rules for phase and conditions. The module
 has no side effects.
 
-The agent sets the conditions Initialized, ContainersReady and Ready, and copies all others. A condition keeps its
-transition time while its status stays the same.
+The agent sets the conditions Initialized, ContainersReady, Ready and those of a resize, and copies all others. A
+condition keeps its transition time while its status stays the same.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from controlplane.client.objects import of_pod, written
 from controlplane.pb.k8s.core_v1_pb2 import (
     Container,
     ContainerStateTerminated,
@@ -20,12 +21,15 @@ from controlplane.pb.k8s.core_v1_pb2 import (
     PodStatus,
 )
 from controlplane.pb.k8s.meta_v1_pb2 import Time
+from node.resize import ContainerSize
 from node.restart import ephemeral_containers, is_sidecar, policy_of, restarts
 from node.runtime.base import ContainerInfo, ContainerState
 
-__all__ = ["ContainerView", "PodState", "build_status", "time_of", "usual_waiting_reason"]
+__all__ = ["RESIZE_PENDING", "ContainerView", "PodState", "build_status", "time_of", "usual_waiting_reason"]
 
 _OUR_CONDITIONS: Final = ("Initialized", "ContainersReady", "Ready")
+RESIZE_PENDING: Final = "PodResizePending"
+_RESIZE_IN_PROGRESS: Final = "PodResizeInProgress"
 
 
 @dataclass(slots=True)
@@ -39,6 +43,8 @@ class ContainerView:
         ready: the result of the readiness probe while the container runs; True without a probe.
         started: the result of the startup probe while the container runs; True without a probe.
         waiting_reason, waiting_message: the reason why a container that should run does not run.
+        size: the actual size of the newest run.
+        resize_error: the reason why the running container cannot get its allocated size.
     """
 
     current: ContainerInfo | None = None
@@ -48,6 +54,8 @@ class ContainerView:
     started: bool = False
     waiting_reason: str = ""
     waiting_message: str = ""
+    size: ContainerSize | None = None
+    resize_error: str = ""
 
     @property
     def running(self) -> bool:
@@ -80,6 +88,8 @@ class PodState:
     failed_message: str = ""
     #: Whether the node, and not the pod, caused the end.
     disrupted: bool = False
+    #: The reason and the message of the condition PodResizePending; None: the desired size is allocated.
+    resize_pending: tuple[str, str] | None = None
 
 
 def time_of(wall_ms: int) -> Time:
@@ -91,6 +101,7 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
     """Return the status to report.
 
     Args:
+        pod: the pod with its allocated size.
         previous: the last status, for the transition times; None: there is none yet.
     """
     phase_before = (previous or pod.status).phase
@@ -119,8 +130,10 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
     old = {c.type: c for c in (previous or pod.status).conditions}
     for type_ in _OUR_CONDITIONS:
         status.conditions.append(_condition(type_, pod, view, status, old.get(type_), now_ms))
+    _report_resize(pod, view, status, old, now_ms)
     # Keep the conditions that other components set, such as PodScheduled and readiness gates.
-    status.conditions.extend(c for c in pod.status.conditions if c.type not in _OUR_CONDITIONS)
+    ours = (*_OUR_CONDITIONS, RESIZE_PENDING, _RESIZE_IN_PROGRESS)
+    status.conditions.extend(c for c in pod.status.conditions if c.type not in ours)
     if view.disrupted and not any(c.type == "DisruptionTarget" for c in status.conditions):
         before = old.get("DisruptionTarget")
         status.conditions.add(
@@ -131,6 +144,37 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
             lastTransitionTime=before.lastTransitionTime if before is not None else time_of(now_ms),
         )
     return status
+
+
+def _report_resize(pod: Pod, view: PodState, status: PodStatus, old: Mapping[str, PodCondition], now_ms: int) -> None:
+    """Add the conditions of a resize and the pod-level resources to a status."""
+    views = {**view.init, **view.main}
+    containers = (*pod.spec.initContainers, *pod.spec.containers)
+    behind = [views[c.name] for c in containers if _outdated_size(pod, c, views[c.name]) is not None]
+    if pod.spec.resources.requests or pod.spec.resources.limits:
+        status.resources.CopyFrom(next((one.size.of_pod for one in behind if one.size), pod.spec.resources))
+        for name, amount in of_pod(pod.spec, "requests", overhead=False).items():
+            status.allocatedResources[name].string = written(name, amount)
+    conditions = {}
+    if view.resize_pending is not None and status.phase not in ("Succeeded", "Failed"):
+        conditions[RESIZE_PENDING] = view.resize_pending
+    if behind:
+        errors = "; ".join(one.resize_error for one in behind if one.resize_error)
+        conditions[_RESIZE_IN_PROGRESS] = ("Error" if errors else "", errors)
+    for type_, (reason, message) in conditions.items():
+        status.conditions.add(
+            type=type_,
+            status="True",
+            reason=reason or None,
+            message=message or None,
+            observedGeneration=pod.metadata.generation,
+            lastTransitionTime=old[type_].lastTransitionTime if type_ in old else time_of(now_ms),
+        )
+
+
+def _outdated_size(pod: Pod, container: Container, view: ContainerView) -> ContainerSize | None:
+    """Return the size of a running container if it differs from the allocated size."""
+    return view.size if view.running and view.size != ContainerSize.of(pod, container) else None
 
 
 def _phase_of_ended_by_node(view: PodState, before: str) -> str:
@@ -235,6 +279,7 @@ def _ephemeral_container(pod: Pod, container: Container, view: ContainerView) ->
     status = _container(pod, container, view)
     status.ready = False
     status.ClearField("started")
+    status.ClearField("resources")
     return status
 
 
@@ -246,8 +291,12 @@ def _container(pod: Pod, container: Container, view: ContainerView) -> Container
         restartCount=view.restart_count,
         ready=view.running and view.started and view.ready,
         started=view.running and view.started,
+        allocatedResources=container.resources.requests,
     )
     if view.current is not None:
+        outdated = _outdated_size(pod, container, view)
+        status.resources.SetInParent()  # even without resources, because it tells the API that the node can resize
+        status.resources.MergeFrom(container.resources if outdated is None else outdated.own)
         status.containerID = _id(view.current)
         status.imageID = view.current.image_id
         status.image = view.current.image or container.image

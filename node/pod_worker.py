@@ -12,6 +12,8 @@ For an init container that is a sidecar, the worker only waits until it has star
 containers, in reverse order. Containers that already run when the worker begins are adopted, so that nothing is started
 twice.
 
+A new size in the pod's object takes effect only after the node has allocated it (:meth:`allocate`, and ``resize``).
+
 Ephemeral containers, which ``kubectl debug`` adds to a running pod, run once beside the others. They do not affect the
 pod's status.
 """
@@ -28,8 +30,9 @@ from node import metrics
 from node.container_end import end_container
 from node.container_worker import ContainerWorker
 from node.pod_scope import PodScope, WorkerDeps
-from node.pod_status import PodState, build_status, usual_waiting_reason
+from node.pod_status import RESIZE_PENDING, PodState, build_status, usual_waiting_reason
 from node.reconcile import LocalPod, grace_s_of
+from node.resize import Shortage, has_same_size, with_size_of
 from node.restart import ephemeral_containers, is_sidecar
 from node.runtime.base import ContainerInfo, ContainerState, SandboxConfig
 
@@ -60,6 +63,10 @@ class PodWorker:
         self, pod: Pod, *, ip: str, accepted_at_ms: int, deps: WorkerDeps, on_change: Callable[[str], None]
     ) -> None:
         self.uid = pod.metadata.uid
+        #: The pod's object as last assigned, with the desired size.
+        self.assigned = pod
+        pending = ((one.reason, one.message) for one in pod.status.conditions if one.type == RESIZE_PENDING)
+        self._resize_pending = next(pending, None)
         self._accepted_at_ms = accepted_at_ms
         self._deps = deps
         self._on_change = on_change
@@ -106,16 +113,38 @@ class PodWorker:
 
     def update(self, pod: Pod) -> None:
         """Handle a change of the pod's object. The images of containers, labels, the deletion time and conditions can
-        change, and ephemeral containers can be added."""
+        change, and ephemeral containers can be added. The pod keeps its allocated size."""
         deadline_s = self.pod.spec.activeDeadlineSeconds
-        self._scope.pod = pod
-        for container in (*pod.spec.initContainers, *pod.spec.containers):
-            if (worker := self._worker(container.name)) is not None:
-                worker.define(container)
+        self.assigned = pod
+        self._define(with_size_of(pod, self.pod))
         self._run_ephemeral()
         if pod.spec.activeDeadlineSeconds != deadline_s:
             self._watch_deadline()
         self._changed()
+
+    def allocate(self) -> None:
+        """Make the desired size the allocated size, because the node has room for it."""
+        if not has_same_size(self.assigned, self.pod):
+            self._scope.event("Normal", "ResizeStarted", "Pod resize started")
+        self._resize_pending = None
+        self._define(self.assigned)
+        self._changed()
+
+    def defer_resize(self, shortage: Shortage) -> bool:
+        """Report that the node has no room for the desired size. Return False if this was reported before."""
+        reason = "Infeasible" if shortage.is_permanent else "Deferred"
+        if self._resize_pending == (reason, shortage.message):
+            return False
+        self._resize_pending = (reason, shortage.message)
+        self._scope.event("Warning", f"Resize{reason}", shortage.message)
+        self._changed()
+        return True
+
+    def _define(self, pod: Pod) -> None:
+        self._scope.pod = pod
+        for container in (*pod.spec.initContainers, *pod.spec.containers):
+            if (worker := self._worker(container.name)) is not None:
+                worker.define(container)
 
     def stop(
         self, grace_s: float, *, failed_reason: str = "", failed_message: str = "", disrupted: bool = False
@@ -154,8 +183,13 @@ class PodWorker:
 
     @property
     def pod(self) -> Pod:
-        """The current object of the pod."""
+        """The current object of the pod, with the allocated size."""
         return self._scope.pod
+
+    @property
+    def awaits_allocation(self) -> bool:
+        """Whether the node must still decide about the desired size."""
+        return self._resize_pending is not None or self.assigned is not self.pod
 
     @property
     def ip(self) -> str:
@@ -163,7 +197,7 @@ class PodWorker:
 
     @property
     def observed(self) -> LocalPod:
-        return LocalPod(self.pod, self._stop.is_set(), self._grace_s, self._stopped.is_set())
+        return LocalPod(self.assigned, self._stop.is_set(), self._grace_s, self._stopped.is_set())
 
     @property
     def phase(self) -> str:
@@ -188,6 +222,7 @@ class PodWorker:
             failed_reason=self._failed[0],
             failed_message=self._failed[1],
             disrupted=self._disrupted,
+            resize_pending=self._resize_pending,
         )
         self._status = build_status(self.pod, view, self._status, self._deps.clock.wall_ms())
         return self._status

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -23,8 +23,9 @@ from node.memory_volumes import release_memory
 from node.pod_scope import WorkerDeps
 from node.pod_worker import PodWorker
 from node.podips import NoAddressError, PodIPs
-from node.pressure import why_refused
+from node.pressure import is_critical, why_refused
 from node.reconcile import DesiredPods, Forget, Start, Stop, Update, grace_s_of, reconcile
+from node.resize import find_shortage
 from node.runtime.base import ContainerRuntimeError, ContainerState
 from node.shutdown import shutdown_order
 from node.static_pods import StaticPods, is_static
@@ -54,6 +55,7 @@ class NodePods:
         deps: the services that workers use.
         report: receives the pods' statuses.
         drop: is called when a pod was removed and has no further reports.
+        allocatable: returns the node's allocatable resources by name.
     """
 
     def __init__(
@@ -64,12 +66,14 @@ class NodePods:
         *,
         report: Callable[[PodStatusReport], None],
         drop: Callable[[str], None],
+        allocatable: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         self._layout = layout
         self._deps = deps
         self._ips = ips
         self._report = report
         self._drop = drop
+        self._allocatable = allocatable
         self.desired = DesiredPods()
         self.workers: dict[str, PodWorker] = {}
         self._forgetting: dict[str, asyncio.Task[None]] = {}
@@ -153,6 +157,7 @@ class NodePods:
                         self.workers[uid].stop(grace_s)
                     case Forget(uid):
                         self._forget(uid)
+        self._allocate()
 
     async def run(self) -> None:
         """Repeat failed actions, until this call is cancelled."""
@@ -276,18 +281,39 @@ class NodePods:
             self._deps.events.event(pod, "Warning", "FailedCreatePodSandBox", message)
             self._wake.set()
             return
-        running = [one.pod for one in self.workers.values() if one.phase not in _OVER and not one.observed.stopping]
-        port = taken_port(pod, running)
+        reason, why_not = self._why_no_room(pod)
         self._begin(pod, ip, now_ms)
-        if port:  # the pod's author has chosen the node, so the scheduler has not checked this
-            message = (
-                f"Pod was rejected: Predicate NodePorts failed: host port {port} is used by another pod of the node"
-            )
-            self._deps.events.event(pod, "Warning", "NodePorts", message)
-            self.workers[uid].stop(0, failed_reason="NodePorts", failed_message=message)
+        if reason:
+            message = f"Pod was rejected: {why_not}"
+            self._deps.events.event(pod, "Warning", reason, message)
+            self.workers[uid].stop(0, failed_reason=reason, failed_message=message)
         elif why := why_refused(pod, self.pressures):
             self.evict(self.workers[uid], why)  # the pod has not run yet
         self.workers[uid].confirm()
+
+    def _why_no_room(self, pod: Pod) -> tuple[str, str]:
+        """Return the reason and the message with which a new pod is rejected. They are empty if the pod fits. If the
+        pod's author has chosen the node, no scheduler has checked this."""
+        running = [one.pod for one in self.workers.values() if one.phase not in _OVER and not one.observed.stopping]
+        if port := taken_port(pod, running):
+            return "NodePorts", f"Predicate NodePorts failed: host port {port} is used by another pod of the node"
+        was_placed = pod.status.HasField("startTime") or any(c.type == "PodScheduled" for c in pod.status.conditions)
+        if not was_placed and not is_critical(pod) and (shortage := find_shortage(pod, running, self._allocatable())):
+            return f"OutOf{shortage.resource}", shortage.message
+        return "", ""
+
+    def _allocate(self) -> None:
+        """Allocate the desired sizes for which the node has room. Pods with a high priority come first."""
+        waiting = [one for one in self.workers.values() if one.awaits_allocation and one.uid in self.desired.pods]
+        for worker in sorted(waiting, key=lambda one: -one.pod.spec.priority):
+            others = (one.pod for one in self.workers.values() if one is not worker and one.phase not in _OVER)
+            shortage = find_shortage(worker.assigned, others, self._allocatable(), worker.pod)
+            if shortage is None:
+                worker.allocate()
+                self._keep(worker, with_status=True)
+                asyncio.get_running_loop().call_soon(self._allocate)  # the pod may have made room for others
+            elif worker.defer_resize(shortage):
+                self._keep(worker, with_status=True)
 
     def _begin(self, pod: Pod, ip: str, accepted_at_ms: int) -> None:
         worker = PodWorker(pod, ip=ip, accepted_at_ms=accepted_at_ms, deps=self._deps, on_change=self._on_change)
@@ -300,11 +326,11 @@ class NodePods:
         worker.update(pod)
         self._keep(worker)
 
-    def _keep(self, worker: PodWorker) -> None:
-        """Save the object of a pod. If the node has ended the pod for good, also save its status, so that no other
-        agent runs the pod again."""
+    def _keep(self, worker: PodWorker, *, with_status: bool = False) -> None:
+        """Save the object of a pod with its allocated size. The next agent needs the current status, too, if it must
+        finish a resize, or if it must not run the pod again because the node has ended it."""
         pod, status = worker.pod, worker.status()
-        if status.phase == "Failed" and status.reason and not is_static(pod):
+        if with_status or (status.phase == "Failed" and status.reason and not is_static(pod)):
             pod = Pod(metadata=pod.metadata, spec=pod.spec, status=status)
         try:
             self._save(pod)
@@ -342,6 +368,8 @@ class NodePods:
         )
         if observed.stopped:
             asyncio.get_running_loop().call_soon(self.reconcile)
+        elif status.phase in _OVER:
+            asyncio.get_running_loop().call_soon(self._allocate)
 
     def _tell_mirrors(self) -> None:
         """Update the objects that represent static pods, and remove those without a static pod."""

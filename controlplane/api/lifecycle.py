@@ -17,6 +17,7 @@ from controlplane.api.ephemeral_containers import EPHEMERAL_CONTAINERS, with_eph
 from controlplane.api.errors import ApiError, ConflictError, FieldCause, InvalidError, bad_request
 from controlplane.api.field_errors import FieldErrors
 from controlplane.api.kind import Kind, Warn, invalid
+from controlplane.api.pod_resize import RESIZE, with_new_size
 from controlplane.api.rules.names import GENERATED_SUFFIX_CHARS, check_name_subdomain, check_path_segment
 from controlplane.api.rules.validation import validate_meta
 from controlplane.api.rules.validation_pod import forgive_stored
@@ -26,6 +27,7 @@ from controlplane.base.rand import Rand
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
+    "POD_PARTS",
     "PROTECTED_NAMESPACES",
     "begin_deletion",
     "conflict",
@@ -35,11 +37,14 @@ __all__ = [
     "is_gone",
     "keep_admitted",
     "merge_status",
+    "merge_subresource",
     "merge_update",
     "prepare_create",
     "tell_disruption",
 ]
 
+#: The subresources that change a part of a pod's spec, with the functions that compute the pod's next state.
+POD_PARTS: Final = {EPHEMERAL_CONTAINERS: with_ephemeral_containers, RESIZE: with_new_size}
 #: Namespaces that cannot be deleted.
 PROTECTED_NAMESPACES: Final = ("default", "kube-system")
 _FOREGROUND: Final = "foregroundDeletion"
@@ -168,6 +173,14 @@ def merge_status(kind: Kind, new: Any, old: Any, warn: Warn) -> Any:
     return merged
 
 
+def merge_subresource(kind: Kind, subresource: str, new: Any, old: Any, warn: Warn) -> Any:
+    """Compute the next state of ``old`` when a client writes ``new`` to the status or to one of :data:`POD_PARTS`.
+    Raises ApiError and its subclasses."""
+    if subresource in POD_PARTS:
+        return POD_PARTS[subresource](kind, new, old)
+    return merge_status(kind, new, old, warn)
+
+
 def _take_metadata(kind: Kind, merged: Any, new: Any, old: Any) -> None:
     """Copy the metadata fields that a write of the status may change."""
     changed = [name for name in kind.status_metadata if getattr(new.metadata, name) != getattr(old.metadata, name)]
@@ -200,10 +213,8 @@ def keep_admitted(kind: Kind, made: Any, shown: Any, old: Any, subresource: str,
         _check_text(kind, made)
         _keep_identity(kind, made, shown)
         _begin(kind, made)
-    elif subresource == "status":
-        made = merge_status(kind, made, old, warn)
-    elif subresource == EPHEMERAL_CONTAINERS:
-        made = with_ephemeral_containers(kind, made, old)
+    elif subresource == "status" or subresource in POD_PARTS:
+        made = merge_subresource(kind, subresource, made, old, warn)
     else:
         merge_update(kind, made, old)
     made.metadata.resourceVersion = shown.metadata.resourceVersion

@@ -23,6 +23,7 @@ from controlplane.api import metrics
 from controlplane.api.access.gate import VERBS, attributes_of
 from controlplane.api.access.node_access import check_node_request, check_pod_of_node, check_replaced_event
 from controlplane.api.errors import ApiError, FieldCause, bad_request
+from controlplane.api.lifecycle import POD_PARTS
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request, new_request_id
 from controlplane.api.rules.rbac import Attributes
@@ -368,7 +369,7 @@ def _operation(name: str, call: _Call, kind: Kind | None, message: Any) -> Attri
 def _subresource(call: _Call, message: Any) -> str:
     """Return the subresource of a call for metrics. Clients can send any name, so unknown names share one label."""
     part: str = call.subresource or getattr(message, "subresource", "")
-    return part if part in ("", "status", "binding", "eviction", "token", "ephemeralcontainers") else "unknown"
+    return part if part in ("", "status", "binding", "eviction", "token", *POD_PARTS) else "unknown"
 
 
 @contextmanager

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.rules.pod_amounts import Amounts, amounts, of_pod
+from controlplane.api.rules.pod_amounts import Amounts, amounts, of_pod, written
 from controlplane.client.interface import K8sObject
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
@@ -26,6 +26,7 @@ __all__ = [
     "queue_key",
     "split_key",
     "state_taint",
+    "written",
 ]
 
 #: A taint as (key, value, effect).

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from controlplane.api.encoding.unstructured import fields_of
+from controlplane.api.rules.pod_amounts import counted_spec, may_be_resized, of_pod
 from controlplane.api.rules.quota_rules import counted_resource, set_used, usage
 from controlplane.client.interface import NotFoundError
 from controlplane.client.kinds import KindInfo, info_of
@@ -57,10 +58,10 @@ class ResourceQuotaController(Controller):
             self.enqueue(queue_key(new))
 
     def _gone(self, old: Any, new: Any) -> None:
-        """Recount after an object was deleted or a pod finished. Other changes do not reduce the usage."""
+        """Recount after an object was deleted, or a pod finished or was resized. Other changes keep the usage."""
         if old is None or not self._with_quota[old.metadata.namespace]:
             return
-        if new is not None and not (isinstance(new, Pod) and pod_is_finished(new) and not pod_is_finished(old)):
+        if new is not None and not (isinstance(new, Pod) and _usage_differs(old, new)):
             return
         for quota in self._quotas.list():
             if quota.metadata.namespace == old.metadata.namespace:
@@ -98,3 +99,12 @@ class ResourceQuotaController(Controller):
             if resource == ".".join(filter(None, (row.resource.partition(".")[0], group))):
                 return row
         return None
+
+
+def _usage_differs(old: Pod, new: Pod) -> bool:
+    if pod_is_finished(new):
+        return not pod_is_finished(old)
+    if not may_be_resized(new):
+        return False
+    before, now = counted_spec(old), counted_spec(new)
+    return any(of_pod(before, part) != of_pod(now, part) for part in ("requests", "limits"))

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 
 from controlplane.api.encoding.quantity import QuantityError, to_nano
+from controlplane.api.rules.pod_amounts import counted_spec
 from controlplane.pb.k8s.core_v1_pb2 import Container, Node, Pod
 from controlplane.pb.k8s.resource_pb2 import Quantity
 
@@ -64,14 +65,16 @@ def pod_requests(pod: Pod) -> dict[str, int]:
     """The requests of a pod at its peak.
 
     This is the larger of two sums: all containers and sidecars, or an init container and the sidecars started before
-    it. Requests at the pod level replace this amount. The pod overhead is added at the end.
+    it. Requests at the pod level replace this amount. The pod overhead is added at the end. During a resize,
+    the larger size counts.
     """
+    spec = counted_spec(pod)
     total: dict[str, int] = {}
-    for container in pod.spec.containers:
+    for container in spec.containers:
         _add(total, _container_requests(container))
     sidecars: dict[str, int] = {}
     peak: dict[str, int] = {}
-    for container in pod.spec.initContainers:
+    for container in spec.initContainers:
         asked = _container_requests(container)
         if container.restartPolicy == "Always":
             _add(total, asked)
@@ -83,9 +86,9 @@ def pod_requests(pod: Pod) -> dict[str, int]:
             peak[name] = max(peak.get(name, 0), amount)
     for name, amount in peak.items():
         total[name] = max(total.get(name, 0), amount)
-    if pod.spec.HasField("resources"):
-        total.update(_amounts(pod.spec.resources.requests))
-    _add(total, _amounts(pod.spec.overhead))
+    if spec.HasField("resources"):
+        total.update(_amounts(spec.resources.requests))
+    _add(total, _amounts(spec.overhead))
     return total
 
 

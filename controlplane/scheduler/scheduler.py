@@ -16,6 +16,7 @@ import dataclasses
 import logging
 from collections.abc import Sequence
 
+from controlplane.api.rules.pod_amounts import may_be_resized
 from controlplane.base import failpoints
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.rand import Rand
@@ -31,6 +32,7 @@ from controlplane.scheduler import metrics
 from controlplane.scheduler.plan import Candidate, Failure, Placement, Strategy, mark_of, plan
 from controlplane.scheduler.preemptor import Preemptor
 from controlplane.scheduler.queue import QueuedPod, SchedulingQueue
+from controlplane.scheduler.resources import pod_requests
 from controlplane.scheduler.table import NodeTable
 from controlplane.scheduler.volumes import PodClaims
 
@@ -190,12 +192,13 @@ class Scheduler:
             self._queue.remove(uid)
             self._preemptor.forget(uid)
             self._gated.discard(uid)
-            alike = old is not None and _counts_alike(old, new)
+            resized = old is not None and may_be_resized(new) and pod_requests(old) != pod_requests(new)
+            alike = old is not None and not resized and _counts_alike(old, new)
             if not (alike and self._table.home_of(uid) == new.spec.nodeName):
                 # Otherwise only its status changed, or this confirms the binding of an assumed pod.
                 self._table.set_pod(new)
             if not (alike and old is not None and old.spec.nodeName):
-                self._retry_unschedulable("AssignedPodAdd" if alike else "AssignedPodUpdate", only_related=True)
+                self._retry_unschedulable("AssignedPodAdd" if alike else "AssignedPodUpdate", only_related=not resized)
         elif new.metadata.HasField("deletionTimestamp"):
             self._forget(new)
         elif (new.spec.schedulerName or DEFAULT_SCHEDULER) == self._name:

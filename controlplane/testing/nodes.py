@@ -100,7 +100,9 @@ class SimulatedNode:
             host_ip=_ADDRESS,
         )
         self._ips = PodIPs(layout.root / "podips.json")
-        self._pods = NodePods(layout, deps, self._ips, report=self._report, drop=self._outbox.drop)
+        self._pods = NodePods(
+            layout, deps, self._ips, report=self._report, drop=self._outbox.drop, allocatable=lambda: _CAPACITY
+        )
         self._volumes = PersistentVolumes(layout, clock)
         self.server = AgentServer(self._pods, self.runtime, clock, volumes=self._volumes)
 

@@ -17,6 +17,7 @@ from controlplane.base.clock import Clock, run_until_first
 from controlplane.pb.k8s.core_v1_pb2 import Container, HTTPGetAction, Pod, Probe
 from node.layout import Layout
 from node.probes import ProbeResult, ProbeTarget
+from node.resize import ContainerSize
 from node.restart import is_sidecar
 from node.runtime.base import (
     Command,
@@ -201,6 +202,8 @@ class SimulatedRuntime:
 
     async def stop_container(self, container_id: str, grace_s: float) -> None:
         self.end(container_id, _TERMINATED if grace_s > 0 else _KILLED)
+
+    async def update_resources(self, container_id: str, size: ContainerSize) -> None: ...
 
     async def remove_container(self, container_id: str) -> None:
         play = self._plays.pop(container_id, None)

@@ -17,6 +17,7 @@ from typing import Final, Protocol
 
 from controlplane.base.errors import QuarterdeckError
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
+from node.resize import ContainerSize
 
 __all__ = [
     "HOST_IMAGE",
@@ -305,6 +306,10 @@ class Runtime(Protocol):
 
     async def stop_container(self, container_id: str, grace_s: float) -> None:
         """Ask a container to end, and kill it after ``grace_s`` seconds. Wait until all its processes have ended."""
+        ...
+
+    async def update_resources(self, container_id: str, size: ContainerSize) -> None:
+        """Change the requests and limits of a running container. A memory limit below the memory in use is refused."""
         ...
 
     async def remove_container(self, container_id: str) -> None:

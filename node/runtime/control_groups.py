@@ -45,10 +45,14 @@ class ControlGroups:
         return None
 
     def hold(self, container_id: str, pid: int, bytes_max: int) -> Path:
-        """Create a group with a memory limit, and move a process and its descendants into it. Raises OSError."""
+        """Set or change the memory limit of a process and its descendants. Return their group. Raises OSError."""
         group = self._parent / f"quarterdeck-{container_id}"
-        group.mkdir()
+        is_new = not group.exists()
+        group.mkdir(exist_ok=True)
         try:
+            if not is_new and not self._unified:
+                with contextlib.suppress(OSError):  # the kernel refuses a memory limit above the limit with swap
+                    (group / "memory.memsw.limit_in_bytes").write_text("-1")
             (group / ("memory.max" if self._unified else "memory.limit_in_bytes")).write_text(str(bytes_max))
             with contextlib.suppress(OSError):  # some kernels do not account for swap
                 if self._unified:
@@ -57,9 +61,11 @@ class ControlGroups:
                     (group / "memory.memsw.limit_in_bytes").write_text(str(bytes_max))
             if self._unified:
                 (group / "memory.oom.group").write_text("1")
-            join(group, pid)
+            if is_new:
+                join(group, pid)
         except OSError:
-            group.rmdir()
+            if is_new:
+                group.rmdir()
             raise
         return group
 

@@ -8,12 +8,15 @@ are no longer descendants.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-__all__ = ["used_bytes", "used_shares"]
+from node.runtime.base import ContainerRuntimeError
+
+__all__ = ["check_limit", "used_bytes", "used_shares"]
 
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
@@ -41,6 +44,17 @@ def used_shares(limits: Mapping[int, int], beside: Mapping[int, Iterable[int]] |
                 used = sum(map(used_bytes, family))
         shares[pid] = used / bytes_max
     return shares
+
+
+async def check_limit(pid: int, bytes_max: int) -> None:
+    """Check that a new memory limit would not kill a running container. ``pid`` is its first process.
+
+    Raises:
+        ContainerRuntimeError: the container uses more memory than the limit.
+    """
+    if pid and bytes_max and (share := (await asyncio.to_thread(used_shares, {pid: bytes_max}))[pid]) > 1:
+        why = f"the memory limit of {bytes_max} bytes is below the current usage of {int(share * bytes_max)} bytes"
+        raise ContainerRuntimeError("ResizeError", why)
 
 
 def _children() -> Mapping[int, Sequence[int]]:

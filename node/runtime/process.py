@@ -42,6 +42,7 @@ from node.images.container import of_image
 from node.images.store import ImageStore
 from node.images.unpack import resolve_inside
 from node.layout import Layout, read_json, write_json
+from node.resize import ContainerSize
 from node.runtime import control_groups, kernel, memory, procs
 from node.runtime.base import (
     HOST_IMAGE,
@@ -477,6 +478,28 @@ class ProcessRuntime:
         while self._signal(run, signal.SIGKILL) and not await wait_event(run.ended, self._clock, _KILL_WAIT_S):
             log.warning("does not die pod=%s container=%s pid=%d", run.record.pod_uid, run.record.name, run.record.pid)
         await run.ended.wait()
+
+    async def update_resources(self, container_id: str, size: ContainerSize) -> None:
+        run, bytes_max, millis_max = self._run(container_id), size.limit("memory"), size.limit("cpu")
+        if bytes_max != run.record.memory_bytes_max:
+            await memory.check_limit(run.record.pid, bytes_max)
+        record = run.record
+        if run.pidfd < 0:
+            return  # the run has ended, so its PID may belong to another process
+        try:
+            if self._memory_groups is not None and record.memory_group:
+                self._memory_groups.hold(record.id, record.pid, bytes_max)
+            if self._cpu_groups is not None and record.cpu_group:
+                self._cpu_groups.slow_down(record.id, record.pid, millis_max)
+            run.record = dataclasses.replace(
+                record,
+                memory_bytes_max=bytes_max,
+                memory_group=record.memory_group or self._memory_group(record.id, record.pid, bytes_max),
+                cpu_group=record.cpu_group or self._cpu_group(record.id, record.pid, millis_max),
+            )
+            self._save(run)
+        except OSError as error:
+            raise ContainerRuntimeError("ResizeError", str(error)) from error
 
     async def remove_container(self, container_id: str) -> None:
         run = self._run(container_id)

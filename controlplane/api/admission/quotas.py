@@ -70,7 +70,7 @@ class NamespaceLimits:
             complete_pod(pod, [one for one, _ in ranges])
 
     async def check(self, kind: Kind, obj: Any) -> None:
-        """Check a new object, or a claim that grows, against the LimitRanges. Raises ApiError: Forbidden."""
+        """Check a new or resized object against the LimitRanges. Raises ApiError: Forbidden."""
         if kind.qualified not in ("pods", "persistentvolumeclaims"):
             return
         ranges = await self._all(self._ranges, LimitRange, obj.metadata.namespace)

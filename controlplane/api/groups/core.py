@@ -154,6 +154,7 @@ KINDS: Final = (
         status_metadata=("labels", "annotations", "finalizers"),
         subresources=(
             Subresource("ephemeralcontainers", ("get", "patch", "update")),
+            Subresource("resize", ("get", "patch", "update")),
             Subresource("binding", ("create",), kind="Binding"),
             Subresource("eviction", ("create",), "policy/v1", "Eviction"),
             Subresource("log", ("get",)),

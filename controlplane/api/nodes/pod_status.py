@@ -25,6 +25,8 @@ log = logging.getLogger("quarterdeck.sessions")
 #: Number of concurrent writes for one batch. They share a log entry anyway, and more would slow down other clients.
 _PARALLEL: Final = 32
 _RETRY_S: Final = 0.1
+#: Conditions that a pod has only while its agent reports them.
+_REMOVED_BY_AGENTS: Final = ("PodResizePending", "PodResizeInProgress")
 
 
 class PodStatusWriter:
@@ -113,7 +115,7 @@ def merged_status(stored: core_v1_pb2.PodStatus, reported: core_v1_pb2.PodStatus
     class, the nominated node and the start time."""
     status = core_v1_pb2.PodStatus()
     status.CopyFrom(reported)
-    spoken_of = {condition.type for condition in reported.conditions}
+    spoken_of = {*_REMOVED_BY_AGENTS, *(condition.type for condition in reported.conditions)}
     status.conditions.extend(c for c in stored.conditions if c.type not in spoken_of)
     if stored.HasField("qosClass"):
         status.qosClass = stored.qosClass

@@ -16,7 +16,7 @@ from controlplane.api.encoding.documents import load_yaml_documents
 from controlplane.api.encoding.schema import Schema, published
 from controlplane.api.ephemeral_containers import EPHEMERAL_CONTAINERS
 from controlplane.api.errors import ApiError, bad_request
-from controlplane.api.lifecycle import conflict
+from controlplane.api.lifecycle import POD_PARTS, conflict
 from controlplane.api.patches.codec import as_answered, decode, fields_from_dict, load_json, to_dict
 from controlplane.api.patches.managed_fields import (
     APPLY,
@@ -30,6 +30,7 @@ from controlplane.api.patches.managed_fields import (
 from controlplane.api.patches.patch import json_patch, merge_patch, three_way_merge
 from controlplane.api.patches.server_side_apply import FIELDS_MAX, LAST_APPLIED, server_side_apply
 from controlplane.api.patches.strategic import strategic_merge
+from controlplane.api.pod_resize import RESIZE, applied_sizes
 from controlplane.api.registry import Kind
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.errors import Code
@@ -43,6 +44,7 @@ _REMEMBERED_BYTES_MAX: Final = ANNOTATIONS_BYTES_MAX // 2
 #: Limit for the name of a field manager in ``metadata.managedFields``.
 _MANAGER_BYTES_MAX: Final = 128
 _NAMELESS: Final = "quarterdeck"
+_IDENTITY: Final = ("name", "namespace", "resourceVersion", "uid")
 #: Fields that only the server sets. They are ignored in a manifest, because it may be a copy of a stored object.
 _SERVER_SET: Final = (
     "creationTimestamp", "deletionGracePeriodSeconds", "deletionTimestamp", "generation", "managedFields",
@@ -105,7 +107,7 @@ def _parted(obj: Any, names: Container[str]) -> tuple[Any, Any]:
 
 def check_subresource(request: api_pb2.PatchRequest) -> None:
     """Raise ApiError if the requested subresource cannot be patched."""
-    supported = ("", "status", *([EPHEMERAL_CONTAINERS] if request.resource == "pods" else []))
+    supported = ("", "status", *(POD_PARTS if request.resource == "pods" else ()))
     if request.subresource not in supported:
         texts = " and ".join(f'"{name}"' for name in supported)
         raise bad_request(f'subresource: Unsupported value: "{request.subresource}": supported values: {texts}')
@@ -205,8 +207,11 @@ def _configuration(kind: Kind, request: api_pb2.PatchRequest, warnings: RequestW
     for name in _SERVER_SET:
         if name not in ("resourceVersion", "uid"):  # resource version and uid are preconditions of the request
             meta.pop(name, None)
-    if request.subresource:
-        taken = ("name", "namespace", "resourceVersion", "uid", *kind.status_metadata)
+    if request.subresource == RESIZE:
+        meta = {name: value for name, value in meta.items() if name in _IDENTITY}
+        config = {"apiVersion": kind.api_version, "kind": kind.kind, "spec": applied_sizes(config.get("spec") or {})}
+    elif request.subresource:
+        taken = (*_IDENTITY, *kind.status_metadata)
         meta = {name: value for name, value in meta.items() if name in taken}
         config = {name: value for name, value in config.items() if name in ("apiVersion", "kind", "status")}
     else:

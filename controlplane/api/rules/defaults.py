@@ -54,6 +54,8 @@ __all__ = [
     "default_replica_set",
     "default_service",
     "externally_accessible",
+    "fill_pod_requests",
+    "fill_requests",
     "has_health_check",
     "probes_of",
     "qos_class",
@@ -86,20 +88,20 @@ def default_pod(pod: Pod) -> None:
     """Fill in the defaults of a pod. Its requests default to its limits. Some defaults apply only when the pod is
     created."""
     default_pod_spec(pod.spec)
-    _fill_requests(pod.spec)
+    fill_requests(pod.spec)
     if pod.status.phase:  # the other defaults must not change a stored pod
         return
     if not pod.spec.HasField("enableServiceLinks"):
         pod.spec.enableServiceLinks = True
     _add_tolerations(pod.spec)
-    _fill_pod_requests(pod.spec)
+    fill_pod_requests(pod.spec)
     for port in _host_ports(pod.spec):
         port.hostPort = port.hostPort or port.containerPort
     for term in _pod_terms(pod.spec.affinity):
         _resolve_label_keys(term, pod.metadata.labels)
 
 
-def _fill_pod_requests(spec: PodSpec) -> None:
+def fill_pod_requests(spec: PodSpec) -> None:
     """Fill in the pod-level requests of a pod that has pod-level resources. They default to the sum of the containers'
     requests, or else to the pod-level limits."""
     own = spec.resources
@@ -422,7 +424,7 @@ def _containers(spec: PodSpec) -> tuple[Container, ...]:
     return (*spec.initContainers, *spec.containers)
 
 
-def _fill_requests(spec: PodSpec) -> None:
+def fill_requests(spec: PodSpec) -> None:
     """Set missing requests to the limits."""
     for container in _containers(spec):
         for name, limit in container.resources.limits.items():

@@ -44,7 +44,6 @@ IGNORED_FIELDS: Final[dict[str, dict[str, Any]]] = {
         "windowsOptions": None,
     },
     f"{_CORE}Container": {
-        "resizePolicy": None,
         "terminationMessagePath": "/dev/termination-log",
         "terminationMessagePolicy": "File",
     },

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from controlplane.api.encoding.quantity import QuantityError, canonical, to_nano
-from controlplane.pb.k8s.core_v1_pb2 import PodSpec
+from controlplane.pb.k8s.core_v1_pb2 import Pod, PodSpec, ResourceRequirements
 from controlplane.pb.k8s.resource_pb2 import Quantity
 
-__all__ = ["Amounts", "amounts", "is_of_pods", "of_containers", "of_pod", "written"]
+__all__ = ["Amounts", "amounts", "counted_spec", "is_of_pods", "may_be_resized", "of_containers", "of_pod", "written"]
 
 #: Amounts by resource, in billionths of its unit.
 Amounts = dict[str, int]
@@ -31,6 +31,50 @@ def amounts(quantities: Mapping[str, Quantity]) -> Amounts:
 def is_of_pods(name: str) -> bool:
     """Whether a pod can have pod-level requests and limits of a resource."""
     return name in ("cpu", "memory") or name.startswith("hugepages-")
+
+
+def may_be_resized(pod: Pod) -> bool:
+    """Whether a pod may have had another size. This quick check is false for most pods."""
+    return pod.metadata.generation > 1
+
+
+def counted_spec(pod: Pod) -> PodSpec:
+    """The spec of a pod with the resources that count for its node and its quotas.
+
+    During a resize, each amount is the largest of the desired, the allocated and the actual one. A desired size that
+    the node has found infeasible does not count.
+    """
+    if not may_be_resized(pod):
+        return pod.spec
+    spec, status = PodSpec(), pod.status
+    spec.CopyFrom(pod.spec)
+    infeasible = any(
+        (one.type, one.reason, one.observedGeneration) == ("PodResizePending", "Infeasible", pod.metadata.generation)
+        for one in status.conditions
+    )
+    reported = {one.name: one for one in (*status.initContainerStatuses, *status.containerStatuses)}
+    for container in (*spec.initContainers, *spec.containers):
+        if container.name in reported:
+            _count_reported(container.resources, reported[container.name], replace=infeasible)
+    if spec.HasField("resources"):
+        _count_reported(spec.resources, status, replace=infeasible)
+    return spec
+
+
+def _count_reported(resources: ResourceRequirements, status: Any, *, replace: bool) -> None:
+    """Raise resources to the amounts in the status of their container or pod. With ``replace``, only the status
+    counts."""
+    if replace and (status.HasField("resources") or status.allocatedResources):
+        resources.Clear()
+    for counted, reported in (
+        (resources.requests, status.allocatedResources),
+        (resources.requests, status.resources.requests),
+        (resources.limits, status.resources.limits),
+    ):
+        before = amounts(counted)
+        for name, amount in amounts(reported).items():
+            if amount > before.get(name, -1):
+                counted[name].CopyFrom(reported[name])
 
 
 def of_pod(spec: PodSpec, part: str, *, overhead: bool = True) -> Amounts:

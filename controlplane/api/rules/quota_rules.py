@@ -8,7 +8,7 @@ from typing import Any, Final
 from controlplane.api.encoding.quantity import QuantityError, to_nano
 from controlplane.api.field_errors import FieldErrors
 from controlplane.api.rules.defaults import qos_class
-from controlplane.api.rules.pod_amounts import Amounts, amounts, of_pod, written
+from controlplane.api.rules.pod_amounts import Amounts, amounts, counted_spec, of_pod, written
 from controlplane.pb.k8s.core_v1_pb2 import Pod, ResourceQuota, ScopedResourceSelectorRequirement
 
 __all__ = [
@@ -88,11 +88,12 @@ def usage(quota: ResourceQuota, resource: str, obj: Any) -> Amounts:
         return {}
     taken: Amounts = {"count/pods": _ONE}
     if obj.status.phase not in ("Succeeded", "Failed"):
-        requests = of_pod(obj.spec, "requests")
+        spec = counted_spec(obj)
+        requests = of_pod(spec, "requests")
         taken["pods"] = _ONE
         taken |= {name: amount for name, amount in requests.items() if name in _PLAIN}
         taken |= {f"requests.{name}": amount for name, amount in requests.items()}
-        taken |= {f"limits.{name}": amount for name, amount in of_pod(obj.spec, "limits").items()}
+        taken |= {f"limits.{name}": amount for name, amount in of_pod(spec, "limits").items()}
     return {name: taken.get(name, 0) for name in hard}
 
 
@@ -166,6 +167,8 @@ def _unsaid(pod: Pod, taken: Amounts) -> str:
             continue
         part = "limits" if name.startswith("limits.") else "requests"
         resource = name.rpartition(".")[2]
+        if resource in getattr(pod.spec.resources, part):
+            continue
         containers = (*pod.spec.containers, *pod.spec.initContainers)
         lacking = sorted({one.name for one in containers if resource not in getattr(one.resources, part)})
         if lacking:

@@ -29,7 +29,7 @@ from controlplane.pb.k8s.core_v1_pb2 import (
 )
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
-__all__ = ["is_made_by_controller", "unserved", "validate_served"]
+__all__ = ["is_made_by_controller", "unserved", "validate_pod_resources", "validate_served"]
 
 _ID_MAX = (1 << 31) - 1
 #: The object fields that a file of a downwardAPI volume may contain.
@@ -64,7 +64,7 @@ def validate_served(spec: PodSpec, path: str, faults: FieldErrors) -> None:
                     faults.check(at, source.prefix, check_env_name(source.prefix))
     _check_host_ports(spec, path, faults)
     _check_sysctls(spec.securityContext, f"{path}.securityContext.sysctls", faults)
-    _check_whole(spec, f"{path}.resources", faults)
+    validate_pod_resources(spec, f"{path}.resources", faults)
 
 
 def _check_mount_paths(container: Container, path: str, faults: FieldErrors) -> None:
@@ -102,7 +102,7 @@ def _check_sysctls(context: PodSecurityContext, path: str, faults: FieldErrors) 
         names.add(sysctl.name)
 
 
-def _check_whole(spec: PodSpec, path: str, faults: FieldErrors) -> None:
+def validate_pod_resources(spec: PodSpec, path: str, faults: FieldErrors) -> None:
     """Validate pod-level requests and limits, also against those of the containers."""
     limits, requests = amounts(spec.resources.limits), amounts(spec.resources.requests)
     for part, found in (("limits", limits), ("requests", requests)):

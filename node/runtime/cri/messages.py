@@ -12,10 +12,10 @@ from typing import Final, Literal
 
 from controlplane.client.objects import Amounts, amounts, of_pod
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
-from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, SeccompProfile
+from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, ResourceRequirements, SeccompProfile
 from node.pod_names import hostname_of
-from node.quantity import parse_quantity, round_up
 from node.reconcile import grace_s_of
+from node.resize import ContainerSize
 from node.restart import ephemeral_containers
 from node.runtime.base import ContainerConfig, ContainerRuntimeError
 
@@ -26,6 +26,7 @@ __all__ = [
     "TERMINAL_ANNOTATION",
     "check_user",
     "container_config",
+    "group_settings",
     "oom_score_adj",
     "resources_of",
     "sandbox_config",
@@ -86,8 +87,8 @@ def sandbox_config(
     )
     if spec.runtimeClassName:  # a handler with virtual machines derives the size of the machine from this
         requests, limits = (of_pod(spec, part, overhead=False) for part in ("requests", "limits"))
-        linux.resources.CopyFrom(_resources_together(pod, requests, limits))
-        linux.overhead.CopyFrom(_resources_together(pod, amounts(spec.overhead), amounts(spec.overhead)))
+        linux.resources.CopyFrom(_resources_together(requests, limits))
+        linux.overhead.CopyFrom(_resources_together(amounts(spec.overhead), amounts(spec.overhead)))
     return cri.PodSandboxConfig(
         metadata=cri.PodSandboxMetadata(name=meta.name, uid=meta.uid, namespace=meta.namespace, attempt=attempt),
         hostname=hostname_of(pod),
@@ -163,35 +164,33 @@ def container_config(
 
 
 def resources_of(pod: Pod, container: Container, memory_bytes: int) -> cri.LinuxContainerResources:
-    """Return the requests and limits of a container in the kernel's units."""
-    limits, requests = container.resources.limits, container.resources.requests
-
-    def amount(of: Mapping[str, object], name: str) -> str:
-        return str(getattr(of[name], "string", "")) if name in of else ""
-
-    asked = amount(requests, "cpu") or amount(limits, "cpu") or "0"
-    shares = int(parse_quantity(asked) * 1024)
-    resources = cri.LinuxContainerResources(
-        cpu_shares=min(max(shares, _CPU_SHARES_MIN), _CPU_SHARES_MAX),
-        memory_limit_in_bytes=round_up(amount(limits, "memory") or "0"),
-        oom_score_adj=oom_score_adj(pod, round_up(amount(requests, "memory") or "0"), memory_bytes),
-    )
-    cpu_max = parse_quantity(amount(limits, "cpu") or "0")
-    if cpu_max > 0:
-        resources.cpu_period = _CPU_PERIOD_US
-        resources.cpu_quota = max(int(cpu_max * _CPU_PERIOD_US), _CPU_QUOTA_US_MIN)
+    """Return the resources of a new container. ``memory_bytes`` is the memory of the machine."""
+    resources = group_settings(ContainerSize.of(pod, container))
+    asked_bytes = amounts(container.resources.requests).get("memory", 0) // 10**9
+    resources.oom_score_adj = oom_score_adj(pod, asked_bytes, memory_bytes)
     return resources
 
 
-def _resources_together(pod: Pod, requests: Amounts, limits: Amounts) -> cri.LinuxContainerResources:
+def group_settings(size: ContainerSize) -> cri.LinuxContainerResources:
+    """Return the requests and limits of a container in the units of its control group."""
+    asked = amounts(size.own.requests).get("cpu", size.limit("cpu") * 10**6)
+    resources = cri.LinuxContainerResources(
+        cpu_shares=min(max(asked * 1024 // 10**9, _CPU_SHARES_MIN), _CPU_SHARES_MAX),
+        memory_limit_in_bytes=size.limit("memory"),
+    )
+    if millis_max := size.limit("cpu"):
+        resources.cpu_period = _CPU_PERIOD_US
+        resources.cpu_quota = max(millis_max * _CPU_PERIOD_US // 1000, _CPU_QUOTA_US_MIN)
+    return resources
+
+
+def _resources_together(requests: Amounts, limits: Amounts) -> cri.LinuxContainerResources:
     """Return the resources of a container with the requests and limits of the whole pod."""
-    whole_pod = Container()
-    for part, held in ((whole_pod.resources.requests, requests), (whole_pod.resources.limits, limits)):
+    whole_pod = ResourceRequirements()
+    for part, held in ((whole_pod.requests, requests), (whole_pod.limits, limits)):
         for name, billionths in held.items():
             part[name].string = f"{billionths}n"
-    resources = resources_of(pod, whole_pod, 0)
-    resources.ClearField("oom_score_adj")
-    return resources
+    return group_settings(ContainerSize(whole_pod, ResourceRequirements()))
 
 
 def oom_score_adj(pod: Pod, asked_bytes: int, memory_bytes: int) -> int:

@@ -33,6 +33,8 @@ from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node import logs
 from node.layout import Layout, read_json, write_json
+from node.resize import ContainerSize
+from node.runtime import memory
 from node.runtime.base import (
     NO_SANDBOX,
     Command,
@@ -59,6 +61,7 @@ from node.runtime.cri.messages import (
     TERMINAL_ANNOTATION,
     check_user,
     container_config,
+    group_settings,
     sandbox_config,
 )
 from node.runtime.cri.parts import hold, let_go
@@ -492,6 +495,16 @@ class CriRuntime:
                     log.warning("event=not-stopped container=%s why=%s", run.info.name, error)
             if not run.ended.is_set():
                 await self._clock.sleep(_RETRY_S)
+
+    async def update_resources(self, container_id: str, size: ContainerSize) -> None:
+        info = self._run(container_id).info
+        await memory.check_limit(info.pid, size.limit("memory"))
+        try:
+            request = cri.UpdateContainerResourcesRequest(container_id=container_id, linux=group_settings(size))
+        except ValueError as error:
+            raise ContainerRuntimeError("ResizeError", f"resources: {error}") from error
+        updating = self._client.call(self._client.runtime.UpdateContainerResources, request, reason="ResizeError")
+        await self._to_its_end(info.pod_uid, updating)
 
     async def remove_container(self, container_id: str) -> None:
         run = self._run(container_id)

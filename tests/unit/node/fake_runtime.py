@@ -7,7 +7,16 @@ import dataclasses
 from collections.abc import Callable, Sequence
 
 from controlplane.base.clock import Clock
-from node.runtime.base import ContainerConfig, ContainerInfo, ContainerState, ExecResult, ImageError, SandboxConfig
+from node.resize import ContainerSize
+from node.runtime.base import (
+    ContainerConfig,
+    ContainerInfo,
+    ContainerRuntimeError,
+    ContainerState,
+    ExecResult,
+    ImageError,
+    SandboxConfig,
+)
 
 __all__ = ["FakeRuntime"]
 
@@ -29,6 +38,9 @@ class FakeRuntime:
         self._ended: dict[str, asyncio.Event] = {}
         self.started: list[tuple[str, int, float]] = []
         self.stopped: list[tuple[str, float]] = []
+        #: The ID and the new CPU and memory limits of each resized container.
+        self.resized: list[tuple[str, int, int]] = []
+        self.resize_error = ""
         self.commands: list[list[str]] = []
         #: IP address of pod sandboxes. Empty: the agent chooses the addresses.
         self.ip = ""
@@ -83,6 +95,11 @@ class FakeRuntime:
         self.stopped.append((container_id, grace_s))
         if self._infos[container_id].state is not ContainerState.EXITED:
             self.end(container_id, 143)
+
+    async def update_resources(self, container_id: str, size: ContainerSize) -> None:
+        if self.resize_error:
+            raise ContainerRuntimeError("ResizeError", self.resize_error)
+        self.resized.append((container_id, size.limit("cpu"), size.limit("memory")))
 
     async def remove_container(self, container_id: str) -> None:
         del self._infos[container_id]

@@ -19,6 +19,8 @@ from tests.unit.node.fake_runtime import FakeRuntime
 from tests.unit.node.support import AlwaysHealthy, NoSources, RecordedEvents, make_pod
 from tests.unit.node.virtual import VirtualClock
 
+ALLOCATABLE = {"cpu": "2", "memory": "1Gi"}
+
 
 class Machine:
     """A node whose agent can die and return."""
@@ -43,7 +45,9 @@ class Machine:
             events=RecordedEvents(),
             host_ip="127.0.0.1",
         )
-        return NodePods(self.layout, deps, ips, report=self._report, drop=lambda _uid: None)
+        return NodePods(
+            self.layout, deps, ips, report=self._report, drop=lambda _uid: None, allocatable=lambda: ALLOCATABLE
+        )
 
     def _report(self, report: PodStatusReport) -> None:
         self.reports[report.uid] = report

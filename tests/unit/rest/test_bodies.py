@@ -113,5 +113,5 @@ async def test_what_is_not_served_is_refused_with_details_that_name_nothing(site
     """Regression: ``kubectl debug POD`` crashed when the server did not support it, because it reads a name there
     without a check."""
     patch = "application/strategic-merge-patch+json"
-    status, refused = await site.ask("PATCH", "/api/v1/namespaces/default/pods/x/resize", {}, patch)
+    status, refused = await site.ask("PATCH", "/api/v1/namespaces/default/pods/x/unknown", {}, patch)
     assert (status, refused["reason"], refused["details"]) == (404, "NotFound", {})

@@ -285,3 +285,24 @@ async def test_many_pods_fill_the_nodes_exactly() -> None:
         await w.settle()
         per_node = {n: list(bound(w).values()).count(n) for n in sorted(set(bound(w).values()))}
         assert per_node == {f"node-{i}": 40 for i in range(5)}
+
+
+@pytest.mark.parametrize("infeasible", [False, True])
+async def test_a_resized_pod_counts_with_its_larger_size_until_its_node_has_answered(infeasible: bool) -> None:
+    async with world([], nodes=1) as w:
+        await w.lead()
+        (node,) = w.api.all(Node)
+        desired, actual = ("100", "1") if infeasible else ("1", "4")
+        resized = pod("resized", cpu=desired, node_name=node.metadata.name)
+        resized.metadata.generation = 2
+        reported = resized.status.containerStatuses.add(name=resized.spec.containers[0].name).resources.requests["cpu"]
+        reported.string = actual
+        submit(w, resized, pod("waiting", cpu="2"))
+        await w.settle()
+        assert "waiting" not in bound(w)
+        reported.string = "1"
+        if infeasible:
+            resized.status.conditions.add(type="PodResizePending", reason="Infeasible", observedGeneration=2)
+        submit(w, resized)
+        await w.pass_time(2)
+        assert "waiting" in bound(w)

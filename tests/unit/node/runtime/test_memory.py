@@ -13,9 +13,12 @@ import pytest
 
 from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.base.rand import SystemRand
+from controlplane.pb.k8s.core_v1_pb2 import ResourceRequirements
+from controlplane.pb.k8s.resource_pb2 import Quantity
 from node.layout import Layout
+from node.resize import ContainerSize
 from node.runtime import memory
-from node.runtime.base import ContainerConfig, ContainerInfo, SandboxConfig
+from node.runtime.base import ContainerConfig, ContainerInfo, ContainerRuntimeError, SandboxConfig
 from node.runtime.control_groups import ControlGroups, was_out_of_memory
 from node.runtime.process import ProcessRuntime
 from tests.unit.node.support import eventually, python
@@ -43,6 +46,25 @@ async def test_a_program_that_uses_more_than_its_limit_is_killed_for_it(process_
     ended = await process_runtime.wait(info.id)
     assert (ended.exit_code, ended.signal, ended.reason) == (137, 9, "OOMKilled")
     assert str(LIMIT) in ended.message
+
+
+async def test_a_running_program_gets_another_limit_but_none_below_its_usage(process_runtime: ProcessRuntime) -> None:
+    def size(limit: str) -> ContainerSize:
+        return ContainerSize(ResourceRequirements(limits={"memory": Quantity(string=limit)}), ResourceRequirements())
+
+    growing = (
+        "import signal, time\nsignal.pthread_sigmask(signal.SIG_BLOCK, [10])\nheld = b'x' * 2**23\nprint(flush=True)\n"
+        "signal.sigwait([10])\nmore = b'x' * (40 * 2**20)\ntime.sleep(60)"
+    )
+    info = await run(process_runtime, growing)
+    await eventually(info.log_path.read_text)
+    with pytest.raises(ContainerRuntimeError, match="below the current usage"):
+        await process_runtime.update_resources(info.id, size("4Mi"))
+    await process_runtime.update_resources(info.id, size("128Mi"))
+    await process_runtime.update_resources(info.id, size("32Mi"))
+    os.kill(info.pid, 10)
+    ended = await process_runtime.wait(info.id)
+    assert (ended.reason, str(32 * 2**20) in ended.message) == ("OOMKilled", True)
 
 
 async def test_the_memory_of_its_children_counts(process_runtime: ProcessRuntime) -> None:

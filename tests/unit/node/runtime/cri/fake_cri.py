@@ -206,6 +206,10 @@ class FakeCri(RuntimeServiceServicer, ImageServiceServicer):
         status = await self._container(request.container_id, context)
         return cri.ContainerStatusResponse(status=status, info={"info": '{"pid": 4242}'})
 
+    async def UpdateContainerResources(self, request: Any, context: Any) -> cri.UpdateContainerResourcesResponse:
+        await self._asked("UpdateContainerResources", request, context)
+        return cri.UpdateContainerResourcesResponse()
+
     async def ReopenContainerLog(self, request: Any, context: Any) -> cri.ReopenContainerLogResponse:
         await self._asked("ReopenContainerLog", request, context)
         with open(self.containers[request.container_id].log_path, "a"):  # noqa: ASYNC230 - a file of the test's own

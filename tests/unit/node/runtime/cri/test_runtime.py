@@ -18,6 +18,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
 from node.layout import Layout, read_json, write_json
+from node.resize import ContainerSize
 from node.runtime.base import (
     ContainerConfig,
     ContainerInfo,
@@ -716,3 +717,16 @@ async def test_a_runtime_that_is_away_for_long_is_trouble_until_it_answers(
     await as_time_passes(clock, lambda: runtime.trouble == "container runtime is down")
     await fake.start()
     await as_time_passes(clock, lambda: not runtime.trouble)
+
+
+async def test_a_resize_changes_the_control_group_of_the_container(start: Start, fake: FakeCri) -> None:
+    runtime, pod = await start(), a_pod()
+    await make_room(runtime, pod)
+    container_id = await create(runtime, pod)
+    resources = pod.spec.containers[0].resources
+    resources.requests["cpu"].string, resources.limits["cpu"].string = "250m", "500m"
+    pod.spec.resources.limits["memory"].string = "1Gi"
+    await runtime.update_resources(container_id, ContainerSize.of(pod, pod.spec.containers[0]))
+    (sent,) = (request for name, request in fake.calls if name == "UpdateContainerResources")
+    assert (sent.container_id, sent.linux.cpu_shares, sent.linux.cpu_quota) == (container_id, 256, 50_000)
+    assert sent.linux.memory_limit_in_bytes == 2**30
