@@ -26,7 +26,7 @@ from controlplane.api.field_errors import FieldErrors
 from controlplane.base.cooperative import is_cooperative
 from controlplane.base.regex import RegexError, Steps, TooManyStepsError, regex
 
-__all__ = ["STEPS_MAX", "Checked", "check", "with_defaults"]
+__all__ = ["STEPS_MAX", "Checked", "check", "pruned", "with_defaults"]
 
 #: Maximum cost of checking one object, in the steps of ``base.regex``. It takes about a tenth of a second. A pod needs
 #: 300 steps.
@@ -89,6 +89,18 @@ def with_defaults(schema: Schema, values: Any, unknown: list[str] | None = None)
         return values
 
 
+def pruned(schema: Schema, values: Any) -> Any:
+    """Remove the fields that the schema does not define, and add no defaults.
+
+    Raises:
+        ValueError: the object is too large or too deep.
+    """
+    try:
+        return _completed(schema, values, "", [], _steps(), defaults=False)
+    except TooManyStepsError as error:
+        raise ValueError(_TOO_MUCH) from error
+
+
 def _steps() -> Steps:
     """Return the budget for one object."""
     return Steps(_COOPERATIVE_STEPS_MAX if is_cooperative() else STEPS_MAX)
@@ -97,7 +109,9 @@ def _steps() -> Steps:
 # -- pruning and defaults -------------------------------------------------------------------------------------------
 
 
-def _completed(schema: Schema, value: Any, path: str, unknown: list[str], steps: Steps, depth: int = 0) -> Any:
+def _completed(
+    schema: Schema, value: Any, path: str, unknown: list[str], steps: Steps, depth: int = 0, *, defaults: bool = True
+) -> Any:
     steps.spend(_VALUE_STEPS)
     if depth > DEPTH_MAX:
         raise TooManyStepsError
@@ -111,13 +125,16 @@ def _completed(schema: Schema, value: Any, path: str, unknown: list[str], steps:
                 elif len(unknown) < FAULTS_MAX:
                     unknown.append(at)
             elif item is not None or field.nullable:
-                found[name] = _completed(field, item, at, unknown, steps, depth + 1)
-        for name, default in schema.defaults.items():
+                found[name] = _completed(field, item, at, unknown, steps, depth + 1, defaults=defaults)
+        for name, default in schema.defaults.items() if defaults else ():
             if name not in found and (field := schema.field(name)) is not None:
                 found[name] = _completed(field, default, name, [], steps, depth + 1)
         return found
     if isinstance(value, list) and (items := schema.items) is not None:
-        return [_completed(items, item, f"{path}[{at}]", unknown, steps, depth + 1) for at, item in enumerate(value)]
+        return [
+            _completed(items, item, f"{path}[{at}]", unknown, steps, depth + 1, defaults=defaults)
+            for at, item in enumerate(value)
+        ]
     if isinstance(value, str) and schema.lenient and schema.node.get("format") == "byte":
         value = "".join(value.split())  # clients written in Go cannot decode base64 that contains spaces
     return _copied(value, steps, depth)
