@@ -10,19 +10,26 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Iterable, Iterator
+from functools import cache
 from typing import Any, Final
 
-from controlplane.api.encoding.schema import REFERENCE, definition, published_kinds
+from controlplane.api.encoding.schema import REFERENCE, definition, kubernetes_version, published_kinds
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import Kind
+from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
 from controlplane.base.cooperative import let_others_run
+from controlplane.base.limits import MIB
 from controlplane.pb.k8s import openapi_v2_pb2 as v2
+from controlplane.rest import openapi_v2
 from controlplane.rest.discovery import group_versions, rows
 
 __all__ = ["V2_CONTENT_TYPE", "digest", "document", "document_text", "index", "schemas", "v2_document"]
 
-#: Increase this whenever the documents of the built-in kinds change.
-_EDITION: Final = "3"
+#: Increase this whenever the form of the documents changes.
+_EDITION: Final = "4"
+_KIND_KEY: Final = "x-kubernetes-group-version-kind"
+_PARAMETERS: Final = ("fieldValidation", "dryRun")
+_custom_pieces: Final[ByteLimitedCache[bytes]] = ByteLimitedCache(32 * MIB)
 #: Clients request ``v2@v1.0``, but they refuse an answer with this content type, because it may not contain an @.
 V2_CONTENT_TYPE: Final = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf"
 
@@ -33,6 +40,17 @@ def _path(api_version: str) -> str:
 
 def _names(kind: Kind) -> dict[str, str]:
     return {"group": kind.group, "version": kind.version, "kind": kind.kind}
+
+
+def _object_path(kind: Kind) -> str:
+    scope = "namespaces/{namespace}/" if kind.namespaced else ""
+    return f"/{_path(kind.api_version)}/{scope}{kind.resource}/{{name}}"
+
+
+def _patch(kind: Kind, typed: dict[str, Any]) -> dict[str, Any]:
+    """The PATCH operation of a kind. ``typed`` declares that a parameter is a string."""
+    parameters = [{"name": name, "in": "query", **typed} for name in _PARAMETERS]
+    return {_KIND_KEY: _names(kind), "responses": {"200": {"description": "OK"}}, "parameters": parameters}
 
 
 def index(kinds: ServedKinds) -> dict[str, Any]:
@@ -49,12 +67,9 @@ def document(kinds: ServedKinds, path: str) -> dict[str, Any] | None:
     found = next((one for one in group_versions(kinds) if _path(one) == path), None)
     if found is None:
         return None
-    parameters = [{"name": name, "in": "query", "schema": {"type": "string"}} for name in ("fieldValidation", "dryRun")]
-    paths = {}
-    for kind, _ in rows(kinds, found):
-        scope = "namespaces/{namespace}/" if kind.namespaced else ""
-        patch = {"x-kubernetes-group-version-kind": _names(kind), "responses": {}, "parameters": parameters}
-        paths[f"/{path}/{scope}{kind.resource}/{{name}}"] = {"patch": patch}
+    paths = {
+        _object_path(kind): {"patch": _patch(kind, {"schema": {"type": "string"}})} for kind, _ in rows(kinds, found)
+    }
     return {
         "openapi": "3.0.0",
         "info": {"title": "Quarterdeck", "version": found.rpartition("/")[2]},
@@ -77,20 +92,58 @@ def document_text(kinds: ServedKinds, path: str) -> bytes | None:
     return f"{head}{', '.join(texts)}{end}".encode()
 
 
-def v2_document(kinds: ServedKinds) -> bytes:
-    """The answer to ``/openapi/v2``. kubectl before 1.27 needs it to apply files and for dry runs.
+# -- version 2 --------------------------------------------------------------------------------------------------------
 
-    The document has paths but no schemas. It says that every kind can be patched with ``dryRun``. With this document,
-    these versions of kubectl let the server validate fields. Only their ``explain`` does not work.
+
+def v2_document(kinds: ServedKinds, *, protobuf: bool = True) -> bytes:
+    """The answer to ``/openapi/v2``, in protobuf or JSON. Terraform and kubectl before 1.27 read it.
+
+    It has megabytes, so it is joined from cached pieces, and other tasks can run in between.
     """
-    whole = v2.Document(swagger="2.0", info=v2.Info(title="Quarterdeck", version="1"))
-    for kind in kinds:
-        path = whole.paths.path.add(name=f"/{kind.api_version}/{kind.resource}/{{name}}")
-        told = path.value.patch.vendor_extension.add(name="x-kubernetes-group-version-kind")
-        told.value.yaml = json.dumps(_names(kind))
-        dry_run = path.value.patch.parameters.add().parameter.non_body_parameter.query_parameter_sub_schema
-        dry_run.name = "dryRun"
-        setattr(dry_run, "in", "query")
+    served = list(kinds)
+    pieces = [
+        *_built_in_pieces(protobuf),
+        *(_custom_piece(kind, protobuf) for kind in served if not _is_published(kind)),
+    ]
+    if not protobuf:
+        paths = {_object_path(kind): {"patch": _patch(kind, {"type": "string"})} for kind in served}
+        info = {"title": "Quarterdeck", "version": f"v{kubernetes_version()}"}
+        head = json.dumps({"swagger": "2.0", "info": info, "paths": paths}).removesuffix("}")
+        return b'%s, "definitions": {%s}}' % (head.encode(), b", ".join(pieces))
+    whole = v2.Document(swagger="2.0", info=v2.Info(title="Quarterdeck", version=f"v{kubernetes_version()}"))
+    for kind in served:
+        let_others_run()
+        patch = whole.paths.path.add(name=_object_path(kind)).value.patch
+        patch.vendor_extension.add(name=_KIND_KEY).value.yaml = json.dumps(_names(kind))
+        for name in _PARAMETERS:
+            parameter = patch.parameters.add().parameter.non_body_parameter.query_parameter_sub_schema
+            parameter.name, parameter.type = name, "string"
+            setattr(parameter, "in", "query")
+    return b"".join([whole.SerializeToString(), *pieces])  # protobuf merges messages that follow each other
+
+
+@cache
+def _built_in_pieces(protobuf: bool) -> list[bytes]:
+    found = _with_references({}, list(published_kinds().values()))
+    return [_piece(name, found[name], protobuf) for name in sorted(found)]
+
+
+def _custom_piece(kind: Kind, protobuf: bool) -> bytes:
+    key = (_name(kind), _schema_digest(kind), protobuf)
+    piece = _custom_pieces.get(key)
+    if piece is None:
+        piece = _piece(_name(kind), _custom(kind), protobuf)
+        _custom_pieces.keep(key, piece, len(piece))
+    return piece
+
+
+def _piece(name: str, node: dict[str, Any], protobuf: bool) -> bytes:
+    """Encode one definition: as a member of a JSON object, or as a document that has only this definition."""
+    schema = openapi_v2.converted(node, is_root=True)
+    if not protobuf:
+        return f"{json.dumps(name)}: {json.dumps(schema)}".encode()
+    whole = v2.Document()
+    openapi_v2.fill_message(whole.definitions.additional_properties.add(name=name).value, schema)
     return whole.SerializeToString()
 
 
@@ -112,7 +165,13 @@ def schemas(api_version: str, kinds: Iterable[Kind]) -> dict[str, Any]:
                 waiting.extend(_references([properties.get(field) for field in ("apiVersion", "kind", "metadata")]))
             else:
                 waiting.append(name)
+    return _with_references(found, waiting)
+
+
+def _with_references(found: dict[str, Any], waiting: list[str]) -> dict[str, Any]:
+    """Add to ``found`` the definitions that are named in ``waiting``, and all that they refer to."""
     while waiting:
+        let_others_run()
         name = waiting.pop()
         if name not in found:
             found[name] = definition(name)
@@ -122,13 +181,18 @@ def schemas(api_version: str, kinds: Iterable[Kind]) -> dict[str, Any]:
 
 def digest(api_version: str, kinds: Iterable[Kind]) -> str:
     """The digest of the document for an API version. Clients cache the document until its digest changes."""
-    own = [
-        (kind.kind, kind.schema().digest if kind.schema is not None else 0)
-        for kind in kinds
-        if kind.api_version == api_version and kind.is_custom
-    ]
-    text = json.dumps([_EDITION, api_version, own], sort_keys=True)
+    own = [(kind.kind, _schema_digest(kind)) for kind in kinds if kind.api_version == api_version]
+    text = json.dumps([_EDITION, kubernetes_version(), api_version, own])
     return f"{zlib.crc32(text.encode()):08x}"
+
+
+def _schema_digest(kind: Kind) -> int:
+    """The digest of a custom kind's schema. The schemas of built-in kinds change only with the release."""
+    return int(kind.schema().digest) if kind.is_custom and kind.schema is not None else 0
+
+
+def _is_published(kind: Kind) -> bool:
+    return f"{kind.api_version}/{kind.kind}" in published_kinds()
 
 
 def _name(kind: Kind) -> str:
@@ -139,7 +203,7 @@ def _name(kind: Kind) -> str:
 def _custom(kind: Kind) -> dict[str, Any]:
     schema = kind.schema() if kind.schema is not None else None
     node = schema.node if schema is not None else {"x-kubernetes-preserve-unknown-fields": True}
-    return {"type": "object", **node, "x-kubernetes-group-version-kind": [_names(kind)]}
+    return {"type": "object", **node, _KIND_KEY: [_names(kind)]}
 
 
 def _references(node: Any) -> Iterator[str]:

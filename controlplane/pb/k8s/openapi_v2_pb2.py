@@ -24,35 +24,49 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$controlplane/pb/k8s/openapi_v2.proto\x12\nopenapi.v2\"]\n\x08\x44ocument\x12\x0f\n\x07swagger\x18\x01 \x01(\t\x12\x1e\n\x04info\x18\x02 \x01(\x0b\x32\x10.openapi.v2.Info\x12 \n\x05paths\x18\x08 \x01(\x0b\x32\x11.openapi.v2.Paths\"&\n\x04Info\x12\r\n\x05title\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\"0\n\x05Paths\x12\'\n\x04path\x18\x02 \x03(\x0b\x32\x19.openapi.v2.NamedPathItem\"B\n\rNamedPathItem\x12\x0c\n\x04name\x18\x01 \x01(\t\x12#\n\x05value\x18\x02 \x01(\x0b\x32\x14.openapi.v2.PathItem\"0\n\x08PathItem\x12$\n\x05patch\x18\x08 \x01(\x0b\x32\x15.openapi.v2.Operation\"k\n\tOperation\x12.\n\nparameters\x18\x08 \x03(\x0b\x32\x1a.openapi.v2.ParametersItem\x12.\n\x10vendor_extension\x18\r \x03(\x0b\x32\x14.openapi.v2.NamedAny\":\n\x0eParametersItem\x12(\n\tparameter\x18\x01 \x01(\x0b\x32\x15.openapi.v2.Parameter\"E\n\tParameter\x12\x38\n\x12non_body_parameter\x18\x02 \x01(\x0b\x32\x1c.openapi.v2.NonBodyParameter\"[\n\x10NonBodyParameter\x12G\n\x1aquery_parameter_sub_schema\x18\x03 \x01(\x0b\x32#.openapi.v2.QueryParameterSubSchema\"3\n\x17QueryParameterSubSchema\x12\n\n\x02in\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x04 \x01(\t\"8\n\x08NamedAny\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1e\n\x05value\x18\x02 \x01(\x0b\x32\x0f.openapi.v2.Any\"\x13\n\x03\x41ny\x12\x0c\n\x04yaml\x18\x02 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$controlplane/pb/k8s/openapi_v2.proto\x12\nopenapi.v2\"\x8b\x01\n\x08\x44ocument\x12\x0f\n\x07swagger\x18\x01 \x01(\t\x12\x1e\n\x04info\x18\x02 \x01(\x0b\x32\x10.openapi.v2.Info\x12 \n\x05paths\x18\x08 \x01(\x0b\x32\x11.openapi.v2.Paths\x12,\n\x0b\x64\x65\x66initions\x18\t \x01(\x0b\x32\x17.openapi.v2.Definitions\"&\n\x04Info\x12\r\n\x05title\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\"0\n\x05Paths\x12\'\n\x04path\x18\x02 \x03(\x0b\x32\x19.openapi.v2.NamedPathItem\"B\n\rNamedPathItem\x12\x0c\n\x04name\x18\x01 \x01(\t\x12#\n\x05value\x18\x02 \x01(\x0b\x32\x14.openapi.v2.PathItem\"0\n\x08PathItem\x12$\n\x05patch\x18\x08 \x01(\x0b\x32\x15.openapi.v2.Operation\"k\n\tOperation\x12.\n\nparameters\x18\x08 \x03(\x0b\x32\x1a.openapi.v2.ParametersItem\x12.\n\x10vendor_extension\x18\r \x03(\x0b\x32\x14.openapi.v2.NamedAny\":\n\x0eParametersItem\x12(\n\tparameter\x18\x01 \x01(\x0b\x32\x15.openapi.v2.Parameter\"E\n\tParameter\x12\x38\n\x12non_body_parameter\x18\x02 \x01(\x0b\x32\x1c.openapi.v2.NonBodyParameter\"[\n\x10NonBodyParameter\x12G\n\x1aquery_parameter_sub_schema\x18\x03 \x01(\x0b\x32#.openapi.v2.QueryParameterSubSchema\"A\n\x17QueryParameterSubSchema\x12\n\n\x02in\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x04 \x01(\t\x12\x0c\n\x04type\x18\x06 \x01(\t\"8\n\x08NamedAny\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1e\n\x05value\x18\x02 \x01(\x0b\x32\x0f.openapi.v2.Any\"\x13\n\x03\x41ny\x12\x0c\n\x04yaml\x18\x02 \x01(\t\"E\n\x0b\x44\x65\x66initions\x12\x36\n\x15\x61\x64\x64itional_properties\x18\x01 \x03(\x0b\x32\x17.openapi.v2.NamedSchema\">\n\x0bNamedSchema\x12\x0c\n\x04name\x18\x01 \x01(\t\x12!\n\x05value\x18\x02 \x01(\x0b\x32\x12.openapi.v2.Schema\"\xb8\x02\n\x06Schema\x12\x0c\n\x04_ref\x18\x01 \x01(\t\x12\x0e\n\x06\x66ormat\x18\x02 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x04 \x01(\t\x12\x10\n\x08required\x18\x13 \x03(\t\x12\x43\n\x15\x61\x64\x64itional_properties\x18\x15 \x01(\x0b\x32$.openapi.v2.AdditionalPropertiesItem\x12\"\n\x04type\x18\x16 \x01(\x0b\x32\x14.openapi.v2.TypeItem\x12$\n\x05items\x18\x17 \x01(\x0b\x32\x15.openapi.v2.ItemsItem\x12*\n\nproperties\x18\x19 \x01(\x0b\x32\x16.openapi.v2.Properties\x12.\n\x10vendor_extension\x18\x1f \x03(\x0b\x32\x14.openapi.v2.NamedAny\">\n\x18\x41\x64\x64itionalPropertiesItem\x12\"\n\x06schema\x18\x01 \x01(\x0b\x32\x12.openapi.v2.Schema\"\x19\n\x08TypeItem\x12\r\n\x05value\x18\x01 \x03(\t\"/\n\tItemsItem\x12\"\n\x06schema\x18\x01 \x03(\x0b\x32\x12.openapi.v2.Schema\"D\n\nProperties\x12\x36\n\x15\x61\x64\x64itional_properties\x18\x01 \x03(\x0b\x32\x17.openapi.v2.NamedSchemab\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'controlplane.pb.k8s.openapi_v2_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_DOCUMENT']._serialized_start=52
-  _globals['_DOCUMENT']._serialized_end=145
-  _globals['_INFO']._serialized_start=147
-  _globals['_INFO']._serialized_end=185
-  _globals['_PATHS']._serialized_start=187
-  _globals['_PATHS']._serialized_end=235
-  _globals['_NAMEDPATHITEM']._serialized_start=237
-  _globals['_NAMEDPATHITEM']._serialized_end=303
-  _globals['_PATHITEM']._serialized_start=305
-  _globals['_PATHITEM']._serialized_end=353
-  _globals['_OPERATION']._serialized_start=355
-  _globals['_OPERATION']._serialized_end=462
-  _globals['_PARAMETERSITEM']._serialized_start=464
-  _globals['_PARAMETERSITEM']._serialized_end=522
-  _globals['_PARAMETER']._serialized_start=524
-  _globals['_PARAMETER']._serialized_end=593
-  _globals['_NONBODYPARAMETER']._serialized_start=595
-  _globals['_NONBODYPARAMETER']._serialized_end=686
-  _globals['_QUERYPARAMETERSUBSCHEMA']._serialized_start=688
-  _globals['_QUERYPARAMETERSUBSCHEMA']._serialized_end=739
-  _globals['_NAMEDANY']._serialized_start=741
-  _globals['_NAMEDANY']._serialized_end=797
-  _globals['_ANY']._serialized_start=799
-  _globals['_ANY']._serialized_end=818
+  _globals['_DOCUMENT']._serialized_start=53
+  _globals['_DOCUMENT']._serialized_end=192
+  _globals['_INFO']._serialized_start=194
+  _globals['_INFO']._serialized_end=232
+  _globals['_PATHS']._serialized_start=234
+  _globals['_PATHS']._serialized_end=282
+  _globals['_NAMEDPATHITEM']._serialized_start=284
+  _globals['_NAMEDPATHITEM']._serialized_end=350
+  _globals['_PATHITEM']._serialized_start=352
+  _globals['_PATHITEM']._serialized_end=400
+  _globals['_OPERATION']._serialized_start=402
+  _globals['_OPERATION']._serialized_end=509
+  _globals['_PARAMETERSITEM']._serialized_start=511
+  _globals['_PARAMETERSITEM']._serialized_end=569
+  _globals['_PARAMETER']._serialized_start=571
+  _globals['_PARAMETER']._serialized_end=640
+  _globals['_NONBODYPARAMETER']._serialized_start=642
+  _globals['_NONBODYPARAMETER']._serialized_end=733
+  _globals['_QUERYPARAMETERSUBSCHEMA']._serialized_start=735
+  _globals['_QUERYPARAMETERSUBSCHEMA']._serialized_end=800
+  _globals['_NAMEDANY']._serialized_start=802
+  _globals['_NAMEDANY']._serialized_end=858
+  _globals['_ANY']._serialized_start=860
+  _globals['_ANY']._serialized_end=879
+  _globals['_DEFINITIONS']._serialized_start=881
+  _globals['_DEFINITIONS']._serialized_end=950
+  _globals['_NAMEDSCHEMA']._serialized_start=952
+  _globals['_NAMEDSCHEMA']._serialized_end=1014
+  _globals['_SCHEMA']._serialized_start=1017
+  _globals['_SCHEMA']._serialized_end=1329
+  _globals['_ADDITIONALPROPERTIESITEM']._serialized_start=1331
+  _globals['_ADDITIONALPROPERTIESITEM']._serialized_end=1393
+  _globals['_TYPEITEM']._serialized_start=1395
+  _globals['_TYPEITEM']._serialized_end=1420
+  _globals['_ITEMSITEM']._serialized_start=1422
+  _globals['_ITEMSITEM']._serialized_end=1469
+  _globals['_PROPERTIES']._serialized_start=1471
+  _globals['_PROPERTIES']._serialized_end=1539
 # @@protoc_insertion_point(module_scope)

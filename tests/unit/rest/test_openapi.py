@@ -13,7 +13,7 @@ from controlplane.api.kinds import BUILT_IN, ServedKinds
 from controlplane.api.registry import Kind
 from controlplane.pb.k8s.openapi_v2_pb2 import Document
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.rest.openapi import _references, digest, document, document_text, schemas
+from controlplane.rest.openapi import _references, digest, document, document_text, schemas, v2_document
 from tests.unit.rest.test_server import Site
 
 
@@ -72,15 +72,48 @@ def test_the_digest_of_a_group_changes_with_its_custom_kinds_only() -> None:
     assert digest("v1", [one]) == digest("v1", [other])
 
 
-async def test_kubectl_before_1_27_reads_that_every_kind_can_be_patched_with_a_dry_run() -> None:
-    async with Site() as site, site.http.get(site.url("/openapi/v2?timeout=32s")) as answer:
+def v2_definitions(*custom_kinds: Kind) -> dict[str, Any]:
+    kinds = ServedKinds()
+    kinds.set_custom(custom_kinds)
+    found: dict[str, Any] = json.loads(v2_document(kinds, protobuf=False))["definitions"]
+    return found
+
+
+def test_version_2_describes_every_kind_and_no_reference_leads_nowhere() -> None:
+    found = v2_definitions(tab())
+    described = {one["kind"] for schema in found.values() for one in schema.get("x-kubernetes-group-version-kind", ())}
+    assert described >= {"Tab", *(kind.kind for kind in BUILT_IN)}
+    assert {name.removeprefix("#/definitions/") for name in _references(found)} <= found.keys()
+    assert found["io.k8s.api.core.v1.Pod"]["properties"]["spec"]["$ref"] == "#/definitions/io.k8s.api.core.v1.PodSpec"
+    assert found["io.k8s.apimachinery.pkg.util.intstr.IntOrString"]["type"] == "string"
+
+
+def test_version_2_follows_a_definition_and_accepts_what_it_cannot_express() -> None:
+    text, preserves = {"type": "string"}, {"x-kubernetes-preserve-unknown-fields": True}
+    record = {"type": "object", "properties": {"a": text}}
+    for given, expected in (
+        ({**text, "enum": ["x"], "default": "x", "anyOf": [{"pattern": "x"}]}, {**text, "enum": ["x"]}),
+        ({**record, **preserves}, preserves),
+        ({**record, "nullable": True}, {}),
+        ({"type": "array", "items": text, **preserves}, preserves),
+        (
+            {"type": "object", "required": ["a", "b"], "properties": {"a": text, "b": {**text, "nullable": True}}},
+            {"type": "object", "required": ["a"], "properties": {"a": text, "b": {}}},
+        ),
+    ):
+        assert v2_definitions(tab(f=given))["org.example.v1.Tab"]["properties"]["spec"]["properties"]["f"] == expected
+
+
+async def test_kubectl_before_1_27_reads_the_fields_and_the_parameters_of_a_patch() -> None:
+    accept = {"Accept": "application/com.github.proto-openapi.spec.v2@v1.0+protobuf"}
+    async with Site() as site, site.http.get(site.url("/openapi/v2?timeout=32s"), headers=accept) as answer:
         assert "@" not in answer.headers["Content-Type"], "kubectl cannot read that"
         document = Document.FromString(await answer.read())
-    told = {}
-    for path in document.paths.path:
-        (means,), (parameter,) = path.value.patch.vendor_extension, path.value.patch.parameters
-        kind = json.loads(means.value.yaml)
-        told[kind["group"], kind["version"], kind["kind"]] = (
-            parameter.parameter.non_body_parameter.query_parameter_sub_schema.name
-        )
-    assert told["", "v1", "Pod"] == told["apps", "v1", "Deployment"] == told["batch", "v1", "Job"] == "dryRun"
+    patch = {path.name: path.value.patch for path in document.paths.path}["/api/v1/namespaces/{namespace}/pods/{name}"]
+    assert json.loads(patch.vendor_extension[0].value.yaml) == {"group": "", "version": "v1", "kind": "Pod"}
+    names = {one.parameter.non_body_parameter.query_parameter_sub_schema.name for one in patch.parameters}
+    assert names == {"dryRun", "fieldValidation"}
+    spec = {one.name: one.value for one in document.definitions.additional_properties}["io.k8s.api.core.v1.PodSpec"]
+    containers = {one.name: one.value for one in spec.properties.additional_properties}["containers"]
+    assert (spec.required, containers.type.value) == (["containers"], ["array"])
+    assert {one.name: one.value.yaml for one in containers.vendor_extension}["x-kubernetes-patch-merge-key"] == '"name"'
