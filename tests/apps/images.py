@@ -75,12 +75,13 @@ class Image:
     Attributes:
         name: the full name, with the registry and a tag.
         packages: Debian packages; their dependencies are included, but not their recommendations.
-        entrypoint: a script for ``/bin/sh -e``, run by root; its arguments are a container's ``args``, or ``command``.
+        entrypoint: a script for ``/bin/sh -e``; its arguments are a container's ``args``, or ``command``.
         command: the image's default arguments.
         environment: variables for every process in the image.
         files: maps paths to texts; a text that starts with ``#!`` becomes a program.
         links: maps paths to link targets, such as those that ``update-alternatives`` would create.
         users: additional users for ``/etc/passwd``, each with a group of the same name.
+        user: the user of the image's processes; root if it is empty.
     """
 
     name: str
@@ -91,6 +92,7 @@ class Image:
     files: Mapping[str, str] = field(default_factory=dict)
     links: Mapping[str, str] = field(default_factory=dict)
     users: Sequence[str] = ()
+    user: str = ""
 
 
 def import_images(images: Sequence[Image], archive: Path, *, cluster: Path) -> None:
@@ -176,8 +178,9 @@ def _write(images: Sequence[Image], packages: Sequence[Path], folder: Path) -> N
         write_images(folder / "image.tar", layer, {image.name: _config(image) for image in images})
 
 
-def _config(image: Image) -> dict[str, list[str]]:
+def _config(image: Image) -> dict[str, str | list[str]]:
     return {
+        "User": image.user,
         "Entrypoint": ["/bin/sh", "-ec", image.entrypoint, "entrypoint"],
         "Cmd": list(image.command),
         "Env": [f"{name}={value}" for name, value in {"PATH": _PATH, **image.environment}.items()],

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from tests.conformance import PAGE, fields_of, page, why_refused
+from tests.conformance.fields import fields_of, why_refused
+from tests.conformance.page import PAGE, page
 
 
 def test_the_page_is_what_the_code_says() -> None:
-    """After a change of the served fields, run ``python -m tests.conformance``."""
+    """After a change of the served fields, run ``python -m tests.conformance.page``."""
     assert PAGE.read_text(encoding="utf-8") == page()
 
 

@@ -1,6 +1,4 @@
-"""Writes docs/conformance.md: which fields of Kubernetes objects are served, stored only or refused.
-
-Run ``python -m tests.conformance`` after a change; a test checks that the page is up to date.
+"""Lists which fields of Kubernetes objects are served, stored only or refused, for docs/conformance.md.
 
 To find refused fields, the code sets each field in an otherwise empty object and validates that object. Fields that are
 stored without effect are listed in ``controlplane.api.rules.ignored``; an apply that sets one returns a warning.
@@ -10,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
@@ -23,8 +20,6 @@ from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, StatefulSet
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.batch_v1_pb2 import CronJob, Job
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
-
-PAGE: Final = Path(__file__).parent.parent / "docs" / "conformance.md"
 
 #: Maps the kinds with their own protobuf messages to their validation functions.
 JUDGED: Final[dict[type[Any], Callable[[Any, FieldErrors], None]]] = {
@@ -106,8 +101,8 @@ def _set(holder: Any, field: FieldDescriptor) -> None:
         setattr(holder, field.name, value)
 
 
-def page() -> str:
-    """Return the Markdown page."""
+def field_tables() -> str:
+    """Return the section about fields as Markdown."""
     parts = [_HEAD]
     told: set[str] = set()
     for root in JUDGED:
@@ -127,7 +122,7 @@ def page() -> str:
                 kept = in_images if field.name in NEEDS_IMAGES else stored
                 (kept if _is_stored_only(field) else served).setdefault(place, []).append(field.name)
         told |= {field.containing_type.full_name for _, field in fields}
-        parts.append(f"## {root.DESCRIPTOR.name}\n")
+        parts.append(f"### {root.DESCRIPTOR.name}\n")
         titles = ("refused", "stored only", "served if nodes run images, otherwise stored only", "served")
         for title, rows in zip(titles, (refused, stored, in_images, served), strict=True):
             if rows:
@@ -141,7 +136,7 @@ def _written(path: Way) -> str:
     return ".".join(step.name + "[]" * step.is_repeated for step in path if not is_inlined(step))
 
 
-_HEAD: Final = """# Support of each field
+_HEAD: Final = """## Fields
 
 These tables list the fields of Kubernetes 1.34 for the kinds that controllers, scheduler and nodes act on. Fields of pod templates are under
 Pod. [Pods](pods.md#what-pods-may-have) describes differences from Kubernetes.
@@ -150,6 +145,3 @@ Pod. [Pods](pods.md#what-pods-may-have) describes differences from Kubernetes.
 - **Stored only**: the field has no effect, and an apply returns a warning.
 - **Refused**: an apply fails, and the error names the field and any alternative.
 """  # noqa: E501
-
-if __name__ == "__main__":
-    PAGE.write_text(page(), encoding="utf-8")

@@ -1,0 +1,7 @@
+"""Tests of the behaviours that Kubernetes requires of a conformant cluster.
+
+``python -m tests.conformance`` runs them. Each test is written from the published description of its behaviour
+(``test/conformance/testdata/conformance.yaml`` in kubernetes/kubernetes) and contains none of Kubernetes' test code.
+The first paragraph of a test's docstring is the behaviour's name, without tags such as ``[Slow]``. A test of several
+behaviours has their names as the IDs of its parameters.
+"""
