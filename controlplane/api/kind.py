@@ -17,10 +17,12 @@ from controlplane.api.rules.validation_pod import forgive_stored, validate_mirro
 from controlplane.base.errors import Code
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
-__all__ = ["Kind", "ScalePaths", "Subresource", "invalid"]
+__all__ = ["UNCONVERTED", "Conversion", "Kind", "ScalePaths", "Subresource", "invalid"]
 
 #: Metadata fields that a write of the status may change too.
 _STATUS_METADATA: Final = ("labels", "annotations", "finalizers", "ownerReferences")
+#: The version in the name of a kind whose objects are not converted. No definition can have a version of this name.
+UNCONVERTED: Final = "_stored"
 
 
 #: Takes warnings for the client of a request.
@@ -53,6 +55,31 @@ class Subresource:
     verbs: tuple[str, ...]
     api_version: str = ""
     kind: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Conversion:
+    """The conversion webhook of a CustomResourceDefinition.
+
+    Attributes:
+        name: the name of the definition.
+        url, ca: where the webhook is called, and its ``caBundle``.
+        review_version: the version of the ConversionReview.
+        versions: a kind for each apiVersion of the definition, served or not, and for :data:`UNCONVERTED`. Each of them
+            stores objects in its own version.
+    """
+
+    name: str
+    url: str
+    ca: str
+    review_version: str
+    timeout_s: float = 30
+    versions: dict[str, Kind] = dataclasses.field(default_factory=dict, compare=False, repr=False)
+
+    @property
+    def address(self) -> str:
+        """The URL of a call, which tells the webhook its timeout."""
+        return f"{self.url}?timeout={self.timeout_s:g}s"
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +124,7 @@ class Kind:
             a built-in kind.
         to_stored, from_stored: convert objects to and from the stored version, if more than the apiVersion differs.
             ``from_stored`` also fills in defaults that were added after the object was stored.
+        conversion: the webhook that converts the objects of a custom kind; see ``stored.conversion``.
         stored_kind: the typed kind in which objects are stored, such as the core Event for the Event of
             ``events.k8s.io``. ``to_stored`` and ``from_stored`` then convert to and from its message.
         with_status: whether status is a subresource.
@@ -145,6 +173,7 @@ class Kind:
     stored_version: str = ""
     to_stored: Callable[[Any], Any] | None = None
     from_stored: Callable[[Any], Any] | None = None
+    conversion: Conversion | None = None
     stored_kind: Kind | None = None
     with_status: bool = False
     free_names: bool = False
@@ -203,6 +232,27 @@ class Kind:
     def is_custom(self) -> bool:
         """Whether the kind comes from a CustomResourceDefinition, or its objects are stored in another version."""
         return bool(self.stored_version)
+
+    @property
+    def is_unconverted(self) -> bool:
+        """Whether this kind returns the fields of each object as they are stored, whatever their version is.
+
+        Controllers that handle all kinds use it instead of a kind with a conversion webhook. They need only metadata,
+        and must keep working while the webhook is down. Discovery and the HTTP API do not have it.
+        """
+        return self.conversion is not None and self.version == UNCONVERTED
+
+    @property
+    def unconverted(self) -> Kind:
+        """The kind that reads the same objects without a conversion webhook. Most kinds return themselves."""
+        return self if self.conversion is None else self.conversion.versions[f"{self.group}/{UNCONVERTED}"]
+
+    def in_version(self, api_version: str) -> Kind:
+        """For a kind with a conversion webhook, the kind that reads and stores objects in ``api_version``. It has no
+        schema if the definition does not have that version."""
+        assert self.conversion is not None
+        known = self.conversion.versions.get(api_version)
+        return known or dataclasses.replace(self.unconverted, api_version=api_version, stored_version=api_version)
 
     def new_object(self, namespace: str = "", name: str = "") -> Any:
         """An object that has at most a name and a namespace."""

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Final
 
+from controlplane.api.errors import ExpiredError
 from controlplane.api.registry import BUILT_IN, Kind, KindTable
+from controlplane.base.errors import Code
 
 __all__ = ["BUILT_IN", "ServedKinds"]
 
@@ -22,3 +25,24 @@ class ServedKinds(KindTable):
         """Replace the kinds of custom resources. A custom kind never replaces a built-in kind."""
         free = (row for row in rows if _TAKEN.isdisjoint((row.api_version, name) for name in (row.resource, row.kind)))
         self._set((*BUILT_IN, *free))
+        # Unconverted kinds are found by their names, but they are not listed and have no URL.
+        for row in (row.unconverted for row in self if row.conversion is not None):
+            self._by_request_name[row.request_name] = self._by_manifest[row.api_version, row.kind] = row
+
+    @asynccontextmanager
+    async def until_conversion_changes(
+        self, kind: Kind, watch: AbstractAsyncContextManager[AsyncIterator[bytes]]
+    ) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Pass on the events of a watch. Raise ExpiredError instead of an event if the kind has got another conversion
+        webhook, or has lost it, because the watch converts objects in the old way."""
+
+        async def checked(events: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+            async for event in events:
+                current = self.at(kind.api_version, kind.resource)
+                if current is not None and current.conversion != kind.conversion:
+                    text = f"the conversion of {kind.qualified} has changed: list again"
+                    raise ExpiredError(Code.OUT_OF_RANGE, text, reason="Expired")
+                yield event
+
+        async with watch as events:
+            yield checked(events)

@@ -78,10 +78,10 @@ class ApiServer:
         agents: AgentCalls | None = None,
         certificates: bool = False,
     ) -> None:
-        self._store = ObjectStore(kv)
         self._kv = kv
         self._clock = clock or SystemClock()
         self._rand = rand = rand or SystemRand()
+        self._store = ObjectStore(kv, rand)
         self._addresses = ServiceAddresses(kv, rand, service_cidr)
         self._pod_accounts = PodAccounts(self._store, self._clock)
         self.served_kinds = ServedKinds()
@@ -166,6 +166,7 @@ class ApiServer:
             limit=request.limit,
             continue_token=request.continue_token,
             serializable=request.serializable,
+            converter=self._store.converter,
         )
 
     @asynccontextmanager
@@ -177,14 +178,16 @@ class ApiServer:
     def watch_bytes(self, request: api_pb2.WatchRequest) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
         """Watch objects as :meth:`watch` does, but yield serialized ``WatchEvent`` messages."""
         kind = self.served_kinds.of_resource(request.resource)
-        return open_watch(
+        watch = open_watch(
             self._kv,
             kind,
             request.namespace,
             matches=parse_selectors(kind, request.label_selector, request.field_selector),
             resource_version=request.resource_version,
             bookmarks=request.bookmarks,
+            converter=self._store.converter,
         )
+        return self.served_kinds.until_conversion_changes(kind, watch) if kind.is_custom else watch
 
     async def kinds(self, request: api_pb2.KindsRequest) -> api_pb2.KindsResponse:
         """The kinds that this replica serves."""
@@ -233,6 +236,9 @@ class ApiServer:
     async def update(self, request: api_pb2.UpdateRequest, origin: Request | None = None) -> api_pb2.Object:
         """Replace everything but the status. If the request has a resource version, it must equal the stored one."""
         kind, obj = await self._sent(request.object)
+        if kind.is_unconverted:
+            kind = await self._store.writable_kind(kind, obj.metadata.namespace, obj.metadata.name)
+            obj.api_version = kind.api_version
         origin = origin or self._own_request()
         written = await self._writes.modify(origin, kind, obj, request.options, lambda old: _next(kind, obj, old))
         return _wrap(kind, written.obj)
@@ -382,6 +388,7 @@ class ApiServer:
 
     async def _delete(self, origin: Request, request: api_pb2.DeleteRequest) -> api_pb2.Object:
         kind = self.served_kinds.of_resource(request.resource)
+        kind = await self._store.writable_kind(kind, request.namespace, request.name)
         target = kind.new_object(request.namespace, request.name)
         target.metadata.resourceVersion = request.resource_version
         grace_s = request.grace_period_seconds if request.HasField("grace_period_seconds") else None

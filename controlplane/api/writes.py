@@ -28,7 +28,14 @@ from controlplane.api.admission.quotas import NamespaceLimits
 from controlplane.api.admission.reviews import Admission, Review
 from controlplane.api.admission.runtime_classes import RuntimeClasses
 from controlplane.api.admission.token_secrets import TokenSecrets
-from controlplane.api.errors import AlreadyExistsError, ApiError, ConflictError, NotFoundError, UnavailableError
+from controlplane.api.errors import (
+    AlreadyExistsError,
+    ApiError,
+    ConflictError,
+    NotFoundError,
+    UnavailableError,
+    bad_request,
+)
 from controlplane.api.patches.manifests import keep_owners
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request
@@ -138,6 +145,7 @@ class Writes:
 
     async def create(self, request: Request, kind: Kind, wanted: Any, options: api_pb2.WriteOptions) -> WriteResult:
         """Create an object. Raises ApiError and its subclasses."""
+        _check_writable(kind)
         review = await self._admission.review(request, "CREATE", kind, options)
         size = wanted.ByteSize()
         for attempt in range(ATTEMPTS_MAX):
@@ -156,7 +164,7 @@ class Writes:
                     await self._limits.charge(kind, obj)
             except ApiError as error:
                 return await self._first_outcome(error, kind, meta, commit_id, options)
-            value, _ = await call_cooperatively(size, _encoded, kind, obj)
+            value, _ = await self._encoded(kind, obj, size)
             if options.dry_run:
                 if await self._store.get(kind, meta.namespace, meta.name) is not None:
                     raise _exists(kind, meta.name)
@@ -239,6 +247,7 @@ class Writes:
         itself. ``sent_bytes`` is the size of the patch, if the client sent one. Raises ApiError and its subclasses, and
         whatever ``change`` raises.
         """
+        _check_writable(kind)
         namespace, name = target.metadata.namespace, target.metadata.name
         wanted_revision = parse_resource_version(target.metadata.resourceVersion)
 
@@ -254,8 +263,8 @@ class Writes:
             request, "DELETE" if verb == "delete" else "UPDATE", kind, options, subresource=subresource
         )
         # A webhook's answer is valid only for the state that it saw. So the first read is linearizable, which avoids a
-        # second review.
-        fresh = options.dry_run or review is not None
+        # second review or conversion.
+        fresh = options.dry_run or review is not None or kind.conversion is not None
         # Counts the commits for their request ids, so that a retry of this write uses the same ids in the same order.
         commits = 0
         for _ in range(ATTEMPTS_MAX):
@@ -372,8 +381,18 @@ class Writes:
             await review.validated(None if is_deletion else new, old)
         if gone:
             return _Step(new, delete_op(stored.key), plan, gone=True, unchanged=False)
-        value, raw = await call_cooperatively(size, _encoded, kind, new)
-        return _Step(new, put_op(stored.key, value), plan, gone=False, unchanged=raw == stored.raw)
+        value, raw = await self._encoded(kind, new, size)
+        unchanged = raw == stored.raw and _has_storage_version(stored)
+        return _Step(new, put_op(stored.key, value), plan, gone=False, unchanged=unchanged)
+
+    async def _encoded(self, kind: Kind, obj: Any, size: int) -> tuple[bytes, bytes]:
+        """Encode an object as ``storage.encode`` does, after its conversion to the storage version."""
+        value, raw = await call_cooperatively(size, storage.encode, kind, obj)
+        if kind.conversion is not None and kind.api_version != kind.stored_version:
+            value = await self._store.converter.for_writing(kind, obj)
+            raw = obj.SerializeToString(deterministic=True)
+        _check_size(kind, obj, value)
+        return value, raw
 
     async def _check_pod_security(
         self, request: Request, kind: Kind, new: Any, old: Any, subresource: str, plan: AddressPlan, *, fresh: bool
@@ -458,15 +477,25 @@ def _identity(kind: Kind, obj: Any) -> bytes:
     return storage.old_key_of(kind, obj.metadata.namespace, obj.metadata.name)
 
 
-def _encoded(kind: Kind, obj: Any) -> tuple[bytes, bytes]:
-    value, raw = storage.encode(kind, obj)
+def _check_writable(kind: Kind) -> None:
+    if kind.is_unconverted:  # it has no schema, so nothing would validate the object
+        raise bad_request(f"{kind.api_version} is no version of {kind.qualified}: use a version of the definition")
+
+
+def _has_storage_version(stored: Stored) -> bool:
+    """Whether an object is stored in the current storage version of its kind. If not, even an update that changes
+    nothing is written, because this is how clients migrate objects."""
+    kind = stored.kind
+    return not kind.is_custom or storage.version_in(stored.value) in ("", kind.stored_version)
+
+
+def _check_size(kind: Kind, obj: Any, value: bytes) -> None:
     if len(value) > OBJECT_BYTES_MAX:
         raise ApiError(
             Code.INVALID_ARGUMENT,
             f'{kind.qualified} "{obj.metadata.name}" is too large: {len(value)} bytes, at most {OBJECT_BYTES_MAX}',
             reason="RequestEntityTooLarge",
         )
-    return value, raw
 
 
 def _fence(options: api_pb2.WriteOptions) -> api_pb2.Fence | None:

@@ -57,7 +57,8 @@ class CustomKinds:
         self._refreshing: asyncio.Task[None] | None = None
 
     def all(self) -> Sequence[KindInfo]:
-        """Return each kind once, in its stored version if that is served, otherwise in another served version."""
+        """Return each kind once, in its stored version if that is served, otherwise in another served version. A kind
+        with a conversion webhook is returned unconverted."""
         return self._known
 
     def follow(self, fn: Callable[[], None]) -> None:
@@ -128,7 +129,7 @@ class CustomKinds:
         first: dict[str, Kind] = {}
         for row in self._served:  # the stored version comes first if it is served
             if row.stored_kind is None:  # otherwise this kind has the same objects as its stored kind
-                first.setdefault(row.qualified, row)
+                first.setdefault(row.qualified, row.unconverted)
         return tuple(map(KindInfo.of, first.values()))
 
 

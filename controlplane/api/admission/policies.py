@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from controlplane.api.admission.reviewed_object import ReviewedObject
 from controlplane.api.encoding.unstructured import fields_of
 from controlplane.api.errors import ApiError, FieldCause
 from controlplane.api.extensions.admission_match import (
@@ -179,8 +180,10 @@ class AdmissionPolicies:
         kinds = [kind for kind in self._kinds if kind.qualified == asked.kind.qualified]
         return any(rule.covers(asked.operation, kind, asked.subresource) for rule in rules for kind in kinds)
 
-    async def check(self, request: Request, asked: AdmissionRequest, new: Any, old: Any, selects: Selects) -> None:
-        """Check that no policy denies a request. ``new`` and ``old`` are plain values or None.
+    async def check(
+        self, request: Request, asked: AdmissionRequest, new: ReviewedObject, old: ReviewedObject, selects: Selects
+    ) -> None:
+        """Check that no policy denies a request.
 
         Raises:
             ApiError: a policy denies the request. The message names the policy and the reason.
@@ -225,7 +228,13 @@ class AdmissionPolicies:
         return ""
 
     async def _ask(
-        self, one: _Bound, binding: _Binding, kind: Kind, asked: AdmissionRequest, new: Any, old: Any
+        self,
+        one: _Bound,
+        binding: _Binding,
+        kind: Kind,
+        asked: AdmissionRequest,
+        new: ReviewedObject,
+        old: ReviewedObject,
     ) -> list[PolicyFailure]:
         """Evaluate a policy for a request with the parameters of one binding. Return the failures."""
         from controlplane.api.extensions.admission_policy import PolicyFailure
@@ -236,8 +245,8 @@ class AdmissionPolicies:
             params = await self._params(one.param_kind, binding.params, asked)
         except (_ParamsError, ValueError) as error:
             return [] if fails_open else [PolicyFailure(f"failed to configure binding: {error}")]
-        variables: dict[str, Any] = {"object": _as(kind, new), "oldObject": _as(kind, old), "namespaceObject": None}
-        variables["request"] = request_of(kind, asked)
+        variables: dict[str, Any] = {"object": await new.values_in(kind), "oldObject": await old.values_in(kind)}
+        variables |= {"request": request_of(kind, asked), "namespaceObject": None}
         if policy.sees_namespace and asked.namespace:
             stored = await self._store.get(_NAMESPACES, "", asked.namespace, serializable=True)
             variables["namespaceObject"] = None if stored is None else as_answered(stored.message())
@@ -277,15 +286,18 @@ class AdmissionPolicies:
         selects = selector_of(selector)
         matches = None if selects is None else lambda obj: selects(obj.metadata.labels)
         limit = _PARAMS_MAX + 1
-        page = await list_page(self._store.kv, row, namespace, matches=matches, limit=limit, serializable=True)
+        page = await list_page(
+            self._store.kv,
+            row,
+            namespace,
+            matches=matches,
+            limit=limit,
+            serializable=True,
+            converter=self._store.converter,
+        )
         if len(page.items) == limit:
             raise _ParamsError(f"more than {_PARAMS_MAX} objects have parameters for it")
         return [as_answered(decode(row, raw, revision)) for raw, revision in page.items]
-
-
-def _as(kind: Kind, values: Any) -> Any:
-    """Return an object in the version that a policy expects. Versions of a kind differ only in ``apiVersion`` here."""
-    return values if values is None else {**values, "apiVersion": kind.api_version}
 
 
 def _record(asked: AdmissionRequest, what: str, said: str) -> None:

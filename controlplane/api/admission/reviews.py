@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from controlplane.api import lifecycle, metrics
 from controlplane.api.admission.policies import AdmissionPolicies, Scope
+from controlplane.api.admission.reviewed_object import InvalidChangeError, ReviewedObject
 from controlplane.api.errors import ApiError
 from controlplane.api.extensions.admission_match import (
     GROUP,
@@ -34,14 +35,12 @@ from controlplane.api.extensions.admission_match import (
     read_answer,
     request_of,
     review_of,
-    text_of,
 )
+from controlplane.api.extensions.webhook_client import Call, WebhookError
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import as_answered, fields_from_dict
 from controlplane.api.patches.patch import json_patch
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request
-from controlplane.api.scale import scale_of
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
@@ -60,25 +59,19 @@ CALLS_BYTES_MAX: Final = 64 * MIB
 _NAMESPACES: Final = kind_of_resource("namespaces")
 
 
-class WebhookError(Exception):
-    """A webhook could not be called, or its answer is invalid."""
-
-
-#: Sends a message to a webhook and returns the answer. Raises WebhookError.
-Call = Callable[[Webhook, bytes], Awaitable[bytes]]
-
-
 class Admission:
     """The webhooks and admission policies that a replica knows.
 
     Attributes:
         look: loads the webhook configurations while they are not loaded yet; None when they are loaded.
+        converter: converts custom resources for webhooks and policies that have named another version.
         policies: the ValidatingAdmissionPolicies. They are evaluated before the validating webhooks are called.
     """
 
     def __init__(self, store: ObjectStore, kinds: ServedKinds, clock: Clock, rand: Rand) -> None:
         self.look: Callable[[], Awaitable[None]] | None = None
         self.policies = AdmissionPolicies(store, kinds)
+        self.converter = store.converter
         self._store = store
         self._kinds = kinds
         self._clock = clock
@@ -106,7 +99,8 @@ class Admission:
         return (*self._mutating, *self._validating)
 
     def connect(self, call: Call) -> None:
-        """Set the function that calls webhooks. Writes that need a webhook wait for it."""
+        """Set the function that calls admission and conversion webhooks. Requests that need a webhook wait for it."""
+        self.converter.connect(call)
         self._call = call
         self._can_call.set()
 
@@ -268,9 +262,8 @@ class Review:
         self._mutating = mutating
         self._validating = validating
         self._namespace: Mapping[str, str] | None = None
-        #: The stored object that was converted last, and its plain values.
-        self._old: tuple[Any, Any] = (None, None)
-        self._texts: list[tuple[Any, bytes]] = []
+        #: The stored object of the current attempt. Mutating and validating webhooks share its conversions.
+        self._old = self._reviewed(None)
 
     async def mutated(self, new: Any, old: Any) -> Any:
         """Call the mutating webhooks and return the changed object. Return ``new`` itself if nothing changed.
@@ -283,52 +276,43 @@ class Review:
         self._namespace = None
         if not self._mutating:
             return new
-        made, values, before = new, await self._values(new), await self._values_before(old)
+        first, before = await self._prepared(new, old)
         asked = self._about(new if new is not None else old)
-        called: list[Match] = []  # webhooks that must be called again if a later webhook changes the object
-        again: list[Match] = []
+        obj = first
+        # webhooks with the reinvocationPolicy IfNeeded, each with the object as it was after its call
+        called: list[tuple[Match, ReviewedObject]] = []
         for one in self._mutating:
-            if not await self._is_for(one, asked, values, before):
-                continue
-            made, values, changed = await self._changed(one, asked, made, values, before)
-            if changed:
-                again, called = [*again, *called], []
-            if one.webhook.is_called_again:
-                called.append(one)
-        for one in again:
-            if await self._is_for(one, asked, values, before):
-                made, values, _ = await self._changed(one, asked, made, values, before)
+            if await self._is_for(one, asked, obj, before):
+                obj = await self._changed(one, asked, obj, before)
+                called += [(one, obj)] if one.webhook.is_called_again else []
+        for one, seen in called:
+            if seen is not obj and await self._is_for(one, asked, obj, before):
+                obj = await self._changed(one, asked, obj, before)
         self._request.begin_step("admission")
-        if made is new:
+        if obj is first:
             return new
         warn = self._request.warnings.warn
-        return lifecycle.keep_admitted(asked.kind, made, new, old, asked.subresource, warn)
+        return lifecycle.keep_admitted(asked.kind, obj.message, new, old, asked.subresource, warn)
 
     async def _changed(
-        self, one: Match, asked: AdmissionRequest, obj: Any, values: Any, before: Any
-    ) -> tuple[Any, Any, bool]:
-        """Call a mutating webhook. Return the object, its plain values, and whether the webhook changed it."""
-        answer = await self._ask(one, asked, values, before)
+        self, one: Match, asked: AdmissionRequest, new: ReviewedObject, old: ReviewedObject
+    ) -> ReviewedObject:
+        """Call a mutating webhook and return the changed object. Return ``new`` itself if nothing changed."""
+        answer = await self._ask(one, asked, new, old)
         if answer is None or not answer.patch or asked.object_kind:
-            return obj, values, False
+            return new
+        values = await new.values_in(one.kind)
+        failure = f'failed calling webhook "{one.webhook.name}": its patch cannot be applied'
+        if values is None:
+            raise _internal(f"{failure}: there is no object to patch")
         try:
-            if values is None:
-                raise ValueError("there is no object to patch")
-            shown = {**values, "apiVersion": one.kind.api_version}
-            patched = json_patch(shown, answer.patch)
-            if patched == shown:
-                return obj, values, False
-            if not isinstance(patched, dict) or (patched.get("apiVersion"), patched.get("kind")) != (
-                shown["apiVersion"],
-                shown["kind"],
-            ):
-                raise ValueError("the patched object has another apiVersion or kind")
-            obj = fields_from_dict(asked.kind, patched, [])[0]
+            patched = json_patch(values, answer.patch)
         except (ApiError, ValueError) as error:
-            text = f'failed calling webhook "{one.webhook.name}": its patch cannot be applied: {error}'
-            raise _internal(text) from error
-        asked.kind.default(obj)  # the next webhook must see the defaults, too
-        return obj, as_answered(obj), True
+            raise _internal(f"{failure}: {error}") from error
+        try:
+            return await new.changed_to(one.kind, patched)
+        except InvalidChangeError as error:
+            raise _internal(f"{failure}: {error}") from error
 
     async def validated(self, new: Any, old: Any) -> None:
         """Check that all policies and validating webhooks allow a write. ``new`` is the object as it will be stored.
@@ -339,8 +323,7 @@ class Review:
             ApiError: a policy or webhook denies the request.
         """
         if self._validating or self._admission.policies:
-            values, before = await self._values(new), await self._values_before(old)
-            await self._all(self._about(new if new is not None else old), values, before)
+            await self._all(self._about(new if new is not None else old), *await self._prepared(new, old))
 
     async def passed(self, namespace: str, name: str, values: Mapping[str, Any]) -> None:
         """Check that all webhooks allow a request that stores no object of its own, such as an ``exec``.
@@ -351,38 +334,35 @@ class Review:
             ApiError: a policy or webhook denies the request.
         """
         asked = _named(self._asked, namespace, name)
+        new, old = self._reviewed(values), self._reviewed(None)
         for one in self._mutating:
-            if await self._is_for(one, asked, values, None):
-                await self._ask(one, asked, values, None)
-        await self._all(asked, values, None)
+            if await self._is_for(one, asked, new, old):
+                await self._ask(one, asked, new, old)
+        await self._all(asked, new, old)
 
-    async def _all(self, asked: AdmissionRequest, values: Any, before: Any) -> None:
-        selects = partial(self._selects, asked=asked, values=values, before=before)
-        await self._admission.policies.check(self._request, asked, values, before, selects)
-        wanted = [one for one in self._validating if await self._is_for(one, asked, values, before)]
-        calls = (self._ask(one, asked, values, before) for one in wanted)
+    async def _all(self, asked: AdmissionRequest, new: ReviewedObject, old: ReviewedObject) -> None:
+        selects = partial(self._selects, asked=asked, values=new.values, before=old.values)
+        await self._admission.policies.check(self._request, asked, new, old, selects)
+        wanted = [one for one in self._validating if await self._is_for(one, asked, new, old)]
+        calls = (self._ask(one, asked, new, old) for one in wanted)
         for outcome in await asyncio.gather(*calls, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
         self._request.begin_step("admission")
 
-    async def _ask(self, one: Match, asked: AdmissionRequest, values: Any, before: Any) -> WebhookAnswer | None:
+    async def _ask(
+        self, one: Match, asked: AdmissionRequest, new: ReviewedObject, old: ReviewedObject
+    ) -> WebhookAnswer | None:
         self._request.begin_step("webhooks")
-        return await self._admission.ask(self._request, one, asked, self._text(values), self._text(before))
-
-    def _text(self, values: Any) -> bytes:
-        """Return the encoded object. The result is cached, because several webhooks receive the same object."""
-        text = next((text for known, text in self._texts if known is values), None)
-        if text is None:
-            text = text_of(values)
-            self._texts = [*self._texts[-1:], (values, text)]
-        return text
-
-    async def _is_for(self, one: Match, asked: AdmissionRequest, values: Any, before: Any) -> bool:
-        """Return whether the selectors and match conditions of a webhook accept a request that its rules match."""
-        return await self._selects(one.webhook, asked, values, before) and await self._admission.holds(
-            one, asked, values, before
+        return await self._admission.ask(
+            self._request, one, asked, await new.text_in(one.kind), await old.text_in(one.kind)
         )
+
+    async def _is_for(self, one: Match, asked: AdmissionRequest, new: ReviewedObject, old: ReviewedObject) -> bool:
+        """Return whether the selectors and match conditions of a webhook accept a request that its rules match."""
+        if not await self._selects(one.webhook, asked, new.values, old.values):
+            return False
+        return await self._admission.holds(one, asked, await new.values_in(one.kind), await old.values_in(one.kind))
 
     async def _selects(self, webhook: Webhook | Scope, asked: AdmissionRequest, values: Any, before: Any) -> bool:
         """Return whether the object selector and the namespace selector match.
@@ -401,18 +381,15 @@ class Review:
             self._namespace = await self._admission.labels_of_namespace(asked.namespace)
         return webhook.of_namespaces(self._namespace)
 
-    async def _values(self, obj: Any) -> Any:
-        """Return the plain values of an object as webhooks receive them."""
-        if obj is None:
-            return None
-        await asyncio.sleep(0)  # let other tasks run, because the conversion of a large object takes a while
-        return scale_of(self._asked.kind, as_answered(obj)) if self._asked.object_kind == "Scale" else as_answered(obj)
+    def _reviewed(self, values: Mapping[str, Any] | None) -> ReviewedObject:
+        return ReviewedObject(self._admission.converter, self._asked, None, values)
 
-    async def _values_before(self, old: Any) -> Any:
-        """Return the plain values of the stored object. They are cached for the mutating and validating webhooks."""
-        if self._old[0] is not old:
-            self._old = old, await self._values(old)
-        return self._old[1]
+    async def _prepared(self, new: Any, old: Any) -> tuple[ReviewedObject, ReviewedObject]:
+        """Prepare the new and the stored object for webhooks and policies."""
+        prepare = partial(ReviewedObject.of, self._admission.converter, self._asked)
+        if self._old.message is not old:
+            self._old = await prepare(old)
+        return await prepare(new), self._old
 
     def _about(self, obj: Any) -> AdmissionRequest:
         meta, is_namespace = obj.metadata, self._asked.kind is _NAMESPACES

@@ -1,4 +1,4 @@
-"""The HTTPS client for admission webhooks, used by ``reviews``.
+"""The HTTPS client for admission webhooks (``reviews``) and conversion webhooks (``stored.conversion``).
 
 A replica imports this module only after it has joined the others, because importing aiohttp would delay the start.
 
@@ -16,10 +16,9 @@ from typing import Any, Final
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 
-from controlplane.api.admission.reviews import WebhookError
 from controlplane.api.calls import ResourceCalls
 from controlplane.api.errors import ApiError, NotFoundError
-from controlplane.api.extensions.admission_match import Webhook
+from controlplane.api.extensions.webhook_client import WebhookEndpoint, WebhookError
 from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand
 from controlplane.pb.k8s.core_v1_pb2 import Service
@@ -39,7 +38,7 @@ _SERVICE_SUFFIX: Final = ".svc"
 
 
 class WebhookCalls:
-    """A client for webhooks. Its method :meth:`call` is a ``reviews.Call``."""
+    """A client for webhooks. Its method :meth:`call` is a ``webhook_client.Call``."""
 
     def __init__(self, api: ResourceCalls, rand: Rand) -> None:
         connector = aiohttp.TCPConnector(
@@ -62,7 +61,7 @@ class WebhookCalls:
         """Close all connections."""
         await self._http.close()
 
-    async def call(self, webhook: Webhook, body: bytes) -> bytes:
+    async def call(self, webhook: WebhookEndpoint, body: bytes) -> bytes:
         """Send a message to a webhook and return its answer. Raises WebhookError."""
         if self._http.closed:
             raise WebhookError(f'Post "{webhook.address}": this replica is shutting down')
@@ -87,7 +86,7 @@ class WebhookCalls:
             self._trusted.clear()
         return self._trusted.setdefault(ca, made)
 
-    async def _post(self, webhook: Webhook, body: bytes, trusted: ssl.SSLContext) -> bytes:
+    async def _post(self, webhook: WebhookEndpoint, body: bytes, trusted: ssl.SSLContext) -> bytes:
         async with self._http.post(
             webhook.address,
             data=body,

@@ -30,6 +30,7 @@ __all__ = [
     "fill",
     "forgive_by_schema",
     "from_stored",
+    "from_values",
     "set_fields",
     "text_at",
     "to_stored",
@@ -173,13 +174,21 @@ def from_stored(value: bytes, api_version: str, kind: str) -> api_pb2.Unstructur
     Raises:
         ValueError: the value is not an object of that kind. The message contains the reason.
     """
-    obj = api_pb2.Unstructured(api_version=api_version, kind=kind)
-    reader = MessageReader()
     let_others_run()
     try:
         values = unpacked(value) if value.startswith(ENVELOPE) else json.loads(value)
-        if not isinstance(values, dict) or values.get("kind") != kind or not isinstance(values.get("metadata"), dict):
-            raise ValueError("no such object in JSON")
+    except ApiError as error:
+        raise ValueError(error.message) from error
+    return from_values(values, api_version, kind)
+
+
+def from_values(values: Any, api_version: str, kind: str) -> api_pb2.Unstructured:
+    """Convert plain values to an object of ``api_version``. Raises ValueError as :func:`from_stored` does."""
+    if not isinstance(values, dict) or values.get("kind") != kind or not isinstance(values.get("metadata"), dict):
+        raise ValueError("no such object in JSON")
+    obj = api_pb2.Unstructured(api_version=api_version, kind=kind)
+    reader = MessageReader()
+    try:
         fill(obj, values, reader)
     except ApiError as error:
         raise ValueError(error.message) from error

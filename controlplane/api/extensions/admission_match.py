@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from controlplane.api.encoding.documents import load_json
 from controlplane.api.encoding.unstructured import fields_of
 from controlplane.api.errors import ApiError, FieldCause
+from controlplane.api.extensions.webhook_client import VERSIONS, review_version, url_of
 from controlplane.api.kind import Kind
 from controlplane.api.rules.users import UserInfo
 from controlplane.api.rules.validation import selector_matches_labels
@@ -48,8 +49,6 @@ __all__ = [
 EXPRESSIONS_STEPS_MAX: Final = 400_000
 #: Webhooks are never called for kinds of this group, so that a broken configuration can always be repaired or deleted.
 GROUP: Final = "admissionregistration.k8s.io"
-#: Supported versions of the messages, the preferred version first.
-VERSIONS: Final = ("v1", "v1beta1")
 
 Labels = Mapping[str, str]
 Selector = Callable[[Labels], bool]
@@ -121,21 +120,17 @@ def webhook_of(said: Mapping[str, Any], *, mutates: bool) -> Webhook:
             directly.
     """
     client = said["clientConfig"]
-    url, service = client.get("url"), client.get("service")
-    if service:
-        host = f"{service['name']}.{service['namespace']}.svc"
-        url = f"https://{host}:{service.get('port') or 443}/{(service.get('path') or '').removeprefix('/')}"
     return Webhook(
         name=said["name"],
         mutates=mutates,
-        url=str(url),
+        url=url_of(client),
         ca=str(client.get("caBundle") or ""),
         rules=tuple(map(rule_of, said.get("rules") or ())),
         fails_open=said.get("failurePolicy") == "Ignore",
         is_exact=said.get("matchPolicy") == "Exact",
         is_called_again=said.get("reinvocationPolicy") == "IfNeeded",
         timeout_s=float(said.get("timeoutSeconds") or 10),
-        version=next(version for version in said["admissionReviewVersions"] if version in VERSIONS),
+        version=review_version(said["admissionReviewVersions"]),
         of_namespaces=selector_of(said.get("namespaceSelector")),
         of_objects=selector_of(said.get("objectSelector")),
         conditions=tuple(one["expression"] for one in said.get("matchConditions") or ()),
@@ -218,7 +213,6 @@ def review_of(match: Match, asked: AdmissionRequest, uid: str, new: bytes, old: 
     """Build the AdmissionReview for a webhook. ``new`` and ``old`` are objects encoded by :func:`text_of`."""
     request = {"uid": uid, **request_of(match.kind, asked)}
     review = {"kind": "AdmissionReview", "apiVersion": f"admission.k8s.io/{match.webhook.version}", "request": request}
-    # Versions of a kind differ only in ``apiVersion`` here.
     version = "/".join(filter(None, (request["kind"]["group"], request["kind"]["version"])))
     head = b'{"apiVersion":"%b",' % version.encode()
     objects = (text if text == b"null" else head + text[1:] for text in (new, old))

@@ -20,9 +20,12 @@ from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = [
+    "check_client",
     "check_names",
+    "check_review_versions",
     "check_rule",
     "default",
+    "default_client",
     "fill",
     "mappings",
     "validate",
@@ -47,12 +50,16 @@ def default(configuration: Unstructured) -> None:
         own["reinvocationPolicy"] = "Never"
     for webhook in mappings(values.get("webhooks")):
         fill(webhook, own)
-        client = webhook.get("clientConfig")
-        if isinstance(client, dict) and isinstance(client.get("service"), dict):
-            fill(client["service"], {"port": 443})
+        default_client(webhook.get("clientConfig"))
         for rule in mappings(webhook.get("rules")):
             fill(rule, {"scope": "*"})
     set_fields(configuration, values)
+
+
+def default_client(client: Any) -> None:
+    """Set the defaults of a ``clientConfig``, which can have any type."""
+    if isinstance(client, dict) and isinstance(client.get("service"), dict):
+        fill(client["service"], {"port": 443})
 
 
 def mappings(values: Any) -> Iterator[dict[str, Any]]:
@@ -100,21 +107,24 @@ def _webhook(webhook: Mapping[str, Any], at: str, faults: FieldErrors, steps: St
     if not 1 <= webhook["timeoutSeconds"] <= _TIMEOUT_S_MAX:
         why = f"the timeout value must be between 1 and {_TIMEOUT_S_MAX} seconds"
         faults.invalid(f"{at}.timeoutSeconds", webhook["timeoutSeconds"], why)
-    # the schema check accepts missing lists and objects even if they are required
-    known = webhook.get("admissionReviewVersions")
-    if not known:
-        faults.required(f"{at}.admissionReviewVersions", f"must specify one of {', '.join(VERSIONS)}")
-    elif not set(known) & set(VERSIONS):
-        faults.invalid(f"{at}.admissionReviewVersions", known, f"must include at least one of {', '.join(VERSIONS)}")
+    check_review_versions(webhook.get("admissionReviewVersions"), f"{at}.admissionReviewVersions", faults)
     _conditions(webhook.get("matchConditions") or (), f"{at}.matchConditions", faults, steps)
     for field in ("namespaceSelector", "objectSelector"):
         validate_label_selector(LabelSelector(**webhook[field]), f"{at}.{field}", faults)
-    _client(webhook.get("clientConfig") or {}, f"{at}.clientConfig", faults)
+    check_client(webhook.get("clientConfig") or {}, f"{at}.clientConfig", faults)
     rules = webhook.get("rules") or []
     if len(rules) > _RULES_MAX:
         faults.invalid(f"{at}.rules", len(rules), f"must have at most {_RULES_MAX} items")
     for number, rule in enumerate(rules[:_RULES_MAX]):
         check_rule(rule, f"{at}.rules[{number}]", faults)
+
+
+def check_review_versions(known: Sequence[str] | None, at: str, faults: FieldErrors) -> None:
+    """Check that a webhook accepts a supported version of the messages."""
+    if not known:  # the schema check accepts missing lists and objects even if they are required
+        faults.required(at, f"must specify one of {', '.join(VERSIONS)}")
+    elif not set(known) & set(VERSIONS):
+        faults.invalid(at, known, f"must include at least one of {', '.join(VERSIONS)}")
 
 
 def check_rule(rule: Mapping[str, Any], at: str, faults: FieldErrors) -> None:
@@ -167,7 +177,8 @@ def check_names(items: Sequence[Mapping[str, Any]], key: str, prefix: str, at: s
         seen.add(said)
 
 
-def _client(client: Mapping[str, Any], at: str, faults: FieldErrors) -> None:
+def check_client(client: Mapping[str, Any], at: str, faults: FieldErrors) -> None:
+    """Validate a ``clientConfig`` that has its defaults."""
     url, service = client.get("url"), client.get("service")
     if (url is None) == (service is None):
         faults.required(at, "exactly one of url or service is required")

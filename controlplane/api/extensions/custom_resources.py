@@ -6,6 +6,7 @@ gets a request for an unknown kind reads the definitions again (``server.custom_
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import re
 import zlib
@@ -24,17 +25,20 @@ from controlplane.api.encoding.unstructured import (
     set_fields,
     to_values,
 )
+from controlplane.api.extensions.admission_rules import check_client, check_review_versions, default_client
 from controlplane.api.extensions.custom_schema import check_custom_schema
+from controlplane.api.extensions.webhook_client import review_version, url_of
 from controlplane.api.field_errors import FieldErrors
-from controlplane.api.kind import Kind, ScalePaths
+from controlplane.api.kind import UNCONVERTED, Conversion, Kind, ScalePaths
 from controlplane.api.rules.names import check_name_label, check_name_subdomain
-from controlplane.api.stored_columns import AGE, custom_cell
+from controlplane.api.stored_columns import AGE, at, custom_cell
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = [
     "FINALIZER",
     "JsonPathError",
     "carry_over",
+    "default_conversion",
     "find",
     "kinds_of",
     "new_definition",
@@ -149,11 +153,37 @@ def kinds_of(definition: Unstructured) -> tuple[Kind, ...]:
     is_going = definition.metadata.HasField("deletionTimestamp")
     stored = next(version["name"] for version in spec["versions"] if version.get("storage"))
     text = definition.fields.text
-    return tuple(
-        _kind(version, names, group, stored, text, namespaced=spec["scope"] == "Namespaced")
+    served = [
+        version
         for version in sorted(spec["versions"], key=lambda version: not version.get("storage"))
         if version.get("served") or (is_going and version.get("storage"))
+    ]
+
+    def kind_of(version: Mapping[str, Any]) -> Kind:
+        return _kind(version, names, group, stored, text, namespaced=spec["scope"] == "Namespaced")
+
+    if at(spec, "conversion", "strategy") != "Webhook":
+        return tuple(map(kind_of, served))
+    conversion = _conversion(definition.metadata.name, spec["conversion"]["webhook"])
+    for kind in map(kind_of, spec["versions"]):
+        conversion.versions[kind.api_version] = dataclasses.replace(
+            kind, conversion=conversion, stored_version=kind.api_version
+        )
+    unconverted = dataclasses.replace(kind_of({"name": UNCONVERTED}), conversion=conversion, from_stored=None)
+    conversion.versions[unconverted.api_version] = unconverted
+    # Objects get the defaults of their stored version before the conversion, and no defaults after it.
+    return tuple(
+        dataclasses.replace(
+            conversion.versions[f"{group}/{version['name']}"], stored_version=f"{group}/{stored}", from_stored=None
+        )
+        for version in served
     )
+
+
+def _conversion(name: str, webhook: Mapping[str, Any]) -> Conversion:
+    client = webhook["clientConfig"]
+    version = review_version(webhook["conversionReviewVersions"])
+    return Conversion(name, url_of(client), str(client.get("caBundle") or ""), version)
 
 
 def _kind(
@@ -237,6 +267,14 @@ def _shown(value: Any) -> str:
 # -- validation of definitions --------------------------------------------------------------------------------------
 
 
+def default_conversion(definition: Unstructured) -> None:
+    """Set the defaults of a conversion webhook. The definition is not validated yet."""
+    if b'"clientConfig"' in definition.fields.text:
+        values = fields_of(definition)
+        default_client(at(values, "spec", "conversion", "webhook", "clientConfig"))
+        set_fields(definition, values)
+
+
 def new_definition(definition: Unstructured) -> None:
     """Set the initial status of a definition, and the finalizer that keeps it until all its objects are deleted."""
     if FINALIZER not in definition.metadata.finalizers:
@@ -303,13 +341,14 @@ def validate(definition: Unstructured, faults: FieldErrors) -> None:
     if definition.metadata.name != f"{names.get('plural')}.{group}":
         faults.invalid("metadata.name", definition.metadata.name, 'must be spec.names.plural+"."+spec.group')
     faults.one_of("spec.scope", spec.get("scope") or "", ("Cluster", "Namespaced"))
-    if (spec.get("conversion") or {}).get("strategy", "None") != "None":
-        faults.unsupported("spec.conversion.strategy", spec["conversion"]["strategy"], ("None",))
+    _validate_conversion(spec.get("conversion") or {}, faults)
     versions = spec.get("versions") or []
     if sum(bool(version.get("storage")) for version in versions) != 1:
         faults.invalid("spec.versions", "", "must have exactly one version marked as storage version")
     if len({version.get("name") for version in versions}) != len(versions):
         faults.invalid("spec.versions", "", "must contain unique version names")
+    if not faults.causes and "status" in values:
+        _validate_stored_versions(values["status"].get("storedVersions") or [], versions, faults)
     digest = hashlib.sha256(definition.fields.text).digest()
     if digest in _faultless:
         return
@@ -319,6 +358,33 @@ def validate(definition: Unstructured, faults: FieldErrors) -> None:
         _faultless[digest] = None
         if len(_faultless) > _FAULTLESS_MAX:
             del _faultless[next(iter(_faultless))]
+
+
+def _validate_conversion(conversion: Mapping[str, Any], faults: FieldErrors) -> None:
+    strategy, webhook = conversion.get("strategy", "None"), conversion.get("webhook") or {}
+    faults.one_of("spec.conversion.strategy", strategy, ("None", "Webhook"))
+    path = "spec.conversion.webhook"
+    if strategy != "Webhook":
+        if webhook.get("clientConfig") is not None or webhook.get("conversionReviewVersions"):
+            faults.forbidden(path, "should not be set when strategy is not set to Webhook")
+        return
+    if webhook.get("clientConfig") is None:
+        faults.required(f"{path}.clientConfig", "required when strategy is set to Webhook")
+    else:
+        check_client(webhook["clientConfig"], f"{path}.clientConfig", faults)
+    check_review_versions(webhook.get("conversionReviewVersions"), f"{path}.conversionReviewVersions", faults)
+
+
+def _validate_stored_versions(stored: list[str], versions: Sequence[Mapping[str, Any]], faults: FieldErrors) -> None:
+    """Check that the definition keeps every version in which objects can be stored."""
+    path, names = "status.storedVersions", {version.get("name") for version in versions}
+    storage = next(version.get("name") for version in versions if version.get("storage"))
+    if storage not in stored:
+        faults.invalid(path, ", ".join(stored), f"must have the storage version {storage}")
+    for number, name in enumerate(stored):
+        if name not in names:
+            advice = f"to remove it, first write all objects again and remove it from {path}"
+            faults.invalid(f"{path}[{number}]", name, f"must appear in spec.versions; {advice}")
 
 
 def _without_schemas(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -18,6 +18,7 @@ _DEFINITION: Final = stored_as_json(
         "apiextensions.k8s.io/v1", "CustomResourceDefinition", "customresourcedefinitions", ("crd", "crds"), False,
         with_status=True, versioned_updates=True, prefix="apiextensions.k8s.io/customresourcedefinitions",
         fill=plain_defaults.custom_resource_definition,
+        default=custom_resources.default_conversion,
         carry_over=custom_resources.carry_over,
         validate_update=custom_resources.validate_update,
         on_create=custom_resources.new_definition,

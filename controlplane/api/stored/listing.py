@@ -22,6 +22,7 @@ from typing import Any, Final
 from controlplane.api.errors import ApiError, ExpiredError, FieldCause, bad_request
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
+from controlplane.api.stored.conversion import Converter
 from controlplane.api.stored.objects import kv_errors, read_listed
 from controlplane.api.stored.places import ObjectKeys, moved_at
 from controlplane.api.stored.selectors import Predicate
@@ -69,8 +70,11 @@ async def list_page(
     limit: int = 0,
     continue_token: str = "",
     serializable: bool = False,
+    converter: Converter | None = None,
 ) -> Page:
     """List up to ``limit`` objects of a kind (0: all), in one namespace or, if ``namespace`` is empty, in all.
+
+    Custom kinds need a ``converter``.
 
     Raises:
         ExpiredError: the token's revision is compacted. Start the list again.
@@ -105,7 +109,7 @@ async def list_page(
             response = await kv.range(request)
         revision = revision or response.header.revision
         read_bytes = 0
-        for found in response.kvs:
+        for found in response.kvs if converter is None else await converter.for_reading(kind, response.kvs):
             if not places.hold(found.key):
                 continue
             read_bytes += len(found.value)

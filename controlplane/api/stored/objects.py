@@ -29,9 +29,11 @@ from controlplane.api.errors import (
 )
 from controlplane.api.registry import Kind
 from controlplane.api.stored import places, storage
+from controlplane.api.stored.conversion import Converter
 from controlplane.api.stored.encrypted_store import EncryptedStore
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.rand import Rand, SystemRand
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -55,13 +57,15 @@ log = logging.getLogger("quarterdeck.api")
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """An object as it was read. ``read_revision`` is the revision of the store at that time."""
+    """An object as it was read. ``read_revision`` is the revision of the store at that time. ``value`` is the value in the
+    store, which can have another version than ``raw``."""
 
     kind: Kind
     key: bytes
     raw: bytes
     mod_revision: int
     read_revision: int
+    value: bytes = b""
 
     def message(self) -> Any:
         """Decode the object into a new message with its resource version."""
@@ -89,8 +93,9 @@ class Stale:
 class ObjectStore:
     """Reads and writes the objects of the resource API in a KVStore."""
 
-    def __init__(self, kv: KVStore) -> None:
+    def __init__(self, kv: KVStore, rand: Rand | None = None) -> None:
         self.kv = kv
+        self.converter = Converter(rand or SystemRand())
 
     async def is_stale(self, key: bytes) -> bool:
         """Whether a value must be written again although it does not change, because new values use another encryption
@@ -105,8 +110,18 @@ class ObjectStore:
         found, read_revision = await self.find(kind, namespace, name, serializable=serializable, revision=revision)
         if found is None:
             return None
-        raw = await call_cooperatively(len(found.value), storage.read, kind, found)
-        return Stored(kind, found.key, raw, found.mod_revision, read_revision)
+        (converted,) = await self.converter.for_reading(kind, [found])
+        raw = await call_cooperatively(len(converted.value), storage.read, kind, converted)
+        return Stored(kind, found.key, raw, found.mod_revision, read_revision, found.value)
+
+    async def writable_kind(self, kind: Kind, namespace: str, name: str) -> Kind:
+        """The kind with which an object is changed: ``kind`` itself, unless it is unconverted. Then the object is
+        changed in the version in which it is stored, so that the write needs no conversion either."""
+        if not kind.is_unconverted:
+            return kind
+        found, _ = await self.find(kind, namespace, name)
+        version = "" if found is None else storage.version_in(found.value)
+        return kind.in_version(version or kind.stored_version)
 
     async def find(
         self, kind: Kind, namespace: str, name: str, *, serializable: bool = False, revision: int = 0

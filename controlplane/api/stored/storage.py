@@ -9,6 +9,8 @@ trailing ``metadata`` field, which protobuf merges into the first one. Bytes and
 
 from __future__ import annotations
 
+import json
+import re
 from functools import cache
 from typing import Any, Final
 
@@ -44,6 +46,7 @@ __all__ = [
     "raw_message",
     "read",
     "storage_key",
+    "version_in",
     "watch_event_bytes",
 ]
 
@@ -53,6 +56,8 @@ REGISTRY: Final = "/registry/"
 ENCRYPTED: Final = b"k8s:enc:"
 _CLOSED: Final = ENCRYPTED + b"closed:"
 _MAGIC: Final = b"k8s\0"
+#: The beginning of most values in JSON, because their keys are sorted.
+_VERSION_FIRST: Final = re.compile(rb'\{"apiVersion":"([\w./-]+)"')
 _LEN: Final = 2  # the wire type of strings, bytes and messages
 #: Cache of the message bytes in values that were found to be valid objects, by kind, key and value. Each entry also
 #: holds its kind, so that Python cannot reuse the kind's id for another object.
@@ -156,6 +161,17 @@ def raw_message(kind: Kind, key: bytes, value: bytes) -> bytes:
     except DecodeError as error:
         raise _unreadable(kind, key, str(error)) from error
     return unknown.raw
+
+
+def version_in(value: bytes) -> str:
+    """The apiVersion of a value that is stored as JSON. Empty if the value has none."""
+    if first := _VERSION_FIRST.match(value):
+        return first[1].decode()
+    try:
+        found = json.loads(value)["apiVersion"]
+    except (ValueError, RecursionError, KeyError, TypeError):
+        return ""
+    return found if isinstance(found, str) else ""
 
 
 def decode(kind: Kind, raw: bytes, revision: int) -> Any:

@@ -14,6 +14,7 @@ from controlplane.api.errors import ApiError, ExpiredError, UnavailableError, Un
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
 from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
+from controlplane.api.stored.conversion import Converter
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import kv_errors, read_listed
 from controlplane.api.stored.places import ObjectKeys, moved_at
@@ -52,25 +53,38 @@ def parse_resource_version(text: str) -> int:
 
 @asynccontextmanager
 async def open_watch(
-    kv: KVStore, kind: Kind, namespace: str, *, matches: Predicate | None, resource_version: str, bookmarks: bool
+    kv: KVStore,
+    kind: Kind,
+    namespace: str,
+    *,
+    matches: Predicate | None,
+    resource_version: str,
+    bookmarks: bool,
+    converter: Converter | None = None,
 ) -> AsyncIterator[AsyncIterator[bytes]]:
     """Watch the changes after ``resource_version``. If it is empty or "0", the watch starts with the existing objects
-    as ADDED events and a bookmark.
+    as ADDED events and a bookmark. Custom kinds need a ``converter``.
 
     The iterator raises ExpiredError if the revision is compacted, and UnavailableError if the store ends the watch.
     """
     since = parse_resource_version(resource_version)
     await CooperativeLoop(_MACHINE).give()  # after a restart, thousands of clients open their watches at the same time
-    async with aclosing(_events(kv, kind, namespace, matches, since, bookmarks)) as events:
+    async with aclosing(_events(kv, kind, namespace, matches, since, bookmarks, converter)) as events:
         yield events
 
 
 async def _events(
-    kv: KVStore, kind: Kind, namespace: str, matches: Predicate | None, since: int, bookmarks: bool
+    kv: KVStore,
+    kind: Kind,
+    namespace: str,
+    matches: Predicate | None,
+    since: int,
+    bookmarks: bool,
+    converter: Converter | None,
 ) -> AsyncGenerator[bytes, None]:
     turns = CooperativeLoop(_MACHINE)
     if not since:
-        page = await list_page(kv, kind, namespace, matches=matches)
+        page = await list_page(kv, kind, namespace, matches=matches, converter=converter)
         for raw, revision in page.items:
             await turns.give()
             yield storage.watch_event_bytes(WatchEvent.ADDED, storage.object_bytes(kind, raw, revision), revision)
@@ -93,7 +107,10 @@ async def _events(
                     for event in places.changes(response.events):
                         if not is_one:
                             await turns.give()
-                        seen = await _seen(kind, event, matches, is_shared=is_one and matches is None)
+                        if kind.conversion is None or converter is None:
+                            seen = await _seen(kind, event, matches, is_shared=is_one and matches is None)
+                        else:
+                            seen = await _seen_converted(kind, event, matches, converter)
                         if seen is not None:
                             yield seen
                     if response.events:
@@ -145,6 +162,21 @@ async def _seen(kind: Kind, event: kv_pb2.Event, matches: Predicate | None, *, i
             return seen
         known = _SEEN.keep(place, (kind, event, seen), 2 * event.ByteSize())
     return known[2]
+
+
+async def _seen_converted(
+    kind: Kind, event: kv_pb2.Event, matches: Predicate | None, converter: Converter
+) -> bytes | None:
+    """Encode an event of a kind with a conversion webhook. The previous state is converted only if the watch sends it,
+    or if a selector examines it."""
+    converted = kv_pb2.Event()
+    converted.CopyFrom(event)
+    is_deletion = event.type == kv_pb2.Event.DELETE
+    if not is_deletion:
+        converted.kv.CopyFrom(await converter.for_watching(kind, event.kv))
+    if event.HasField("prev_kv") and (is_deletion or matches is not None):
+        converted.prev_kv.CopyFrom(await converter.for_watching(kind, event.prev_kv))
+    return await _seen(kind, converted, matches, is_shared=False)
 
 
 def _seen_by_one(kind: Kind, event: kv_pb2.Event, matches: Predicate | None) -> bytes | None:

@@ -207,7 +207,7 @@ async def test_a_webhook_is_called_again_if_another_changed_the_object_after_it(
     hooks.add("never", lambda _: YES, mutates=True)
     hooks.add("add", lambda _: patch(("add", "/data", {"late": ""})), mutates=True, reinvocationPolicy="IfNeeded")
     made = await cluster.create(config_map("x"))
-    assert hooks.names == ["stamp", "never", "add", "stamp"]
+    assert hooks.names == ["stamp", "never", "add", "stamp", "add"]  # the second call of stamp is a change, too
     assert made.metadata.annotations["seen"] == "late"
 
 

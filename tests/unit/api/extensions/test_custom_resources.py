@@ -124,7 +124,7 @@ async def test_every_served_version_is_a_kind_and_the_stored_one_comes_first():
         ({"scope": "Planet"}, 'supported values: "Cluster", "Namespaced"'),
         ({"versions": [version(storage=False)]}, "exactly one version marked as storage version"),
         ({"versions": [version(schema=None)]}, "schemas are required"),
-        ({"conversion": {"strategy": "Webhook"}}, 'spec.conversion.strategy: Unsupported value: "Webhook"'),
+        ({"conversion": {"strategy": "Magic"}}, 'spec.conversion.strategy: Unsupported value: "Magic"'),
         (
             {"versions": [version(additionalPrinterColumns=[{"name": "a", "type": "string", "jsonPath": "{.a}"}])]},
             "additionalPrinterColumns[0].jsonPath",

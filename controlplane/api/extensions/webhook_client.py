@@ -1,0 +1,48 @@
+"""What admission webhooks and conversion webhooks have in common: the ``clientConfig``, and the interface of the HTTPS
+client, which ``admission.webhook_calls`` implements."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final, Protocol
+
+__all__ = ["VERSIONS", "Call", "WebhookEndpoint", "WebhookError", "review_version", "url_of"]
+
+#: Supported versions of AdmissionReview and ConversionReview, the preferred version first.
+VERSIONS: Final = ("v1", "v1beta1")
+
+
+class WebhookError(Exception):
+    """A webhook could not be called, or its answer is invalid."""
+
+
+class WebhookEndpoint(Protocol):
+    """The place where a webhook is called."""
+
+    @property
+    def address(self) -> str:
+        """The URL of a call."""
+        ...
+
+    @property
+    def ca(self) -> str:
+        """The trusted certificates, as PEM text in base64. Empty: those of the machine."""
+        ...
+
+
+#: Sends a message to a webhook and returns the answer. Raises WebhookError.
+Call = Callable[[WebhookEndpoint, bytes], Awaitable[bytes]]
+
+
+def url_of(client: Mapping[str, Any]) -> str:
+    """Return the URL of a ``clientConfig``. For a Service, it has the host name that the certificate must contain."""
+    service = client.get("service")
+    if not service:
+        return str(client.get("url"))
+    host = f"{service['name']}.{service['namespace']}.svc"
+    return f"https://{host}:{service.get('port') or 443}/{(service.get('path') or '').removeprefix('/')}"
+
+
+def review_version(accepted: list[str]) -> str:
+    """Return the first of a webhook's versions that is supported. Raises StopIteration if there is none."""
+    return next(version for version in accepted if version in VERSIONS)

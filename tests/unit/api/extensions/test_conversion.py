@@ -1,0 +1,433 @@
+"""Custom resources whose versions are converted by a webhook.
+
+Version v1 of a Thing has ``spec.hostPort``; v2 has ``spec.host`` and ``spec.port``. The webhook is a function here."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from controlplane.api.encoding.unstructured import to_values
+from controlplane.api.errors import ApiError, ExpiredError, InvalidError
+from controlplane.api.extensions.admission_match import webhook_of
+from controlplane.api.extensions.custom_resources import kinds_of
+from controlplane.api.extensions.webhook_client import WebhookEndpoint, WebhookError
+from controlplane.api.stored import conversion
+from controlplane.pb.etcd.rpc_pb2 import RangeRequest
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
+from controlplane.pb.quarterdeck.v1 import api_pb2
+from tests.unit.api.admission.test_admission import patch, rule
+from tests.unit.api.admission.test_admission_policies import binding, bound, policy
+from tests.unit.api.support import Cluster
+from tests.unit.controllers.test_on_real_api import replica
+
+Json = dict[str, Any]
+GROUP = "sea.example.com"
+V1, V2 = f"things.v1.{GROUP}", f"things.v2.{GROUP}"
+DEFINITIONS = "customresourcedefinitions"
+TEXT = {"type": "string"}
+WEBHOOK = {"conversionReviewVersions": ["v1"], "clientConfig": {"url": "https://converter.test/convert"}}
+
+
+def version(name: str, storage: str, **spec: Json) -> Json:
+    status = {"type": "object", "properties": {f"state{name.upper()}": TEXT}}
+    properties = {"spec": {"type": "object", "properties": spec}, "status": status}
+    return {
+        "name": name,
+        "served": True,
+        "storage": name == storage,
+        "schema": {"openAPIV3Schema": {"type": "object", "properties": properties}},
+        "subresources": {"status": {}},
+        "selectableFields": [{"jsonPath": f".spec.{next(iter(spec))}"}],
+    }
+
+
+def definition(storage: str = "v1", *, v1: Json | None = None, v2: Json | None = None, **spec: Any) -> Json:
+    """``v1`` and ``v2`` are further fields in the specs of these versions."""
+    versions = [
+        version("v1", storage, hostPort=TEXT, **(v1 or {})),
+        version("v2", storage, host=TEXT, port=TEXT, **(v2 or {})),
+    ]
+    return {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": f"things.{GROUP}"},
+        "spec": {
+            "group": GROUP,
+            "scope": "Namespaced",
+            "names": {"plural": "things", "kind": "Thing"},
+            "versions": versions,
+            "conversion": {"strategy": "Webhook", "webhook": WEBHOOK},
+            **spec,
+        },
+    }
+
+
+def thing(name: str, meta: Json | None = None, **spec: str) -> Json:
+    api_version = f"{GROUP}/{'v1' if 'hostPort' in spec else 'v2'}"
+    return {"apiVersion": api_version, "kind": "Thing", "metadata": {"name": name, **(meta or {})}, "spec": spec}
+
+
+def converted(obj: Json, api_version: str) -> Json:
+    spec, to_v2 = dict(obj["spec"]), api_version.endswith("v2")
+    if to_v2:
+        spec["host"], spec["port"] = spec.pop("hostPort").split(":")
+    else:
+        spec["hostPort"] = f"{spec.pop('host')}:{spec.pop('port')}"
+    status = {"stateV2" if to_v2 else "stateV1": state for state in obj.get("status", {}).values()}
+    return {**obj, "apiVersion": api_version, "spec": spec, **({"status": status} if status else {})}
+
+
+class Things:
+    """A cluster with the definition and its webhook.
+
+    Attributes:
+        calls: the names of the objects in each call.
+        spoil: changes the webhook's answer.
+        admit: the admission webhook.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.calls: list[list[str]] = []
+        self.is_down = False
+        self.spoil: Callable[[Json], object] = lambda review: None
+        self.admit: Callable[[Json], Json] = lambda request: {"allowed": True}
+        self.called, self.go_on = asyncio.Event(), asyncio.Event()
+        self.go_on.set()
+        cluster.api.admission.connect(self._call)
+
+    async def _call(self, endpoint: WebhookEndpoint, body: bytes) -> bytes:
+        review = json.loads(body)
+        request = review.pop("request")
+        if review["kind"] == "AdmissionReview":
+            return json.dumps({**review, "response": {"uid": request["uid"], **self.admit(request)}}).encode()
+        self.calls.append([one["metadata"]["name"] for one in request["objects"]])
+        self.called.set()
+        await self.go_on.wait()
+        if self.is_down:
+            raise WebhookError(f'Post "{endpoint.address}": connection refused')
+        objects = [converted(one, request["desiredAPIVersion"]) for one in request["objects"]]
+        review["response"] = {"uid": request["uid"], "result": {"status": "Success"}, "convertedObjects": objects}
+        self.spoil(review)
+        return json.dumps(review).encode()
+
+    async def define(self, manifest: Json) -> None:
+        made = await self.cluster.apply(manifest)
+        self.cluster.api.served_kinds.set_custom(kinds_of(made.object.unstructured))
+
+    async def read(self, resource: str, name: str = "a") -> Json:
+        return to_values(await self.cluster.get(resource, name))
+
+    async def stored(self, name: str = "a") -> Json:
+        found = await self.cluster.kv.range(RangeRequest(key=f"/registry/{GROUP}/things/default/{name}".encode()))
+        values: Json = json.loads(found.kvs[0].value)
+        return values
+
+    async def apply_server_side(self, manifest: Json, manager: str, *, force: bool = False) -> Json:
+        request = api_pb2.PatchRequest(
+            resource=V1 if manifest["apiVersion"].endswith("v1") else V2,
+            namespace="default",
+            name=manifest["metadata"]["name"],
+            type=api_pb2.PatchRequest.APPLY,
+            patch=json.dumps(manifest).encode(),
+            options=api_pb2.WriteOptions(field_manager=manager),
+            force=force,
+        )
+        return to_values((await self.cluster.api.patch(request)).unstructured)
+
+
+@pytest.fixture
+async def things() -> Things:
+    """The object ``a`` is stored in v1."""
+    made = Things(await Cluster().start())
+    await made.define(definition())
+    await made.cluster.apply(thing("a", hostPort="h:1"))
+    return made
+
+
+# -- reads ----------------------------------------------------------------------------------------------------------
+
+
+async def test_only_another_version_is_read_through_the_webhook(things: Things) -> None:
+    first = await things.read(V1)
+    assert things.calls == []
+    second = await things.read(V2)
+    assert (second["apiVersion"], second["spec"]) == (f"{GROUP}/v2", {"host": "h", "port": "1"})
+    assert second["metadata"] == first["metadata"]
+
+
+async def test_a_list_of_mixed_versions_needs_one_call(things: Things) -> None:
+    await things.cluster.apply(thing("c", hostPort="h:3"))
+    await things.define(definition("v2"))
+    await things.cluster.apply(thing("b", host="h", port="2"))
+    listed = await things.cluster.api.list(api_pb2.ListRequest(resource=V2))
+    assert [to_values(one.unstructured)["spec"]["port"] for one in listed.items] == ["1", "2", "3"]
+    assert things.calls == [["a", "c"]]
+
+
+async def test_a_long_list_is_converted_in_batches(things: Things, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(conversion, "BATCH_BYTES", 1)
+    await things.cluster.apply(thing("b", hostPort="h:2"))
+    assert await things.cluster.names(V2) == ["a", "b"]
+    assert things.calls == [["a"], ["b"]]
+
+
+async def test_pages_are_selected_by_converted_fields(things: Things) -> None:
+    for name, place in (("b", "other:2"), ("c", "h:3"), ("d", "h:4")):
+        await things.cluster.apply(thing(name, hostPort=place))
+    asked = api_pb2.ListRequest(resource=V2, field_selector="spec.host=h", limit=2)
+    page = await things.cluster.api.list(asked)
+    assert [one.unstructured.metadata.name for one in page.items] == ["a", "c"]
+    assert await things.cluster.names(V2, field_selector="spec.host=h", continue_token=page.continue_token) == ["d"]
+
+
+async def test_a_value_that_is_no_object_is_not_sent_and_does_not_fail_the_list(things: Things) -> None:
+    await things.cluster.put_raw(
+        f"/registry/{GROUP}/things/default/b".encode(), b'{"apiVersion":"%b/v1"' % GROUP.encode()
+    )
+    assert await things.cluster.names(V2) == ["a"]
+    assert things.calls == [["a"]]
+
+
+async def test_an_object_gets_the_defaults_of_its_stored_version_only(things: Things) -> None:
+    default = {"type": "string", "default": "x"}
+    await things.define(definition(v1={"old": default, "new": TEXT}, v2={"old": TEXT, "new": default}))
+    assert (await things.read(V1))["spec"] == {"hostPort": "h:1", "old": "x"}
+    assert (await things.read(V2))["spec"] == {"host": "h", "port": "1", "old": "x"}
+
+
+async def test_watches_select_converted_objects_and_share_the_calls(things: Things) -> None:
+    since = (await things.read(V1))["metadata"]["resourceVersion"]
+    await things.cluster.patch(V1, "a", {"spec": {"hostPort": "other:1"}})
+    await things.cluster.patch(V1, "a", {"spec": {"hostPort": "h:2"}})
+    await things.cluster.delete(V1, "a")
+
+    async def watched() -> list[tuple[str, str]]:
+        asked = api_pb2.WatchRequest(resource=V2, field_selector="spec.host=h", resource_version=since)
+        async with things.cluster.api.watch(asked) as events:
+            seen = [await anext(events) for _ in range(3)]
+        return [(one.Type.Name(one.type), to_values(one.object.unstructured)["spec"]["port"]) for one in seen]
+
+    assert await asyncio.gather(watched(), watched()) == [[("DELETED", "1"), ("ADDED", "2"), ("DELETED", "2")]] * 2
+    assert len(things.calls) == 3
+
+
+async def test_a_watch_ends_when_the_conversion_changes(things: Things) -> None:
+    async with things.cluster.api.watch(api_pb2.WatchRequest(resource=V2)) as events:
+        assert to_values((await anext(events)).object.unstructured)["spec"]["host"] == "h"
+        await things.define(definition(conversion={"strategy": "None"}))
+        with pytest.raises(ExpiredError, match="list again"):
+            await anext(events)
+
+
+# -- writes ---------------------------------------------------------------------------------------------------------
+
+
+async def test_every_write_is_stored_in_the_storage_version(things: Things) -> None:
+    cluster = things.cluster
+    await cluster.apply(thing("b", host="new", port="1"))
+    assert (await things.stored("b"))["spec"] == {"hostPort": "new:1"}
+    await cluster.patch(V2, "b", {"spec": {"port": "2"}})
+    await cluster.patch(V2, "b", [{"op": "replace", "path": "/spec/host", "value": "x"}], json_patch=True)
+    assert (await things.stored("b"))["spec"] == {"hostPort": "x:2"}
+    await cluster.patch(V2, "b", {"status": {"stateV2": "up"}}, subresource="status")
+    await things.apply_server_side(thing("b", port="3"), "me", force=True)
+    stored = await things.stored("b")
+    assert (stored["apiVersion"], stored["spec"]) == (f"{GROUP}/v1", {"hostPort": "x:3"})
+    assert (stored["status"], stored["metadata"]["generation"]) == ({"stateV1": "up"}, 4)
+
+
+async def test_the_answer_to_a_write_lacks_what_the_storage_version_cannot_hold(things: Things) -> None:
+    await things.define(definition(v2={"extra": TEXT}))
+    answer = await things.cluster.patch(V2, "a", {"spec": {"port": "2", "extra": "lost"}})
+    assert to_values(answer) == await things.read(V2)
+    assert to_values(answer)["spec"] == {"host": "h", "port": "2"}
+
+
+@pytest.mark.parametrize("strategy", [{"strategy": "Webhook", "webhook": WEBHOOK}, {"strategy": "None"}])
+async def test_an_update_without_changes_migrates_an_object_once(things: Things, strategy: Json) -> None:
+    await things.define(definition("v2", conversion=strategy))
+    migrated = await things.cluster.update(await things.cluster.get(V1, "a"))
+    assert (await things.stored())["apiVersion"] == f"{GROUP}/v2"
+    assert await things.cluster.update(migrated) == migrated
+
+
+async def test_admission_webhooks_and_policies_get_the_version_that_they_name(things: Things) -> None:
+    def admit(request: Json) -> Json:
+        assert (request["kind"]["version"], request["requestKind"]["version"]) == ("v2", "v1")
+        return patch(
+            ("replace", "/spec/host", request["oldObject"]["spec"]["host"] + request["object"]["spec"]["port"])
+        )
+
+    things.admit = admit
+    rules = [rule("things", group=GROUP, version="v2")]
+    entry = {"name": "a.b.c", "clientConfig": {"url": "https://x"}, "admissionReviewVersions": ["v1"], "rules": rules}
+    things.cluster.api.admission.set([webhook_of(entry, mutates=True)], [])
+    assert to_values(await things.cluster.patch(V1, "a", {"spec": {"hostPort": "x:2"}}))["spec"] == {"hostPort": "h2:2"}
+    await bound(things.cluster, policy("object.spec.port != '3'", rules=rules), binding())
+    await things.cluster.patch(V1, "a", {"spec": {"hostPort": "x:4"}})
+    with pytest.raises(ApiError, match="failed expression"):
+        await things.cluster.patch(V1, "a", {"spec": {"hostPort": "x:3"}})
+
+
+# -- answers of the webhook -----------------------------------------------------------------------------------------
+
+
+def first(review: Json) -> Json:
+    obj: Json = review["response"]["convertedObjects"][0]
+    return obj
+
+
+@pytest.mark.parametrize(
+    ("spoil", "told"),
+    [
+        (lambda r: r.pop("response"), "no response provided"),
+        (lambda r: r.update(kind="Other"), "expected webhook response of apiextensions.k8s.io/v1"),
+        (lambda r: r["response"].update(uid="x"), "expected response.uid="),
+        (lambda r: r["response"].update(result={"status": "Failure", "message": "no way"}), "failed: no way"),
+        (lambda r: r["response"].update(result=None), "response.result.status was '', not 'Success'"),
+        (lambda r: r["response"].update(convertedObjects=[]), "returned 0 objects, expected 1"),
+        (lambda r: r["response"].update(convertedObjects=[7]), "missing metadata"),
+        (lambda r: first(r).update(apiVersion=f"{GROUP}/v1"), "invalid groupVersion"),
+        (lambda r: first(r).update(kind="Other"), "invalid kind"),
+        (lambda r: first(r)["metadata"].update(name="b"), "must have the same name: a != b"),
+        (lambda r: first(r)["metadata"].pop("uid"), "must have the same uid"),
+        (lambda r: first(r)["metadata"].update(labels={"a": 1}), "metadata.labels must be a map of strings"),
+        (lambda r: first(r)["metadata"].update(labels={"a": "no good"}), "metadata.labels.a: Invalid value"),
+    ],
+)
+async def test_an_invalid_answer_fails_the_request(things: Things, spoil: Callable[[Json], object], told: str) -> None:
+    things.spoil = spoil
+    with pytest.raises(ApiError) as error:
+        await things.read(V2)
+    assert error.value.reason == "InternalError"
+    assert error.value.message.startswith(f"conversion webhook for {GROUP}/v2, Kind=Thing failed: ")
+    assert told in error.value.message
+
+
+async def test_a_webhook_changes_no_metadata_but_labels_and_annotations(things: Things) -> None:
+    def spoil(review: Json) -> None:
+        first(review)["metadata"].update(labels={"a": "b"}, annotations=None, finalizers=["a/b"], generation=9)
+        first(review)["unknown"] = 1
+
+    things.spoil = spoil
+    read = await things.read(V2)
+    assert read["metadata"]["labels"] == {"a": "b"}
+    assert read["metadata"]["generation"] == 1
+    assert {"annotations", "finalizers", "unknown"}.isdisjoint({*read, *read["metadata"]})
+
+
+# -- a webhook that fails -------------------------------------------------------------------------------------------
+
+
+async def test_a_dead_webhook_fails_only_requests_that_need_it(things: Things) -> None:
+    things.is_down = True
+    with pytest.raises(ApiError, match="connection refused"):
+        await things.cluster.apply(thing("b", host="h", port="2"))
+    await things.cluster.patch(V1, "a", {"spec": {"hostPort": "h:2"}})
+    assert await things.cluster.names(V1) == ["a"]
+    assert await things.cluster.names(V2, namespace="kube-system") == []
+
+
+async def test_requests_for_a_slow_webhook_are_limited(things: Things, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(conversion, "WAITING_BYTES_MAX", 20_000)
+    things.go_on.clear()
+    waiting = asyncio.create_task(things.read(V2))
+    await things.called.wait()
+    with pytest.raises(ApiError, match="too many requests wait"):
+        await things.read(V2)
+    await things.cluster.patch(V1, "a", {"spec": {"hostPort": "h:2"}})
+    things.go_on.set()
+    assert (await waiting)["spec"]["port"] == "1"
+    assert (await things.read(V2))["spec"]["port"] == "2"
+
+
+async def test_a_webhook_that_does_not_answer_times_out(things: Things) -> None:
+    object.__setattr__(things.cluster.api.served_kinds.of_resource(V2).conversion, "timeout_s", 0)
+    things.go_on.clear()
+    with pytest.raises(ApiError, match="context deadline exceeded"):
+        await things.read(V2)
+
+
+async def test_controllers_delete_objects_of_old_versions_without_the_webhook() -> None:
+    async with replica() as r:
+        things, cluster = Things(r.cluster), r.cluster
+        things.is_down = True
+        await cluster.apply(definition())
+        await cluster.create(Namespace(metadata=ObjectMeta(name="team")))
+        owner = await cluster.create(ConfigMap(metadata=ObjectMeta(name="owner", namespace="default")))
+        await r.kinds.refresh()
+        owned = {
+            "ownerReferences": [{"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": owner.metadata.uid}]
+        }
+        for name, meta in (("a", owned), ("b", {"namespace": "team"}), ("c", {}), ("d", {})):
+            await cluster.apply(thing(name, meta, hostPort="h:1"))
+        await cluster.delete(V1, "c", propagation_policy="Foreground")
+        await cluster.apply(definition("v2"))
+        await r.kinds.refresh()
+        await cluster.delete("configmaps", "owner")
+        await cluster.delete("namespaces", "team", namespace="")
+        await r.live(1.5)
+        assert await cluster.names(V1) == ["d"]
+        assert "team" not in await cluster.names("namespaces")
+        await cluster.delete(DEFINITIONS, f"things.{GROUP}", namespace="")
+        await r.live(1.5)
+        assert await cluster.names(DEFINITIONS) == []
+        assert things.calls == []
+
+
+async def test_the_unconverted_kind_cannot_be_used_to_skip_validation(things: Things) -> None:
+    with pytest.raises(ApiError, match="use a version of the definition"):
+        await things.cluster.patch(f"things._stored.{GROUP}", "a", {"spec": {"hostPort": 1}})
+    obj = await things.cluster.get(f"things._stored.{GROUP}", "a")
+    obj.fields.text = b'{"spec":{"hostPort":1}}'
+    with pytest.raises(InvalidError, match="must be of type string"):
+        await things.cluster.update(obj)
+
+
+# -- definitions ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("said", "told"),
+    [
+        ({"strategy": "Webhook"}, "clientConfig: Required value: required when strategy is set to Webhook"),
+        ({"strategy": "None", "webhook": WEBHOOK}, "should not be set when strategy is not set to Webhook"),
+        ({"strategy": "Webhook", "webhook": {**WEBHOOK, "conversionReviewVersions": ["v9"]}}, "at least one of v1"),
+        ({"strategy": "Webhook", "webhook": {**WEBHOOK, "clientConfig": {"url": "http://x"}}}, "'https' is the only"),
+    ],
+)
+async def test_an_invalid_conversion_is_refused(things: Things, said: Json, told: str) -> None:
+    with pytest.raises(InvalidError, match=told):
+        await things.define(definition(conversion=said))
+
+
+async def test_the_port_of_a_service_defaults_to_443(things: Things) -> None:
+    client = {"service": {"namespace": "ns", "name": "hook", "path": "/convert"}}
+    await things.define(definition(conversion={"strategy": "Webhook", "webhook": {**WEBHOOK, "clientConfig": client}}))
+    things.is_down = True
+    with pytest.raises(ApiError, match=r"https://hook\.ns\.svc:443/convert\?timeout=30s"):
+        await things.read(V2)
+
+
+async def test_a_version_stays_in_the_definition_while_objects_can_be_stored_in_it(things: Things) -> None:
+    async def set_stored_versions(*names: str) -> None:
+        status = json.dumps({"status": {"storedVersions": names}}).encode()
+        request = api_pb2.PatchRequest(resource=DEFINITIONS, name=f"things.{GROUP}", subresource="status", patch=status)
+        request.type = api_pb2.PatchRequest.MERGE
+        await things.cluster.api.patch(request)
+
+    await things.define(definition("v2"))
+    only_v2 = definition(versions=[version("v2", "v2", host=TEXT)])
+    with pytest.raises(InvalidError, match=r'storedVersions\[0\]: Invalid value: "v1": must appear in spec.versions'):
+        await things.define(only_v2)
+    with pytest.raises(InvalidError, match="must have the storage version v2"):
+        await set_stored_versions("v1")
+    await set_stored_versions("v2")
+    await things.define(only_v2)
