@@ -28,6 +28,8 @@ _KINDS = tuple(
         ("ValidatingWebhookConfiguration", "validatingwebhookconfigurations"),
         ("ValidatingAdmissionPolicy", "validatingadmissionpolicies"),
         ("ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings"),
+        ("MutatingAdmissionPolicy", "mutatingadmissionpolicies"),
+        ("MutatingAdmissionPolicyBinding", "mutatingadmissionpolicybindings"),
     )
 )
 
@@ -76,8 +78,9 @@ class WebhookConfigurations:
         for number, informer in enumerate(self._informers):
             if informer.synced.is_set():
                 self._known[number] = informer.list()
-        mutating, validating, policies, bindings = self._known
+        mutating, validating, policies, bindings, mutating_policies, mutating_bindings = self._known
         self._admission.policies.set(policies, bindings)
+        self._admission.policies.set_mutating(mutating_policies, mutating_bindings)
         self._admission.set(_webhooks(mutating, mutates=True), _webhooks(validating, mutates=False))
 
 

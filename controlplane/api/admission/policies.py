@@ -1,8 +1,8 @@
-"""The ValidatingAdmissionPolicies that a replica knows, and their evaluation for a write.
+"""The admission policies that a replica knows, and the evaluation of the validating ones for a write.
 
 A policy applies through its bindings. Each binding selects some of the requests that the policy matches, and the
 parameters for them. It also defines whether a failed validation denies the request, causes a warning or is only
-recorded.
+recorded. ``mutating_policies`` applies the mutating policies.
 
 Expressions are compiled (``extensions.admission_policy``) when the first request matches the policy. Most clusters have
 no policies, so they never load the compiler.
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -36,13 +36,14 @@ from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.api.stored.storage import decode
 from controlplane.base.errors import Code
+from controlplane.base.regex import Steps
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 if TYPE_CHECKING:
     from controlplane.api.cel.authorizer import Judge, Why
-    from controlplane.api.extensions.admission_policy import AdmissionPolicy, PolicyFailure
+    from controlplane.api.extensions.admission_policy import PolicyFailure
 
-__all__ = ["AdmissionPolicies", "Scope"]
+__all__ = ["AdmissionPolicies", "BoundPolicy", "ParamsError", "PolicyBinding", "Scope", "Selects"]
 
 _Found = TypeVar("_Found")
 
@@ -103,41 +104,55 @@ def _scope_of(said: Mapping[str, Any] | None) -> Scope:
 
 
 @dataclass(frozen=True, slots=True)
-class _Binding:
+class PolicyBinding:
+    """A binding. ``actions`` are its ``validationActions``, and ``params`` is its ``paramRef``."""
+
     name: str
     scope: Scope
     actions: frozenset[str]
     params: Mapping[str, Any]
 
 
-class _Bound:
-    """A policy with its bindings."""
+class BoundPolicy:
+    """A policy with its bindings. ``text`` has the fields of the policy as JSON."""
 
-    def __init__(self, policy: Unstructured, bindings: Sequence[_Binding]) -> None:
-        self._text = policy.fields.text
+    def __init__(self, policy: Unstructured, bindings: Sequence[PolicyBinding]) -> None:
+        self.text = policy.fields.text
         self.name = policy.metadata.name
         self.spec = fields_of(policy)["spec"]
+        self.fails_open = self.spec.get("failurePolicy") == "Ignore"
         self.scope = _scope_of(self.spec["matchConstraints"])
         kind = self.spec.get("paramKind")
         self.param_kind = None if kind is None else (str(kind["apiVersion"]), str(kind["kind"]))
         self.bindings = bindings
 
-    @property
-    def policy(self) -> AdmissionPolicy:
-        """The compiled policy.
 
-        Raises ValueError if it is invalid: an older release stored it, or it was written to the store directly.
-        """
-        from controlplane.api.extensions.admission_policy import policy_of  # imported here because it is slow to load
-
-        return policy_of(self._text)
+def _bound(policies: Iterable[Unstructured], bindings: Iterable[Unstructured]) -> tuple[BoundPolicy, ...]:
+    """Return the policies that have bindings, in the order of their names."""
+    bound: dict[str, list[PolicyBinding]] = {}
+    for one in sorted(bindings, key=lambda one: one.metadata.name):
+        try:
+            spec = fields_of(one)["spec"]
+            actions, params = frozenset(spec.get("validationActions") or ()), dict(spec.get("paramRef") or {})
+            found = PolicyBinding(one.metadata.name, _scope_of(spec.get("matchResources")), actions, params)
+            bound.setdefault(spec["policyName"], []).append(found)
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            log.error("event=unusable_policy_binding binding=%s reason=%r", one.metadata.name, error)
+    ready = []
+    for policy in sorted(policies, key=lambda one: one.metadata.name):
+        try:
+            if policy.metadata.name in bound:
+                ready.append(BoundPolicy(policy, bound[policy.metadata.name]))
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            log.error("event=unusable_policy policy=%s reason=%r", policy.metadata.name, error)
+    return tuple(ready)
 
 
 #: Returns whether the selectors of a scope match the request.
 Selects = Callable[[Scope], Awaitable[bool]]
 
 
-class _ParamsError(Exception):
+class ParamsError(Exception):
     """The parameters of a binding cannot be found. The message names the reason."""
 
 
@@ -149,34 +164,23 @@ class AdmissionPolicies:
         self.why: Why | None = None
         self._store = store
         self._kinds = kinds
-        self._bound: tuple[_Bound, ...] = ()
+        self.validating: tuple[BoundPolicy, ...] = ()
+        self.mutating: tuple[BoundPolicy, ...] = ()
 
     def __bool__(self) -> bool:
-        return bool(self._bound)
+        return bool(self.validating or self.mutating)
 
     def set(self, policies: Iterable[Unstructured], bindings: Iterable[Unstructured]) -> None:
-        """Replace the known policies and bindings."""
-        bound: dict[str, list[_Binding]] = {}
-        for one in sorted(bindings, key=lambda one: one.metadata.name):
-            try:
-                spec = fields_of(one)["spec"]
-                actions, params = frozenset(spec["validationActions"]), dict(spec.get("paramRef") or {})
-                found = _Binding(one.metadata.name, _scope_of(spec.get("matchResources")), actions, params)
-                bound.setdefault(spec["policyName"], []).append(found)
-            except (AttributeError, KeyError, TypeError, ValueError) as error:
-                log.error("event=unusable_policy_binding binding=%s reason=%r", one.metadata.name, error)
-        ready = []
-        for policy in sorted(policies, key=lambda one: one.metadata.name):
-            try:
-                if policy.metadata.name in bound:
-                    ready.append(_Bound(policy, bound[policy.metadata.name]))
-            except (AttributeError, KeyError, TypeError, ValueError) as error:
-                log.error("event=unusable_policy policy=%s reason=%r", policy.metadata.name, error)
-        self._bound = tuple(ready)
+        """Replace the known ValidatingAdmissionPolicies and their bindings."""
+        self.validating = _bound(policies, bindings)
+
+    def set_mutating(self, policies: Iterable[Unstructured], bindings: Iterable[Unstructured]) -> None:
+        """Replace the known MutatingAdmissionPolicies and their bindings."""
+        self.mutating = _bound(policies, bindings)
 
     def concern(self, asked: AdmissionRequest) -> bool:
         """Return whether a policy can match requests like this one, regardless of the object's name."""
-        rules = (rule for one in self._bound for rule, _ in one.scope.rules)
+        rules = (rule for one in (*self.mutating, *self.validating) for rule, _ in one.scope.rules)
         kinds = [kind for kind in self._kinds if kind.qualified == asked.kind.qualified]
         return any(rule.covers(asked.operation, kind, asked.subresource) for rule in rules for kind in kinds)
 
@@ -189,67 +193,81 @@ class AdmissionPolicies:
             ApiError: a policy denies the request. The message names the policy and the reason.
         """
         denied: list[tuple[str, str]] = []
-        for one in self._bound:
-            kind = one.scope.seen_as(asked, self._kinds)
-            if kind is None or not await selects(one.scope):
-                continue
-            if problem := self._unknown_params(one.param_kind):
+        async for one, kind, bindings in self.matching(self.validating, asked, selects):
+            if problem := self.unknown_params(one):
                 text = f"ValidatingAdmissionPolicy '{one.name}' denied request: failed to configure policy: {problem}"
-                denied += [(text, "Invalid")] if one.spec.get("failurePolicy") != "Ignore" else []
+                denied += [] if one.fails_open else [(text, "Invalid")]
                 continue
-            for binding in one.bindings:
-                if binding.scope.seen_as(asked, self._kinds) and await selects(binding.scope):
-                    for failure in await self._ask(one, binding, kind, asked, new, old):
-                        text = f"ValidatingAdmissionPolicy '{one.name}' with binding '{binding.name}'"
-                        _record(asked, text, failure.message)
-                        if "Warn" in binding.actions:
-                            request.warnings.warn([f"Validation failed for {text}: {failure.message}"])
-                        if "Deny" in binding.actions:
-                            denied.append((f"{text} denied request: {failure.message}", failure.reason))
+            for binding in bindings:
+                for failure in await self._ask(one, binding, kind, asked, new, old):
+                    text = f"ValidatingAdmissionPolicy '{one.name}' with binding '{binding.name}'"
+                    _record(asked, text, failure.message)
+                    if "Warn" in binding.actions:
+                        request.warnings.warn([f"Validation failed for {text}: {failure.message}"])
+                    if "Deny" in binding.actions:
+                        denied.append((f"{text} denied request: {failure.message}", failure.reason))
         if denied:
             raise _denial(asked, *denied[0])
 
-    async def decided(self, asked: AdmissionRequest, judge: Judge[_Found]) -> _Found:
-        """Evaluate ``judge``, whose expressions can use the ``authorizer`` variable to check permissions."""
+    async def matching(
+        self, policies: Iterable[BoundPolicy], asked: AdmissionRequest, selects: Selects
+    ) -> AsyncIterator[tuple[BoundPolicy, Kind, list[PolicyBinding]]]:
+        """Yield each policy that matches a request, with the version that it has named and its matching bindings."""
+        for one in policies:
+            kind = one.scope.seen_as(asked, self._kinds)
+            if kind is not None and await selects(one.scope):
+                scoped = (binding for binding in one.bindings if binding.scope.seen_as(asked, self._kinds))
+                yield one, kind, [binding for binding in scoped if await selects(binding.scope)]
+
+    async def decided(self, asked: AdmissionRequest, judge: Judge[_Found], steps: Steps | None = None) -> _Found:
+        """Evaluate ``judge``, whose expressions can use the ``authorizer`` variable to check permissions. ``steps`` is
+        a budget that several evaluations share."""
         from controlplane.api.cel.authorizer import with_answers
 
         assert self.why is not None
         kind = asked.kind
         about = Attributes("", kind.group, kind.resource, asked.subresource, asked.namespace, asked.name)
-        return await with_answers(judge, asked.user, about, self.why)
+        return await with_answers(judge, asked.user, about, self.why, steps or Steps())
 
-    def _unknown_params(self, kind: tuple[str, str] | None) -> str:
+    def unknown_params(self, one: BoundPolicy) -> str:
         """Return an error text if the ``paramKind`` of a policy is not served, else an empty string."""
-        if kind is not None:
+        if (kind := one.param_kind) is not None:
             try:
                 self._kinds.of_manifest(*kind)
             except ApiError:
                 return f"failed to find resource referenced by paramKind: '{kind[0]}, Kind={kind[1]}'"
         return ""
 
+    async def variables(
+        self, sees_namespace: bool, kind: Kind, asked: AdmissionRequest, new: ReviewedObject, old: ReviewedObject
+    ) -> dict[str, Any]:
+        """Return the variables for a policy that has named the version of ``kind``, except ``params``."""
+        variables = {"object": await new.values_in(kind), "oldObject": await old.values_in(kind)}
+        variables |= {"request": request_of(kind, asked), "namespaceObject": None}
+        if sees_namespace and asked.namespace:
+            stored = await self._store.get(_NAMESPACES, "", asked.namespace, serializable=True)
+            variables["namespaceObject"] = None if stored is None else as_answered(stored.message())
+        return variables
+
     async def _ask(
         self,
-        one: _Bound,
-        binding: _Binding,
+        one: BoundPolicy,
+        binding: PolicyBinding,
         kind: Kind,
         asked: AdmissionRequest,
         new: ReviewedObject,
         old: ReviewedObject,
     ) -> list[PolicyFailure]:
         """Evaluate a policy for a request with the parameters of one binding. Return the failures."""
-        from controlplane.api.extensions.admission_policy import PolicyFailure
+        from controlplane.api.extensions.admission_policy import PolicyFailure, policy_of  # slow to load
 
-        fails_open = one.spec.get("failurePolicy") == "Ignore"
         try:
-            policy = one.policy
-            params = await self._params(one.param_kind, binding.params, asked)
-        except (_ParamsError, ValueError) as error:
-            return [] if fails_open else [PolicyFailure(f"failed to configure binding: {error}")]
-        variables: dict[str, Any] = {"object": await new.values_in(kind), "oldObject": await old.values_in(kind)}
-        variables |= {"request": request_of(kind, asked), "namespaceObject": None}
-        if policy.sees_namespace and asked.namespace:
-            stored = await self._store.get(_NAMESPACES, "", asked.namespace, serializable=True)
-            variables["namespaceObject"] = None if stored is None else as_answered(stored.message())
+            policy = policy_of(one.text)
+            params = await self.params(one, binding, asked)
+        # An invalid policy was stored by an older release, or written to the store directly.
+        except (ParamsError, ValueError) as error:
+            return [] if one.fails_open else [PolicyFailure(f"failed to configure binding: {error}")]
+        variables = await self.variables(policy.sees_namespace, kind, asked, new, old)
         failures: list[PolicyFailure] = []
         for param in params:
             judge = partial(policy.judge, {**variables, "params": param})
@@ -260,26 +278,26 @@ class AdmissionPolicies:
             await asyncio.sleep(0)  # let other tasks run, because an evaluation can take a tenth of a second
         return failures
 
-    async def _params(
-        self, kind: tuple[str, str] | None, wanted: Mapping[str, Any], asked: AdmissionRequest
-    ) -> list[Any]:
-        """Return the parameter objects that a binding selects.
+    async def params(self, one: BoundPolicy, binding: PolicyBinding, asked: AdmissionRequest) -> list[Any]:
+        """Return the parameter objects that a binding selects, or ``[None]`` if the policy has no parameters.
 
-        The result is ``[None]`` if the policy has no parameters.
+        Raises:
+            ParamsError: the binding needs parameters and selects none, or it selects too many.
         """
+        kind, wanted = one.param_kind, binding.params
         if kind is None or not wanted:
             return [None]
         row = self._kinds.of_manifest(*kind)
         namespace = (wanted.get("namespace") or asked.namespace) if row.namespaced else ""
         if row.namespaced and not namespace:
-            raise _ParamsError("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources")
+            raise ParamsError("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources")
         if name := wanted.get("name"):
             stored = await self._store.get(row, namespace, name, serializable=True)
             found = [] if stored is None else [as_answered(stored.message())]
         else:
             found = await self._selected(row, namespace, wanted.get("selector") or {})
         if not found and wanted.get("parameterNotFoundAction") != "Allow":
-            raise _ParamsError("no params found for policy binding with `Deny` parameterNotFoundAction")
+            raise ParamsError("no params found for policy binding with `Deny` parameterNotFoundAction")
         return found
 
     async def _selected(self, row: Kind, namespace: str, selector: Mapping[str, Any]) -> list[Any]:
@@ -296,7 +314,7 @@ class AdmissionPolicies:
             converter=self._store.converter,
         )
         if len(page.items) == limit:
-            raise _ParamsError(f"more than {_PARAMS_MAX} objects have parameters for it")
+            raise ParamsError(f"more than {_PARAMS_MAX} objects have parameters for it")
         return [as_answered(decode(row, raw, revision)) for raw, revision in page.items]
 
 

@@ -1,6 +1,8 @@
 """Calls admission webhooks for writes.
 
-As in Kubernetes, mutating webhooks are called one after another, and then all validating webhooks at the same time.
+As in Kubernetes, mutating policies and then mutating webhooks run one after another. Those with the
+``reinvocationPolicy`` ``IfNeeded`` run once more if the object has changed. Then the validating policies run, and then
+all validating webhooks at the same time.
 
 ``writes`` creates a :class:`Review` for each write that a webhook or policy applies to. Other writes cost only a
 dictionary lookup. No lock is held during the calls. If another client changes the object in the meantime, the write is
@@ -21,6 +23,7 @@ from functools import partial
 from typing import Any, Final
 
 from controlplane.api import lifecycle, metrics
+from controlplane.api.admission.mutating_policies import PolicyMutations
 from controlplane.api.admission.policies import AdmissionPolicies, Scope
 from controlplane.api.admission.reviewed_object import InvalidChangeError, ReviewedObject
 from controlplane.api.errors import ApiError
@@ -65,7 +68,7 @@ class Admission:
     Attributes:
         look: loads the webhook configurations while they are not loaded yet; None when they are loaded.
         converter: converts custom resources for webhooks and policies that have named another version.
-        policies: the ValidatingAdmissionPolicies. They are evaluated before the validating webhooks are called.
+        policies: the validating and mutating admission policies.
     """
 
     def __init__(self, store: ObjectStore, kinds: ServedKinds, clock: Clock, rand: Rand) -> None:
@@ -266,25 +269,30 @@ class Review:
         self._old = self._reviewed(None)
 
     async def mutated(self, new: Any, old: Any) -> Any:
-        """Call the mutating webhooks and return the changed object. Return ``new`` itself if nothing changed.
+        """Return the object after all mutating policies and webhooks. Return ``new`` itself if nothing changed.
 
         ``new`` is None for a delete, and ``old`` is None for a create.
 
         Raises:
-            ApiError: a webhook denies the request.
+            ApiError: a policy or webhook denies the request.
         """
         self._namespace = None
-        if not self._mutating:
+        if not self._mutating and not self._admission.policies.mutating:
             return new
         first, before = await self._prepared(new, old)
         asked = self._about(new if new is not None else old)
-        obj = first
+        policies = PolicyMutations(self._admission.policies, self._request, asked, before)
+        obj = await policies.apply(
+            first, partial(self._selects, asked=asked, values=first.values, before=before.values)
+        )
         # webhooks with the reinvocationPolicy IfNeeded, each with the object as it was after its call
         called: list[tuple[Match, ReviewedObject]] = []
         for one in self._mutating:
             if await self._is_for(one, asked, obj, before):
                 obj = await self._changed(one, asked, obj, before)
                 called += [(one, obj)] if one.webhook.is_called_again else []
+        if obj is not first:  # as in Kubernetes, a policy's own change counts, too
+            obj = await policies.apply_again(obj)
         for one, seen in called:
             if seen is not obj and await self._is_for(one, asked, obj, before):
                 obj = await self._changed(one, asked, obj, before)
@@ -322,7 +330,7 @@ class Review:
         Raises:
             ApiError: a policy or webhook denies the request.
         """
-        if self._validating or self._admission.policies:
+        if self._validating or self._admission.policies.validating:
             await self._all(self._about(new if new is not None else old), *await self._prepared(new, old))
 
     async def passed(self, namespace: str, name: str, values: Mapping[str, Any]) -> None:

@@ -69,12 +69,11 @@ _Found = TypeVar("_Found")
 Judge = Callable[[dict[str, Any], Steps], _Found]
 
 
-async def with_answers(judge: Judge[_Found], user: UserInfo, about: Attributes, why: Why) -> _Found:
+async def with_answers(judge: Judge[_Found], user: UserInfo, about: Attributes, why: Why, steps: Steps) -> _Found:
     """Call ``judge`` again until all its authorization checks are answered, and return its result.
 
-    ``about`` is the resource of the request.
+    ``about`` is the resource of the request. ``steps`` is the budget for all calls together.
     """
-    steps = Steps()  # the budget for all calls together
     answers: dict[tuple[UserInfo, Attributes], str] = {}
     variables = {
         "authorizer": AuthorizerCheck(user, Attributes(""), answers),

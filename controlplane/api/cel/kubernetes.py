@@ -1,6 +1,6 @@
 """Pure functions for the extensions of CEL in Kubernetes 1.34: quantities, URLs, addresses, versions and named formats.
 
-The ``authorizer`` variable is in a separate module. Functions for policies that change objects are not supported.
+The ``authorizer`` variable and the objects of mutations are in separate modules.
 """
 
 from __future__ import annotations
@@ -332,3 +332,13 @@ def _validate(steps: Steps, one: StringFormat, text: str) -> Optional:
     steps.spend(1 + len(text) // 4)
     wrong = one.check(text)
     return Optional(True, [wrong]) if wrong else Optional()
+
+
+# -- JSON patches ---------------------------------------------------------------------------------------------------
+
+
+@_function("jsonpatch.escapeKey", "string -> string")
+def _escape_key(steps: Steps, key: str) -> str:
+    """Escape a key for the path of a JSON patch (RFC 6901)."""
+    spend_chars(steps, key)
+    return key.replace("~", "~0").replace("/", "~1")

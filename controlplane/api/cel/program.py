@@ -13,8 +13,8 @@ library is used; see ``docs/dependencies.md``.
 functions that call each other (``evaluation``). ``functions`` describes where the functions for expressions are
 defined.
 
-Unlike Google's implementation, this one cannot construct objects of a named type. It does not support ``cel.bind``,
-which Kubernetes does not offer either.
+Unlike Google's implementation, this one constructs only the named types of ``objects``. It does not support
+``cel.bind``, which Kubernetes does not offer either.
 """
 
 from __future__ import annotations
@@ -47,11 +47,13 @@ from controlplane.api.cel.evaluation import (
 from controlplane.api.cel.functions import Function
 from controlplane.api.cel.kubernetes import KUBERNETES
 from controlplane.api.cel.library import LIBRARY, is_regex
+from controlplane.api.cel.objects import ConstructedObject, field_type, is_constructible
 from controlplane.api.cel.operators import OPERATORS, duration, timestamp
 from controlplane.api.cel.syntax import (
     Call,
     CelError,
     CelFault,
+    Construction,
     Index,
     ListOf,
     Literal,
@@ -119,7 +121,12 @@ class Program:
 
 
 def compile_expression(
-    text: str, variables: Mapping[str, Type], wanted: Type | None = None, steps: Steps | None = None
+    text: str,
+    variables: Mapping[str, Type],
+    wanted: Type | None = None,
+    steps: Steps | None = None,
+    *,
+    constructs: bool = False,
 ) -> Program:
     """Parse and check an expression.
 
@@ -127,13 +134,14 @@ def compile_expression(
         variables: types of the variables that the expression can use.
         wanted: the required type of the result.
         steps: the budget for the compilation.
+        constructs: whether the expression can construct the objects of a mutation.
 
     Raises:
         CelError: the expression is invalid, or its compilation takes too long. The message contains errors and
             positions.
     """
     steps = steps or Steps(STEPS_MAX)
-    checker = _Checker(variables, steps)
+    checker = _Checker(variables, steps, constructs=constructs)
     try:
         steps.spend(len(text) * _CHAR_STEPS)
         found = checker.check(parse(text))
@@ -211,8 +219,9 @@ _CHECKED_TEXTS: Final = {"duration": duration, "timestamp": timestamp}
 class _Checker(TypeBindings):
     """Checks the types in a syntax tree, collects errors, and builds the functions that evaluate the expression."""
 
-    def __init__(self, variables: Mapping[str, Type], steps: Steps) -> None:
+    def __init__(self, variables: Mapping[str, Type], steps: Steps, *, constructs: bool) -> None:
         super().__init__()
+        self._constructs = constructs
         self._steps = steps
         self.faults: list[CelFault] = []
         self.uses: set[str] = set()
@@ -234,6 +243,8 @@ class _Checker(TypeBindings):
                 return self._list(node)
             case MapOf():
                 return self._map(node)
+            case Construction():
+                return self._construction(node)
             case Call():
                 return self._call(node)
         raise TypeError(node)
@@ -283,6 +294,8 @@ class _Checker(TypeBindings):
         kind, name = self.known(of.type), node.field
         if kind.name == "optional_type":
             kind = kind.of[0]
+        if is_constructible(kind) and (field := field_type(kind, name)) is not None:
+            return field, name
         if isinstance(kind, ObjectType):
             field = kind.field(name)
             if field is not None:
@@ -365,6 +378,39 @@ class _Checker(TypeBindings):
             return found
 
         return _Part(map_of(key_type, value_type), run, 1 + sum(part.parts for part in (*keys, *values)))
+
+    def _construction(self, node: Construction) -> _Part:
+        kind = Type(node.type_name)
+        if not self._constructs or not is_constructible(kind):
+            return self._undeclared(node.at, node.type_name)
+        parts = [self.check(value) for _, value in node.fields]
+        fields: dict[str, tuple[Run, bool]] = {}
+        for at, ((name, _), part) in enumerate(zip(node.fields, parts, strict=True)):
+            wanted, may_miss = field_type(kind, name.name), at in node.optional
+            if wanted is None or name.name in fields:
+                self._fault(name.at, f"{'undefined' if wanted is None else 'repeated'} field '{name.name}'")
+                continue
+            wanted = Type("optional_type", (wanted,)) if may_miss else wanted
+            if not self.fits((wanted,), (part.type,)):
+                given = self.known(part.type)
+                self._fault(
+                    name.at, f"expected type of field '{name.name}' is '{wanted}' but provided type is '{given}'"
+                )
+            fields[name.name] = part.run, may_miss
+
+        def run(frame: Frame) -> ConstructedObject:
+            made = ConstructedObject(kind)
+            for name, (read, may_miss) in fields.items():
+                value = read(frame)
+                if may_miss and not isinstance(value, Optional):
+                    raise EvaluationError(
+                        f"cannot initialize optional entry '{name}' from a value that is not optional"
+                    )
+                if not may_miss or value.there:
+                    made[name] = value.value if may_miss else value
+            return made
+
+        return _Part(kind, run, 1 + sum(part.parts for part in parts))
 
     # -- calls ------------------------------------------------------------------------------------------------------
 

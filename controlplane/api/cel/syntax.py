@@ -16,6 +16,7 @@ __all__ = [
     "Call",
     "CelError",
     "CelFault",
+    "Construction",
     "Index",
     "ListOf",
     "Literal",
@@ -130,6 +131,16 @@ class MapOf(Node):
     """A map such as ``{key: value, ?key: value}``. ``optional`` contains the indexes of optional entries."""
 
     entries: tuple[tuple[Node, Node], ...]
+    optional: frozenset[int] = frozenset()
+
+
+@dataclass(frozen=True, slots=True)
+class Construction(Node):
+    """An object such as ``Object.spec{name: value, ?name: value}``. ``optional`` contains the indexes of optional
+    fields."""
+
+    type_name: str
+    fields: tuple[tuple[Name, Node], ...]
     optional: frozenset[int] = frozenset()
 
 
@@ -335,6 +346,8 @@ class _Parser:
                 optional = self._take("?") is not None
                 node = Index(sign.at, node, self._expression(), optional)
                 self._want("]")
+            elif self._token.text == "{" and (type_name := _dotted_name(node)):
+                node = self._construction(type_name)
             else:
                 return node
         raise self._fail(self._token.at, f"expression recursion limit exceeded: {_CHAIN_MAX}")
@@ -412,3 +425,28 @@ class _Parser:
                 self._want("}")
                 break
         return MapOf(at, tuple(entries), frozenset(optional))
+
+    def _construction(self, type_name: str) -> Node:
+        at = self._want("{").at
+        fields: list[tuple[Name, Node]] = []
+        optional = set()
+        while not self._take("}"):
+            if self._take("?"):
+                optional.add(len(fields))
+            name = self._token
+            if name.kind != "name":
+                raise self._fail(name.at, f"Syntax error: mismatched input '{name.text}' expecting a field name")
+            self._next += 1
+            self._want(":")
+            fields.append((Name(name.at, name.text), self._expression()))
+            if not self._take(","):
+                self._want("}")
+                break
+        return Construction(at, type_name, tuple(fields), frozenset(optional))
+
+
+def _dotted_name(node: Node) -> str:
+    """Return a name such as ``a.b``, or an empty string if the node is something else."""
+    if isinstance(node, Select) and not node.optional and (before := _dotted_name(node.of)):
+        return f"{before}.{node.field}"
+    return node.name if isinstance(node, Name) else ""

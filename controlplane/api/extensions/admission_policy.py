@@ -1,6 +1,7 @@
-"""Compiles and evaluates the CEL expressions of a ValidatingAdmissionPolicy. All functions are pure.
+"""Compiles and evaluates the CEL expressions of validating and mutating admission policies. All functions are pure.
 
-``admission.policies`` decides which policies apply to a request, and acts on their results.
+``admission.policies`` decides which policies apply to a request. It acts on the results of validations, and
+``admission.mutating_policies`` on those of mutations.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeVar
 
 from controlplane.api.cel.authorizer import AUTHORIZER_TYPES
+from controlplane.api.cel.objects import JSON_PATCH, OBJECT, as_json
 from controlplane.api.cel.program import CelError, EvaluationError, Program, TooManyStepsError, compile_expression
 from controlplane.api.cel.schemas import type_of
-from controlplane.api.cel.types import BOOL, DYN, NULL, STRING, ObjectType, Type
+from controlplane.api.cel.types import BOOL, DYN, NULL, STRING, ObjectType, Type, list_of
 from controlplane.api.extensions.admission_match import EXPRESSIONS_STEPS_MAX
 from controlplane.api.field_errors import FieldErrors
 from controlplane.base.regex import Steps
@@ -22,10 +24,13 @@ from controlplane.base.regex import Steps
 __all__ = [
     "AdmissionPolicy",
     "MatchConditions",
+    "MutatingPolicy",
+    "Mutation",
     "PolicyFailure",
     "conditions_of",
     "judge_conditions",
     "judge_expressions",
+    "mutating_policy_of",
     "policy_of",
 ]
 
@@ -186,33 +191,105 @@ def conditions_of(texts: tuple[str, ...]) -> MatchConditions:
     return MatchConditions(texts, _SEEN_BY_WEBHOOKS, Steps(EXPRESSIONS_STEPS_MAX))
 
 
-class AdmissionPolicy:
-    """A compiled policy.
+class _Policy:
+    """The match conditions and variables of a policy.
+
+    Attributes:
+        sees_namespace: whether an expression uses ``namespaceObject``.
 
     Raises:
         CelError: an expression is invalid or uses something that is not supported.
     """
 
     def __init__(self, spec: Json) -> None:
-        self.fails_open = spec.get("failurePolicy") == "Ignore"
-        known, steps = _variables(spec), Steps(EXPRESSIONS_STEPS_MAX)
-        self._conditions = MatchConditions(
-            [one["expression"] for one in spec.get("matchConditions") or ()], known, steps
-        )
+        self._known, self._steps = _variables(spec), Steps(EXPRESSIONS_STEPS_MAX)
+        self._constructs = "mutations" in spec
+        texts = [one["expression"] for one in spec.get("matchConditions") or ()]
+        self._conditions = MatchConditions(texts, self._known, self._steps)
+        self.sees_namespace = any("namespaceObject" in one.uses for one in self._conditions.programs)
         self._programs: dict[str, Program] = {}
         types: dict[str, Type] = {}
         if spec.get("variables"):
-            known["variables"] = ObjectType("kubernetes.variables", lambda: types)
+            self._known["variables"] = ObjectType("kubernetes.variables", lambda: types)
         for one in spec.get("variables") or ():
-            program = self._programs[one["name"]] = compile_expression(one["expression"], known, steps=steps)
+            program = self._programs[one["name"]] = self._compiled(one["expression"])
             types[one["name"]] = program.type
-        self._validations = [_validation(one, known, steps) for one in spec.get("validations") or ()]
+
+    def _compiled(self, text: str, wanted: Type | None = None) -> Program:
+        program = compile_expression(text, self._known, wanted, self._steps, constructs=self._constructs)
+        self.sees_namespace |= "namespaceObject" in program.uses
+        return program
+
+    def _values(self, variables: Json, authorizer: Json, steps: Steps) -> Json:
+        """Return all variables of an expression, including those that the policy defines."""
+        variables = {**variables, **authorizer}
+        return {**variables, "variables": _Named(self._programs, variables, steps)}
+
+    def matches(self, variables: Json, authorizer: Json, steps: Steps) -> tuple[bool, str]:
+        """Evaluate the match conditions; see :meth:`MatchConditions.hold`. ``authorizer`` contains the variables for
+        authorization checks."""
+        return self._conditions.hold({**variables, **authorizer}, steps)
+
+
+class Mutation(NamedTuple):
+    """A compiled mutation. ``gives`` is the type of its result: an ``Object`` or a list of ``JSONPatch``."""
+
+    program: Program
+    gives: Type
+
+
+#: The ``patchType`` of a mutation -> the field with its expression, and the type of the result.
+_PATCH_TYPES: Final = {
+    "ApplyConfiguration": ("applyConfiguration", OBJECT),
+    "JSONPatch": ("jsonPatch", list_of(JSON_PATCH)),
+}
+
+
+class MutatingPolicy(_Policy):
+    """A compiled MutatingAdmissionPolicy."""
+
+    def __init__(self, spec: Json) -> None:
+        super().__init__(spec)
+        self.mutations = []
+        for one in spec["mutations"]:
+            field, gives = _PATCH_TYPES[one["patchType"]]
+            self.mutations.append(Mutation(self._compiled(one[field]["expression"]), gives))
+
+    def patch_of(self, mutation: Mutation, variables: Json, authorizer: Json, steps: Steps) -> tuple[Any, str]:
+        """Evaluate a mutation. Return a configuration or a list of patch operations as plain values, or the reason why
+        the expression cannot be evaluated."""
+        values = self._values(variables, authorizer, steps)
+
+        def evaluate() -> Any:
+            patch = mutation.program.evaluate(values, steps)
+            if not isinstance(patch, dict if mutation.gives == OBJECT else list):
+                raise EvaluationError(f"the result must be of type {mutation.gives}")
+            return as_json(patch, steps)
+
+        patch, error = _outcome(evaluate, steps)
+        return patch, error and f"expression '{mutation.program.text}' resulted in error: {error}"
+
+
+class AdmissionPolicy(_Policy):
+    """A compiled ValidatingAdmissionPolicy."""
+
+    def __init__(self, spec: Json) -> None:
+        super().__init__(spec)
+        self.fails_open = spec.get("failurePolicy") == "Ignore"
+        self._validations = [self._validation(one) for one in spec.get("validations") or ()]
         self._annotations = [
-            (str(one["key"]), compile_expression(one["valueExpression"], known, steps=steps))
-            for one in spec.get("auditAnnotations") or ()
+            (str(one["key"]), self._compiled(one["valueExpression"])) for one in spec.get("auditAnnotations") or ()
         ]
-        programs = (*self._conditions.programs, *self._programs.values(), *(one.program for one in self._validations))
-        self.sees_namespace = any("namespaceObject" in one.uses for one in programs)
+
+    def _validation(self, said: Json) -> _Validation:
+        made = said.get("messageExpression")
+        return _Validation(
+            said["expression"].strip(),
+            self._compiled(said["expression"], BOOL),
+            (said.get("message") or "").strip(),
+            self._compiled(made, STRING) if made else None,
+            said.get("reason") or "Invalid",
+        )
 
     def judge(self, variables: Json, authorizer: Json, steps: Steps) -> tuple[list[PolicyFailure], dict[str, str]]:
         """Evaluate the policy for a request. Return the failures and the audit annotations.
@@ -220,9 +297,8 @@ class AdmissionPolicy:
         An expression that cannot be evaluated is a failure, unless the ``failurePolicy`` is ``Ignore``. ``authorizer``
         contains the variables for authorization checks.
         """
-        variables = {**variables, **authorizer}
-        values = {**variables, "variables": _Named(self._programs, variables, steps)}
-        matches, error = self._conditions.hold(values, steps)
+        values = self._values(variables, authorizer, steps)
+        matches, error = self.matches(variables, authorizer, steps)
         if not matches or error:
             return ([PolicyFailure(error)] if error and not self.fails_open else []), {}
         failures = [one for one in (self._ask(each, values, steps) for each in self._validations) if one is not None]
@@ -248,8 +324,12 @@ class AdmissionPolicy:
 
 def _value(program: Program, values: Json, steps: Steps) -> tuple[Any, str]:
     """Return the value of an expression, or the reason why it cannot be evaluated."""
+    return _outcome(lambda: program.evaluate(values, steps), steps)
+
+
+def _outcome(evaluate: Callable[[], Any], steps: Steps) -> tuple[Any, str]:
     try:
-        return program.evaluate(values, steps), ""
+        return evaluate(), ""
     except EvaluationError as error:
         return None, str(error)
     except TooManyStepsError:
@@ -260,22 +340,21 @@ def _value(program: Program, values: Json, steps: Steps) -> tuple[Any, str]:
 @_once
 def policy_of(fields: bytes) -> AdmissionPolicy:
     """Compile the policy with these fields, which are JSON. Raises ValueError if they are not a valid policy."""
+    return _compiled_policy(AdmissionPolicy, fields)
+
+
+@_once
+def mutating_policy_of(fields: bytes) -> MutatingPolicy:
+    """Compile a MutatingAdmissionPolicy as :func:`policy_of` does."""
+    return _compiled_policy(MutatingPolicy, fields)
+
+
+def _compiled_policy(compiled: Callable[[Json], _Read], fields: bytes) -> _Read:
     try:
-        return AdmissionPolicy(json.loads(fields)["spec"])
+        return compiled(json.loads(fields)["spec"])
     # the policy was written to the store directly, without validation
     except (AttributeError, KeyError, TypeError) as error:
         raise ValueError(f"the policy is not as its schema wants it: {error!r}") from error
-
-
-def _validation(said: Json, known: Mapping[str, Type], steps: Steps) -> _Validation:
-    text, made = said["expression"].strip(), said.get("messageExpression")
-    return _Validation(
-        text,
-        compile_expression(said["expression"], known, BOOL, steps),
-        (said.get("message") or "").strip(),
-        compile_expression(made, known, STRING, steps) if made else None,
-        said.get("reason") or "Invalid",
-    )
 
 
 # -- validation of expressions --------------------------------------------------------------------------------------
@@ -302,7 +381,12 @@ def judge_expressions(spec: Json, at: str, faults: FieldErrors, steps: Steps) ->
     if spec.get("variables"):
         known["variables"] = ObjectType("kubernetes.variables", lambda: types)
     for number, one in enumerate(spec.get("variables") or ()):
-        types[one["name"]] = _judge(one["expression"], known, f"{at}.variables[{number}].expression", faults, steps)
+        path = f"{at}.variables[{number}].expression"
+        types[one["name"]] = _judge(one["expression"], known, path, faults, steps, constructs="mutations" in spec)
+    for number, one in enumerate(spec.get("mutations") or ()):
+        field, gives = _PATCH_TYPES[one["patchType"]]
+        path = f"{at}.mutations[{number}].{field}.expression"
+        _judge(one[field]["expression"], known, path, faults, steps, gives, constructs=True)
     for number, one in enumerate(spec.get("validations") or ()):
         path = f"{at}.validations[{number}]"
         _judge(one["expression"], known, f"{path}.expression", faults, steps, BOOL)
@@ -313,15 +397,24 @@ def judge_expressions(spec: Json, at: str, faults: FieldErrors, steps: Steps) ->
         _judge(one["valueExpression"], known, path, faults, steps, STRING, NULL)
 
 
-def _judge(text: str, known: Mapping[str, Type], path: str, faults: FieldErrors, steps: Steps, *wanted: Type) -> Type:
+def _judge(
+    text: str,
+    known: Mapping[str, Type],
+    path: str,
+    faults: FieldErrors,
+    steps: Steps,
+    *wanted: Type,
+    constructs: bool = False,
+) -> Type:
     """Return the type of an expression. The type of an invalid expression is ``DYN``."""
     try:
-        kind = compile_expression(text, known, steps=steps).type
+        kind = compile_expression(text, known, steps=steps, constructs=constructs).type
     except CelError as error:
         faults.invalid(path, text, f"compilation failed: {error}")
         return DYN
-    if wanted and kind not in wanted:
-        names = " ".join(one.name for one in wanted)
+    is_any_list = kind == list_of(DYN) and list_of(JSON_PATCH) in wanted  # such as an empty patch
+    if wanted and kind not in wanted and not is_any_list:
+        names = " ".join(str(one) if one.of else one.name for one in wanted)
         allowed = names if len(wanted) == 1 else f"one of [{names}]"
         faults.invalid(path, text, f"must evaluate to {allowed} but got {kind}")
     return kind

@@ -1,4 +1,4 @@
-"""Pure functions that set defaults in ValidatingAdmissionPolicies and their bindings, and validate them.
+"""Pure functions that set defaults in admission policies and their bindings, and validate them.
 
 The published schema of these kinds is checked elsewhere. This module checks the rules that the schema does not contain.
 The messages are those of Kubernetes.
@@ -33,6 +33,8 @@ Json = Mapping[str, Any]
 
 _REASONS: Final = ("Forbidden", "Invalid", "RequestEntityTooLarge")
 _ACTIONS: Final = ("Audit", "Deny", "Warn")
+#: The ``patchType`` of a mutation -> the field with its expression.
+_PATCH_FIELDS: Final = {"ApplyConfiguration": "applyConfiguration", "JSONPatch": "jsonPatch"}
 _IDENTIFIER: Final = re.compile(r"[_a-zA-Z][_a-zA-Z0-9]*")
 
 
@@ -42,7 +44,7 @@ def default(obj: Unstructured) -> None:
     spec = values.get("spec")
     if not isinstance(spec, dict):
         return
-    if obj.kind == "ValidatingAdmissionPolicy":
+    if not obj.kind.endswith("Binding"):
         fill(spec, {"failurePolicy": "Fail"})
     for scope in mappings([spec.get("matchConstraints"), spec.get("matchResources")]):
         fill(scope, {"matchPolicy": "Equivalent", "namespaceSelector": {}, "objectSelector": {}})
@@ -60,13 +62,25 @@ def validate(obj: Unstructured, faults: FieldErrors) -> None:
     if faults.causes:
         return
     spec = fields_of(obj).get("spec") or {}
-    if obj.kind == "ValidatingAdmissionPolicy":
-        _policy(obj.metadata.name, spec, faults)
+    mutates = obj.kind.startswith("Mutating")
+    if obj.kind.endswith("Binding"):
+        _binding(spec, faults, mutates=mutates)
+        return
+    _policy(spec, faults, mutates=mutates)
+    if mutates:
+        _mutations(spec, faults)
     else:
-        _binding(spec, faults)
+        _validations(obj.metadata.name, spec, faults)
+    if not faults.causes:
+        from controlplane.api.extensions.admission_policy import (
+            judge_expressions,  # imported here because it is slow to load and most clusters have no policies
+        )
+
+        judge_expressions(spec, "spec", faults, Steps(EXPRESSIONS_STEPS_MAX))
 
 
-def _policy(name: str, spec: Json, faults: FieldErrors) -> None:
+def _policy(spec: Json, faults: FieldErrors, *, mutates: bool) -> None:
+    """Validate the fields that both kinds of policies have."""
     faults.one_of("spec.failurePolicy", spec.get("failurePolicy", "Fail"), ("Fail", "Ignore"))
     if (kind := spec.get("paramKind")) is not None:
         version = kind.get("apiVersion") or ""
@@ -78,25 +92,44 @@ def _policy(name: str, spec: Json, faults: FieldErrors) -> None:
     if not spec.get("matchConstraints"):
         faults.required("spec.matchConstraints")
     else:
-        _scope(spec["matchConstraints"], "spec.matchConstraints", faults)
+        _scope(spec["matchConstraints"], "spec.matchConstraints", faults, mutates=mutates)
         if not spec["matchConstraints"].get("resourceRules"):
             faults.required("spec.matchConstraints.resourceRules")
-    if not spec.get("validations") and not spec.get("auditAnnotations"):
-        for word in ("validations", "auditAnnotations"):
-            faults.required(f"spec.{word}", "validations or auditAnnotations must contain at least one item")
     for number, one in enumerate(spec.get("variables") or ()):
         if not _IDENTIFIER.fullmatch(one["name"]):
             faults.invalid(f"spec.variables[{number}].name", one["name"], "must be a valid CEL identifier")
-    for word, key, prefix in (("matchConditions", "name", ""), ("auditAnnotations", "key", f"{name}/")):
-        check_names(spec.get(word) or (), key, prefix, f"spec.{word}", faults)
+    check_names(spec.get("matchConditions") or (), "name", "", "spec.matchConditions", faults)
+
+
+def _mutations(spec: Json, faults: FieldErrors) -> None:
+    if not spec.get("reinvocationPolicy"):
+        faults.required("spec.reinvocationPolicy")
+    else:
+        faults.one_of("spec.reinvocationPolicy", spec["reinvocationPolicy"], ("IfNeeded", "Never"))
+    if not spec.get("mutations"):
+        faults.required("spec.mutations", "mutations must contain at least one item")
+    for number, one in enumerate(spec.get("mutations") or ()):
+        at, patch_type = f"spec.mutations[{number}]", one.get("patchType") or ""
+        if patch_type not in _PATCH_FIELDS:
+            faults.unsupported(f"{at}.patchType", patch_type, _PATCH_FIELDS)
+            continue
+        for name, field in _PATCH_FIELDS.items():
+            if name != patch_type:
+                if field in one:
+                    faults.invalid(f"{at}.{field}", "{...}", f"must not be specified when patchType is {patch_type}")
+            elif field not in one:
+                faults.required(f"{at}.{field}", f"must be specified when patchType is {patch_type}")
+            elif not (one[field].get("expression") or "").strip():
+                faults.required(f"{at}.{field}.expression")
+
+
+def _validations(name: str, spec: Json, faults: FieldErrors) -> None:
+    if not spec.get("validations") and not spec.get("auditAnnotations"):
+        for word in ("validations", "auditAnnotations"):
+            faults.required(f"spec.{word}", "validations or auditAnnotations must contain at least one item")
+    check_names(spec.get("auditAnnotations") or (), "key", f"{name}/", "spec.auditAnnotations", faults)
     for number, one in enumerate(spec.get("validations") or ()):
         _validation(one, f"spec.validations[{number}]", faults)
-    if not faults.causes:
-        from controlplane.api.extensions.admission_policy import (
-            judge_expressions,  # imported here because it is slow to load and most clusters have no policies
-        )
-
-        judge_expressions(spec, "spec", faults, Steps(EXPRESSIONS_STEPS_MAX))
 
 
 def _validation(one: Json, at: str, faults: FieldErrors) -> None:
@@ -108,7 +141,7 @@ def _validation(one: Json, at: str, faults: FieldErrors) -> None:
         faults.one_of(f"{at}.reason", one["reason"], _REASONS)
 
 
-def _scope(scope: Json, at: str, faults: FieldErrors) -> None:
+def _scope(scope: Json, at: str, faults: FieldErrors, *, mutates: bool) -> None:
     """Validate the fields that ``matchConstraints`` and ``matchResources`` have in common."""
     faults.one_of(f"{at}.matchPolicy", scope["matchPolicy"], ("Equivalent", "Exact"))
     for field in ("namespaceSelector", "objectSelector"):
@@ -116,9 +149,13 @@ def _scope(scope: Json, at: str, faults: FieldErrors) -> None:
     for word in ("resourceRules", "excludeResourceRules"):
         for number, rule in enumerate(scope.get(word) or ()):
             check_rule(rule, f"{at}.{word}[{number}]", faults)
+    for number, rule in enumerate(scope.get("resourceRules") or ()):
+        if mutates and "DELETE" in (operations := rule.get("operations") or ()):  # a deletion has no object to change
+            path = f"{at}.resourceRules[{number}].operations[{operations.index('DELETE')}]"
+            faults.unsupported(path, "DELETE", ("*", "CONNECT", "CREATE", "UPDATE"))
 
 
-def _binding(spec: Json, faults: FieldErrors) -> None:
+def _binding(spec: Json, faults: FieldErrors, *, mutates: bool) -> None:
     if not spec.get("policyName"):
         faults.required("spec.policyName")
     else:
@@ -126,7 +163,12 @@ def _binding(spec: Json, faults: FieldErrors) -> None:
     if (params := spec.get("paramRef")) is not None:
         _params(params, "spec.paramRef", faults)
     if spec.get("matchResources"):
-        _scope(spec["matchResources"], "spec.matchResources", faults)
+        _scope(spec["matchResources"], "spec.matchResources", faults, mutates=mutates)
+    if not mutates:
+        _actions(spec, faults)
+
+
+def _actions(spec: Json, faults: FieldErrors) -> None:
     at, actions = "spec.validationActions", spec.get("validationActions") or []
     if not actions:
         faults.required(at, "at least one validation action is required")

@@ -23,6 +23,20 @@ def _param(values: Values) -> str:
 
 KINDS: Final = (
     Kind(
+        "admissionregistration.k8s.io/v1", "MutatingAdmissionPolicy", "mutatingadmissionpolicies", (), False,
+        versioned_updates=True,
+        default=admission_policy_rules.default,
+        validate=admission_policy_rules.validate,
+        columns=(count("Mutations", "spec", "mutations"), text("ParamKind", _param_kind), AGE),
+    ),
+    Kind(
+        "admissionregistration.k8s.io/v1", "MutatingAdmissionPolicyBinding", "mutatingadmissionpolicybindings",
+        (), False, versioned_updates=True,
+        default=admission_policy_rules.default,
+        validate=admission_policy_rules.validate,
+        columns=(field("PolicyName", "spec", "policyName"), text("ParamRef", _param), AGE),
+    ),
+    Kind(
         "admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration", "mutatingwebhookconfigurations", (), False,
         versioned_updates=True,
         default=admission_rules.default,

@@ -34,7 +34,7 @@ from controlplane.api.patches.managed_fields import (
 )
 from controlplane.base.errors import Code
 
-__all__ = ["FIELDS_MAX", "LAST_APPLIED", "server_side_apply"]
+__all__ = ["FIELDS_MAX", "LAST_APPLIED", "merged", "server_side_apply"]
 
 #: The annotation in which ``kubectl apply`` without ``--server-side`` stores the applied manifest.
 LAST_APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
@@ -82,8 +82,7 @@ def server_side_apply(
     earlier = next((owner for owner in owners if owner.identity == applier.identity), applier)
 
     kept = frozenset(fields_of(config, schema)).union(*(owner.fields for owner in others))
-    merged = _merged(live, config, schema)
-    new = normal(_without(merged, earlier.fields - kept, kept, schema))
+    new = normal(_without(merged(live, config, schema), earlier.fields - kept, kept, schema))
 
     there = fields_of(new, schema)
     changed, gone = difference(before, there)
@@ -143,7 +142,7 @@ def _client_side_applied(
 # -- values ---------------------------------------------------------------------------------------------------------
 
 
-def _merged(live: Any, config: Any, schema: Schema | None) -> Any:
+def merged(live: Any, config: Any, schema: Schema | None) -> Any:
     """Merge the configuration into the live value. Neither argument is changed."""
     if (
         isinstance(live, dict)
@@ -151,7 +150,7 @@ def _merged(live: Any, config: Any, schema: Schema | None) -> Any:
         and (config is None or isinstance(config, dict))
     ):
         inner = {name: schema.field(name) if schema is not None else None for name in config or ()}
-        return {**live, **{name: _merged(live.get(name), value, inner[name]) for name, value in (config or {}).items()}}
+        return {**live, **{name: merged(live.get(name), value, inner[name]) for name, value in (config or {}).items()}}
     if (
         isinstance(live, list)
         and schema is not None
@@ -168,24 +167,24 @@ def _merged_items(live: list[Any], config: list[Any], schema: Schema) -> list[An
     present, wanted = items_by_step(live, schema), items_by_step(config, schema)
     order = [step for step in wanted if step in present]
     ours = iter(wanted.items())
-    merged: list[Any] = []
+    result: list[Any] = []
 
     def take(last: str | None) -> None:
         for step, (item,) in ours:
             alone = present.get(step, ())
-            merged.append(_merged(alone[0], item, schema.items) if len(alone) == 1 else item)
+            result.append(merged(alone[0], item, schema.items) if len(alone) == 1 else item)
             if step == last:
                 return
 
     taken = 0
     for step, items in present.items():
         if step not in wanted:
-            merged.extend(items)
+            result.extend(items)
         elif taken < len(order) and step == order[taken]:
             take(step)
             taken += 1
     take(None)
-    return merged
+    return result
 
 
 def _without(value: Any, gone: frozenset[Path], kept: frozenset[Path], schema: Schema | None) -> Any:
