@@ -25,7 +25,6 @@ from controlplane.api.admission.reviews import Admission
 from controlplane.api.admission.runtime_classes import RuntimeClasses
 from controlplane.api.binding import bind
 from controlplane.api.encoding.unstructured import check_text
-from controlplane.api.ephemeral_containers import EPHEMERAL_CONTAINERS, with_ephemeral_containers
 from controlplane.api.errors import AlreadyExistsError, ConflictError, NotFoundError, UnreadableError, bad_request
 from controlplane.api.eviction import take_from_budget
 from controlplane.api.kinds import ServedKinds
@@ -259,7 +258,7 @@ class ApiServer:
         return _wrap(kind, written.obj)
 
     async def patch(self, request: api_pb2.PatchRequest, origin: Request | None = None) -> api_pb2.Object:
-        """Patch the status, the ephemeral containers, or everything but the status."""
+        """Patch the status, a part of a pod, or everything but the status."""
         kind = self.served_kinds.of_resource(request.resource)
         check_subresource(request)
         target = kind.new_object(request.namespace, request.name)
@@ -269,10 +268,8 @@ class ApiServer:
 
         def change(old: Any) -> Any:
             new = patched(kind, old, request, origin.warnings)
-            if request.subresource == "status":
-                return lifecycle.merge_status(kind, new, old, origin.warnings.warn)
-            if request.subresource == EPHEMERAL_CONTAINERS:
-                return with_ephemeral_containers(kind, new, old)
+            if request.subresource:
+                return lifecycle.merge_subresource(kind, request.subresource, new, old, origin.warnings.warn)
             return _next(kind, new, old)
 
         verb = "status" if request.subresource == "status" else "update"
@@ -295,7 +292,7 @@ class ApiServer:
             new = server_side_applied(kind, old, request, self._now_s(), origin.warnings)
             if not request.subresource:
                 return _next(kind, new, old)
-            merged = lifecycle.merge_status(kind, new, old, origin.warnings.warn)
+            merged = lifecycle.merge_subresource(kind, request.subresource, new, old, origin.warnings.warn)
             del merged.metadata.managedFields[:]
             merged.metadata.managedFields.extend(new.metadata.managedFields)
             return merged

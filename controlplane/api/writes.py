@@ -37,6 +37,7 @@ from controlplane.api.errors import (
     bad_request,
 )
 from controlplane.api.patches.manifests import keep_owners
+from controlplane.api.pod_resize import RESIZE
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.signing_requests import SIGNING_REQUESTS, set_condition_times, sign
@@ -371,8 +372,10 @@ class Writes:
         plan = await self._plan(kind, None if gone else new, old)
         if not is_deletion and not gone:
             await self._check_pod_security(request, kind, new, old, subresource, plan, fresh=fresh)
-        if not gone and grows(kind, new, old):
+        claim_grows = not gone and grows(kind, new, old)
+        if claim_grows:
             await self._claim_classes.check_growth(new)
+        if claim_grows or subresource == RESIZE:
             await self._limits.check(kind, new)
             charge = await self._limits.charge(kind, new, old)
             plan.compare.update(charge.compare)
