@@ -99,6 +99,8 @@ class Kind:
             kinds.
         validate_status: adds the errors of the status. It is called in addition to ``validate``.
         on_create: sets the first status of a new object.
+        set_times: sets the times that an update leaves to the server. It gets the new and the stored object, and the
+            current time in seconds.
         status_on_create: whether the status that a client sends with a new object is kept, as nodes need when they
             register.
         versioned_updates: whether an update must contain the resource version that it replaces.
@@ -155,6 +157,7 @@ class Kind:
     forgive: Callable[[Any, Any, FieldErrors], None] | None = None
     validate_status: Callable[[Any, FieldErrors], None] = _nothing
     on_create: Callable[[Any], None] = _nothing
+    set_times: Callable[[Any, Any, int], None] = _nothing
     status_on_create: bool = False
     versioned_updates: bool = False
     selectable: Mapping[str, Callable[[Any], str]] = dataclasses.field(default_factory=dict)

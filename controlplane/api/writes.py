@@ -256,6 +256,7 @@ class Writes:
             new = change(old)
             if kind.qualified == SIGNING_REQUESTS and subresource == "status":
                 set_condition_times(new, old, self._now_s())
+            kind.set_times(new, old, self._now_s())
             if verb in ("update", "status"):
                 keep_owners(kind, new, old, options.field_manager, subresource, self._now_s())
             return new
