@@ -13,7 +13,7 @@ from typing import Final
 
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.client.interface import ApiError, NotFoundError
-from controlplane.client.objects import node_relays, queue_key, split_key
+from controlplane.client.objects import node_is_ready, node_relays, queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.endpointslice_decide import SERVICE_NAME, decide
 from controlplane.controllers.expectations import Expectations
@@ -88,8 +88,8 @@ class EndpointSliceController(Controller):
         return _GATHER_S_PER_POD * pods if pods > _GATHER_PODS_MIN else 0.0
 
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
-        before = old is not None and node_relays(old)
-        after = new is not None and node_relays(new)
+        before = old is not None and (node_relays(old), node_is_ready(old))
+        after = new is not None and (node_relays(new), node_is_ready(new))
         node = new if new is not None else old
         if before != after and node is not None:
             for pod in self._pods.by_index(BY_NODE, node.metadata.name):

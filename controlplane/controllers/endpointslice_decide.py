@@ -4,7 +4,9 @@ This module selects the pods that are endpoints, sets their conditions, resolves
 endpoints over slices with few changes.
 
 An endpoint is ``ready`` only while its pod is ready and not terminating, and its node serves (neither Suspect nor
-NotReady). A slice has at most ENDPOINTS_PER_SLICE endpoints. Slices with another manager are never changed.
+NotReady). But a Service that has no other endpoints keeps those on Suspect nodes: such a node is often only slow, and
+without endpoints every connection fails. A slice has at most ENDPOINTS_PER_SLICE endpoints. Slices with another manager
+are never changed.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from controlplane.base.cooperative import Parts
-from controlplane.client.objects import pod_is_finished, pod_is_ready
+from controlplane.client.objects import node_is_ready, pod_is_finished, pod_is_ready
 from controlplane.controllers.ownership import controller_reference
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service, ServicePort
 from controlplane.pb.k8s.discovery_v1_pb2 import Endpoint, EndpointPort, EndpointSlice
@@ -89,12 +91,10 @@ def decide(
     ours = sorted((s for s in slices if is_managed(s)), key=lambda s: s.metadata.name)
     if not wants_slices(service):
         return SlicePlan(delete=tuple(ours))
-    wanted: dict[_Ports, dict[str, Endpoint]] = {}
-    for pod in sorted(pods, key=lambda p: (p.metadata.name, p.metadata.uid)):
-        yield
-        endpoint = _endpoint(service, pod, node_of, serves)
-        if endpoint is not None:
-            wanted.setdefault(_ports(service, pod), {})[pod.metadata.uid] = endpoint
+    ordered = sorted(pods, key=lambda p: (p.metadata.name, p.metadata.uid))
+    wanted = yield from _endpoints(service, ordered, node_of, serves)
+    if not any(one.conditions.serving for endpoints in wanted.values() for one in endpoints.values()):
+        wanted = yield from _endpoints(service, ordered, node_of, node_is_ready)
     if not wanted:
         wanted[_ports(service, None)] = {}  # an empty slice means "no endpoints"; no slice means "not reconciled yet"
     create: list[EndpointSlice] = []
@@ -109,6 +109,19 @@ def decide(
     for ports, endpoints in wanted.items():
         _pack(service, ports, endpoints, by_ports.get(ports, []), create, update, delete)
     return SlicePlan(tuple(create), tuple(update), tuple(delete))
+
+
+def _endpoints(
+    service: Service, pods: Iterable[Pod], node_of: Callable[[str], Node | None], serves: Callable[[Node], bool]
+) -> Parts[dict[_Ports, dict[str, Endpoint]]]:
+    """The endpoints of the pods, by their ports and then by the pod's UID."""
+    found: dict[_Ports, dict[str, Endpoint]] = {}
+    for pod in pods:
+        yield
+        endpoint = _endpoint(service, pod, node_of, serves)
+        if endpoint is not None:
+            found.setdefault(_ports(service, pod), {})[pod.metadata.uid] = endpoint
+    return found
 
 
 def _endpoint(

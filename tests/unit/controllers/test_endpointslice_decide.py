@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -12,6 +14,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from tests.unit.controllers.objects import node, pod, service, whole
 
+_NUMBERS = itertools.count()
 NODES = {n.metadata.name: n for n in (node("n1"), node("suspect", suspect=True), node("dead", ready=False))}
 
 
@@ -26,8 +29,8 @@ def applied(slices: list[EndpointSlice], plan: SlicePlan) -> list[EndpointSlice]
     """Apply the plan to the slices."""
     gone = {s.metadata.name for s in (*plan.update, *plan.delete)}
     after = [s for s in slices if s.metadata.name not in gone] + list(plan.update)
-    for i, made in enumerate(plan.create):
-        made.metadata.name = f"made-{len(after)}-{i}"
+    for made in plan.create:
+        made.metadata.name = f"made-{next(_NUMBERS)}"
     return after + list(plan.create)
 
 
@@ -37,7 +40,6 @@ def applied(slices: list[EndpointSlice], plan: SlicePlan) -> list[EndpointSlice]
         pytest.param(pod("p"), (True, True, False), id="ready"),
         pytest.param(pod("p", ready=False), (False, False, False), id="not ready"),
         pytest.param(pod("p", deleting=True), (False, True, True), id="terminating still serves"),
-        pytest.param(pod("p", node="suspect"), (False, False, False), id="on a suspect node"),
         pytest.param(pod("p", node="dead"), (False, False, False), id="on a dead node"),
         pytest.param(pod("p", node="unknown"), (False, False, False), id="on a node that is gone"),
         pytest.param(pod("p", ip=""), None, id="without an address"),
@@ -48,6 +50,22 @@ def test_an_endpoint_says_whether_it_may_be_used(made: Pod, conditions: tuple[bo
     (created,) = plan_for(service(), [made]).create
     found = [(e.conditions.ready, e.conditions.serving, e.conditions.terminating) for e in created.endpoints]
     assert found == ([] if conditions is None else [conditions])
+
+
+@pytest.mark.parametrize(
+    ("other", "used"),
+    [
+        pytest.param(pod("q"), {"q"}, id="ready"),
+        pytest.param(pod("q", deleting=True), {"q"}, id="terminating"),
+        pytest.param(pod("q", ready=False), {"p"}, id="not ready"),
+        pytest.param(pod("q", node="suspect"), {"p", "q"}, id="suspect"),
+        pytest.param(pod("q", node="dead"), {"p"}, id="dead"),
+    ],
+)
+def test_a_pod_on_a_suspect_node_is_used_only_if_no_other_pod_serves(other: Pod, used: set[str]) -> None:
+    """Regression: a Service refused all connections while the heartbeats of its nodes were late."""
+    (created,) = plan_for(service(), [pod("p", node="suspect"), other]).create
+    assert {e.targetRef.name for e in created.endpoints if e.conditions.serving} == used
 
 
 def test_a_slice_names_its_service_ports_and_pods() -> None:

@@ -313,6 +313,22 @@ async def test_a_refused_pod_is_reported_and_tried_one_at_a_time() -> None:
         assert "FailedCreate" in w.events.reasons()
 
 
+async def test_the_last_endpoint_stays_until_its_suspect_node_is_dead() -> None:
+    async with world() as w:
+        await w.lead()
+        await w.api.create(service())
+        await w.api.create(deployment(1))
+        await w.settle()
+        node = w.api.peek(Node, w.api.all(Pod)[0].spec.nodeName)
+        assert node is not None
+        node.status.conditions.add(type="Suspect", status="True")
+        for status, ready in (("True", True), ("Unknown", False)):
+            node.status.conditions[0].status = status
+            w.api.put(node)
+            await w.settle()
+            assert [e.conditions.ready for s in w.api.all(EndpointSlice) for e in s.endpoints] == [ready]
+
+
 async def test_a_suspect_node_leaves_the_endpoints_at_once_and_comes_back() -> None:
     async with world() as w:
         await w.lead()
