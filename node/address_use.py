@@ -1,11 +1,11 @@
-"""Which process has bound an address of this machine, as the kernel lists its sockets."""
+"""Finds the process that serves at an address of this machine, in the kernel's tables of sockets."""
 
 from __future__ import annotations
 
 import contextlib
 import ipaddress
+import itertools
 import os
-import re
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +15,7 @@ __all__ = ["describe_user"]
 
 #: IPv6 sockets can have IPv4 addresses, too.
 _TABLES: Final = {"tcp": "", "udp": "", "tcp6": "0000000000000000FFFF0000", "udp6": "0000000000000000FFFF0000"}
+_LISTENING: Final = "0A"
 
 
 def describe_user(ip: str, proc: Path = Path("/proc")) -> str:
@@ -38,17 +39,23 @@ def describe_user(ip: str, proc: Path = Path("/proc")) -> str:
 
 
 def _sockets_at(ip: str, proc: Path) -> set[str]:
-    """Return the inodes of the sockets with this local address. Lingering closed connections have no inode."""
+    """Return the inodes of the UDP sockets and the listening TCP sockets with this local address.
+
+    The kernel lists listening sockets first, and reading stops after them. A busy machine has tens of thousands of
+    connections, and reading them for each new pod would block the agent for seconds.
+    """
     little_endian = ipaddress.IPv4Address(ip).packed[::-1].hex().upper()
     found = set()
     for table, prefix in _TABLES.items():
-        try:
-            text = (proc / "net" / table).read_text()
-        except FileNotFoundError:  # a kernel without IPv6
-            continue
-        for line in re.findall(rf"^ *\d+: {prefix}{little_endian}:.*", text, re.MULTILINE):
-            found.add(line.split()[9])
-    return found - {"0"}
+        # A kernel without IPv6 lacks two tables.
+        with contextlib.suppress(FileNotFoundError), (proc / "net" / table).open() as lines:
+            for line in itertools.islice(lines, 1, None):
+                _, local, _, state, _, _, _, _, _, inode, *_ = line.split()
+                if table.startswith("tcp") and state != _LISTENING:
+                    break
+                if local.startswith(f"{prefix}{little_endian}:"):
+                    found.add(inode)
+    return found
 
 
 def _owner_of(inodes: set[str], proc: Path) -> int:

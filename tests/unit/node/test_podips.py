@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from node.address_use import describe_user
 from node.podips import NoAddressError, PodIPs
 from node.runtime import procs
 
@@ -73,3 +74,14 @@ def test_the_address_of_a_pod_that_outlived_its_agent_is_not_given(
             assert ips.allocate("b") == "127.253.7.2"
         finally:
             left.kill()  # otherwise a failure would wait for the process forever
+
+
+def test_the_connections_of_a_busy_machine_are_not_read(tmp_path: Path) -> None:
+    """Regression: agents read all connections for each new pod. They sent no heartbeats meanwhile, and their pods lost
+    their traffic."""
+    (tmp_path / "net").mkdir()
+    line = "0: {}:1F90 00000000:0000 {} 00000000:00000000 00:00000000 00000000 0 0 {} 1\n".format
+    table = ["sl local_address\n", line("0207FD7F", "0A", 77), line("0307FD7F", "06", 0), line("0407FD7F", "0A", 78)]
+    (tmp_path / "net" / "tcp").write_text("".join(table))
+    assert "127.253.7.2 is used by a process" in describe_user("127.253.7.2", tmp_path)
+    assert describe_user("127.253.7.4", tmp_path) == ""  # the kernel lists no listener after a connection
