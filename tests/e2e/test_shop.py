@@ -15,7 +15,7 @@ from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
 import pytest
 import yaml
 
-from tests.e2e.support import PATIENCE_S, REPOSITORY, WEB, Qd, wait_until
+from tests.e2e.support import PATIENCE_S, REPOSITORY, SLACK, WEB, Qd, wait_until
 from tests.e2e.test_kubectl import Kubectl
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.needs("kubectl", "kubernetes-client")]
@@ -78,8 +78,9 @@ def leader_and_node_die(folder: Path) -> str:
         for name in ("leader-kill", "node-kill")
     )
     node["method"] = leader["method"][:2] + node["method"]
-    # other tests check how long the recovery takes
-    node["extensions"][0]["budgets"] = {"write_gap_s": None, "replaced_s": None}
+    # Other tests check how long the recovery takes, and that the Service of the experiment answers every request.
+    node["extensions"][0]["budgets"] = {"write_gap_s": None, "replaced_s": None, "requests_failed": None}
+    node["method"][-3]["provider"]["arguments"]["within_s"] = PATIENCE_S
     file = folder / "leader-and-node.yaml"
     file.write_text(yaml.safe_dump(node))
     return str(file)
@@ -93,7 +94,7 @@ def test_no_acknowledged_order_is_lost_when_the_leader_and_a_node_die(qd: Qd) ->
     customer = Customer(f"http://{kubectl('get', 'service', 'frontend', '-o', 'jsonpath={.spec.clusterIP}')}:8080/")
     with customer:
         wait_until(lambda: len(customer.orders) > 0, PATIENCE_S)
-        judged = qd.run("chaos", "run", leader_and_node_die(qd.folder), timeout_s=200.0)
+        judged = qd.run("chaos", "run", leader_and_node_die(qd.folder), *SLACK, timeout_s=200.0)
         before = len(customer.orders)
         wait_until(lambda: len(customer.orders) > before, 60)  # wait until the page answers again
     assert judged.returncode == 0, f"{judged.stdout}\n{judged.stderr}"

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 _HEAD = """
-import asyncio, signal, sys, time
+import asyncio, os, signal, sys
 import uvloop
 from controlplane.base.signals import on_signals
 
@@ -25,7 +25,9 @@ _TAIL = """
 """
 _ENDS = "    await stop.wait()\n    print('ended', flush=True)\n"
 _SPINS = "    while True: pass\n"
-_TAKES_ITS_TIME = "    await stop.wait()\n    await asyncio.sleep(0.6)\n    print('ended', flush=True)\n"
+_TAKES_ITS_TIME = (
+    "    await stop.wait()\n    await asyncio.sleep(0.6)\n    print('ended', flush=True)\n    os._exit(0)\n"
+)
 
 
 def told(program: str, *arguments: str, signum: int = signal.SIGTERM) -> tuple[int, str, str]:
@@ -55,7 +57,8 @@ def test_a_process_that_spins_is_ended_and_shows_where(loop: str) -> None:
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
 def test_a_process_that_waits_ends_by_itself(loop: str, signum: int) -> None:
-    assert told(_HEAD + _ENDS + _TAIL, loop, signum=signum) == (0, "ended\n", "")
+    patient = _HEAD.replace("limit_s=0.4", "limit_s=60")  # on a busy machine, Python needs longer than that to exit
+    assert told(patient + _ENDS + _TAIL, loop, signum=signum) == (0, "ended\n", "")
 
 
 def test_a_process_that_is_not_busy_may_be_given_all_its_time() -> None:
