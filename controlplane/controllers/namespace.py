@@ -3,7 +3,7 @@ namespace.
 
 It lists the content of a namespace through the API, not in caches. It removes the finalizer only after a linearizable
 list of every kind was empty while the namespace was terminating. From then on the API refuses new objects in that
-namespace.
+namespace. Until then, the conditions of the namespace name the remaining objects and their finalizers.
 """
 
 from __future__ import annotations
@@ -12,9 +12,11 @@ import logging
 from collections.abc import Iterable
 from typing import Any
 
-from controlplane.client.interface import ConflictError, NotFoundError
+from controlplane.api.encoding.presence import same
+from controlplane.client.interface import ApiError, ConflictError, NotFoundError
 from controlplane.client.kinds import KindInfo, info_of
 from controlplane.controllers.base import Controller, Environment
+from controlplane.controllers.namespace_decide import RemainingContent, report_content
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
 
 __all__ = ["KUBERNETES_FINALIZER", "NamespaceController"]
@@ -46,7 +48,10 @@ class NamespaceController(Controller):
         return [n.metadata.name for n in self._namespaces.list() if _terminating(n)]
 
     def _changed(self, old: Namespace | None, new: Namespace | None) -> None:
-        if new is not None and _terminating(new):
+        if new is None or not _terminating(new):
+            return
+        # New conditions come from a reconcile, which has already set the time of the next one.
+        if old is None or not _terminating(old) or same(old.status, new.status):
             self.enqueue(new.metadata.name)
 
     async def reconcile(self, key: str) -> float | None:
@@ -56,45 +61,58 @@ class NamespaceController(Controller):
             return None
         if not _terminating(namespace):
             return None
-        # Delete pods first, because they may need the other objects until they have stopped.
-        if await self._empty(info_of(Pod), key):
-            return self._recheck_s(namespace)
-        left = 0
-        for row in self.env.kinds.all():
-            if row.namespaced:
-                left += await self._empty(row, key)
-        if left:
+        content = RemainingContent()
+        try:
+            # Delete pods first, because they may need the other objects until they have stopped.
+            await self._empty(info_of(Pod), key, content)
+            if not content.objects:
+                for row in self.env.kinds.all():
+                    if row.namespaced:
+                        await self._empty(row, key, content)
+        except ApiError as error:
+            content.failure = str(error)
+            await self._report(namespace, content)
+            raise  # retried with back-off
+        namespace = await self._report(namespace, content)
+        if content.objects:
             return self._recheck_s(namespace)
         await self._remove_finalizer(namespace)
         return None
+
+    async def _report(self, namespace: Namespace, content: RemainingContent) -> Namespace:
+        """Write the conditions if they have changed, and return the current namespace."""
+        changed = Namespace()
+        changed.CopyFrom(namespace)
+        report_content(changed.status, content, self.env.clock.wall_ms() // 1000)
+        return namespace if same(changed.status, namespace.status) else await self.env.client.update_status(changed)
 
     def _recheck_s(self, namespace: Namespace) -> float:
         since_s = self.env.clock.wall_ms() / 1000 - namespace.metadata.deletionTimestamp.seconds
         return min(max(_RECHECK_S, _RECHECK_PART * since_s), _RECHECK_S_MAX)
 
-    async def _empty(self, row: KindInfo, namespace: str) -> int:
-        """Delete every object of a kind. Returns how many objects were found."""
-        left = 0
+    async def _empty(self, row: KindInfo, namespace: str, content: RemainingContent) -> None:
+        """Delete every object of a kind, and count the objects that were found in ``content``."""
         token = ""
         while True:
             page = await self.env.client.list(row.as_type, namespace=namespace, limit=_PAGE, token=token)
             for obj in page.items:
-                left += await self._delete(row, obj)
+                content.objects[row.resource] += 1
+                content.finalizers.update(obj.metadata.finalizers)
+                await self._delete(row, obj)
             token = page.continue_token
             if not token:
-                return left
+                return
 
-    async def _delete(self, row: KindInfo, obj: Any) -> int:
+    async def _delete(self, row: KindInfo, obj: Any) -> None:
         meta = obj.metadata
         if meta.HasField("deletionTimestamp"):
-            return 1
+            return
         try:
             await self.env.client.delete(row.as_type, meta.name, namespace=meta.namespace, uid=meta.uid)
         except (NotFoundError, ConflictError):
             log.debug(
                 "object was deleted or replaced in the meantime kind=%s key=%s/%s", row.kind, meta.namespace, meta.name
             )
-        return 1
 
     async def _remove_finalizer(self, namespace: Namespace) -> None:
         """Remove our finalizer. When no finalizers are left, the API deletes the namespace."""

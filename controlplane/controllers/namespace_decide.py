@@ -1,0 +1,62 @@
+"""Compute the conditions that explain why a terminating namespace still exists. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Final
+
+from controlplane.pb.k8s.core_v1_pb2 import NamespaceStatus
+
+__all__ = ["RemainingContent", "report_content"]
+
+#: The most resources or finalizers that a message names.
+_NAMED_MAX: Final = 20
+
+
+@dataclass(slots=True)
+class RemainingContent:
+    """The result of one attempt to empty a namespace.
+
+    Attributes:
+        objects: the number of objects of each resource.
+        finalizers: the number of objects with each finalizer.
+        failure: the error that ended the attempt, if any.
+    """
+
+    objects: Counter[str] = field(default_factory=Counter)
+    finalizers: Counter[str] = field(default_factory=Counter)
+    failure: str = ""
+
+
+def report_content(status: NamespaceStatus, content: RemainingContent, now_s: int) -> None:
+    """Set the conditions of the deletion in the status. Their types and reasons are those of Kubernetes."""
+
+    def report(kind: str, reasons: tuple[str, str], message: str) -> None:
+        """Set a condition to True if it has a message. ``reasons`` has the reasons for False and for True."""
+        found = next((one for one in status.conditions if one.type == kind), None)
+        if found is None:
+            found = status.conditions.add(type=kind)
+        value = "True" if message else "False"
+        if found.status != value:
+            found.lastTransitionTime.seconds = now_s
+        found.status, found.reason, found.message = value, reasons[bool(message)], message
+
+    report("NamespaceDeletionContentFailure", ("ContentDeleted", "ContentDeletionFailed"), content.failure)
+    report(
+        "NamespaceContentRemaining",
+        ("ContentRemoved", "SomeResourcesRemain"),
+        _listing("Objects remain", content.objects),
+    )
+    report(
+        "NamespaceFinalizersRemaining",
+        ("ContentHasNoFinalizers", "SomeFinalizersRemain"),
+        _listing("Objects have finalizers", content.finalizers),
+    )
+
+
+def _listing(title: str, counts: Counter[str]) -> str:
+    named = [f"{name} ({count})" for name, count in sorted(counts.items())]
+    if len(named) > _NAMED_MAX:
+        named[_NAMED_MAX:] = [f"and {len(named) - _NAMED_MAX} more"]
+    return f"{title}: {', '.join(named)}" if named else ""
