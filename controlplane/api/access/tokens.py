@@ -1,18 +1,12 @@
 """Service account tokens. The holder of a token acts as that service account until the token expires.
 
-Tokens are JSON Web Tokens with the claims that Kubernetes uses, signed with HMAC-SHA256. All replicas read the signing
-keys from the store. Each period of 30 days has its own key. The first token request of a period creates the key, and
-the key is removed when all its tokens have expired. Tokens stored in Secrets use a permanent key.
-
-Deleting the keys below ``/quarterdeck/token-keys/`` invalidates all tokens. Deleting a service account invalidates its
-tokens. Deleting the pod or Secret that a token is bound to invalidates that token.
+Tokens are JSON Web Tokens with the claims that Kubernetes uses; ``token_keys`` describes their signatures. Deleting a
+service account invalidates its tokens. Deleting the pod or Secret that a token is bound to invalidates that token.
 """
 
 from __future__ import annotations
 
 import base64
-import binascii
-import hashlib
 import hmac
 import json
 import uuid
@@ -20,15 +14,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
+from controlplane.api.access.token_keys import LIFE_S_MAX, TokenKeys, base64url
 from controlplane.api.encoding.unstructured import fields_of
 from controlplane.api.errors import ApiError, bad_request
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.rules.users import UserInfo, user_name, user_named
-from controlplane.api.stored.objects import ObjectStore, delete_op, kv_errors, put_op
+from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
-from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
 __all__ = ["ISSUER", "ServiceAccountTokens", "has_own_issuer", "unauthorized"]
@@ -36,17 +30,10 @@ __all__ = ["ISSUER", "ServiceAccountTokens", "has_own_issuer", "unauthorized"]
 #: Issuer of the tokens, and their default audience: this API.
 ISSUER: Final = "https://kubernetes.default.svc.cluster.local"
 
-_KEYS: Final = b"/quarterdeck/token-keys/"
-_KEY_BYTES: Final = 32
-#: How long a key signs new tokens, in seconds. The key's name is the number of its period since 1970.
-_PERIOD_S: Final = 30 * 86_400
-#: Number of the key that signs tokens in Secrets, and the lifetime of these tokens. They become invalid when their
-#: Secret is deleted.
-_LASTING: Final = 999_999
+#: The lifetime of tokens in Secrets. They become invalid when their Secret is deleted.
 _LASTING_S: Final = 100 * 365 * 86_400
 _LIFE_S: Final = 3_600
 _LIFE_S_MIN: Final = 600
-_LIFE_S_MAX: Final = 365 * 86_400
 _AUDIENCES_MAX: Final = 16
 #: Maximum clock skew: the clock of the replica that issued a token may be this far ahead of ours.
 _SKEW_S: Final = 60
@@ -67,6 +54,7 @@ class ServiceAccountTokens:
         self._store = store
         self._clock = clock
         self._rand = rand
+        self.keys = TokenKeys(store, rand)
         kinds = ServedKinds()
         self._accounts, self._pods = kinds.of_resource("serviceaccounts"), kinds.of_resource("pods")
         self._secrets = kinds.of_resource("secrets")
@@ -85,28 +73,23 @@ class ServiceAccountTokens:
             raise bad_request("spec.audiences: Invalid value: must be a list of strings")
         if len(audiences) > _AUDIENCES_MAX:
             raise bad_request(f"spec.audiences: Too many: must have at most {_AUDIENCES_MAX} items")
-        if isinstance(life_s, bool) or not isinstance(life_s, int) or not _LIFE_S_MIN <= life_s <= _LIFE_S_MAX:
-            text = f"must be between {_LIFE_S_MIN} and {_LIFE_S_MAX} seconds"
+        if isinstance(life_s, bool) or not isinstance(life_s, int) or not _LIFE_S_MIN <= life_s <= LIFE_S_MAX:
+            text = f"must be between {_LIFE_S_MIN} and {LIFE_S_MAX} seconds"
             raise bad_request(f"spec.expirationSeconds: Invalid value: {str(life_s)[:32]}: {text}")
         bound = spec.get("boundObjectRef")
         own = {"pod": await self._bound(namespace, name, bound)} if bound else {}
         now_s = self._clock.wall_ms() // 1000
-        return await self._signed(account.metadata, own, audiences, life_s, now_s // _PERIOD_S), now_s + life_s
+        return await self._signed(account.metadata, own, audiences, life_s), now_s + life_s
 
     async def issue_for_secret(self, account: ObjectMeta, secret: str) -> str:
         """Issue a token that is valid as long as the given Secret in the account's namespace contains it.
 
         Raises ApiError.
         """
-        return await self._signed(account, {"secret": {"name": secret}}, [ISSUER], _LASTING_S, _LASTING)
+        return await self._signed(account, {"secret": {"name": secret}}, [ISSUER], _LASTING_S)
 
-    async def _signed(
-        self, account: ObjectMeta, own: Mapping[str, Any], audiences: list[str], life_s: int, period: int
-    ) -> str:
-        """Create a signed token.
-
-        ``own`` names the object that the token is bound to; ``period`` is the number of its key.
-        """
+    async def _signed(self, account: ObjectMeta, own: Mapping[str, Any], audiences: list[str], life_s: int) -> str:
+        """Create a signed token. ``own`` names the object that the token is bound to."""
         now_s = self._clock.wall_ms() // 1000
         holder = {"namespace": account.namespace, "serviceaccount": {"name": account.name, "uid": account.uid}}
         claims = {
@@ -114,9 +97,9 @@ class ServiceAccountTokens:
             "nbf": now_s, "exp": now_s + life_s, "jti": str(uuid.UUID(bytes=self._rand.token(16), version=4)),
             "kubernetes.io": {**holder, **own},
         }  # fmt: skip
-        kid, key = await self._signing_key(period, now_s)
-        signed = f"{_packed({'alg': 'HS256', 'kid': kid, 'typ': 'JWT'})}.{_packed(claims)}"
-        return f"{signed}.{_signature(key, signed)}"
+        key = await self.keys.for_signing(now_s, lasting=life_s > LIFE_S_MAX)
+        signed = f"{_packed({'alg': key.algorithm, 'kid': key.id, 'typ': 'JWT'})}.{_packed(claims)}"
+        return f"{signed}.{base64url(key.sign(signed.encode()))}"
 
     async def _bound(self, namespace: str, account: str, bound: Any) -> dict[str, str]:
         if not isinstance(bound, Mapping) or (bound.get("kind"), bound.get("apiVersion") or "v1") != ("Pod", "v1"):
@@ -136,15 +119,9 @@ class ServiceAccountTokens:
         """
         signed, _, signature = token.rpartition(".")
         head, _, body = signed.partition(".")
-        period, claims = str(_unpacked(head).get("kid")), _unpacked(body)
-        if not (period.isascii() and period.isdigit() and len(period) < 10):
-            raise unauthorized()
-        with kv_errors():
-            found = (await self._store.kv.range(etcd.RangeRequest(key=_KEYS + period.encode()))).kvs
+        key, claims = await self.keys.named(str(_unpacked(head).get("kid"))), _unpacked(body)
         # Do not trust any claim before the signature is verified.
-        if not found or not hmac.compare_digest(
-            _signature(found[0].value, signed).encode(), signature.encode(errors="replace")
-        ):
+        if key is None or not key.verifies(signed.encode(), _decoded(signature)):
             raise unauthorized()
         asked_for = [one for one in audiences if one in claims["aud"]]
         now_s = self._clock.wall_ms() / 1000
@@ -168,38 +145,27 @@ class ServiceAccountTokens:
         data = {} if secret is None else fields_of(secret.message()).get("data") or {}
         return hmac.compare_digest(str(data.get("token")).encode(), base64.b64encode(token.encode()))
 
-    async def _signing_key(self, period: int, now_s: int) -> tuple[str, bytes]:
-        """Return the key of a period and its number as used in tokens. Create the key if it does not exist."""
-        key, end = _KEYS + b"%06d" % period, _KEYS[:-1] + b"0"
-        while True:
-            with kv_errors():
-                there = (await self._store.kv.range(etcd.RangeRequest(key=_KEYS, range_end=end))).kvs
-            found = next((one.value for one in there if one.key == key), None)
-            if found is not None:
-                return key[len(_KEYS) :].decode(), found
-            oldest = _KEYS + b"%06d" % ((now_s - _LIFE_S_MAX) // _PERIOD_S - 2)
-            useless = [one.key for one in there if one.key < oldest]
-            ops = [put_op(key, self._rand.token(_KEY_BYTES)), *map(delete_op, useless)]
-            await self._store.commit({key: 0}, ops)  # if another replica created the key first, read that key
-
-
-def _signature(key: bytes, signed: str) -> str:
-    return _base64(hmac.digest(key, signed.encode(), hashlib.sha256))
-
-
-def _base64(data: bytes) -> str:
-    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
-
 
 def _packed(values: Mapping[str, Any]) -> str:
-    return _base64(json.dumps(values, separators=(",", ":")).encode())
+    return base64url(json.dumps(values, separators=(",", ":")).encode())
+
+
+def _decoded(part: str) -> bytes:
+    """Decode base64url. Raises ApiError (Unauthorized) for any other spelling, so a token has only one valid form."""
+    try:
+        data = base64.urlsafe_b64decode(part + "=" * (-len(part) % 4))
+    except ValueError as error:
+        raise unauthorized() from error
+    if base64url(data) != part:
+        raise unauthorized()
+    return data
 
 
 def _unpacked(part: str) -> dict[str, Any]:
     """Decode a part of a token. Raises ApiError: Unauthorized."""
     try:
-        values = json.loads(base64.urlsafe_b64decode(part + "=" * (-len(part) % 4)))
-    except (binascii.Error, ValueError, RecursionError) as error:
+        values = json.loads(_decoded(part))
+    except (ValueError, RecursionError) as error:
         raise unauthorized() from error
     if not isinstance(values, dict):
         raise unauthorized()
