@@ -26,7 +26,7 @@ from controlplane.base.rand import Rand
 __all__ = ["CONTROL_PLANE", "AuthenticatedCaller", "Request", "new_request_id"]
 
 #: Subresources whose requests last as long as the client wants. These requests never count as slow.
-_LONG_RUNNING: Final = frozenset({"log", "exec", "attach", "portforward"})
+_LONG_RUNNING: Final = frozenset({"log", "exec", "attach", "portforward", "proxy"})
 
 _log = logging.getLogger("quarterdeck.requests")
 

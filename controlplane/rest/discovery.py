@@ -5,8 +5,9 @@ Clients can request it for each group and version, or for all of them at once ("
 
 from __future__ import annotations
 
+import json
 import platform
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from controlplane.api.encoding.schema import kubernetes_version
@@ -14,6 +15,7 @@ from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import Kind
 from controlplane.base import process
 from controlplane.rest import usage
+from controlplane.rest.extension_discovery import ExtensionApi, by_priority
 from controlplane.rest.reviews import REVIEWS
 from controlplane.rest.special_writes import BINDINGS
 
@@ -93,24 +95,25 @@ def versions(address: str) -> dict[str, Any]:
     return {"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": reached}
 
 
-def _by_group(kinds: ServedKinds) -> dict[str, list[str]]:
-    """The versions of each group, with the preferred version first."""
+def _by_group(kinds: ServedKinds, extensions: Sequence[ExtensionApi]) -> dict[str, list[str]]:
+    """The versions of each group, with the preferred version first. Those of extension servers follow our own."""
     found: dict[str, list[str]] = {}
-    for api_version in group_versions(kinds):
+    theirs = [one.server.api_version for one in by_priority(extensions)]
+    for api_version in dict.fromkeys((*group_versions(kinds), *theirs)):
         group, version = _split(api_version)
         found.setdefault(group, []).append(version)
     return found
 
 
-def groups(kinds: ServedKinds) -> dict[str, Any]:
+def groups(kinds: ServedKinds, extensions: Sequence[ExtensionApi] = ()) -> dict[str, Any]:
     """The answer to ``/apis``."""
-    found = [_group(name, versions) for name, versions in _by_group(kinds).items() if name]
+    found = [_group(name, versions) for name, versions in _by_group(kinds, extensions).items() if name]
     return {"kind": "APIGroupList", "apiVersion": "v1", "groups": found}
 
 
-def group(kinds: ServedKinds, name: str) -> dict[str, Any] | None:
+def group(kinds: ServedKinds, name: str, extensions: Sequence[ExtensionApi] = ()) -> dict[str, Any] | None:
     """The answer to a path such as ``/apis/apps``, or None if the group does not exist."""
-    versions = _by_group(kinds).get(name)
+    versions = _by_group(kinds, extensions).get(name)
     return {"kind": "APIGroup", "apiVersion": "v1", **_group(name, versions)} if versions else None
 
 
@@ -151,24 +154,25 @@ def resources(kinds: ServedKinds, api_version: str) -> dict[str, Any]:
     return {"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": api_version, "resources": found}
 
 
-def aggregated(kinds: ServedKinds, *, core: bool) -> dict[str, Any]:
-    """The answer to ``/api`` (with ``core``) or ``/apis`` for clients that request aggregated discovery."""
+def aggregated(kinds: ServedKinds, extensions: Sequence[ExtensionApi] = (), *, core: bool) -> bytes:
+    """The JSON of ``/api`` (with ``core``) or ``/apis`` for clients that request aggregated discovery."""
+    theirs = {one.server.api_version: one for one in extensions}
+
+    def entry(group: str, version: str) -> bytes:
+        api_version = f"{group}/{version}" if group else version
+        if api_version in theirs:
+            return theirs[api_version].entry()
+        shown = [_aggregated(kind, verbs) for kind, verbs in rows(kinds, api_version)]
+        return json.dumps({"version": version, "freshness": "Current", "resources": shown}).encode()
+
     items = []
-    for group, versions in _by_group(kinds).items():
-        if bool(group) == core:
-            continue
-        served = []
-        for version in versions:
-            api_version = f"{group}/{version}" if group else version
-            shown = [_aggregated(kind, verbs) for kind, verbs in rows(kinds, api_version)]
-            served.append({"version": version, "freshness": "Current", "resources": shown})
-        items.append({"metadata": {"name": group} if group else {}, "versions": served})
-    return {
-        "kind": "APIGroupDiscoveryList",
-        "apiVersion": "apidiscovery.k8s.io/v2",
-        "metadata": {},
-        "items": items,
-    }
+    for group, versions in _by_group(kinds, extensions).items():
+        if bool(group) != core:
+            metadata = json.dumps({"name": group} if group else {}).encode()
+            entries = b",".join(entry(group, version) for version in versions)
+            items.append(b'{"metadata":%b,"versions":[%b]}' % (metadata, entries))
+    head = b'"kind":"APIGroupDiscoveryList","apiVersion":"apidiscovery.k8s.io/v2","metadata":{}'
+    return b'{%b,"items":[%b]}' % (head, b",".join(items))
 
 
 def _aggregated(kind: Kind, verbs: Iterable[str]) -> dict[str, Any]:

@@ -51,7 +51,7 @@ _PATCHES: Final = {
 _LIST_OPTIONS: Final = Kind("meta.k8s.io/v1", "ListOptions", "listoptions", (), False, ListOptions, "")
 #: Maximum length of a request id that a client chooses.
 _ID_MAX: Final = 64
-_VERBS_OF_ONE: Final = {"GET": "get", "POST": "create", "PUT": "update"}
+_VERBS_OF_ONE: Final = {"GET": "get", "HEAD": "get", "POST": "create", "PUT": "update"}
 _VERBS_OF_MANY: Final = {"GET": "list", "POST": "create", "DELETE": "deletecollection"}
 
 

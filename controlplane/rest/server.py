@@ -44,14 +44,29 @@ from controlplane.base.long_steps import works_on
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.rest import bodies, discovery, openapi, parameters, reviews, scale, special_writes, status, usage
-from controlplane.rest.audit import RECORD, AuditRecorder
+from controlplane.rest import (
+    bodies,
+    discovery,
+    issuer,
+    openapi,
+    parameters,
+    reviews,
+    scale,
+    special_writes,
+    status,
+    usage,
+)
+from controlplane.rest.aggregator import Aggregator
+from controlplane.rest.audit import AuditRecorder
 from controlplane.rest.deletion import deletion, eviction, sent_options
 from controlplane.rest.exec import ExecClients
+from controlplane.rest.extension_discovery import ExtensionApi
 from controlplane.rest.forward import PortForwards
 from controlplane.rest.messages import MessageStream, is_websocket
 from controlplane.rest.negotiation import FORM, WHOLE, ResponseForm, form_of
 from controlplane.rest.parameters import REQUEST, RequestTarget, request_attributes, target_of
+from controlplane.rest.proxy import Proxy, proxy_target
+from controlplane.rest.relay import begin_response
 from controlplane.rest.tables import ObjectTexts, as_listed, shown
 from controlplane.rest.watches import EventWriter
 from controlplane.transport.authorization import authorize
@@ -88,7 +103,7 @@ class _HttpStream:
 
     async def send_initial_metadata(self, metadata: Any) -> None:
         if self._response is not None:
-            await _begin(self._request, self._response)
+            await begin_response(self._request, self._response)
 
     async def write(self, message: Any) -> None:
         await self._write(message)
@@ -115,16 +130,8 @@ def _api_errors(name: str, request: Request) -> Iterator[None]:
         raise ApiError(Code.INTERNAL, text) from error
 
 
-async def _begin(request: web.Request, response: web.StreamResponse) -> None:
-    if not response.prepared:
-        response.headers["Audit-Id"] = request[REQUEST].id
-        if (record := request.get(RECORD)) is not None:
-            await record.started(response.status)
-        await response.prepare(request)
-
-
 class KubernetesApi:
-    """Serve ``/api``, ``/apis`` and ``/openapi`` by calling the resource API."""
+    """Serve ``/api``, ``/apis``, ``/openapi`` and the discovery of the token issuer."""
 
     def __init__(
         self,
@@ -136,6 +143,8 @@ class KubernetesApi:
         access: Access | None = None,
         refresh: Callable[[], Awaitable[None]] | None = None,
         audit: AuditRecorder | None = None,
+        proxy: Proxy | None = None,
+        aggregator: Aggregator | None = None,
         rand: Rand | None = None,
     ) -> None:
         """
@@ -143,10 +152,14 @@ class KubernetesApi:
             access: authenticates callers before their bodies are read, and answers reviews. None disables both.
             refresh: updates ``kinds``. It is called before the server reports that a kind does not exist.
             audit: records every request. None disables the audit log.
+            proxy: serves the proxy subresources. None disables them.
+            aggregator: forwards requests to extension API servers. None disables it.
             rand: generates request ids.
         """
         self.refresh = refresh
         self._audit = audit
+        self._proxy = proxy
+        self._aggregator = aggregator
         self._access = access
         self._service = service
         self.kinds = kinds
@@ -167,8 +180,9 @@ class KubernetesApi:
 
     def routes(self) -> list[web.RouteDef]:
         """The routes of this API, for the HTTP server."""
-        return [web.route("*", f"/{top}{rest}", self._answer) for top in ("api", "apis", "openapi")
-                for rest in ("", "/{path:.*}")]  # fmt: skip
+        paths = [f"/{top}{rest}" for top in ("api", "apis", "openapi") for rest in ("", "/{path:.*}")]
+        of_issuer = [web.route("GET", path, self._answer) for path in issuer.PATHS if self._access is not None]
+        return [*(web.route("*", path, self._answer) for path in paths), *of_issuer]
 
     def recorded(self, routes: Iterable[web.RouteDef]) -> list[web.RouteDef]:
         """Wrap the routes of another API, so that their requests are also recorded in the audit log."""
@@ -225,6 +239,8 @@ class KubernetesApi:
                 raise ApiError(Code.UNAUTHENTICATED, text, reason="Unauthorized")
             if request.body_exists and self._access is not None:  # authenticate the caller before the body is read
                 await self._access.authenticated(request[REQUEST])
+            if self._access is not None and request.path in issuer.PATHS:
+                return await issuer.answer(self._access, request)
             return await self._route(request)
         except ApiError as error:
             return status.respond(status.failure(error))
@@ -238,27 +254,37 @@ class KubernetesApi:
             return await _openapi(self.kinds, "/".join(parts))
         length = 1 if top == "api" else 2
         if not parts:
-            return _discovered(self.kinds, request, core=top == "api")
+            return await self._groups(request, core=top == "api")
         if len(parts) < length:
             return await self._group(request, parts[0])
         api_version = "/".join(parts[:length])
-        if api_version == usage.API_VERSION and len(parts) > length:
-            return await self._usage(request, target_of(usage.KINDS, api_version, parts[length:]))
-        review = reviews.find(api_version, parts[length:]) if request.method == "POST" else None
+        if self._aggregator is not None and top == "apis" and (server := self._aggregator.find(api_version)):
+            return await self._aggregator.forward(request, server)
+        if self._proxy is not None and "proxy" in parts and (proxied := proxy_target(request)):
+            return await self._proxy.serve(request, proxied)
+        return await self._serve_locally(request, top, api_version, parts[length:])
+
+    async def _serve_locally(
+        self, request: web.Request, top: str, api_version: str, parts: Sequence[str]
+    ) -> web.StreamResponse:
+        """Answer a request for an API that this replica serves itself. ``parts`` is the path after the version."""
+        if api_version == usage.API_VERSION and parts:
+            return await self._usage(request, target_of(usage.KINDS, api_version, parts))
+        review = reviews.find(api_version, parts) if request.method == "POST" else None
         if review is not None and self._access is not None:
             form_of(request, "create", has_table=False)
             sent = await bodies.value(request)
             answer = await reviews.answer(self._access, request[REQUEST], review, sent)
             return json_response(answer, status=201)
-        if top == "apis" and self.refresh is not None and not self._knows(api_version, parts[length:]):
+        if top == "apis" and self.refresh is not None and not self._knows(api_version, parts):
             await self._check_stranger(request)
             await self.refresh()
         if api_version not in discovery.group_versions(self.kinds) or (top == "api") != ("/" not in api_version):
             return _no_such_path()
-        if len(parts) == length:
+        if not parts:
             return json_response(discovery.resources(self.kinds, api_version))
-        target = target_of(self.kinds, api_version, parts[length:])
-        target = target or target_of(special_writes.BINDINGS, api_version, parts[length:])
+        target = target_of(self.kinds, api_version, parts)
+        target = target or target_of(special_writes.BINDINGS, api_version, parts)
         if target is None:
             raise ApiError(Code.NOT_FOUND, "the server could not find the requested resource", reason="NotFound")
         request[REQUEST].operation = attributes = request_attributes(request, target)
@@ -271,13 +297,27 @@ class KubernetesApi:
             name = target.name or request.get(bodies.NAMED, "")
             return _warned(request, status.respond(status.about(target.kind, name, status.failure(error))))
 
+    def _extensions(self) -> list[ExtensionApi]:
+        return [] if self._aggregator is None else self._aggregator.apis()
+
+    async def _groups(self, request: web.Request, *, core: bool) -> web.Response:
+        """Answer ``/api`` (with ``core``) or ``/apis``."""
+        if "as=APIGroupDiscoveryList" not in request.headers.get("Accept", ""):
+            found = discovery.versions(request.host) if core else discovery.groups(self.kinds, self._extensions())
+            return json_response(found)
+        if self._aggregator is not None and not core:
+            await self._aggregator.wait_for_new_servers()
+        content_type = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
+        body = discovery.aggregated(self.kinds, self._extensions(), core=core)
+        return web.Response(body=body, headers={"Content-Type": content_type, "Vary": "Accept"})
+
     async def _group(self, request: web.Request, name: str) -> web.Response:
         """Answer ``/apis/GROUP``."""
-        found = discovery.group(self.kinds, name)
+        found = discovery.group(self.kinds, name, self._extensions())
         if found is None and self.refresh is not None:
             await self._check_stranger(request)
             await self.refresh()
-            found = discovery.group(self.kinds, name)
+            found = discovery.group(self.kinds, name, self._extensions())
         return _no_such_path() if found is None else json_response(found)
 
     async def _check_stranger(self, request: web.Request) -> None:
@@ -425,7 +465,7 @@ class KubernetesApi:
         async def send(message: Any) -> None:
             data = await write(message)
             if data:
-                await _begin(request, response)
+                await begin_response(request, response)
                 await response.write(data)
 
         self._streams += 1
@@ -449,7 +489,7 @@ class KubernetesApi:
             self._streams -= 1
             if isinstance(response, MessageStream):
                 response.on_close = None  # the time limit has ended and can no longer be changed
-        await _begin(request, response)
+        await begin_response(request, response)
         await response.write_eof()
         return response
 
@@ -700,14 +740,6 @@ def _gone(target: RequestTarget, obj: Any) -> dict[str, Any]:
 
 def _no_such_path() -> web.Response:
     return web.Response(status=404, text="404 page not found\n")
-
-
-def _discovered(kinds: ServedKinds, request: web.Request, *, core: bool) -> web.Response:
-    if "as=APIGroupDiscoveryList" in request.headers.get("Accept", ""):
-        content_type = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
-        body = json.dumps(discovery.aggregated(kinds, core=core)).encode()
-        return web.Response(body=body, headers={"Content-Type": content_type, "Vary": "Accept"})
-    return json_response(discovery.versions(request.host) if core else discovery.groups(kinds))
 
 
 async def _openapi(kinds: ServedKinds, path: str) -> web.Response:

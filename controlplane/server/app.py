@@ -33,6 +33,7 @@ from prometheus_client import REGISTRY, CollectorRegistry
 from prometheus_client.registry import Collector
 
 from controlplane.api import service as api_service
+from controlplane.api.access.token_algorithm import TokenAlgorithm
 from controlplane.api.nodes.agents import Agents
 from controlplane.api.nodes.running import AgentCalls
 from controlplane.api.nodes.sessions import SessionConfig, Sessions
@@ -83,7 +84,13 @@ from controlplane.transport.tls import Reloader, TlsFiles, server_context
 if TYPE_CHECKING:
     from controlplane.controllers.manager import ControllerManager
     from controlplane.rest.audit import AuditRecorder
-    from controlplane.server.leader_tasks import Appointer, ManagerProcess, ObservabilityServer, WebhookCalls
+    from controlplane.server.leader_tasks import (
+        Appointer,
+        Forwarding,
+        ManagerProcess,
+        ObservabilityServer,
+        WebhookCalls,
+    )
 
 log = logging.getLogger("quarterdeck.app")
 
@@ -204,11 +211,13 @@ class App:
         )
         # With an etcd cluster, only running replicas are known. An old replica may be restarting at the moment.
         raft = self.backend.raft if isinstance(self.backend, EmbeddedBackend) else None
+        settling_s = 0.0 if raft is not None else _SETTLING_S
+        self._token_algorithm = TokenAlgorithm(self.kv, self.group, machine_clock, settling_s=settling_s)
         self._relocation = Relocation(
             self.kv,
             self.group,
             machine_clock,
-            settling_s=0.0 if raft is not None else _SETTLING_S,
+            settling_s=settling_s,
             cut_snapshot=raft.cut_snapshot if raft is not None else None,
         )
         self.client = InProcessClient(self.api, clock=clock, rand=rand)
@@ -248,6 +257,7 @@ class App:
         self._http_socket: socket.socket | None = None
         self._http: ObservabilityServer | None = None
         self._webhook_calls: WebhookCalls | None = None
+        self._forwarding: Forwarding | None = None
         self._early = PendingConnections()
         guard = [AuthorizationInterceptor()] if self.tls is not None else []
         if isinstance(self.backend, EmbeddedBackend):
@@ -321,6 +331,7 @@ class App:
         later = await asyncio.to_thread(_import_leader_tasks)
         self._webhook_calls = calls = later.WebhookCalls(self.api, self._rand)
         self.api.admission.connect(calls.call)
+        self._forwarding = forwarding = later.Forwarding(self.api, self.kv, self.informers, self._clock, self._rand)
         kubernetes = later.KubernetesApi(
             self._service,
             self.api.served_kinds,
@@ -329,6 +340,8 @@ class App:
             access=self.api.access,
             refresh=self.kinds.refresh,
             audit=self._audit,
+            proxy=forwarding.proxy,
+            aggregator=forwarding.aggregator,
         )
         routes = (*kubernetes.recorded(self.backend.routes()), *kubernetes.routes())
         await self._serve_http(
@@ -349,6 +362,7 @@ class App:
             replicas=later.ApiReplicas(self.group, lambda: self._stopping),
             service_cidr=self._config.service_cidr,
             tls=self.tls is not None,
+            more=forwarding.controllers(self.kinds.refresh, self._authorities),
             indexes=indexes,
             choice=ControllerChoice.parse(self._config.controllers),
             clock=self._clock,
@@ -529,6 +543,8 @@ class App:
         await self.backend.close()
         if self._webhook_calls is not None:
             await self._webhook_calls.close()
+        if self._forwarding is not None:
+            await self._forwarding.close()
         if self._http is not None:
             await self._http.stop()
         if self._audit is not None:
@@ -608,7 +624,10 @@ class App:
                     assert self._manage is not None
                     await self._controllers.lead(fence)
                     await run_until_first(
-                        self.backend.run_leader_tasks(), self._relocation.run(fence), self._manage(fence)
+                        self.backend.run_leader_tasks(),
+                        self._relocation.run(fence),
+                        self._token_algorithm.run(fence),
+                        self._manage(fence),
                     )
             finally:
                 if self._controllers is not None:

@@ -11,7 +11,7 @@ module (``tests/unit/server/test_start_imports.py``).
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from controlplane.api.admission.webhook_calls import WebhookCalls
 from controlplane.api.extensions import admission_policy, custom_rules
@@ -24,7 +24,7 @@ from controlplane.client.caches import Caches, EventSink
 from controlplane.client.interface import ApiClient
 from controlplane.controllers.api_service import ApiServiceController
 from controlplane.controllers.indexes import add_leader_indexes
-from controlplane.controllers.manager import ControllerManager
+from controlplane.controllers.manager import ControllerFactory, ControllerManager
 from controlplane.controllers.nodelifecycle import NodeLifecycle
 from controlplane.controllers.nodelifecycle_decide import LifecycleConfig
 from controlplane.etcd import database, gateway
@@ -32,12 +32,14 @@ from controlplane.rest.server import KubernetesApi
 from controlplane.scheduler import metrics  # noqa: F401 - serve these names before the manager process has started
 from controlplane.server.api_replicas import ApiReplicas, service_ports
 from controlplane.server.appointment import Appointer
+from controlplane.server.forwarding import Forwarding
 from controlplane.server.manager_process import ManagerProcess
 
 __all__ = [
     "LATER",
     "ApiReplicas",
     "Appointer",
+    "Forwarding",
     "KubernetesApi",
     "ManagerProcess",
     "ObservabilityServer",
@@ -61,6 +63,7 @@ def leader_controllers(
     replicas: ApiReplicas,
     service_cidr: str,
     tls: bool,
+    more: Iterable[ControllerFactory] = (),
     indexes: Callable[[Caches], None] = add_leader_indexes,
     choice: ControllerChoice | None = None,
     clock: Clock,
@@ -74,6 +77,7 @@ def leader_controllers(
         sessions: the sessions of all nodes.
         replica_grace_s: see LifecycleConfig.
         replicas, service_cidr, tls: describe the Service ``kubernetes``.
+        more: further controllers.
         indexes, choice: see ControllerManager.
     """
     lifecycle = LifecycleConfig(replica_grace_s=replica_grace_s)
@@ -84,6 +88,7 @@ def leader_controllers(
         (
             lambda env: NodeLifecycle(env, sessions, lifecycle),
             lambda env: ApiServiceController(env, replicas.find, service_cidr=service_cidr, ports=ports, tls=tls),
+            *more,
         ),
         events=events,
         clock=clock,

@@ -1,4 +1,4 @@
-"""The ClusterRoles and ClusterRoleBindings that every cluster has, with the names and rules of Kubernetes.
+"""The roles and bindings that every cluster has, with the names and rules of Kubernetes.
 
 See https://kubernetes.io/docs/reference/access-authn-authz/rbac/#default-roles-and-role-bindings. The roles of
 Kubernetes' own controllers are missing, because the controllers are not API users here.
@@ -79,6 +79,20 @@ _EDIT: Final = (
 
 _ADMIN: Final = (*_kinds("admin"), _rule(("create",), "authorization.k8s.io", "localsubjectaccessreviews"))
 
+_ISSUER_URLS: Final = ("/.well-known/openid-configuration", "/openid/v1/jwks")
+
+#: Extension API servers bind this Role to learn how to authenticate their callers.
+_AUTHENTICATION_READER: Final = {
+    "apiVersion": _API_VERSION,
+    "kind": "Role",
+    "metadata": {
+        "name": "extension-apiserver-authentication-reader",
+        "namespace": "kube-system",
+        "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"},
+    },
+    "rules": [{**_rule(_READ, "", "configmaps"), "resourceNames": ["extension-apiserver-authentication"]}],
+}
+
 DEFAULTS: Final = (
     _role(
         "cluster-admin",
@@ -110,10 +124,15 @@ DEFAULTS: Final = (
         _rule(("create",), "authentication.k8s.io", "tokenreviews"),
         _rule(("create",), "authorization.k8s.io", "subjectaccessreviews"),
     ),
+    _role("system:service-account-issuer-discovery", _urls(*_ISSUER_URLS, *(f"{url}/" for url in _ISSUER_URLS))),
+    _AUTHENTICATION_READER,
     _binding("cluster-admin", "cluster-admin", ADMINS),
     _binding("system:basic-user", "system:basic-user", AUTHENTICATED),
     _binding("system:discovery", "system:discovery", AUTHENTICATED),
     _binding("system:public-info-viewer", "system:public-info-viewer", AUTHENTICATED, _UNAUTHENTICATED),
+    _binding(
+        "system:service-account-issuer-discovery", "system:service-account-issuer-discovery", "system:serviceaccounts"
+    ),
 )  # fmt: skip
 
 #: This binding is created only once in the life of a cluster. Until an administrator deletes it, users may do

@@ -143,8 +143,15 @@ class Access:
             return
         for attributes in asked:
             if not await self.why(caller.user, attributes, local=local):
-                note_denied("user", str(caller), attributes.verb, f"cannot {attributes.verb} {attributes.path}")
+                what = attributes.url or attributes.path
+                note_denied("user", str(caller), attributes.verb, f"cannot {attributes.verb} {what}")
                 raise forbidden(caller.user, attributes)
+
+    async def check_user(self, request: Request) -> None:
+        """Check the operation of a request that only users and service accounts may make. Raises as :meth:`check`."""
+        if request.identity is not None and request.identity.kind is not IdentityKind.USER:
+            raise forbidden(_certified(request.identity).user, request.operation)
+        await self.check(request, (request.operation,))
 
     async def may_everything(self, identity: Identity, *, local: bool) -> bool:
         """Return whether a user may do everything. With ``local``, the answer must not need a quorum."""
@@ -380,6 +387,9 @@ def named_in(field_selector: str) -> str:
 def forbidden(user: UserInfo, attributes: Attributes) -> ApiError:
     """Build the error for a user who may not do this."""
     verb, group, resource = attributes.verb, attributes.group, attributes.resource
+    if attributes.url:
+        text = f'forbidden: User "{user.name}" cannot {verb} path "{attributes.url}"'
+        return ApiError(Code.PERMISSION_DENIED, text, reason="Forbidden")
     where = f'in the namespace "{attributes.namespace}"' if attributes.namespace else "at the cluster scope"
     text = f'User "{user.name}" cannot {verb} resource "{attributes.path}" in API group "{group}" {where}'
     return _refused(f"{resource}.{group}" if group else resource, attributes.name, text)

@@ -50,7 +50,7 @@ async def make_default_roles(calls: ResourceCalls, store: ObjectStore, *, now_s:
     """
     kinds = ServedKinds()
     wanted = [decode(manifest, kinds.of_manifest) for manifest in DEFAULTS]
-    keys = [storage.storage_key(one.kind, "", one.message.metadata.name) for one in wanted]
+    keys = [storage.storage_key(one.kind, one.message.metadata.namespace, one.message.metadata.name) for one in wanted]
     ranges = [etcd.RangeRequest(key=key, keys_only=True) for key in (*keys, _IN_FORCE_KEY)]
     (*there, in_force), _ = await _read_all(store.kv, ranges)
 

@@ -31,7 +31,6 @@ KINDS: Final = (
         validate=api_service_rules.validate,
         on_create=api_service_rules.new_api_service,
         status_metadata=(),
-        acted_on=False, why_unused="aggregated API servers are not served yet",
         columns=(text("Service", _api_server), text("Available", _available), AGE),
     ),
 )  # fmt: skip

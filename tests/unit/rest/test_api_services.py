@@ -1,5 +1,4 @@
-"""APIServices register aggregated API servers. The objects are stored, but requests are not forwarded to such servers
-yet."""
+"""APIServices, the objects that register aggregated API servers."""
 
 from __future__ import annotations
 
@@ -39,10 +38,10 @@ async def test_a_client_finds_lists_and_watches_api_services(site: Site) -> None
     assert "io.k8s.kube-aggregator.pkg.apis.apiregistration.v1.APIService" in schema["components"]["schemas"]
 
 
-async def test_a_writer_is_told_that_the_api_server_is_not_reached(site: Site) -> None:
+async def test_the_default_port_is_443(site: Site) -> None:
     async with site.http.post(site.url(SERVICES), json=tides()) as answer:
         assert answer.status == 201
-        assert "aggregated API servers are not served yet" in answer.headers["Warning"]
+        assert "Warning" not in answer.headers
         assert (await answer.json())["spec"]["service"]["port"] == 443
 
 

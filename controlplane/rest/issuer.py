@@ -1,0 +1,39 @@
+"""OpenID Connect discovery of the issuer of service account tokens. Other programs use it to verify tokens without
+asking the API."""
+
+from __future__ import annotations
+
+import json
+from typing import Final
+
+from aiohttp import web
+
+from controlplane.api.access.gate import Access
+from controlplane.api.access.token_keys import RS256
+from controlplane.api.access.tokens import ISSUER
+from controlplane.base.http import json_response
+from controlplane.rest.parameters import REQUEST
+
+__all__ = ["PATHS", "answer"]
+
+_KEYS: Final = "/openid/v1/jwks"
+PATHS: Final = tuple(path + end for path in ("/.well-known/openid-configuration", _KEYS) for end in ("", "/"))
+
+
+async def answer(access: Access, request: web.Request) -> web.Response:
+    """Answer a GET of one of :data:`PATHS`. Raises ApiError."""
+    await access.check_user(request[REQUEST])
+    if request.path.startswith(_KEYS):
+        key = await access.tokens.keys.rsa_key()
+        body = json.dumps({"keys": [key.public_jwk()]}).encode()
+        return web.Response(body=body, headers={"Content-Type": "application/jwk-set+json"})
+    return json_response(
+        {
+            "issuer": ISSUER,
+            # The name of the issuer resolves only in pods, but every client reaches the address that it has used.
+            "jwks_uri": f"{request.scheme}://{request.host}{_KEYS}",
+            "response_types_supported": ["id_token"],
+            "subject_types_supported": ["public"],
+            "id_token_signing_alg_values_supported": [RS256],
+        }
+    )
