@@ -23,10 +23,9 @@ from aiohttp import web
 
 from controlplane.api.access.gate import Access, forbidden
 from controlplane.api.encoding.jsonpb import to_json
-from controlplane.api.ephemeral_containers import EPHEMERAL_CONTAINERS
 from controlplane.api.errors import ApiError
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.lifecycle import is_gone
+from controlplane.api.lifecycle import POD_PARTS, is_gone
 from controlplane.api.registry import Kind
 from controlplane.api.request import Request, new_request_id
 from controlplane.api.rules.rbac import Attributes
@@ -42,7 +41,6 @@ from controlplane.base.http import json_response
 from controlplane.base.limits import MIB
 from controlplane.base.long_steps import works_on
 from controlplane.base.rand import Rand, SystemRand
-from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest import (
     bodies,
@@ -566,17 +564,15 @@ class KubernetesApi:
         obj = await self._patched(request, target, type_, await bodies.read(request))
         return await self._written(request, target.kind, obj, status=201 if request[REQUEST].warnings.created else 200)
 
-    async def _set_ephemeral_containers(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        """Set the ephemeral containers of a pod. All other fields of the Pod in the body are ignored, so the change is
-        made by a patch."""
+    async def _set_pod_part(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        """Set the ephemeral containers or the size of a pod. All other fields of the Pod in the body are ignored, so
+        the change is made by a patch."""
         pod = (await bodies.sent(self.kinds, request, target.kind, target.namespace, target.name)).pod
-        wanted = core_v1_pb2.PodSpec(ephemeralContainers=pod.spec.ephemeralContainers)
-        meta = {"resourceVersion": pod.metadata.resourceVersion} if pod.metadata.resourceVersion else {}
-        patch = {"metadata": meta, "spec": {"ephemeralContainers": [], **to_json(wanted)}}
-        type_ = api_pb2.PatchRequest.MERGE
-        return await self._written(
-            request, target.kind, await self._patched(request, target, type_, json.dumps(patch).encode())
-        )
+        patch: list[Any] = [{"op": "replace", "path": "/spec", "value": to_json(pod.spec)}]
+        if version := pod.metadata.resourceVersion:
+            patch.append({"op": "add", "path": "/metadata/resourceVersion", "value": version})
+        changed = await self._patched(request, target, api_pb2.PatchRequest.JSON, json.dumps(patch).encode())
+        return await self._written(request, target.kind, changed)
 
     async def _written(self, request: web.Request, kind: Kind, obj: Any, *, status: int = 200) -> web.Response:
         """Respond with the written object and the warnings of the write."""
@@ -589,7 +585,7 @@ class KubernetesApi:
             name=target.name,
             type=type_,
             patch=patch,
-            subresource=target.subresource if target.subresource in ("status", EPHEMERAL_CONTAINERS) else "",
+            subresource=target.subresource if target.subresource in ("status", *POD_PARTS) else "",
             options=parameters.write_options(request),
             force=parameters.flag(request, "force"),
         )
@@ -676,9 +672,9 @@ _SUBRESOURCES: Final[dict[tuple[str, str], _Serve]] = {
     ("GET", "status"): KubernetesApi._get,
     ("PUT", "status"): KubernetesApi._update,
     ("PATCH", "status"): KubernetesApi._patch,
-    ("GET", EPHEMERAL_CONTAINERS): KubernetesApi._get,
-    ("PUT", EPHEMERAL_CONTAINERS): KubernetesApi._set_ephemeral_containers,
-    ("PATCH", EPHEMERAL_CONTAINERS): KubernetesApi._patch,
+    **{("GET", part): KubernetesApi._get for part in POD_PARTS},
+    **{("PUT", part): KubernetesApi._set_pod_part for part in POD_PARTS},
+    **{("PATCH", part): KubernetesApi._patch for part in POD_PARTS},
     ("GET", "scale"): KubernetesApi._get_scale,
     ("PUT", "scale"): KubernetesApi._set_scale,
     ("PATCH", "scale"): KubernetesApi._set_scale,
