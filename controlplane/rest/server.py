@@ -249,7 +249,7 @@ class KubernetesApi:
         parts = [part for part in request.path.split("/") if part]
         top, parts = parts[0], parts[1:]
         if top == "openapi":
-            return await _openapi(self.kinds, "/".join(parts))
+            return await _openapi(self.kinds, "/".join(parts), request.headers.get("Accept", ""))
         length = 1 if top == "api" else 2
         if not parts:
             return await self._groups(request, core=top == "api")
@@ -738,9 +738,11 @@ def _no_such_path() -> web.Response:
     return web.Response(status=404, text="404 page not found\n")
 
 
-async def _openapi(kinds: ServedKinds, path: str) -> web.Response:
+async def _openapi(kinds: ServedKinds, path: str, accept: str) -> web.Response:
     if path == "v2":
-        return web.Response(body=openapi.v2_document(kinds), headers={"Content-Type": openapi.V2_CONTENT_TYPE})
+        protobuf = "protobuf" in accept.partition("json")[0]  # the first of the two formats that the client names
+        body = await call_cooperatively(MIB, openapi.v2_document, kinds, protobuf=protobuf)
+        return web.Response(body=body, headers={"Content-Type": openapi.V2_CONTENT_TYPE}) if protobuf else _typed(body)
     if path == "v3":
         return json_response(openapi.index(kinds))
     if not path.startswith("v3/"):

@@ -20,6 +20,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from controlplane.api.access.permissions import Permissions
+from controlplane.api.access.signers import signer_permissions
 from controlplane.api.access.tokens import ServiceAccountTokens, has_own_issuer, unauthorized
 from controlplane.api.encoding.unstructured import fields_of
 from controlplane.api.errors import ApiError, UnavailableError, bad_request
@@ -294,6 +295,10 @@ class Access:
             attributes = attributes_of(kind, "create", new.metadata.namespace, "")
             if not await self.why(caller.user, attributes):
                 raise forbidden(caller.user, attributes)
+        for signer, domain in signer_permissions(kind, new, old):
+            if not await self.why(caller.user, signer) and not await self.why(caller.user, domain):
+                problem = f'user not permitted to {signer.verb} for signerName "{signer.name}"'
+                raise _refused(kind.qualified, new.metadata.name, problem)
         if kind.group == GROUP and not (old is not None and _grants(old) == _grants(new)):
             problem = self._escalates(caller.user, kind, new)
             if problem:
