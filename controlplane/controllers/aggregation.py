@@ -158,15 +158,20 @@ class LocalApiServices(Controller):
         super().__init__(env)
         self._served = served
         self._api_services = env.caches.of(API_SERVICE)
-        self._api_services.on_change(lambda _old, new: self.enqueue("") if new is None else None)
+        self._names: Collection[str] = ()
+        self._api_services.on_change(self._changed)
         env.caches.of(DEFINITIONS.as_type).on_change(lambda _old, _new: self.enqueue(""))
 
     def keys(self) -> Iterable[str]:
         return [""]
 
+    def _changed(self, _old: Unstructured | None, new: Unstructured | None) -> None:
+        if new is None or new.metadata.name not in self._names:
+            self.enqueue("")
+
     async def reconcile(self, key: str) -> float | None:
-        await self._api_services.wait_synced()
         wanted = {one.metadata.name: one for one in map(_local_api_service, await self._served())}
+        self._names = frozenset(wanted)
         for stored in self._api_services.list():
             meta = stored.metadata
             is_unused = wanted.pop(meta.name, None) is None

@@ -83,4 +83,4 @@ async def test_the_version_says_all_that_clients_want(site: Site) -> None:
     """Regression: the official Python client refused an answer without fields such as ``goVersion``."""
     said = site.api.versions
     wanted = {"major", "minor", "gitVersion", "gitCommit", "gitTreeState", "buildDate", "goVersion", "compiler"}
-    assert said.keys() == wanted | {"platform"}
+    assert said.keys() == wanted | {"platform", "emulationMajor", "emulationMinor"}
