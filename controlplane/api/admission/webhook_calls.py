@@ -9,7 +9,6 @@ connection goes to a ready endpoint of the Service. The client does not follow r
 from __future__ import annotations
 
 import asyncio
-import base64
 import ssl
 from typing import Any, Final
 
@@ -17,8 +16,10 @@ import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 
 from controlplane.api.calls import ResourceCalls
+from controlplane.api.destinations import ready_endpoints
 from controlplane.api.errors import ApiError, NotFoundError
 from controlplane.api.extensions.webhook_client import WebhookEndpoint, WebhookError
+from controlplane.base.https import bundle_context, connection_problem
 from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand
 from controlplane.pb.k8s.core_v1_pb2 import Service
@@ -75,11 +76,11 @@ class WebhookCalls:
                 # The webhook may have closed an idle connection just when this request was sent, so try once more.
                 return await self._post(webhook, body, trusted)
         except (aiohttp.ClientError, OSError) as error:
-            raise WebhookError(f'Post "{webhook.address}": {_why(error)}') from error
+            raise WebhookError(f'Post "{webhook.address}": {connection_problem(error)}') from error
 
     async def _trust(self, ca: str) -> ssl.SSLContext:
         try:
-            made = await asyncio.to_thread(_context, ca)
+            made = await asyncio.to_thread(bundle_context, ca)
         except (OSError, ValueError) as error:  # raised by ssl and base64
             raise WebhookError(f"unable to load root certificates: {error}") from error
         if len(self._trusted) >= _BUNDLES_MAX:
@@ -103,23 +104,6 @@ class WebhookCalls:
                 if length > ANSWER_BYTES_MAX:
                     raise WebhookError(f'Post "{webhook.address}": the answer has more than {ANSWER_BYTES_MAX} bytes')
             return b"".join(parts)
-
-
-def _context(ca: str) -> ssl.SSLContext:
-    """Create a TLS context that trusts a ``caBundle``, or the CA certificates of this machine if it is empty.
-
-    As in Go, every certificate in the bundle is a trust anchor, even if it is not self-signed.
-    """
-    context = ssl.create_default_context(cadata=base64.b64decode(ca, validate=True).decode("ascii") if ca else None)
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    return context
-
-
-def _why(error: Exception) -> str:
-    """Return the cause of a connection error without the internal details that aiohttp adds."""
-    cause = getattr(error, "certificate_error", None) or getattr(error, "os_error", None) or error
-    return getattr(cause, "strerror", None) or str(cause) or type(cause).__name__
 
 
 class _Resolver(AbstractResolver):
@@ -161,15 +145,7 @@ class _Resolver(AbstractResolver):
             serializable=True,
         )
         slices = [item.endpoint_slice for item in (await self._api.list(listed)).items]
-        return [
-            (address, to.port)
-            for part in slices
-            for to in part.ports
-            if to.name == named
-            for endpoint in part.endpoints
-            if endpoint.conditions.ready or not endpoint.conditions.HasField("ready")
-            for address in endpoint.addresses
-        ]
+        return [(address, to) for endpoint, to in ready_endpoints(slices, named) for address in endpoint.addresses]
 
     async def close(self) -> None:
         await self._machine.close()
