@@ -179,3 +179,28 @@ async def test_a_cluster_without_them_is_not_asked_for_them(site: Replica) -> No
     await site.client.apply(quota({"pods": "0"}))
     await site.client.create(pod())  # the API server did not read the quota
     assert set(asked) == {"limitranges", "resourcequotas"}
+
+
+async def test_a_resize_is_charged_at_once_and_given_back_when_the_node_has_shrunk_the_pod(site: Replica) -> None:
+    async def resize(cpu: str) -> Pod:
+        patch = [{"op": "replace", "path": "/spec/containers/0/resources/requests/cpu", "value": cpu}]
+        return await site.client.patch(Pod, "one", patch, namespace="default", json_patch=True, subresource="resize")
+
+    async def report(cpu: str) -> None:
+        patch = {"status": {"containerStatuses": [{"name": "main", "resources": {"requests": {"cpu": cpu}}}]}}
+        await site.client.patch(Pod, "one", patch, namespace="default", subresource="status")
+
+    await site.client.apply(quota({"requests.cpu": "1"}))
+    await site.live(0.3)
+    await site.client.create(pod(requests={"cpu": "200m"}))
+    with pytest.raises(ApiError, match=r"exceeded quota: all, requested: requests\.cpu=1800m"):
+        await resize("2")
+    await resize("800m")
+    assert await used(site) == {"requests.cpu": "800m"}
+    await report("800m")
+    await resize("100m")
+    await site.live(0.5)
+    assert await used(site) == {"requests.cpu": "800m"}
+    await report("100m")
+    await site.live(0.5)
+    assert await used(site) == {"requests.cpu": "100m"}
