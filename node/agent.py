@@ -45,6 +45,7 @@ from node.images.store import ImageStore
 from node.layout import Layout
 from node.node_object import node_object, resources_of, why_not_ready
 from node.persistent_volumes import PersistentVolumes
+from node.pod_certificates import PodCertificates
 from node.pod_names import PodNames, host_resolver
 from node.pod_routes import make_local
 from node.pod_scope import WorkerDeps
@@ -123,7 +124,7 @@ class Agent:
         self._names = PodNames(self._layout, self._resolver, services=self._known_services, own_network=self._images)
         configs = ContainerConfigs(
             self._layout,
-            ApiSources(self._client, clock),
+            ApiSources(self._client, clock, PodCertificates(self._client, clock, lambda: self._node_uid).get),
             clock=clock,
             node_name=config.name,
             host_ip=config.host_ip,

@@ -97,6 +97,7 @@ class ContainerConfigs:
             open_files = int(pod.metadata.annotations.get(OPEN_FILES_ANNOTATION, "0"))
         except ValueError as error:
             raise CreateError("CreateContainerError", f"resources: {error}") from error
+        pulls = has_image or any(mount.image is not None for mount in mounts)
         size = ContainerSize.of(pod, container)
         return ContainerConfig(
             name=container.name,
@@ -105,7 +106,7 @@ class ContainerConfigs:
             argv=argv,
             env=env,
             working_dir=container.workingDir,
-            links={mount.path.lstrip("/"): mount.source / mount.inside for mount in mounts},
+            links={mount.path.lstrip("/"): mount.source / mount.inside for mount in mounts if mount.image is None},
             mounts=[*mounts, *files],
             run_as=run_as,
             stdin=container.stdin,
@@ -119,7 +120,7 @@ class ContainerConfigs:
             stop_signal=container.lifecycle.stopSignal or "SIGTERM",
             pod=pod,
             container=container,
-            pull_credentials=await self._pull_credentials(pod) if has_image else (),
+            pull_credentials=await self._pull_credentials(pod) if pulls else (),
         )
 
     async def find_handler(self, pod: Pod) -> str:

@@ -19,6 +19,7 @@
         .etc/                           its resolv.conf, hosts and hostname
         .parts/NAME/                    mount points for the subPaths of a container's volumes, used while it starts
         .root/                          empty mount point for a container's root, which only the container sees
+      image-volumes/UID/DIGEST/         mount point of an image volume, with containerd before 2.1
       images/DIGEST/                    an image from an archive: image.json, and the shared files in root/
       pulled/                           images from registries, not unpacked; see ``node.images.pulled``
       images.sock                       the socket through which ``qd images`` connects to the agent
@@ -53,8 +54,11 @@ _PRIVATE: Final = 0o700
 #: Other users can traverse the directory to a name that they know, but cannot list it.
 _PASSABLE: Final = 0o711
 _OWN_NAMES: Final = frozenset(
-    {"format.json", "images", "images.sock", "lock", "podips.json", "pods", "pulled", "seccomp", "volumes"}
-)
+    {
+        "format.json", "image-volumes", "images", "images.sock", "lock", "podips.json", "pods", "pulled", "seccomp",
+        "volumes",
+    }
+)  # fmt: skip
 _SAFE: Final = re.compile(r"[A-Za-z0-9][-A-Za-z0-9._]{0,252}")
 
 
@@ -163,6 +167,10 @@ class Layout:
 
     def parts(self, uid: str) -> Path:
         return self.pod(uid) / ".parts"
+
+    def image_volumes(self, uid: str) -> Path:
+        """Return the directory in which a pod's images are mounted. They do not count as files of the pod."""
+        return self.root / "image-volumes" / self.pod(uid).name
 
     def new_root(self, uid: str) -> Path:
         return self.pod(uid) / ".root"

@@ -16,14 +16,16 @@ from node import metrics
 from node.container_config import ContainerConfigs
 from node.environment import ContainerConfigError
 from node.hooks import HttpGetter
-from node.pod_status import ContainerView
+from node.pod_status import ContainerView, usual_waiting_reason
 from node.probes import Prober
-from node.runtime.base import NO_SANDBOX, ContainerRuntimeError, Runtime
+from node.runtime.base import NO_SANDBOX, ContainerRuntimeError, ImageError, Runtime
+from node.volumes import VolumeError
 
 __all__ = ["Events", "PodScope", "WorkerDeps"]
 
 #: The pause before another attempt if the configuration or the image of a container is not available.
 _CONFIG_RETRY_S: Final = 5.0
+_NO_VOLUME: Final = "FailedMount"
 
 T = TypeVar("T")
 
@@ -112,25 +114,32 @@ class PodScope:
         """
         said = ""
         while True:
+            pulled = ""
             try:
                 await step()
+            except VolumeError as error:
+                reason, message = _NO_VOLUME, str(error)
             except ContainerConfigError as error:
                 reason, message = "CreateContainerConfigError", str(error)
             except ContainerRuntimeError as error:
                 reason, message = error.reason, str(error)
+                pulled = error.image if isinstance(error, ImageError) else ""
             else:
                 for view in views:
                     view.waiting_reason = view.waiting_message = ""
                 return
+            shown = usual_waiting_reason(self.pod) if reason == _NO_VOLUME else reason
             for view in views:
-                view.waiting_reason, view.waiting_message = reason, message
+                view.waiting_reason, view.waiting_message = shown, message
             if message != said:
                 said = message
                 if reason == NO_SANDBOX:
                     self.event("Warning", reason, f"Failed to create pod sandbox: {message}")
+                elif reason == _NO_VOLUME:
+                    self.event("Warning", reason, message)
                 elif reason in ("ErrImagePull", "ImagePullBackOff"):
                     if reason == "ErrImagePull":
-                        self.event("Warning", "Failed", f'Failed to pull image "{image()}": {message}')
+                        self.event("Warning", "Failed", f'Failed to pull image "{pulled or image()}": {message}')
                     self.event("Warning", "Failed", f"Error: {reason}")
                 else:
                     self.event("Warning", "Failed", f"Error: {reason}: {message}")

@@ -1,4 +1,5 @@
-"""Reads objects that pods refer to: ConfigMaps, Secrets, tokens of service accounts, claims and RuntimeClasses.
+"""Reads objects that pods refer to: ConfigMaps, Secrets, tokens of service accounts, claims, RuntimeClasses,
+ClusterTrustBundles and certificates.
 
 Each object is read for a particular pod, because a replica gives an agent only objects that a pod on its node refers
 to.
@@ -8,20 +9,40 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
 from controlplane.base.clock import Clock
-from controlplane.client.interface import ApiError, NotFoundError
-from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod, Secret, ServiceAccountTokenProjection
+from controlplane.client.interface import ApiError, ListResult, NotFoundError
+from controlplane.client.kinds import info_of
+from controlplane.client.volumes import LOCAL_PROVISIONER
+from controlplane.pb.k8s.certificates_v1_pb2 import ClusterTrustBundle
+from controlplane.pb.k8s.core_v1_pb2 import (
+    ConfigMap,
+    Pod,
+    PodCertificateProjection,
+    Secret,
+    ServiceAccountTokenProjection,
+)
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from node.environment import ContainerConfigError
 
-__all__ = ["ApiSources", "BoundVolume", "NotNowError", "PodSources", "SharedSources", "SourceClient"]
+__all__ = [
+    "ApiSources",
+    "BoundVolume",
+    "Credential",
+    "NotNowError",
+    "PodSources",
+    "SharedSources",
+    "SourceClient",
+    "TrustBundle",
+]
 
 #: A token is renewed after this share of its lifetime.
 _TOKEN_USED: Final = 0.8
+#: The number of ClusterTrustBundles in one answer. Each can have a mebibyte.
+_BUNDLES_PER_PAGE: Final = 20
 
 T = TypeVar("T")
 
@@ -33,13 +54,34 @@ class NotNowError(ContainerConfigError):
 @dataclass(frozen=True, slots=True)
 class BoundVolume:
     """A persistent volume that a claim is bound to. ``handle`` is the name of a directory that an agent created.
-    ``path`` is a path of the host."""
+    ``path`` is a path of the host. ``driver`` is the CSI driver of a volume that agents cannot mount."""
 
     name: str
     handle: str = ""
     path: str = ""
     type: str = ""
     is_host_path: bool = False
+    driver: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class TrustBundle:
+    """The labels of a ClusterTrustBundle, and its certificates in PEM."""
+
+    labels: Mapping[str, str]
+    pem: str
+
+
+@dataclass(frozen=True, slots=True)
+class Credential:
+    """A private key and its certificate chain, both in PEM."""
+
+    key: bytes
+    chain: bytes
+
+
+#: Returns the certificate for a source of a pod's volume. See :meth:`PodSources.certificate`.
+GetCertificate = Callable[[Pod, str, PodCertificateProjection], Awaitable[Credential]]
 
 
 class PodSources(Protocol):
@@ -62,6 +104,15 @@ class PodSources(Protocol):
         """Return the handler of a RuntimeClass."""
         ...
 
+    async def trust_bundles(self, pod: Pod, *, name: str = "", signer: str = "") -> list[TrustBundle]:
+        """Return the ClusterTrustBundle with a name, or else all bundles of a signer. The list may be empty."""
+        ...
+
+    async def certificate(self, pod: Pod, source: str, wanted: PodCertificateProjection) -> Credential:
+        """Return a valid certificate of the pod. ``source`` identifies the source among those of the pod's volumes.
+        Raises ContainerConfigError: there is none."""
+        ...
+
 
 class SourceClient(Protocol):
     """The methods of a GrpcClient that are used here."""
@@ -71,6 +122,10 @@ class SourceClient(Protocol):
     ) -> api_pb2.Object: ...
 
     async def create_token(self, request: api_pb2.CreateTokenRequest) -> api_pb2.CreateTokenResponse: ...
+
+    async def list(
+        self, kind: Any, *, field_selector: str, limit: int, continue_token: str, serializable: bool
+    ) -> ListResult[Any]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,8 +140,9 @@ class _Token:
 class ApiSources:
     """Reads the objects from the API, and caches tokens until they must be renewed."""
 
-    def __init__(self, client: SourceClient, clock: Clock) -> None:
+    def __init__(self, client: SourceClient, clock: Clock, certificates: GetCertificate | None = None) -> None:
         self._client = client
+        self._certificates = certificates
         self._clock = clock
         self._tokens: dict[tuple[str, str, int], _Token] = {}
 
@@ -110,6 +166,8 @@ class ApiSources:
         # A user can write any volume name into a claim, so check that the volume belongs to the claim.
         if (spec.get("claimRef") or {}).get("uid") != found.unstructured.metadata.uid:
             return None
+        if "csi" in spec and (driver := str(spec["csi"].get("driver"))) != LOCAL_PROVISIONER:
+            return BoundVolume(name, driver=driver)
         if "csi" in spec:
             return BoundVolume(name, handle=str(spec["csi"].get("volumeHandle", "")))
         source = spec.get("local") or spec.get("hostPath") or {}
@@ -120,6 +178,29 @@ class ApiSources:
     async def runtime_handler(self, pod: Pod, name: str) -> str | None:
         found = await self._read("runtimeclasses", pod, name)
         return None if found is None else str(_fields_of(found).get("handler", ""))
+
+    async def trust_bundles(self, pod: Pod, *, name: str = "", signer: str = "") -> list[TrustBundle]:
+        kind = info_of(ClusterTrustBundle)
+        if name:
+            found = await self._read(kind.resource, pod, name)
+            return [] if found is None else [_trust_bundle(found.unstructured)]
+        bundles: list[TrustBundle] = []
+        token, selector = "", f"spec.signerName={signer}"
+        while True:
+            try:
+                page = await self._client.list(
+                    kind, field_selector=selector, limit=_BUNDLES_PER_PAGE, continue_token=token, serializable=True
+                )
+            except ApiError as error:
+                raise NotNowError(f"cannot read the ClusterTrustBundles of signer {signer} now: {error}") from error
+            bundles += map(_trust_bundle, page.items)
+            if not (token := page.continue_token):
+                return bundles
+
+    async def certificate(self, pod: Pod, source: str, wanted: PodCertificateProjection) -> Credential:
+        if self._certificates is None:
+            raise ContainerConfigError("this node requests no certificates")
+        return await self._certificates(pod, source, wanted)
 
     async def _read(self, resource: str, pod: Pod, name: str, *, local: bool = True) -> api_pb2.Object | None:
         """Read an object. If ``local``, first read without a quorum, which also works during an outage. Such a read may
@@ -171,12 +252,18 @@ def _fields_of(found: api_pb2.Object | None) -> dict[str, Any]:
     return values
 
 
+def _trust_bundle(found: api_pb2.Unstructured) -> TrustBundle:
+    spec = _spec_of(api_pb2.Object(unstructured=found))
+    return TrustBundle(dict(found.metadata.labels), str(spec.get("trustBundle", "")))
+
+
 def _spec_of(found: api_pb2.Object | None) -> dict[str, Any]:
     return _fields_of(found).get("spec") or {}
 
 
 class SharedSources:
-    """Reads sources for many pods at once. It reads each ConfigMap and Secret only once, even if the read fails."""
+    """Reads sources for many pods at once. It reads each ConfigMap, Secret and trust bundle only once, even if the read
+    fails."""
 
     def __init__(self, sources: PodSources) -> None:
         self._sources = sources
@@ -196,6 +283,12 @@ class SharedSources:
 
     async def runtime_handler(self, pod: Pod, name: str) -> str | None:
         return await self._sources.runtime_handler(pod, name)
+
+    async def trust_bundles(self, pod: Pod, *, name: str = "", signer: str = "") -> list[TrustBundle]:
+        return await self._once(("bundles", signer, name), self._sources.trust_bundles(pod, name=name, signer=signer))
+
+    async def certificate(self, pod: Pod, source: str, wanted: PodCertificateProjection) -> Credential:
+        return await self._sources.certificate(pod, source, wanted)
 
     async def _once(self, key: tuple[str, str, str], asking: Coroutine[Any, Any, T]) -> T:
         if key in self._known:

@@ -1,11 +1,11 @@
 """Creates the volumes of a pod before a container starts, and updates them while the container runs.
 
 emptyDir and hostPath volumes are directories. For a claim, the pod has a link to the directory of the bound volume,
-which is created once.
+which is created once. The container runtime provides the files of image volumes.
 
-Other volumes contain files from objects: ConfigMaps, Secrets, fields of the pod, and tokens. These files are replaced
-atomically, in the same way as in Kubernetes. ``NAME`` is a link to ``..data/NAME``, and ``..data`` is a link to the
-directory of the current version. An update changes only the link ``..data``.
+Other volumes contain files from objects: ConfigMaps, Secrets, fields of the pod, tokens, and certificates. These
+files are replaced atomically, in the same way as in Kubernetes. ``NAME`` is a link to ``..data/NAME``, and
+``..data`` is a link to the directory of the current version. An update changes only the link ``..data``.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -22,7 +23,9 @@ from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.directories import disk_bytes, files_below, make_directory, remove_tree
+from controlplane.client.labels import compile_selector
 from controlplane.pb.k8s.core_v1_pb2 import (
+    ClusterTrustBundleProjection,
     ConfigMapProjection,
     Container,
     DownwardAPIProjection,
@@ -41,7 +44,7 @@ from node.pod_sources import BoundVolume, NotNowError, PodSources
 from node.quantity import round_up
 from node.runtime.base import Mount
 
-__all__ = ["PodVolumes", "mounts_of", "oversized"]
+__all__ = ["PodVolumes", "VolumeError", "mounts_of", "oversized"]
 
 #: The prefix of the volumes that each pod gets at admission. A pod can start even if some of their objects do not
 #: exist.
@@ -55,12 +58,17 @@ _ASK_S: Final = 1.0
 _DATA: Final = "..data"
 _MADE_OF_OBJECTS: Final = frozenset({"configMap", "secret", "projected", "downwardAPI"})
 _WHOLE_MAPS: Final = ("metadata.labels", "metadata.annotations")
+_CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 
 
 @dataclass(frozen=True, slots=True)
 class _File:
     data: bytes
     mode: int
+
+
+class VolumeError(ContainerConfigError):
+    """A volume of the pod cannot be created now. The pod gets the event FailedMount."""
 
 
 class _MissingError(ContainerConfigError):
@@ -81,37 +89,45 @@ class PodVolumes:
         """Create the pod's volumes with their content.
 
         Raises:
-            ContainerConfigError: a type of volume is not supported, or an object or key does not exist.
+            VolumeError: a type of volume is not supported, or an object or key does not exist.
             OSError: a disk operation failed.
         """
         for volume in pod.spec.volumes:
-            source = volume.volumeSource
-            directory = self._layout.volume(pod.metadata.uid, volume.name)
-            if source.HasField("emptyDir"):
-                if not directory.exists():
-                    directory.mkdir(parents=True)
-                    directory.chmod(0o777)  # as in Kubernetes, containers of any user can write to it
-                if self._in_memory and is_in_memory(volume):
-                    make_in_memory(directory, pod, volume)
-            elif source.HasField("hostPath"):
-                _check_host_path(volume.name, source.hostPath)
-            elif claim := _claim_of(pod, volume):
-                await self._bring(pod, claim, directory)
-            elif _is_made_of_objects(volume):
-                directory.mkdir(parents=True, exist_ok=True)
-                directory.chmod(0o755)
-                written = (directory / _DATA).is_symlink()
-                try:
-                    async with asyncio.timeout(_ASK_S if written else None):
-                        files = await self._files(pod, volume, facts, self._sources, patient=not written)
-                except (NotNowError, TimeoutError, _MissingError) as error:
-                    if not written or (isinstance(error, _MissingError) and not volume.name.startswith(_GIVEN)):
-                        raise
-                else:
-                    _replace(directory, files, _group_of(pod))
+            try:
+                await self._make(pod, volume, facts)
+            except ContainerConfigError as error:
+                raise VolumeError(f'MountVolume.SetUp failed for volume "{volume.name}": {error}') from error
+
+    async def _make(self, pod: Pod, volume: Volume, facts: LocalPodInfo) -> None:
+        source = volume.volumeSource
+        directory = self._layout.volume(pod.metadata.uid, volume.name)
+        if source.HasField("emptyDir"):
+            if not directory.exists():
+                directory.mkdir(parents=True)
+                directory.chmod(0o777)  # as in Kubernetes, containers of any user can write to it
+            if self._in_memory and is_in_memory(volume):
+                make_in_memory(directory, pod, volume)
+        elif source.HasField("hostPath"):
+            _check_host_path(source.hostPath)
+        elif claim := _claim_of(pod, volume):
+            await self._bring(pod, claim, directory)
+        elif _is_made_of_objects(volume):
+            directory.mkdir(parents=True, exist_ok=True)
+            directory.chmod(0o755)
+            written = (directory / _DATA).is_symlink()
+            try:
+                async with asyncio.timeout(_ASK_S if written else None):
+                    files = await self._files(pod, volume, facts, self._sources, patient=not written)
+            except (NotNowError, TimeoutError, _MissingError) as error:
+                if not written or (isinstance(error, _MissingError) and not volume.name.startswith(_GIVEN)):
+                    raise
             else:
-                kinds = "emptyDir, configMap, secret, projected, downwardAPI and hostPath volumes, and claims"
-                raise ContainerConfigError(f"volume {volume.name!r}: the process runtime supports only {kinds}")
+                _replace(directory, files, _group_of(pod))
+        elif source.HasField("csi"):
+            raise ContainerConfigError(_no_driver(source.csi.driver))
+        elif not source.HasField("image"):  # the runtime mounts images
+            kinds = "emptyDir, configMap, secret, projected, downwardAPI, hostPath and image volumes, and claims"
+            raise ContainerConfigError(f"this node supports only {kinds}")
 
     async def _bring(self, pod: Pod, claim: str, link: Path) -> None:
         """Create a link to the volume that a claim is bound to. If the link exists, the control plane is not needed, so
@@ -149,10 +165,10 @@ class PodVolumes:
         may_lack = volume.name.startswith(_GIVEN) and patient  # content that existed before must not disappear
         default_mode, sources = _projections(volume)
         found: dict[str, _File] = {}
-        for source in sources:
+        for index, source in enumerate(sources):
             for left in reversed(range(_GIVEN_TRIES if may_lack else 1)):
                 try:
-                    found |= await _projected(pod, volume.name, source, default_mode, facts, objects)
+                    found |= await _projected(pod, f"{volume.name}/{index}", source, default_mode, facts, objects)
                     break
                 except _MissingError:
                     if left:
@@ -169,13 +185,13 @@ class PodVolumes:
 
 
 async def _projected(
-    pod: Pod, volume: str, source: VolumeProjection, default_mode: int, facts: LocalPodInfo, objects: PodSources
+    pod: Pod, source_id: str, source: VolumeProjection, default_mode: int, facts: LocalPodInfo, objects: PodSources
 ) -> dict[str, _File]:
     if source.HasField("serviceAccountToken"):
         token = await objects.token(pod, source.serviceAccountToken)
         if token is None:
             account = pod.spec.serviceAccountName or "default"
-            raise _MissingError(f'volume {volume!r}: serviceaccount "{account}" not found')
+            raise _MissingError(f'serviceaccount "{account}" not found')
         path = _inside(source.serviceAccountToken.path, "serviceAccountToken.path")
         return {path: _File(token.encode(), _for_its_readers(pod, default_mode))}
     if source.HasField("downwardAPI"):
@@ -184,16 +200,51 @@ async def _projected(
         name = source.secret.localObjectReference.name
         secret = await objects.secret(pod, name)
         content = None if secret is None else dict(secret.data)
-        files = _keys(volume, "Secret", name, source.secret, content, default_mode)
+        files = _keys("Secret", name, source.secret, content, default_mode)
         return {path: _File(file.data, _for_its_readers(pod, file.mode)) for path, file in files}
     if source.HasField("configMap"):
         name = source.configMap.localObjectReference.name
         found = await objects.config_map(pod, name)
         text = {} if found is None else {key: value.encode() for key, value in found.data.items()}
         content = None if found is None else {**text, **found.binaryData}
-        return dict(_keys(volume, "ConfigMap", name, source.configMap, content, default_mode))
+        return dict(_keys("ConfigMap", name, source.configMap, content, default_mode))
+    if source.HasField("clusterTrustBundle"):
+        path = _inside(source.clusterTrustBundle.path, "clusterTrustBundle.path")
+        return {path: _File(await _trust_anchors(pod, source.clusterTrustBundle, objects), default_mode)}
+    if source.HasField("podCertificate"):
+        wanted = source.podCertificate
+        issued = await objects.certificate(pod, source_id, wanted)
+        private = _for_its_readers(pod, default_mode)
+        parts = (
+            (wanted.credentialBundlePath, _File(issued.key + issued.chain, private)),
+            (wanted.keyPath, _File(issued.key, private)),
+            (wanted.certificateChainPath, _File(issued.chain, default_mode)),
+        )
+        return {_inside(path, "podCertificate"): file for path, file in parts if path}
     kind = next((field.name for field, _ in source.ListFields()), "an empty source")
-    raise ContainerConfigError(f"volume {volume!r}: {kind} is not supported in projected volumes")
+    raise ContainerConfigError(f"{kind} is not supported in projected volumes")
+
+
+async def _trust_anchors(pod: Pod, source: ClusterTrustBundleProjection, objects: PodSources) -> bytes:
+    """Return the certificates of the selected ClusterTrustBundles in PEM, without duplicates and comments."""
+    if source.name:
+        bundles = await objects.trust_bundles(pod, name=source.name)
+        missing = f'clustertrustbundle "{source.name}" not found'
+    else:  # an absent selector selects nothing, and an empty one everything
+        of_signer = (
+            await objects.trust_bundles(pod, signer=source.signerName) if source.HasField("labelSelector") else []
+        )
+        matches = compile_selector(source.labelSelector)
+        bundles = [one for one in of_signer if matches(one.labels)]
+        missing = f"no ClusterTrustBundle of signer {source.signerName} matches the label selector"
+    if not bundles and not source.optional:
+        raise _MissingError(missing)
+    anchors = {anchor for bundle in bundles for anchor in _CERTIFICATE.findall(bundle.pem)}
+    return "".join(f"{anchor}\n" for anchor in sorted(anchors)).encode()
+
+
+def _no_driver(driver: str) -> str:
+    return f"this node cannot use the CSI driver {driver}: agents mount only the volumes of their own provisioner"
 
 
 def _is_made_of_objects(volume: Volume) -> bool:
@@ -228,7 +279,6 @@ def _projections(volume: Volume) -> tuple[int, Iterable[VolumeProjection]]:
 
 
 def _keys(
-    volume: str,
     kind: str,
     name: str,
     source: ConfigMapProjection | SecretProjection,
@@ -238,14 +288,14 @@ def _keys(
     """Yield the files for the keys of an object."""
     if content is None:
         if not source.optional:
-            raise _MissingError(f'volume {volume!r}: {kind.lower()} "{name}" not found')
+            raise _MissingError(f'{kind.lower()} "{name}" not found')
         return
     for item in source.items or [KeyToPath(key=key, path=key) for key in content]:
         if item.key in content:
             mode = item.mode if item.HasField("mode") else default_mode
             yield _inside(item.path, "items.path"), _File(content[item.key], mode)
         elif not source.optional:
-            raise _MissingError(f"volume {volume!r}: {kind} {name} has no key {item.key!r}")
+            raise _MissingError(f"{kind} {name} has no key {item.key!r}")
 
 
 def _fields(
@@ -352,12 +402,14 @@ def _link(place: Path, target: str) -> None:
 def _leads_to_volume(link: Path) -> bool:
     """Return whether the link to a claim's volume exists. Raises ContainerConfigError: the volume no longer exists."""
     if link.is_symlink() and not link.exists():
-        raise ContainerConfigError(f"volume {link.name!r}: {link.readlink()} no longer exists on this node")
+        raise ContainerConfigError(f"{link.readlink()} no longer exists on this node")
     return link.is_symlink()
 
 
 def _place_of(layout: Layout, found: BoundVolume) -> Path:
     """Return the directory of a persistent volume on this node. Raises ContainerConfigError: there is none."""
+    if found.driver:
+        raise ContainerConfigError(_no_driver(found.driver))
     if not found.handle and not found.path.startswith("/"):
         raise ContainerConfigError(f'volume "{found.name}": this kind of volume is not supported')
     try:
@@ -365,7 +417,7 @@ def _place_of(layout: Layout, found: BoundVolume) -> Path:
     except UnsafeNameError as error:
         raise ContainerConfigError(f'volume "{found.name}": {error}') from error
     if found.is_host_path:
-        _check_host_path(found.name, HostPathVolumeSource(path=found.path, type=found.type))
+        _check_host_path(HostPathVolumeSource(path=found.path, type=found.type))
     elif not place.is_dir():
         raise ContainerConfigError(f'volume "{found.name}": the directory {place} does not exist on this node')
     return place
@@ -377,7 +429,7 @@ def _put_link(link: Path, place: Path) -> None:
         link.symlink_to(place)
 
 
-def _check_host_path(volume_name: str, source: HostPathVolumeSource) -> None:
+def _check_host_path(source: HostPathVolumeSource) -> None:
     path = Path(source.path)
     if source.type == "DirectoryOrCreate":
         path.mkdir(parents=True, exist_ok=True)
@@ -393,7 +445,7 @@ def _check_host_path(volume_name: str, source: HostPathVolumeSource) -> None:
         "Socket": path.is_socket, "CharDevice": path.is_char_device, "BlockDevice": path.is_block_device,
     }.get(source.type)  # fmt: skip
     if is_type is not None and not is_type():
-        raise ContainerConfigError(f"volume {volume_name!r}: hostPath type check failed: {path} is not a {source.type}")
+        raise ContainerConfigError(f"hostPath type check failed: {path} is not a {source.type}")
 
 
 def oversized(layout: Layout, pod: Pod) -> str:
@@ -436,7 +488,11 @@ def mounts_of(layout: Layout, pod: Pod, container: Container, env: Mapping[str, 
                 make_directory(source, Path(inside), 0o777)
         read_only = mount.readOnly or _is_made_of_objects(volume) or volume.volumeSource.persistentVolumeClaim.readOnly
         relabel = source.is_relative_to(layout.root)
-        mounts.append(Mount("/" + _inside(mount.mountPath, "mountPath"), source, inside, read_only, relabel))
+        path = "/" + _inside(mount.mountPath, "mountPath")
+        if volume.volumeSource.HasField("image"):
+            mounts.append(Mount(path, source, inside, read_only=True, image=volume.volumeSource.image))
+        else:
+            mounts.append(Mount(path, source, inside, read_only, relabel))
     return mounts
 
 

@@ -123,8 +123,7 @@ def is_free(volume: PersistentVolume) -> bool:
 def fits(volume: PersistentVolume, claim: PersistentVolumeClaim) -> str:
     """Why a volume does not match a claim, in the words of Kubernetes, or an empty string if it matches. Whether the
     volume is reserved for another claim is not checked."""
-    source = volume.spec.persistentVolumeSource
-    if not source.ListFields() or (source.HasField("csi") and source.csi.driver != LOCAL_PROVISIONER):
+    if not volume.spec.persistentVolumeSource.ListFields():
         return "volumes of its kind are not served"  # stored before validation refused such volumes
     if _size(volume.spec.capacity) < _size(claim.spec.resources.requests):
         return "requested PV is too small"

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from controlplane.base.errors import QuarterdeckError
-from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
+from controlplane.pb.k8s.core_v1_pb2 import Container, ImageVolumeSource, Pod
 from node.resize import ContainerSize
 
 __all__ = [
@@ -62,7 +62,9 @@ class ContainerRuntimeError(QuarterdeckError):
 
 
 class ImageError(ContainerRuntimeError):
-    """The image is not available to this runtime."""
+    """An image is not available to this runtime. ``image`` is the image of a volume; empty: that of the container."""
+
+    image = ""
 
 
 class CreateError(ContainerRuntimeError):
@@ -119,6 +121,7 @@ class Mount:
         inside: the path in the volume that is mounted; empty: the whole volume.
         relabel: whether SELinux labels may be changed so that the pod's containers can use the files. This is true for
             files that belong to the agent.
+        image: the image of an image volume. Then the runtime provides the files, and ``source`` does not exist.
     """
 
     path: str
@@ -126,6 +129,7 @@ class Mount:
     inside: str = ""
     read_only: bool = False
     relabel: bool = False
+    image: ImageVolumeSource | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,6 +37,7 @@ from controlplane.base.clock import Clock, wait_event
 from controlplane.base.directories import put_link, remove_tree
 from controlplane.base.process import version
 from controlplane.base.rand import Rand
+from controlplane.pb.k8s.core_v1_pb2 import Container
 from node import logs
 from node.images.container import of_image
 from node.images.store import ImageStore
@@ -261,8 +262,9 @@ class ProcessRuntime:
 
     async def create_container(self, uid: str, config: ContainerConfig) -> str:
         self.check_image(config.image)
+        config, volume_images = await self._with_image_volumes(uid, config)
         if self._images is not None and config.image != HOST_IMAGE:
-            return await self._create_of_image(self._images, uid, config)
+            return await self._create_of_image(self._images, uid, config, volume_images)
         if not config.argv:
             raise CreateError("CreateContainerError", "no command: the image 'host' has none of its own")
         namespaces = await self._found_namespaces()
@@ -298,9 +300,31 @@ class ProcessRuntime:
                 "CreateContainerError",
                 f"workingDir {config.working_dir!r}: no such directory on this host (the process runtime has no image)",
             )
-        return self._keep(uid, config, str(cwd), namespaces)
+        return self._keep(uid, config, str(cwd), namespaces, volume_images)
 
-    async def _create_of_image(self, images: ImageStore, uid: str, config: ContainerConfig) -> str:
+    async def _with_image_volumes(self, uid: str, config: ContainerConfig) -> tuple[ContainerConfig, list[str]]:
+        """Return the configuration with the unpacked images as the sources of image volumes, and their digests."""
+        mounts, digests = list(config.mounts), []
+        for index, mount in enumerate(config.mounts):
+            if mount.image is None:
+                continue
+            name = mount.image.reference
+            if self._images is None or await self._found_namespaces() is None:
+                why = f"image volume {name!r}: this node has no images, or no mounts (see event=no-mounts in its log)"
+                raise CreateError("CreateContainerError", why)
+            wanted = dataclasses.replace(config, container=Container(imagePullPolicy=mount.image.pullPolicy))
+            try:
+                image = await self._images.ensure(name, uid, wanted)
+            except ImageError as error:
+                error.image = name
+                raise
+            mounts[index] = dataclasses.replace(mount, source=image.root)
+            digests.append(image.digest)
+        return dataclasses.replace(config, mounts=mounts), digests
+
+    async def _create_of_image(
+        self, images: ImageStore, uid: str, config: ContainerConfig, volume_images: Sequence[str]
+    ) -> str:
         namespaces = await self._found_namespaces()
         if namespaces is None:
             raise ImageError(
@@ -320,7 +344,7 @@ class ProcessRuntime:
             self._layout.log(uid, config.name, config.attempt).parent.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise CreateError("CreateContainerError", f"container directory: {error}") from error
-        return self._keep(uid, config, config.working_dir, namespaces, image.digest, root)
+        return self._keep(uid, config, config.working_dir, namespaces, volume_images, image.digest, root)
 
     def _keep(
         self,
@@ -328,6 +352,7 @@ class ProcessRuntime:
         config: ContainerConfig,
         cwd: str,
         namespaces: MountNamespaces | None,
+        volume_images: Sequence[str],
         image_id: str = "",
         root: ImageRoot | None = None,
     ) -> str:
@@ -345,6 +370,7 @@ class ProcessRuntime:
             run_as=config.run_as,
             namespaces=namespaces.kind if namespaces is not None else "",
             image_id=image_id,
+            volume_images=volume_images,
             created_at_ms=self._clock.wall_ms(),
         )
         run = _Run(record, config, root)
@@ -661,8 +687,11 @@ class ProcessRuntime:
     async def _watch_images(self, images: ImageStore) -> None:
         while True:
             await self._clock.sleep(_IMAGES_INTERVAL_S)
+            records = [run.record for run in self._runs.values()]
             try:
-                await images.collect({run.record.image_id for run in self._runs.values()} - {""})
+                await images.collect(
+                    {digest for one in records for digest in (one.image_id, *one.volume_images)} - {""}
+                )
             except OSError as error:
                 log.warning("event=image-kept why=%s", error)
 

@@ -42,6 +42,8 @@ class ContainerRecord:
     namespaces: str = ""
     #: The digest of the container's image; empty: the container uses the host's files.
     image_id: str = ""
+    #: The digests of the images that the container has as volumes.
+    volume_images: Sequence[str] = ()
     pid: int = 0
     pgid: int = 0
     start_ticks: int = 0

@@ -1,11 +1,12 @@
 """Authorization of nodes in the resource API: the reads that an agent makes and the events that it writes.
 
 The rules follow the Node authorizer of Kubernetes, as far as our agents need it. A node can read the objects that its
-pods and its proxy need. It can write only its own events and the mirror pods of its static pods. It updates its Node
-object and the status of its pods through its session, which is authorized by the node's name.
+pods and its proxy need. It can write only its own events, the mirror pods of its static pods, and the certificate
+requests of its pods. It updates its Node object and the status of its pods through its session, which is authorized by
+the node's name.
 
 A node can read a Secret, ConfigMap or claim only by name, and only if a pod bound to the node refers to it. It can also
-read the volumes of such claims, and get tokens for the service accounts of such pods.
+read the volumes of such claims, and read the service accounts of such pods and get tokens for them.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import chain
 from typing import Any, Final
 
+from controlplane.api.access.node_certificates import is_certificate_request, why_not_requested
 from controlplane.api.calls import ResourceCalls
 from controlplane.api.encoding.unstructured import fields_of
 from controlplane.api.errors import NotFoundError
@@ -27,8 +29,13 @@ from controlplane.transport.authorization import deny
 
 __all__ = ["check_node_request", "check_node_session", "check_pod_of_node", "check_replaced_event"]
 
-_ONE_BY_ONE: Final = frozenset({"configmaps", "persistentvolumeclaims", "persistentvolumes", "secrets"})
-_READS: Final = _ONE_BY_ONE | {"services", "endpointslices", "events", "nodes", "runtimeclasses"}
+_CERTIFICATE_REQUESTS: Final = "podcertificaterequests"
+_ONE_BY_ONE: Final = frozenset(
+    {"configmaps", "persistentvolumeclaims", "persistentvolumes", "secrets", "serviceaccounts", _CERTIFICATE_REQUESTS}
+)
+_READS: Final = _ONE_BY_ONE | {
+    "clustertrustbundles", "endpointslices", "events", "nodes", "runtimeclasses", "services",
+}  # fmt: skip
 #: A read of these resources must name the pod that needs the object.
 _FOR_POD: Final = _ONE_BY_ONE - {"configmaps"}
 
@@ -46,6 +53,8 @@ def check_node_request(caller: Identity | None, method: str, request: Any) -> No
             if why := _why_no_mirror(caller.name, request.object.pod):
                 deny(caller, method, why)
             return
+        if method == "POST" and is_certificate_request(request.object):
+            return  # check_pod_of_node compares it with its pod
         if request.object.WhichOneof("kind") != "event":
             deny(caller, method, "a node writes events, and nothing else outside its session")
         if request.object.event.source.host != caller.name:
@@ -101,6 +110,10 @@ async def check_pod_of_node(caller: Identity | None, method: str, request: Any, 
         StatusError: PermissionDenied.
     """
     if caller is None or caller.kind is not IdentityKind.NODE:
+        return
+    if hasattr(request, "object") and is_certificate_request(request.object):
+        if why := await why_not_requested(caller.name, request.object.unstructured, calls):
+            deny(caller, method, why)
         return
     resource = getattr(request, "resource", "")
     if resource not in _ONE_BY_ONE and not isinstance(request, api_pb2.CreateTokenRequest):
@@ -160,6 +173,13 @@ def _why_not(node: str, pod: Pod, request: Any) -> str:
         return "" if known.issuperset(request.audiences) else "the pod has no token for that audience"
     if request.resource == "persistentvolumes":
         return ""  # _why_not_volume checks the pod's claims
+    if request.resource in ("serviceaccounts", _CERTIFICATE_REQUESTS):
+        if not any(
+            one.HasField("podCertificate") for v in pod.spec.volumes for one in v.volumeSource.projected.sources
+        ):
+            return "the pod has no podCertificate volume"
+        is_its = request.resource == _CERTIFICATE_REQUESTS or request.name == (pod.spec.serviceAccountName or "default")
+        return "" if is_its else "the pod has another service account"
     named: Iterable[str] = _config_maps_of(pod.spec)
     if request.resource != "configmaps":
         pull_secrets = (one.name for one in pod.spec.imagePullSecrets)

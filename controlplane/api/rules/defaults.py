@@ -414,6 +414,8 @@ def default_pod_spec(spec: PodSpec) -> None:
                 member = getattr(source, name)
                 if not member.HasField("defaultMode"):
                     member.defaultMode = 0o644
+        if source.HasField("image") and not source.image.pullPolicy:
+            source.image.pullPolicy = _pull_policy(source.image.reference)
         if source.HasField("ephemeral"):
             default_claim_spec(source.ephemeral.volumeClaimTemplate.spec)
     for constraint in spec.topologySpreadConstraints:
@@ -437,9 +439,7 @@ def default_container(container: Container) -> None:
     container.terminationMessagePath = container.terminationMessagePath or "/dev/termination-log"
     container.terminationMessagePolicy = container.terminationMessagePolicy or "File"
     if not container.imagePullPolicy:
-        tag = container.image.rpartition("/")[2].partition(":")[2]
-        latest = tag in ("", "latest") and "@" not in container.image and container.image != "host"
-        container.imagePullPolicy = "Always" if latest else "IfNotPresent"
+        container.imagePullPolicy = _pull_policy(container.image)
     for port in container.ports:
         port.protocol = port.protocol or "TCP"
     for probe in probes_of(container).values():
@@ -447,6 +447,11 @@ def default_container(container: Container) -> None:
     for variable in container.env:
         if variable.valueFrom.HasField("fieldRef"):
             variable.valueFrom.fieldRef.apiVersion = variable.valueFrom.fieldRef.apiVersion or "v1"
+
+
+def _pull_policy(image: str) -> str:
+    tag = image.rpartition("/")[2].partition(":")[2]
+    return "Always" if tag in ("", "latest") and "@" not in image and image != "host" else "IfNotPresent"
 
 
 _PROBES: Final = ("livenessProbe", "readinessProbe", "startupProbe")

@@ -18,7 +18,7 @@ from controlplane.api.rules.names import (
     check_port_name,
 )
 from controlplane.api.rules.validation_served import is_made_by_controller, validate_served
-from controlplane.api.rules.volume_rules import validate_claim_spec
+from controlplane.api.rules.volume_rules import check_driver_name, validate_claim_spec
 from controlplane.pb.k8s.core_v1_pb2 import (
     Container,
     ContainerPort,
@@ -40,6 +40,7 @@ __all__ = [
 ]  # fmt: skip
 
 _PROTOCOLS: Final = ("TCP", "UDP", "SCTP")
+_PULL_POLICIES: Final = ("Always", "IfNotPresent", "Never")
 _NODE_OPERATORS: Final = ("In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt")
 _EFFECTS: Final = ("", "NoSchedule", "PreferNoSchedule", "NoExecute")
 _FIELD_PATHS: Final = (
@@ -204,6 +205,14 @@ def _validate_volumes(spec: PodSpec, path: str, faults: FieldErrors) -> set[str]
         claim = volume.volumeSource.persistentVolumeClaim
         if volume.volumeSource.HasField("persistentVolumeClaim") and not claim.claimName:
             faults.required(f"{at}.persistentVolumeClaim.claimName")
+        if volume.volumeSource.HasField("image"):
+            image = volume.volumeSource.image
+            if not image.reference:
+                faults.required(f"{at}.image.reference")
+            faults.one_of(f"{at}.image.pullPolicy", image.pullPolicy, _PULL_POLICIES)
+        if volume.volumeSource.HasField("csi"):
+            driver = volume.volumeSource.csi.driver
+            faults.check(f"{at}.csi.driver", driver, check_driver_name(driver))
         if volume.volumeSource.HasField("ephemeral"):
             template = volume.volumeSource.ephemeral.volumeClaimTemplate
             validate_claim_spec(template.spec, f"{at}.ephemeral.volumeClaimTemplate.spec", faults)
@@ -217,7 +226,7 @@ def validate_container(container: Container, path: str, volumes: set[str], fault
         faults.required(f"{path}.image")
     elif container.image.strip() != container.image:
         faults.invalid(f"{path}.image", container.image, "must not have leading or trailing whitespace")
-    faults.one_of(f"{path}.imagePullPolicy", container.imagePullPolicy, ("Always", "IfNotPresent", "Never"))
+    faults.one_of(f"{path}.imagePullPolicy", container.imagePullPolicy, _PULL_POLICIES)
     port_names = _validate_ports(container.ports, path, faults)
     for index, variable in enumerate(container.env):
         at = f"{path}.env[{index}]"

@@ -15,12 +15,20 @@ from collections.abc import Iterable, Iterator
 from controlplane.api.encoding.quantity import QuantityError, to_nano
 from controlplane.api.field_errors import FieldErrors
 from controlplane.api.rules.defaults import probes_of
-from controlplane.api.rules.names import check_env_name, check_name_label, check_name_subdomain
+from controlplane.api.rules.names import (
+    check_env_name,
+    check_label_key,
+    check_name_label,
+    check_name_subdomain,
+    check_signer_name,
+)
 from controlplane.api.rules.pod_amounts import amounts, is_of_pods, of_containers, written
 from controlplane.pb.k8s.core_v1_pb2 import (
+    ClusterTrustBundleProjection,
     Container,
     DownwardAPIVolumeFile,
     KeyToPath,
+    PodCertificateProjection,
     PodSecurityContext,
     PodSpec,
     SecurityContext,
@@ -39,7 +47,10 @@ _SYSCTL = re.compile(r"([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\./])*[a-z0-9]([-_a-z0-9]
 _NAMESERVERS_MAX, _SEARCHES_MAX, _SEARCH_CHARS_MAX = 3, 32, 2048
 _TOKEN_S_MIN = 600
 #: The supported sources of a projected volume.
-_PROJECTED = ("secret", "downwardAPI", "configMap", "serviceAccountToken")
+_PROJECTED = ("secret", "downwardAPI", "configMap", "serviceAccountToken", "clusterTrustBundle", "podCertificate")
+_KEY_TYPES = ("RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519")
+_CERTIFICATE_PATHS = ("credentialBundlePath", "keyPath", "certificateChainPath")
+_HOUR_S, _DAY_S = 3600, 86_400
 
 
 def is_made_by_controller(meta: ObjectMeta) -> bool:
@@ -197,6 +208,48 @@ def _of_projection(path: str, source: VolumeProjection) -> Iterator[tuple[str, s
         yield from _of_path(f"{path}.serviceAccountToken", token.path)
         if token.HasField("expirationSeconds") and token.expirationSeconds < _TOKEN_S_MIN:
             yield f"{path}.serviceAccountToken.expirationSeconds", "may not specify a duration less than 10 minutes"
+    if source.HasField("clusterTrustBundle"):
+        yield from _of_trust_bundle(f"{path}.clusterTrustBundle", source.clusterTrustBundle)
+    if source.HasField("podCertificate"):
+        yield from _of_certificate(f"{path}.podCertificate", source.podCertificate)
+
+
+def _of_trust_bundle(path: str, source: ClusterTrustBundleProjection) -> Iterator[tuple[str, str]]:
+    yield from _of_path(path, source.path)
+    if source.HasField("name") == source.HasField("signerName"):
+        yield path, "must specify exactly one of: `name`, `signerName`"
+    elif source.HasField("signerName"):
+        if problem := check_signer_name(source.signerName):
+            yield f"{path}.signerName", problem
+        for index, one in enumerate(source.labelSelector.matchExpressions):
+            if one.operator not in (("In", "NotIn") if one.values else ("Exists", "DoesNotExist")):
+                why = "want In or NotIn with values, or Exists or DoesNotExist without values"
+                yield f"{path}.labelSelector.matchExpressions[{index}].operator", why
+    elif problem := check_name_subdomain(source.name.rpartition(":")[2]):
+        yield f"{path}.name", problem
+    elif source.HasField("labelSelector"):
+        yield f"{path}.labelSelector", "must be unset if `name` is specified"
+
+
+def _of_certificate(path: str, source: PodCertificateProjection) -> Iterator[tuple[str, str]]:
+    if problem := check_signer_name(source.signerName):
+        yield f"{path}.signerName", problem
+    if source.keyType not in _KEY_TYPES:
+        yield f"{path}.keyType", f"{source.keyType!r} is not supported: want one of {', '.join(_KEY_TYPES)}"
+    longest_s = _DAY_S if f".{source.signerName.partition('/')[0]}".endswith(".kubernetes.io") else 91 * _DAY_S
+    if source.HasField("maxExpirationSeconds") and not _HOUR_S <= source.maxExpirationSeconds <= longest_s:
+        bound = f">= {_HOUR_S}" if source.maxExpirationSeconds < _HOUR_S else f"<= {longest_s}"
+        yield f"{path}.maxExpirationSeconds", f"if provided, maxExpirationSeconds must be {bound}"
+    for key in source.userAnnotations:
+        if "/" not in key or check_label_key(key.lower()):
+            yield f"{path}.userAnnotations", f'{key!r} must be a domain-prefixed key, such as "example.com/name"'
+    files = {name: getattr(source, name) for name in _CERTIFICATE_PATHS if getattr(source, name)}
+    if not files:
+        yield path, f"specify at least one of {', '.join(_CERTIFICATE_PATHS)}"
+    if len(set(files.values())) < len(files):
+        yield path, "conflicting duplicate paths"
+    for name, file in files.items():
+        yield from _of_path(path, file, name)
 
 
 def _of_items(path: str, items: Iterable[KeyToPath]) -> Iterator[tuple[str, str]]:
@@ -220,9 +273,9 @@ def _of_fields(path: str, items: Iterable[DownwardAPIVolumeFile]) -> Iterator[tu
             yield f"{at}.fieldRef.fieldPath", f"{item.fieldRef.fieldPath!r} is no field that a file can have"
 
 
-def _of_path(path: str, value: str) -> Iterator[tuple[str, str]]:
+def _of_path(path: str, value: str, field: str = "path") -> Iterator[tuple[str, str]]:
     if not value or value.startswith(("/", "..")) or ".." in value.split("/") or "\0" in value:
-        yield f"{path}.path", f"{value!r} must be a relative path without '..'"
+        yield f"{path}.{field}", f"{value!r} must be a relative path without '..'"
 
 
 def _of_mode(path: str, item: KeyToPath | DownwardAPIVolumeFile) -> Iterator[tuple[str, str]]:

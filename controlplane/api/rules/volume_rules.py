@@ -28,6 +28,7 @@ __all__ = [
     "CLAIM_FINALIZER",
     "LOCAL_PROVISIONER",
     "VOLUME_FINALIZER",
+    "check_driver_name",
     "claim_name",
     "claims_of",
     "default_claim",
@@ -219,6 +220,11 @@ def validate_volume(volume: Unstructured, faults: FieldErrors) -> None:
         faults.forbidden(f"spec.{field}", why)
 
 
+def check_driver_name(name: str) -> str | None:
+    """Return why a text is not the name of a CSI driver, or None if it is one."""
+    return "must have at most 63 characters" if len(name) > 63 else check_name_subdomain(name.lower())
+
+
 def _of_source(spec: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     sources = sorted(name for name, value in spec.items() if name not in _NO_SOURCE and value is not None)
     if len(sources) != 1:
@@ -234,10 +240,14 @@ def _of_source(spec: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     name, source = sources[0], spec[sources[0]]
     if name not in _SOURCES:
         yield name, f"not served: volumes here are {', '.join(_SOURCES)}"
+    elif name == "csi" and source.get("driver") != LOCAL_PROVISIONER:
+        if (problem := check_driver_name(str(source.get("driver") or ""))) is not None:
+            yield "csi.driver", problem
+        if not source.get("volumeHandle"):
+            yield "csi.volumeHandle", "must be set"
+        return
     elif name == "csi":
-        if source.get("driver") != LOCAL_PROVISIONER:
-            yield "csi.driver", f"CSI drivers are not served, but {LOCAL_PROVISIONER}, which is built in"
-        elif (problem := check_name_subdomain(str(source.get("volumeHandle", "")))) is not None:
+        if (problem := check_name_subdomain(str(source.get("volumeHandle", "")))) is not None:
             yield "csi.volumeHandle", problem
         elif not (source.get("volumeAttributes") or {}).get("node"):
             yield "csi.volumeAttributes[node]", "must name the node that has the volume"

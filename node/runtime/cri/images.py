@@ -21,6 +21,7 @@ from node.images.credentials import credentials_for, policy_of
 from node.images.names import InvalidNameError, full_name
 from node.runtime.base import ImageError, Tell
 from node.runtime.cri.client import CriClient, CriError
+from node.runtime.cri.messages import VOLUME_IMAGES_ANNOTATION
 
 __all__ = ["Images", "credentials_for", "policy_of", "to_remove"]
 
@@ -120,6 +121,7 @@ class Images:
         containers = (await client.call(client.runtime.ListContainers, cri.ListContainersRequest())).containers
         now_s = self._clock.monotonic()
         in_use = {one.image_ref for one in containers} | {one.image.image for one in containers}
+        in_use |= {image for one in containers for image in one.annotations.get(VOLUME_IMAGES_ANNOTATION, "").split()}
         there = {one.id for one in images}
         self._used_s = {key: now_s if key in in_use else self._used_s.get(key, now_s) for key in there}
         may_go = [one for one in images if not any(map(self._is_needed, (*one.repo_tags, *one.repo_digests)))]

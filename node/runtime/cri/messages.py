@@ -17,13 +17,14 @@ from node.pod_names import hostname_of
 from node.reconcile import grace_s_of
 from node.resize import ContainerSize
 from node.restart import ephemeral_containers
-from node.runtime.base import ContainerConfig, ContainerRuntimeError
+from node.runtime.base import ContainerConfig, ContainerRuntimeError, Mount
 
 __all__ = [
     "GRACE_ANNOTATION",
     "IMAGE_ANNOTATION",
     "LAST_LINES_ANNOTATION",
     "TERMINAL_ANNOTATION",
+    "VOLUME_IMAGES_ANNOTATION",
     "check_user",
     "container_config",
     "group_settings",
@@ -39,6 +40,8 @@ LAST_LINES_ANNOTATION: Final = "quarterdeck.dev/last-lines-say-why"
 TERMINAL_ANNOTATION: Final = "quarterdeck.dev/terminal"
 #: The annotation with the image name from the pod's specification.
 IMAGE_ANNOTATION: Final = "quarterdeck.dev/image"
+#: The annotation with the IDs of the images that a container has as volumes, separated by spaces.
+VOLUME_IMAGES_ANNOTATION: Final = "quarterdeck.dev/volume-images"
 #: The annotation with the pod's grace period in seconds.
 GRACE_ANNOTATION: Final = "quarterdeck.dev/termination-grace-seconds"
 
@@ -140,16 +143,7 @@ def container_config(
         envs=[
             cri.KeyValue(key=name, value=value.encode(errors="surrogateescape")) for name, value in config.env.items()
         ],
-        mounts=[
-            cri.Mount(
-                container_path=one.path,
-                host_path=str(one.source / one.inside),
-                readonly=one.read_only,
-                propagation=propagation.get(one.path, cri.PROPAGATION_PRIVATE),
-                selinux_relabel=one.relabel,
-            )
-            for one in config.mounts
-        ],
+        mounts=[_mount(one, propagation.get(one.path, cri.PROPAGATION_PRIVATE)) for one in config.mounts],
         labels=labels,
         annotations=annotations,
         log_path=log_path,
@@ -160,6 +154,19 @@ def container_config(
             resources=resources,
             security_context=_security(pod, container, image, seccomp_dir),
         ),
+    )
+
+
+def _mount(mount: Mount, propagation: cri.MountPropagation.ValueType) -> cri.Mount:
+    if mount.image is not None:
+        image = cri.ImageSpec(image=mount.image.reference)
+        return cri.Mount(container_path=mount.path, readonly=True, image=image, image_sub_path=mount.inside)
+    return cri.Mount(
+        container_path=mount.path,
+        host_path=str(mount.source / mount.inside),
+        readonly=mount.read_only,
+        propagation=propagation,
+        selinux_relabel=mount.relabel,
     )
 
 

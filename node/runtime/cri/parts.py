@@ -32,7 +32,7 @@ def hold(places: Path, mounts: Sequence[Mount]) -> list[Mount]:
     let_go(places)
     held = []
     for index, one in enumerate(mounts):
-        if not one.inside:
+        if not one.inside or one.image is not None:  # the runtime opens the parts of images itself
             held.append(one)
             continue
         try:

@@ -30,7 +30,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import ImageVolumeSource, Pod
 from node import logs
 from node.layout import Layout, read_json, write_json
 from node.resize import ContainerSize
@@ -52,6 +52,7 @@ from node.runtime.base import (
 from node.runtime.cri import logs as cri_logs
 from node.runtime.cri.client import CriClient, CriError
 from node.runtime.cri.health import ANSWER_S, RuntimeHealth
+from node.runtime.cri.image_volumes import ImageMounts, has_image_volumes
 from node.runtime.cri.images import Images, policy_of
 from node.runtime.cri.leftovers import kill_leftovers
 from node.runtime.cri.messages import (
@@ -59,6 +60,7 @@ from node.runtime.cri.messages import (
     IMAGE_ANNOTATION,
     LAST_LINES_ANNOTATION,
     TERMINAL_ANNOTATION,
+    VOLUME_IMAGES_ANNOTATION,
     check_user,
     container_config,
     group_settings,
@@ -147,6 +149,7 @@ class CriRuntime:
         self._clock = clock
         self._client = CriClient(address)
         self._images = Images(self._client, clock)
+        self._image_mounts = ImageMounts(address, layout)
         self._sandboxes: dict[str, _Sandbox] = {}
         self._runs: dict[str, _Run] = {}
         #: The UIDs of pods whose sandboxes could not be removed yet.
@@ -208,6 +211,7 @@ class CriRuntime:
             config = json.loads(status.info["config"])
             self._images.sandbox_image = str(config.get("sandboxImage", ""))
             of_containerd = config["containerd"]
+            self._image_mounts.snapshotter = str(of_containerd.get("snapshotter", ""))
             handler = of_containerd["runtimes"][of_containerd["defaultRuntimeName"]]
             return bool(handler["options"]["SystemdCgroup"])
         except (ValueError, KeyError, TypeError, AttributeError):
@@ -366,6 +370,7 @@ class CriRuntime:
         self._images.forget(uid)
         try:
             let_go(self._layout.parts(uid))
+            await self._image_mounts.remove(uid)
             unmount_below(self._layout.volumes(uid))  # volumes in memory
             await asyncio.to_thread(self._pod_logs.remove, uid)
             await asyncio.to_thread(remove_tree, self._layout.pod(uid))
@@ -388,6 +393,7 @@ class CriRuntime:
         secrets = config.pull_credentials
         image = await self._images.ensure(uid, config.image, policy, secrets, sandbox.config, config.tell)
         check_user(pod, container, image)
+        mounts, volume_images = await self._with_image_volumes(uid, config, sandbox.config)
         log_path = self._layout.log(uid, config.name, config.attempt)
         try:
             log_path.parent.mkdir(parents=True, exist_ok=True)
@@ -396,7 +402,7 @@ class CriRuntime:
             last_words.touch()
             last_words.chmod(0o666)  # containers of any user must be able to write to it
             place = Mount(container.terminationMessagePath or "/dev/termination-log", last_words, relabel=True)
-            mounts = hold(self._layout.parts(uid) / config.name, config.mounts)
+            mounts = hold(self._layout.parts(uid) / config.name, mounts)
             message = container_config(
                 replace(config, mounts=[*mounts, place]),
                 image=image,
@@ -410,6 +416,8 @@ class CriRuntime:
             raise CreateError("CreateContainerError", f"files of the container: {error}") from error
         except ValueError as error:
             raise CreateError("CreateContainerError", f"resources: {error}") from error
+        if volume_images:
+            message.annotations[VOLUME_IMAGES_ANNOTATION] = " ".join(volume_images)
         if target_id := self._target_id(pod, config.name):
             options = message.linux.security_context.namespace_options
             options.pid, options.target_id = cri.TARGET, target_id
@@ -423,6 +431,29 @@ class CriRuntime:
         answer = await self._to_its_end(uid, creating)
         await self._look_at(answer.container_id)
         return str(answer.container_id)
+
+    async def _with_image_volumes(
+        self, uid: str, config: ContainerConfig, sandbox: cri.PodSandboxConfig
+    ) -> tuple[list[Mount], list[str]]:
+        """Provide the images of a container's image volumes. Return all its mounts, and the IDs of these images."""
+        mounts, image_ids = list(config.mounts), []
+        for index, mount in enumerate(config.mounts):
+            if mount.image is None:
+                continue
+            name, secrets = mount.image.reference, config.pull_credentials
+            try:
+                policy = policy_of(name, mount.image.pullPolicy)
+                image = await self._images.ensure(uid, name, policy, secrets, sandbox, config.tell)
+            except ImageError as error:
+                error.image = name
+                raise
+            if has_image_volumes(self.name, self.version):
+                mounts[index] = replace(mount, image=ImageVolumeSource(reference=image.id))
+            else:
+                place = await self._to_its_end(uid, self._image_mounts.mount(uid, image.id))
+                mounts[index] = replace(mount, source=place, image=None)
+            image_ids.append(image.id)
+        return mounts, image_ids
 
     def _target_id(self, pod: Pod, name: str) -> str:
         """Return the ID of the container whose processes an ephemeral container can see. Empty if it names no such

@@ -692,17 +692,14 @@ async def test_a_set_that_an_earlier_release_stored_gets_its_pods_and_can_be_app
         assert list(await f.pods()) == ["db-0"]
 
 
-async def test_a_volume_of_a_driver_that_an_earlier_release_stored_is_given_to_nobody() -> None:
-    """Regression: such a volume was bound to a claim, and the claim's pod never started."""
+async def test_a_volume_of_another_csi_driver_is_stored_as_it_is_and_bound() -> None:
     async with fleet(nodes=1) as f:
         csi = {"driver": "disks.example.com", "volumeHandle": "a/b"}
         spec = {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "csi": csi}
-        old = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "old", "uid": "1"}, "spec": spec}
-        await f.cluster.kv.put(PutRequest(key=b"/registry/persistentvolumes/old", value=json.dumps(old).encode()))
-        await f.live(0.5)
+        await put(f, {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "disk"}, "spec": spec})
         await put(f, CLAIM, storageClassName="")
         await f.live(1)
-        assert await phases(f) == {"data": "Pending"}
+        assert await phases(f) == {"data": "Bound"}
 
 
 async def test_a_pod_that_has_a_node_already_gets_its_volume_there() -> None:

@@ -13,6 +13,7 @@ from controlplane.pb.k8s.core_v1_pb2 import (
     ConfigMap,
     HTTPGetAction,
     Pod,
+    PodCertificateProjection,
     Probe,
     Secret,
     ServiceAccountTokenProjection,
@@ -29,7 +30,7 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import (
     Welcome,
 )
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import NodesServicer, add_NodesServicer_to_server
-from node.pod_sources import BoundVolume
+from node.pod_sources import BoundVolume, Credential, NotNowError, TrustBundle
 from node.probes import ProbeResult, ProbeTarget
 
 __all__ = ["AlwaysHealthy", "FakeReplica", "NoSources", "RecordedEvents", "eventually", "make_pod"]
@@ -77,6 +78,12 @@ class NoSources:
 
     async def volume(self, pod: Pod, claim: str) -> BoundVolume | None:
         return None
+
+    async def trust_bundles(self, pod: Pod, *, name: str = "", signer: str = "") -> list[TrustBundle]:
+        return []
+
+    async def certificate(self, pod: Pod, source: str, wanted: PodCertificateProjection) -> Credential:
+        raise NotNowError("no signer answers")
 
     async def runtime_handler(self, pod: Pod, name: str) -> str | None:
         return self.handler

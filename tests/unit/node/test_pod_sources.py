@@ -10,6 +10,7 @@ import pytest
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
 from controlplane.client.interface import ApiError, NotFoundError, UnavailableError
+from controlplane.client.volumes import LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import ServiceAccountTokenProjection
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from node.pod_sources import ApiSources, BoundVolume, NotNowError, SharedSources
@@ -108,7 +109,8 @@ async def test_a_replica_that_is_behind_is_no_proof_that_there_is_nothing() -> N
 @pytest.mark.parametrize(
     ("spec", "bound"),
     [
-        ({"csi": {"driver": "d", "volumeHandle": "pvc-1"}}, BoundVolume("pv", handle="pvc-1")),
+        ({"csi": {"driver": LOCAL_PROVISIONER, "volumeHandle": "pvc-1"}}, BoundVolume("pv", handle="pvc-1")),
+        ({"csi": {"driver": "other", "volumeHandle": "pvc-1"}}, BoundVolume("pv", driver="other")),
         ({"local": {"path": "/disk"}}, BoundVolume("pv", path="/disk")),
         ({"hostPath": {"path": "/srv", "type": ""}}, BoundVolume("pv", path="/srv", is_host_path=True)),
     ],
@@ -127,7 +129,7 @@ async def test_a_replica_that_is_behind_is_not_asked_where_data_is() -> None:
     """Regression: the replica still had an older claim of that name. The pod wrote to the older claim's volume, and the
     next pod did not find the data."""
     replicas = Replicas()
-    given = {"claimRef": {"uid": "c1"}, "csi": {"volumeHandle": "new"}}
+    given = {"claimRef": {"uid": "c1"}, "csi": {"driver": LOCAL_PROVISIONER, "volumeHandle": "new"}}
     replicas.specs = {"persistentvolumeclaims": {"volumeName": "pv"}, "persistentvolumes": given}
     replicas.old_specs = {"persistentvolumeclaims": {"volumeName": "old"}}
     assert await ApiSources(replicas, replicas.clock).volume(make_pod("a"), "data") == BoundVolume("pv", handle="new")

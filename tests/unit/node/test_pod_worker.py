@@ -282,3 +282,15 @@ async def test_a_pod_that_was_done_in_time_has_no_deadline(bench: Bench) -> None
     await bench.clock.run_for(30)
     assert (worker.status().phase, worker.observed.stopping) == ("Succeeded", False)
     assert not bench.events.of("DeadlineExceeded")
+
+
+async def test_a_volume_that_cannot_be_mounted_keeps_the_container_waiting_and_an_event_says_why(bench: Bench) -> None:
+    pod = make_pod("a")
+    pod.spec.volumes.add(name="disk").volumeSource.csi.driver = "disks.example.com"
+    worker = await bench.begin(pod)
+    waiting = worker.status().containerStatuses[0].state.waiting
+    assert (waiting.reason, "cannot use the CSI driver disks.example.com" in waiting.message) == (
+        "ContainerCreating",
+        True,
+    )
+    assert bench.events.of("FailedMount") == [waiting.message]

@@ -19,7 +19,7 @@ from node.environment import ContainerConfigError, LocalPodInfo
 from node.layout import Layout, UnsafeNameError
 from node.memory_volumes import release_memory
 from node.pod_sources import BoundVolume, NotNowError
-from node.volumes import PodVolumes, mounts_of
+from node.volumes import PodVolumes, VolumeError, mounts_of
 from tests.unit.base.test_directories import deep_tree
 from tests.unit.node.support import make_pod
 from tests.unit.node.virtual import VirtualClock
@@ -295,7 +295,7 @@ async def test_a_container_starts_again_without_a_control_plane(volumes: Volumes
     volumes.pod.spec.volumes.add(name="v").volumeSource.configMap.localObjectReference.name = "cm"
     volumes.objects.config_maps["cm"] = ConfigMap(data={"a": "1"})
     volumes.objects.silent = True
-    with pytest.raises(NotNowError):
+    with pytest.raises(VolumeError, match="no replica answers"):
         await volumes.make()
     volumes.objects.silent = False
     await volumes.make()

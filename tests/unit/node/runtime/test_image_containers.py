@@ -14,7 +14,7 @@ import pytest
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
 from controlplane.local.containerd_image import find_busybox
-from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
+from controlplane.pb.k8s.core_v1_pb2 import Container, ImageVolumeSource, Pod
 from node.images.store import ImageStore
 from node.layout import Layout
 from node.runtime import mount_helper
@@ -246,3 +246,15 @@ def test_where_there_is_no_overlay_a_container_gets_a_copy(tmp_path: Path, kind:
     os.waitpid(pid, 0)
     assert (tmp_path / "log").read_text() == "/dev /new /proc /sh /sys\n"
     assert os.listdir(tree) == ["sh"]
+
+
+async def test_an_image_volume_has_the_files_of_its_image_and_is_read_only(host: Host) -> None:
+    save(host.folder / "data.tar", "data:1", image=Made([tar({"model/weights": b"heavy\n"})], {}))
+    image = ImageVolumeSource(reference="data:1", pullPolicy="IfNotPresent")
+    mounts = [Mount(path, Path(), inside, True, image=image) for path, inside in (("/all", ""), ("/part", "model"))]
+    said = await host.prints("cat /all/model/weights /part/weights; touch /all/new", mounts=mounts)
+    assert said.splitlines() == ["heavy", "heavy", "touch: /all/new: Read-only file system"]
+    image.reference = "missing:1"
+    with pytest.raises(ImageError) as refused:
+        await host.run("true", mounts=mounts)
+    assert refused.value.image == "missing:1"

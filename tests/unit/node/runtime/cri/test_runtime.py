@@ -16,7 +16,7 @@ import pytest
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import ConfigError
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
-from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
+from controlplane.pb.k8s.core_v1_pb2 import Container, ImageVolumeSource, Pod
 from node.layout import Layout, read_json, write_json
 from node.resize import ContainerSize
 from node.runtime.base import (
@@ -31,6 +31,7 @@ from node.runtime.base import (
     SandboxConfig,
 )
 from node.runtime.cri import runtime as runtime_module
+from node.runtime.cri.image_volumes import has_image_volumes
 from node.runtime.cri.leftovers import is_in_group_of, is_shim_of
 from node.runtime.cri.runtime import CriRuntime
 from tests.unit.node.runtime.cri.fake_cri import FakeCri
@@ -730,3 +731,17 @@ async def test_a_resize_changes_the_control_group_of_the_container(start: Start,
     (sent,) = (request for name, request in fake.calls if name == "UpdateContainerResources")
     assert (sent.container_id, sent.linux.cpu_shares, sent.linux.cpu_quota) == (container_id, 256, 50_000)
     assert sent.linux.memory_limit_in_bytes == 2**30
+
+
+async def test_the_runtime_pulls_and_mounts_an_image_volume(start: Start, fake: FakeCri) -> None:
+    runtime, pod = await start(), a_pod()
+    await make_room(runtime, pod)
+    volume = Mount("/data", Path(), "model", True, image=ImageVolumeSource(reference="example.com/data:1"))
+    sent = fake.configs[await create(runtime, pod, mounts=[volume])].mounts[0]
+    assert (sent.image.image, sent.image_sub_path) == (fake.images["example.com/data:1"].id, "model")
+    assert (sent.host_path, sent.readonly) == ("", True)
+
+
+def test_containerd_mounts_images_itself_since_version_2_1() -> None:
+    versions = ("1.6.20~ds1", "v2.0.5", "v2.1.0", "2.10.1")
+    assert [has_image_volumes("containerd", version) for version in versions] == [False, False, True, True]

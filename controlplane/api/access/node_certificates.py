@@ -1,0 +1,65 @@
+"""Authorization of the PodCertificateRequests that nodes create.
+
+A signer relies on the pod, the service account and the node that a request names. So a node may request a certificate
+only for a pod that is bound to it, and only from a signer that the pod's volumes name.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from controlplane.api.calls import ResourceCalls
+from controlplane.api.encoding.unstructured import fields_of
+from controlplane.api.errors import NotFoundError
+from controlplane.api.rules.defaults import MIRROR_ANNOTATION
+from controlplane.pb.quarterdeck.v1 import api_pb2
+
+__all__ = ["is_certificate_request", "why_not_requested"]
+
+
+def is_certificate_request(obj: api_pb2.Object) -> bool:
+    """Return whether an object is a PodCertificateRequest."""
+    return (obj.unstructured.api_version, obj.unstructured.kind) == ("certificates.k8s.io/v1", "PodCertificateRequest")
+
+
+async def why_not_requested(node: str, request: api_pb2.Unstructured, calls: ResourceCalls) -> str:
+    """Return why a node may not create a PodCertificateRequest, or an empty string if it may."""
+    meta, spec = request.metadata, _spec_of(request)
+    if spec.get("nodeName") != node:
+        return "the request names another node"
+
+    async def get(resource: str, namespace: str, name: object) -> api_pb2.Object:
+        return await calls.get(api_pb2.GetRequest(resource=resource, namespace=namespace, name=str(name)))
+
+    try:
+        pod = (await get("pods", meta.namespace, spec.get("podName"))).pod
+        if pod.spec.nodeName != node or MIRROR_ANNOTATION in pod.metadata.annotations:
+            return "the pod is not bound to this node, or is a static pod"
+        account = pod.spec.serviceAccountName or "default"
+        expected = {
+            "podUID": pod.metadata.uid,
+            "serviceAccountName": account,
+            "serviceAccountUID": (await get("serviceaccounts", meta.namespace, account)).unstructured.metadata.uid,
+            "nodeUID": (await get("nodes", "", node)).node.metadata.uid,
+        }
+    except NotFoundError as error:
+        return error.message
+    if wrong := [name for name, value in expected.items() if spec.get(name) != value]:
+        return f"spec.{wrong[0]} does not match the pod"
+    sources = [source for volume in pod.spec.volumes for source in volume.volumeSource.projected.sources]
+    if spec.get("signerName") not in [
+        one.podCertificate.signerName for one in sources if one.HasField("podCertificate")
+    ]:
+        return "no volume of the pod names that signer"
+    if meta.finalizers or any(one.uid != pod.metadata.uid or one.blockOwnerDeletion for one in meta.ownerReferences):
+        return "the request may have no finalizers, and no owner but its pod"
+    return ""
+
+
+def _spec_of(request: api_pb2.Unstructured) -> dict[str, Any]:
+    """Return the spec of a request that is not validated yet. It is empty if the request is malformed."""
+    try:
+        spec = fields_of(request).get("spec")
+    except (ValueError, AttributeError, RecursionError):
+        return {}
+    return spec if isinstance(spec, dict) else {}
