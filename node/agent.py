@@ -206,10 +206,12 @@ class Agent:
     # -- called by the session ------------------------------------------------------------------------------------
 
     def hello(self) -> Hello:
+        node = node_object(self._config, self.runtime, agent_port=self._server.port, pressures=self.pressures())
+        node.metadata.annotations["quarterdeck.dev/http-port"] = str(self._http.port)  # for the subresource nodes/proxy
         return Hello(
             node_name=self._config.name,
             boot_id=self._boot_id,
-            node=node_object(self._config, self.runtime, agent_port=self._server.port, pressures=self.pressures()),
+            node=node,
             running_pod_uids=self.pods.running_uids(),
             protocol_version=PROTOCOL_VERSION,
             projected_volumes=True,

@@ -106,6 +106,7 @@ def _amounts(name: str, *, limits: bool) -> Column:
 
 
 _CONNECT: Final = ("create", "get")
+_PROXY: Final = ("create", "delete", "get", "patch", "update")
 
 KINDS: Final = (
     Kind(
@@ -124,6 +125,7 @@ KINDS: Final = (
         validate_status=validation_status.validate_node_status,
         status_on_create=True,
         selectable={"spec.unschedulable": lambda o: str(o.spec.unschedulable).lower()},
+        subresources=(Subresource("proxy", _PROXY, kind="NodeProxyOptions"),),
         table=Columns(
             (
                 "Name", "Status", "Roles", "Age", "Version", "Internal-IP", "External-IP", "OS-Image",
@@ -161,6 +163,7 @@ KINDS: Final = (
             Subresource("exec", _CONNECT, kind="PodExecOptions"),
             Subresource("attach", _CONNECT, kind="PodAttachOptions"),
             Subresource("portforward", _CONNECT, kind="PodPortForwardOptions"),
+            Subresource("proxy", _PROXY, kind="PodProxyOptions"),
         ),
         readers="view", writers="edit",
         table=Columns(
@@ -178,6 +181,7 @@ KINDS: Final = (
         validate_update=validation.validate_service_update,
         ask_rules=validation.validate_new_addresses,
         selectable={"spec.clusterIP": lambda o: o.spec.clusterIP, "spec.type": lambda o: o.spec.type},
+        subresources=(Subresource("proxy", _PROXY, kind="ServiceProxyOptions"),),
         readers="view", writers="edit",
         table=Columns(
             ("Name", "Type", "Cluster-IP", "External-IP", "Port(s)", "Age", "Selector"),
