@@ -20,7 +20,7 @@ from controlplane.client.kinds import KindInfo, info_of
 from controlplane.client.objects import pod_is_finished, queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.workload_objects import WorkloadObjects
-from controlplane.pb.k8s.core_v1_pb2 import Pod, ResourceQuota
+from controlplane.pb.k8s.core_v1_pb2 import Pod, ResourceQuota, Service
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["ResourceQuotaController"]
@@ -58,10 +58,10 @@ class ResourceQuotaController(Controller):
             self.enqueue(queue_key(new))
 
     def _gone(self, old: Any, new: Any) -> None:
-        """Recount after an object was deleted, or a pod finished or was resized. Other changes keep the usage."""
+        """Recount after an object was deleted, or changed in a way that may lower its usage."""
         if old is None or not self._with_quota[old.metadata.namespace]:
             return
-        if new is not None and not (isinstance(new, Pod) and _usage_differs(old, new)):
+        if new is not None and not _usage_differs(old, new):
             return
         for quota in self._quotas.list():
             if quota.metadata.namespace == old.metadata.namespace:
@@ -101,7 +101,12 @@ class ResourceQuotaController(Controller):
         return None
 
 
-def _usage_differs(old: Pod, new: Pod) -> bool:
+def _usage_differs(old: Any, new: Any) -> bool:
+    """Whether a Service has another type or other ports, or a pod has finished or was resized."""
+    if isinstance(new, Service):
+        return bool(old.spec.type != new.spec.type or old.spec.ports != new.spec.ports)
+    if not isinstance(new, Pod):
+        return False
     if pod_is_finished(new):
         return not pod_is_finished(old)
     if not may_be_resized(new):

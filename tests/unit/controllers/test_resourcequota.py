@@ -11,7 +11,7 @@ import pytest
 
 from controlplane.client.interface import ApiError, InvalidError
 from controlplane.client.kinds import info_of
-from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod, ResourceQuota
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod, ResourceQuota, Service
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from tests.unit.controllers.test_on_real_api import Replica, replica, web
 
@@ -113,6 +113,20 @@ async def test_a_quota_with_a_scope_counts_only_pods_of_it(site: Replica) -> Non
     await site.client.create(pod("burstable", requests={"cpu": "1m"}))
     with pytest.raises(ApiError, match="exceeded quota"):
         await site.client.create(pod())
+
+
+async def test_a_service_returns_its_node_port_when_its_type_changes(site: Replica) -> None:
+    await site.client.apply(quota({"services.nodeports": "1"}))
+    await site.live(0.3)
+    web = Service(metadata=ObjectMeta(name="web", namespace="default"))
+    web.spec.type = "NodePort"
+    web.spec.ports.add(port=80)
+    web = await site.client.create(web)
+    assert await used(site) == {"services.nodeports": "1"}
+    web.spec.type = "ClusterIP"
+    await site.client.update(web)
+    await site.live(0.5)
+    assert await used(site) == {"services.nodeports": "0"}
 
 
 async def test_containers_get_the_defaults_of_their_namespace(site: Replica) -> None:
