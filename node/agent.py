@@ -43,6 +43,7 @@ from node.image_server import ImageServer
 from node.images.peers import PeersOfCluster
 from node.images.store import ImageStore
 from node.layout import Layout
+from node.memory_volumes import can_mount_memory
 from node.node_object import node_object, resources_of, why_not_ready
 from node.persistent_volumes import PersistentVolumes
 from node.pod_certificates import PodCertificates
@@ -133,6 +134,7 @@ class Agent:
             links=ServiceLinks(self._client, clock),
             names=self._names,
             images=self._images,
+            in_memory=self._images or (config.mounts and can_mount_memory()),
         )
         deps = WorkerDeps(
             runtime=self.runtime,

@@ -46,6 +46,7 @@ class ContainerConfigs:
         links: ServiceLinks | None = None,
         names: PodNames | None = None,
         images: bool = False,
+        in_memory: bool = False,
     ) -> None:
         """
         Args:
@@ -53,6 +54,7 @@ class ContainerConfigs:
             api, links: provide the variables of the API and of other Services; None: pods do not get these variables.
             names: creates the files by which pods resolve names; None: pods do not get these files.
             images: all containers use the files and users of their images, not those of this machine.
+            in_memory: volumes with the medium ``Memory`` are in memory. Otherwise they are on the disk.
         """
         self._allocatable = allocatable
         self._api = api
@@ -60,7 +62,7 @@ class ContainerConfigs:
         self._names = names
         self._layout = layout
         self._sources = sources
-        self._volumes = PodVolumes(layout, sources, clock, in_memory=images)
+        self._volumes = PodVolumes(layout, sources, clock, in_memory=in_memory)
         self._images = images
         self._node_name = node_name
         self._host_ip = host_ip

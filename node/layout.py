@@ -13,7 +13,7 @@
         .agent/containers/ID.json       one run of a container: pid, pgid, start time, how it ended
         .logs/NAME/ATTEMPT.log[.N]      output of a run; N counts rotations, 1 is the newest. With a container
                                         runtime, .logs may be a link to the pod's directory in /var/log/pods
-        .words/NAME/ATTEMPT.message     termination message of a run, with a container runtime
+        .words/NAME/ATTEMPT.message     termination message of a run
         .volumes/VOLUME/                its volumes except hostPath; for a claim, a link to the bound volume
         .tmp/                           its /tmp
         .etc/                           its resolv.conf, hosts and hostname

@@ -8,6 +8,7 @@ the pod has ended, because the pod's object may exist for much longer.
 from __future__ import annotations
 
 import os
+import tempfile
 from pathlib import Path
 
 import psutil
@@ -18,7 +19,18 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod, Volume
 from node.layout import Layout
 from node.runtime.mount_helper import mount_memory
 
-__all__ = ["is_in_memory", "make_in_memory", "release_memory"]
+__all__ = ["can_mount_memory", "is_in_memory", "make_in_memory", "release_memory"]
+
+
+def can_mount_memory() -> bool:
+    """Return whether this agent may mount file systems in memory, after a test. This usually needs root."""
+    try:
+        with tempfile.TemporaryDirectory() as directory:
+            mount_memory(directory, 4096)
+            unmount_below(Path(directory))
+    except OSError:
+        return False
+    return True
 
 
 def is_in_memory(volume: Volume) -> bool:

@@ -34,7 +34,7 @@ from types import MappingProxyType
 from typing import Any
 
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.directories import put_link, remove_tree
+from controlplane.base.directories import put_link, remove_tree, unmount_below
 from controlplane.base.process import version
 from controlplane.base.rand import Rand
 from controlplane.pb.k8s.core_v1_pb2 import Container
@@ -61,6 +61,7 @@ from node.runtime.base import (
 )
 from node.runtime.control_groups import ControlGroups
 from node.runtime.execute import ProcessCommand, resize, run_command, sweep
+from node.runtime.last_words import falls_back_to_logs, make_last_words, why_ended
 from node.runtime.mounts import ImageRoot, MountNamespaces, ProcessStart, beside, enter, python_environment
 from node.runtime.pod_networks import PodNetworks, has_own_network
 from node.runtime.procs import ProcessIdentity
@@ -254,6 +255,7 @@ class ProcessRuntime:
         self._runs = {key: run for key, run in self._runs.items() if run.record.pod_uid != uid}
         await self._networks.remove(uid)
         try:
+            unmount_below(self._layout.volumes(uid))  # volumes in memory
             await asyncio.to_thread(remove_tree, self._layout.pod(uid))
         except FileNotFoundError:
             pass  # removed before
@@ -264,7 +266,7 @@ class ProcessRuntime:
         self.check_image(config.image)
         config, volume_images = await self._with_image_volumes(uid, config)
         if self._images is not None and config.image != HOST_IMAGE:
-            return await self._create_of_image(self._images, uid, config, volume_images)
+            return await self._create_of_image(self._images, uid, self._with_last_words(uid, config), volume_images)
         if not config.argv:
             raise CreateError("CreateContainerError", "no command: the image 'host' has none of its own")
         namespaces = await self._found_namespaces()
@@ -301,6 +303,14 @@ class ProcessRuntime:
                 f"workingDir {config.working_dir!r}: no such directory on this host (the process runtime has no image)",
             )
         return self._keep(uid, config, str(cwd), namespaces, volume_images)
+
+    def _with_last_words(self, uid: str, config: ContainerConfig) -> ContainerConfig:
+        """Return the configuration with a mount for the termination message."""
+        try:
+            mount = make_last_words(self._layout.last_words(uid, config.name, config.attempt), config.container)
+        except OSError as error:
+            raise CreateError("CreateContainerError", f"container directory: {error}") from error
+        return dataclasses.replace(config, mounts=[*config.mounts, mount])
 
     async def _with_image_volumes(self, uid: str, config: ContainerConfig) -> tuple[ContainerConfig, list[str]]:
         """Return the configuration with the unpacked images as the sources of image volumes, and their digests."""
@@ -371,6 +381,7 @@ class ProcessRuntime:
             namespaces=namespaces.kind if namespaces is not None else "",
             image_id=image_id,
             volume_images=volume_images,
+            falls_back_to_logs=falls_back_to_logs(config.container),
             created_at_ms=self._clock.wall_ms(),
         )
         run = _Run(record, config, root)
@@ -533,7 +544,7 @@ class ProcessRuntime:
             raise ContainerRuntimeError("RemoveContainerError", f"container {run.record.name} still runs")
         del self._runs[container_id]
         self._layout.record(run.record.pod_uid, container_id).unlink(missing_ok=True)
-        for path in logs.generations(Path(run.record.log_path)):
+        for path in (*logs.generations(Path(run.record.log_path)), self._last_words(run.record)):
             path.unlink(missing_ok=True)
 
     async def wait(self, container_id: str) -> ContainerInfo:
@@ -625,6 +636,9 @@ class ProcessRuntime:
         if not record.pid or record.finished_at_ms:
             raise ContainerRuntimeError("ExecError", f"container {record.name} is not running")
         return record
+
+    def _last_words(self, record: ContainerRecord) -> Path:
+        return self._layout.last_words(record.pod_uid, record.name, record.attempt)
 
     def _save(self, run: _Run) -> None:
         write_json(self._layout.record(run.record.pod_uid, run.record.id), run.record.to_json())
@@ -730,7 +744,10 @@ class ProcessRuntime:
             self._set_ended_unseen(run, "it was started by an earlier agent, so its exit code is not known")
             return
         exit_code, signum = outcome
-        message = f"killed by {signal.Signals(signum).name}" if signum else ""
+        lines = record.falls_back_to_logs and exit_code != 0
+        message = await why_ended(self._last_words(record), Path(record.log_path), lines=lines)
+        if signum and not message:
+            message = f"killed by {signal.Signals(signum).name}"
         self._set_ended(run, exit_code, signum, "Completed" if exit_code == 0 else "Error", message)
 
     async def _helper_ended(self, pid: int, *, ours: bool) -> None:

@@ -44,6 +44,8 @@ class ContainerRecord:
     image_id: str = ""
     #: The digests of the images that the container has as volumes.
     volume_images: Sequence[str] = ()
+    #: Whether the end of the log is the message of a failed run that writes no termination message.
+    falls_back_to_logs: bool = False
     pid: int = 0
     pgid: int = 0
     start_ticks: int = 0

@@ -22,7 +22,7 @@ from controlplane.api.encoding.unstructured import fill, to_values
 from controlplane.api.errors import FieldCause
 from controlplane.api.field_errors import FieldErrors
 from controlplane.api.registry import Kind, built_in, invalid, kind_of, kind_of_manifest
-from controlplane.api.rules.ignored import IGNORED_FIELDS, NEEDS_IMAGES
+from controlplane.api.rules.ignored import IGNORED_FIELDS, NEEDS_IMAGES, PARTLY_SERVED
 from controlplane.api.rules.warnings import warnings_of
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -143,7 +143,10 @@ def fields_from_dict(
 
 
 def _why_ignored(path: str) -> str:
-    if path.rpartition(".")[2] in NEEDS_IMAGES:
+    name = path.rpartition(".")[2]
+    if name in PARTLY_SERVED:
+        return f"acted on only {PARTLY_SERVED[name]}"
+    if name in NEEDS_IMAGES:
         return "acted on only by nodes that run containers of images (--runtime cri)"
     return "kept, but not acted on by this control plane"
 

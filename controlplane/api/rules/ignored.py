@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-__all__ = ["IGNORED_FIELDS", "NEEDS_IMAGES"]
+__all__ = ["IGNORED_FIELDS", "NEEDS_IMAGES", "PARTLY_SERVED"]
 
 _CORE: Final = "k8s.io.api.core.v1."
 
@@ -20,9 +20,15 @@ _CORE: Final = "k8s.io.api.core.v1."
 NEEDS_IMAGES: Final = frozenset(
     {
         "allowPrivilegeEscalation", "capabilities", "medium", "privileged", "procMount",
-        "readOnlyRootFilesystem", "seccompProfile", "sysctls", "terminationMessagePath", "terminationMessagePolicy",
+        "readOnlyRootFilesystem", "seccompProfile", "sysctls", "terminationMessagePath",
     }
 )  # fmt: skip
+
+#: Some of these fields also have an effect on some nodes that run processes. The values say where.
+PARTLY_SERVED: Final = {
+    "medium": "by nodes whose agent runs as root",
+    "terminationMessagePath": "in containers with an image, not with `image: host`",
+}
 
 IGNORED_FIELDS: Final[dict[str, dict[str, Any]]] = {
     f"{_CORE}PodSpec": {
@@ -45,7 +51,6 @@ IGNORED_FIELDS: Final[dict[str, dict[str, Any]]] = {
     },
     f"{_CORE}Container": {
         "terminationMessagePath": "/dev/termination-log",
-        "terminationMessagePolicy": "File",
     },
     f"{_CORE}SecurityContext": {
         "allowPrivilegeEscalation": True,

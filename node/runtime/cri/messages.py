@@ -18,6 +18,7 @@ from node.reconcile import grace_s_of
 from node.resize import ContainerSize
 from node.restart import ephemeral_containers
 from node.runtime.base import ContainerConfig, ContainerRuntimeError, Mount
+from node.runtime.last_words import falls_back_to_logs
 
 __all__ = [
     "GRACE_ANNOTATION",
@@ -126,7 +127,7 @@ def container_config(
         one.mountPath: _PROPAGATION.get(one.mountPropagation, cri.PROPAGATION_PRIVATE) for one in container.volumeMounts
     }
     marks = {
-        LAST_LINES_ANNOTATION: container.terminationMessagePolicy == "FallbackToLogsOnError",
+        LAST_LINES_ANNOTATION: falls_back_to_logs(container),
         TERMINAL_ANNOTATION: config.tty,
     }
     annotations = {name: "true" for name, is_so in marks.items() if is_so}

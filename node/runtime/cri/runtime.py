@@ -18,7 +18,7 @@ import json
 import logging
 import math
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -69,6 +69,7 @@ from node.runtime.cri.messages import (
 from node.runtime.cri.parts import hold, let_go
 from node.runtime.cri.pod_logs import PodLogs
 from node.runtime.cri.streams import StreamedCommand
+from node.runtime.last_words import make_last_words, why_ended
 
 __all__ = ["CriRuntime"]
 
@@ -81,11 +82,6 @@ _RELIST_S: Final = 1.0
 _COLLECT_S: Final = 300.0
 _RETRY_S: Final = 1.0
 _OUTPUT_BYTES_MAX: Final = 4096
-#: Kubernetes' limits for a termination message, and for the log lines that replace a missing message.
-_LAST_WORDS_BYTES_MAX: Final = 4096
-_LAST_LINES_BYTES_MAX: Final = 2048
-_LAST_LINES_MAX: Final = 80
-_LOG_BYTES_MAX: Final = 1 << 20
 #: The exit code of a container if the real one is unknown. Kubernetes uses the same code.
 _UNKNOWN_EXIT_CODE: Final = 137
 #: The parent of the pods' control groups if systemd manages them. Otherwise the runtime's default is used.
@@ -397,11 +393,7 @@ class CriRuntime:
         log_path = self._layout.log(uid, config.name, config.attempt)
         try:
             log_path.parent.mkdir(parents=True, exist_ok=True)
-            last_words = self._layout.last_words(uid, config.name, config.attempt)
-            last_words.parent.mkdir(parents=True, exist_ok=True)
-            last_words.touch()
-            last_words.chmod(0o666)  # containers of any user must be able to write to it
-            place = Mount(container.terminationMessagePath or "/dev/termination-log", last_words, relabel=True)
+            place = make_last_words(self._layout.last_words(uid, config.name, config.attempt), container)
             mounts = hold(self._layout.parts(uid) / config.name, mounts)
             message = container_config(
                 replace(config, mounts=[*mounts, place]),
@@ -712,7 +704,7 @@ class CriRuntime:
             info = _info(answer, self.name)
             if info.state is ContainerState.EXITED:
                 lines_say_why = LAST_LINES_ANNOTATION in answer.status.annotations and info.exit_code != 0
-                why = await _why_ended(self._last_words(info), info.log_path, lines=lines_say_why)
+                why = await why_ended(self._last_words(info), info.log_path, lines=lines_say_why, decode=cri_logs.read)
                 info = replace(info, message=why or info.message)
                 run.ended.set()
             run.info = info
@@ -766,27 +758,6 @@ def _info(answer: cri.ContainerStatusResponse, runtime: str) -> ContainerInfo:
         runtime=runtime,
         log_is_cri=True,
     )
-
-
-async def _why_ended(last_words: Path, log_path: Path, *, lines: bool) -> str:
-    """Return the termination message of a container. If there is none and ``lines`` is true, return the end of its log.
-    The result may be empty."""
-    try:
-        with last_words.open("rb") as file:
-            said = file.read(_LAST_WORDS_BYTES_MAX)
-        if not said and lines:
-            plan = logs.tail(logs.generations(log_path), _LAST_LINES_MAX)
-            said = b"".join([chunk async for chunk in cri_logs.read(_chunks(plan))])[-_LAST_LINES_BYTES_MAX:]
-    except OSError:  # the files of an adopted container may be missing
-        return ""
-    return said.decode(errors="replace")
-
-
-async def _chunks(plan: logs.Reading) -> AsyncIterator[bytes]:
-    for path, offset in plan:
-        with path.open("rb") as file:
-            file.seek(offset)
-            yield file.read(_LOG_BYTES_MAX)
 
 
 def _pid(info: Mapping[str, str]) -> int:

@@ -200,8 +200,8 @@ def test_fields_kept_but_not_acted_on_are_warned_of() -> None:
             {
                 "name": "a",
                 "image": "host",
-                "resizePolicy": [{"resourceName": "cpu", "restartPolicy": "NotRequired"}],
-                "securityContext": {"privileged": True},
+                "terminationMessagePath": "/tmp/why",
+                "securityContext": {"privileged": True, "seLinuxOptions": {"level": "s0"}},
                 "livenessProbe": {"grpc": {"port": 1}},
             }
         ],
@@ -209,7 +209,8 @@ def test_fields_kept_but_not_acted_on_are_warned_of() -> None:
     )
     only = "acted on only by nodes that run containers of images (--runtime cri)"
     assert set(decode(manifest).warnings) == {
-        "spec.containers[0].resizePolicy: kept, but not acted on by this control plane",
+        "spec.containers[0].terminationMessagePath: acted on only in containers with an image, not with `image: host`",
+        "spec.containers[0].securityContext.seLinuxOptions: kept, but not acted on by this control plane",
         f"spec.containers[0].securityContext.privileged: {only}",
     }
 

@@ -258,3 +258,19 @@ async def test_an_image_volume_has_the_files_of_its_image_and_is_read_only(host:
     with pytest.raises(ImageError) as refused:
         await host.run("true", mounts=mounts)
     assert refused.value.image == "missing:1"
+
+
+@pytest.mark.parametrize(
+    ("script", "message"),
+    [
+        ("echo logged; echo said > /dev/termination-log; exit 1", "said\n"),
+        ("echo logged; exit 1", "logged\n"),
+        ("echo logged", ""),
+    ],
+)
+async def test_an_ended_container_has_its_termination_message(host: Host, script: str, message: str) -> None:
+    container = Container(name="main", args=[script], terminationMessagePolicy="FallbackToLogsOnError")
+    await host.runtime.run_pod_sandbox(SandboxConfig(UID, "default", "a", "a", "127.130.1.2"))
+    config = ContainerConfig("main", 0, "own:1", (script,), {}, container=container)
+    info = await host.runtime.start_container(await host.runtime.create_container(UID, config))
+    assert (await host.runtime.wait(info.id)).message == message
