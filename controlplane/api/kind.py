@@ -127,6 +127,8 @@ class Kind:
         to_stored, from_stored: convert objects to and from the stored version, if more than the apiVersion differs.
             ``from_stored`` also fills in defaults that were added after the object was stored.
         conversion: the webhook that converts the objects of a custom kind; see ``stored.conversion``.
+        deprecation: the warning for clients that use this version; empty if it is not deprecated.
+        is_terminating: whether the definition of a custom kind is being deleted. New objects are refused then.
         stored_kind: the typed kind in which objects are stored, such as the core Event for the Event of
             ``events.k8s.io``. ``to_stored`` and ``from_stored`` then convert to and from its message.
         with_status: whether status is a subresource.
@@ -177,6 +179,8 @@ class Kind:
     to_stored: Callable[[Any], Any] | None = None
     from_stored: Callable[[Any], Any] | None = None
     conversion: Conversion | None = None
+    deprecation: str = ""
+    is_terminating: bool = False
     stored_kind: Kind | None = None
     with_status: bool = False
     free_names: bool = False

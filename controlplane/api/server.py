@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
 from typing import Any, Final
 
 from controlplane.api import lifecycle
@@ -213,6 +214,10 @@ class ApiServer:
         return _wrap(kind, (await self._create(origin or self._own_request(), kind, obj, request.options)).obj)
 
     async def _create(self, origin: Request, kind: Kind, obj: Any, options: api_pb2.WriteOptions) -> WriteResult:
+        return await self._writes.create(origin, kind, obj, options, partial(self._complete, kind, options))
+
+    async def _complete(self, kind: Kind, options: api_pb2.WriteOptions, obj: Any) -> None:
+        """Complete a new object from other objects, such as its service account and the default classes."""
         if kind is _PODS and obj.metadata.namespace:
             # With a request id, the random name of the token volume is derived from that id, so that a retry creates an
             # identical pod.
@@ -224,7 +229,6 @@ class ApiServer:
             await self.claim_classes.complete(obj)
         elif kind.qualified == "ingresses.networking.k8s.io":
             await self._ingress_classes.complete(obj)
-        return await self._writes.create(origin, kind, obj, options)
 
     async def _sent(self, wrapped: api_pb2.Object) -> tuple[Kind, Any]:
         kind, obj = self.served_kinds.of_object(wrapped)
@@ -311,6 +315,7 @@ class ApiServer:
             new,
             subresource=request.subresource,
             sent_bytes=len(request.patch),
+            force=request.force,
         )
         origin.warnings.created = created
         return _wrap(kind, outcome.obj)
@@ -351,12 +356,21 @@ class ApiServer:
         verb: str = "apply",
         subresource: str = "",
         sent_bytes: int,
+        force: bool = False,
     ) -> tuple[WriteResult, bool]:
         """Change the stored object, or create it if there is none. The second value tells whether it was created."""
 
         async def modify() -> WriteResult:
             return await self._writes.modify(
-                origin, kind, target, options, change, verb=verb, subresource=subresource, sent_bytes=sent_bytes
+                origin,
+                kind,
+                target,
+                options,
+                change,
+                verb=verb,
+                subresource=subresource,
+                sent_bytes=sent_bytes,
+                force=force,
             )
 
         try:

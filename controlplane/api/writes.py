@@ -25,7 +25,7 @@ from controlplane.api.admission.addresses import AddressPlan, ServiceAddresses
 from controlplane.api.admission.claims import ClaimClasses, grows
 from controlplane.api.admission.pod_security import PodSecurity
 from controlplane.api.admission.quotas import NamespaceLimits
-from controlplane.api.admission.reviews import Admission, Review
+from controlplane.api.admission.reviews import Admission, Complete, Review
 from controlplane.api.admission.runtime_classes import RuntimeClasses
 from controlplane.api.admission.token_secrets import TokenSecrets
 from controlplane.api.errors import (
@@ -37,6 +37,7 @@ from controlplane.api.errors import (
     bad_request,
 )
 from controlplane.api.patches.manifests import keep_owners
+from controlplane.api.patches.other_versions import take_from_other_versions
 from controlplane.api.pod_resize import RESIZE
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request
@@ -144,9 +145,19 @@ class Writes:
         self._clock = clock
         self._rand = rand
 
-    async def create(self, request: Request, kind: Kind, wanted: Any, options: api_pb2.WriteOptions) -> WriteResult:
-        """Create an object. Raises ApiError and its subclasses."""
+    async def create(
+        self, request: Request, kind: Kind, wanted: Any, options: api_pb2.WriteOptions, complete: Complete
+    ) -> WriteResult:
+        """Create an object. Raises ApiError and its subclasses.
+
+        As in Kubernetes, ``complete`` runs first, and again if a policy or webhook changes the object. So an injected
+        container gets the pod's token and the default resources, too.
+        """
         _check_writable(kind)
+        if kind.is_terminating:  # the object could outlive its definition
+            text = f"create not allowed while custom resource definition is terminating: {kind.qualified}"
+            raise ApiError(Code.INVALID_ARGUMENT, text, reason="MethodNotAllowed")
+        await complete(wanted)
         review = await self._admission.review(request, "CREATE", kind, options)
         size = wanted.ByteSize()
         for attempt in range(ATTEMPTS_MAX):
@@ -160,7 +171,9 @@ class Writes:
             meta = obj.metadata
             commit_id = attempt_id(request_id, 0, b"create " + _identity(kind, obj))
             try:
-                obj, home, plan = await self._prepare_new(request, kind, obj, review, serializable=attempt == 0)
+                obj, home, plan = await self._prepare_new(
+                    request, kind, obj, review, complete, serializable=attempt == 0
+                )
                 if options.dry_run:
                     await self._limits.charge(kind, obj)
             except ApiError as error:
@@ -197,7 +210,7 @@ class Writes:
         raise _contended(kind, wanted.metadata.name)
 
     async def _prepare_new(
-        self, request: Request, kind: Kind, obj: Any, review: Review | None, *, serializable: bool
+        self, request: Request, kind: Kind, obj: Any, review: Review | None, complete: Complete, *, serializable: bool
     ) -> tuple[Any, Stored | None, AddressPlan]:
         """Complete and check a new object. Returns the object to store, its namespace, and the addresses that it
         takes."""
@@ -209,7 +222,7 @@ class Writes:
         if kind.qualified == SIGNING_REQUESTS:
             sign(obj, request.caller.user)
         if review is not None:
-            obj = await review.mutated(obj, None)
+            obj = await review.mutated(obj, None, complete)
         if kind is _PODS:  # at this point, because a webhook may have set the class
             await self._runtime_classes.complete(obj)
         elif kind.qualified == _SECRETS:
@@ -239,14 +252,15 @@ class Writes:
         verb: str = "update",
         subresource: str = "",
         sent_bytes: int = 0,
+        force: bool = False,
     ) -> WriteResult:
         """Read an object, change it, and write it. If another write came in between, start again.
 
         ``target`` names the object. If it has a resource version, that must equal the stored one. ``verb`` appears in
         the audit log. With the verbs ``update`` and ``status``, the request's field manager becomes the owner of the
         changed fields. ``subresource`` is the subresource that is changed, such as ``status``; empty for the object
-        itself. ``sent_bytes`` is the size of the patch, if the client sent one. Raises ApiError and its subclasses, and
-        whatever ``change`` raises.
+        itself. ``sent_bytes`` is the size of the patch, if the client sent one. ``force`` is the option of a
+        server-side apply. Raises ApiError and its subclasses, and whatever ``change`` raises.
         """
         _check_writable(kind)
         namespace, name = target.metadata.namespace, target.metadata.name
@@ -282,7 +296,8 @@ class Writes:
                     review,
                     subresource,
                     sent_bytes=sent_bytes or target.ByteSize(),
-                    is_deletion=verb == "delete",
+                    verb=verb,
+                    force=force,
                     fresh=fresh,
                 )
                 if wanted_revision and wanted_revision != stored.mod_revision and not options.request_id:
@@ -353,14 +368,17 @@ class Writes:
         subresource: str,
         *,
         sent_bytes: int,
-        is_deletion: bool,
+        verb: str,
+        force: bool,
         fresh: bool,
     ) -> _Step:
         """Apply a change to a stored object, check the result, and prepare its transaction. ``sent_bytes`` is the size
         of what the client sent. With ``fresh``, other objects are read with a quorum, too."""
         old = stored.message()
         new = await call_cooperatively(len(stored.raw) + sent_bytes, change, old)
-        size = new.ByteSize()
+        size, is_deletion = new.ByteSize(), verb == "delete"
+        if verb == "apply":
+            await take_from_other_versions(self._store.converter, kind, new, old, force=force)
         if review is not None:
             mutated = await review.mutated(None if is_deletion else new, old)
             new = new if is_deletion else mutated

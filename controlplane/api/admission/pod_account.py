@@ -91,12 +91,14 @@ class PodAccounts:
 
 def _mount_token(pod: Pod, rand: Rand, *, tls: bool) -> None:
     volume = _token_volume("".join(_letter(rand) for _ in range(5)), tls=tls)
+    # A pod has the volume already if it is admitted again after a mutation.
+    present = next((one.name for one in pod.spec.volumes if one.name.startswith(TOKEN_VOLUME)), None)
     added = False
     for container in (*pod.spec.initContainers, *pod.spec.containers):
         if all(mount.mountPath != _PLACE for mount in container.volumeMounts):
-            container.volumeMounts.add(name=volume.name, mountPath=_PLACE, readOnly=True)
+            container.volumeMounts.add(name=present or volume.name, mountPath=_PLACE, readOnly=True)
             added = True
-    if added:
+    if added and present is None:
         pod.spec.volumes.append(volume)
 
 

@@ -7,6 +7,8 @@ receives the object in the version that it has named, and its changes are conver
 from __future__ import annotations
 
 import asyncio
+import copy
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from controlplane.api.errors import ApiError
@@ -82,6 +84,12 @@ class ReviewedObject:
             values = await self._converted(values, kind, wanted)
         changed = await self.of(self._converter, self._asked, _decoded(wanted, values, strict=strict))
         return self if changed.values == self.values else changed
+
+    async def completed(self, complete: Callable[[Any], Awaitable[None]]) -> ReviewedObject:
+        """Return the state after a function has changed the message in place, or this state if nothing has changed."""
+        message = copy.deepcopy(self.message)
+        await complete(message)
+        return self if message == self.message else await self.of(self._converter, self._asked, message)
 
     async def _converted(self, values: dict[str, Any], source: Kind, to: Kind) -> dict[str, Any]:
         if to.conversion is not None:

@@ -51,7 +51,7 @@ from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
-__all__ = ["Admission", "Call", "Review", "WebhookError"]
+__all__ = ["Admission", "Call", "Complete", "Review", "WebhookError"]
 
 log = logging.getLogger("quarterdeck.admission")
 
@@ -60,6 +60,9 @@ log = logging.getLogger("quarterdeck.admission")
 CALLS_MAX: Final = 2_000
 CALLS_BYTES_MAX: Final = 64 * MIB
 _NAMESPACES: Final = kind_of_resource("namespaces")
+
+#: Runs the built-in admission steps that complete a new object, in place. Raises ApiError.
+Complete = Callable[[Any], Awaitable[None]]
 
 
 class Admission:
@@ -268,10 +271,11 @@ class Review:
         #: The stored object of the current attempt. Mutating and validating webhooks share its conversions.
         self._old = self._reviewed(None)
 
-    async def mutated(self, new: Any, old: Any) -> Any:
+    async def mutated(self, new: Any, old: Any, complete: Complete | None = None) -> Any:
         """Return the object after all mutating policies and webhooks. Return ``new`` itself if nothing changed.
 
-        ``new`` is None for a delete, and ``old`` is None for a create.
+        ``new`` is None for a delete, and ``old`` is None for a create. If the object has changed, ``complete``
+        runs before policies and webhooks run again.
 
         Raises:
             ApiError: a policy or webhook denies the request.
@@ -292,7 +296,7 @@ class Review:
                 obj = await self._changed(one, asked, obj, before)
                 called += [(one, obj)] if one.webhook.is_called_again else []
         if obj is not first:  # as in Kubernetes, a policy's own change counts, too
-            obj = await policies.apply_again(obj)
+            obj = await policies.apply_again(obj if complete is None else await obj.completed(complete))
         for one, seen in called:
             if seen is not obj and await self._is_for(one, asked, obj, before):
                 obj = await self._changed(one, asked, obj, before)

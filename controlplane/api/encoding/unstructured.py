@@ -131,7 +131,7 @@ def completed_when_read(
 ) -> Callable[[api_pb2.Unstructured], api_pb2.Unstructured]:
     """Return the function ``from_stored`` for the registry entry of a kind.
 
-    It adds defaults that are newer than the object.
+    It adds defaults that are newer than the object, and removes fields that the schema no longer has.
     """
 
     def read(obj: api_pb2.Unstructured) -> api_pb2.Unstructured:

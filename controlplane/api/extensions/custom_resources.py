@@ -160,7 +160,11 @@ def kinds_of(definition: Unstructured) -> tuple[Kind, ...]:
     ]
 
     def kind_of(version: Mapping[str, Any]) -> Kind:
-        return _kind(version, names, group, stored, text, namespaced=spec["scope"] == "Namespaced")
+        kind = _kind(version, names, group, stored, text, namespaced=spec["scope"] == "Namespaced")
+        warning = version.get("deprecationWarning") or f"{kind.api_version} {kind.kind} is deprecated"
+        return dataclasses.replace(
+            kind, is_terminating=is_going, deprecation=warning if version.get("deprecated") else ""
+        )
 
     if at(spec, "conversion", "strategy") != "Webhook":
         return tuple(map(kind_of, served))
@@ -216,7 +220,7 @@ def _kind(
         status_metadata=(),
         stored_version=f"{group}/{stored}",
         versioned_updates=True,
-        from_stored=completed_when_read(default) if b'"default"' in text else None,
+        from_stored=completed_when_read(default),
         forgive=forgive_by_schema(lambda: schema),
         with_status=parts.get("status") is not None,
         scale=_scale(parts.get("scale")),

@@ -8,7 +8,7 @@ both have the same value, they share the field.
 
 Kubernetes computes the same result with trees of paths (structured-merge-diff). There are two differences. When a field
 is removed here, the mappings around it are removed too if they contain no other owned field. And all versions of a kind
-are assumed to have the same fields.
+are assumed to have the same fields; ``other_versions`` finds the conflicts that this misses.
 Source: "Server-Side Apply", in Kubernetes' documentation.
 """
 
@@ -34,7 +34,7 @@ from controlplane.api.patches.managed_fields import (
 )
 from controlplane.base.errors import Code
 
-__all__ = ["FIELDS_MAX", "LAST_APPLIED", "merged", "server_side_apply"]
+__all__ = ["FIELDS_MAX", "LAST_APPLIED", "conflict_error", "merged", "server_side_apply"]
 
 #: The annotation in which ``kubectl apply`` without ``--server-side`` stores the applied manifest.
 LAST_APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
@@ -91,7 +91,7 @@ def server_side_apply(
     if applier.manager == "kubectl":
         conflicts = [(owner, path) for owner, path in conflicts if path not in client_side]
     if conflicts and not force:
-        raise _conflict(conflicts)
+        raise conflict_error(conflicts)
 
     after = [replace(owner, fields=owner.fields - changed - gone) for owner in others]
     # If a configured field is missing in the result, the kind has no such field, and it gets no owner. But an empty
@@ -235,7 +235,8 @@ def _check_unique(config: Values, wanted: Mapping[Path, Any]) -> None:
             )
 
 
-def _conflict(conflicts: Sequence[tuple[FieldManager, Path]]) -> ConflictError:
+def conflict_error(conflicts: Sequence[tuple[FieldManager, Path]]) -> ConflictError:
+    """The error for an apply that changes these fields of other managers."""
     if len(conflicts) == 1:
         ((owner, path),) = conflicts
         text = f"1 conflict: conflict with {owner}: {shown(path)}"

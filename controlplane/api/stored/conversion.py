@@ -168,18 +168,15 @@ def _batches(stored: Sequence[KeyValue]) -> Iterator[tuple[Sequence[KeyValue], i
 
 
 def _objects_to_change(kind: Kind, batch: Sequence[KeyValue]) -> dict[int, Values]:
-    """Decode the values that have another version or lack defaults, and return them by their index. As in Kubernetes,
-    an object gets the defaults of its stored version."""
+    """Decode the values that have another version or that their schema changes, and return them by their index. As in
+    Kubernetes, an object is pruned and gets its defaults in its stored version."""
     found = {}
     for number, kv in enumerate(batch):
         let_others_run()
         source = kind.in_version(storage.version_in(kv.value) or kind.api_version)
-        is_wanted = source.api_version == kind.api_version
-        if is_wanted and source.from_stored is None:
-            continue
         try:
             raw = storage.read(source, kv)
-            if is_wanted and raw == storage.read(kind, kv):
+            if source.api_version == kind.api_version and raw == storage.read(kind, kv):
                 continue
         except UnreadableError:
             continue  # the reader gets the same error, and reports it

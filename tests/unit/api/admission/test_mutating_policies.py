@@ -101,6 +101,17 @@ async def test_list_items_are_merged_by_their_keys_and_get_defaults(cluster: Clu
     assert made.metadata.labels == {"pull": "IfNotPresent"}
 
 
+async def test_an_injected_container_gets_the_token_and_the_default_resources(cluster: Cluster) -> None:
+    limits = {"limits": [{"type": "Container", "max": {"cpu": "1"}}]}
+    await cluster.apply({"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "small"}, "spec": limits})
+    inject = "Object{spec: Object.spec{containers: [Object.spec.containers{name: 'proxy', image: 'proxy:1'}]}}"
+    await bound(cluster, policy(inject, rules=PODS), binding())
+    spec = as_answered(await cluster.create(pod("web")))["spec"]
+    (token,) = spec["volumes"]
+    assert [one["volumeMounts"][0]["name"] for one in spec["containers"]] == [token["name"]] * 2
+    assert [one["resources"]["limits"] for one in spec["containers"]] == [{"cpu": "1"}] * 2
+
+
 async def test_mutations_see_parameters_variables_and_the_request(cluster: Cluster) -> None:
     for name in ("one", "two"):
         await cluster.apply(config_map(name, {"are": "params"}, add=name))

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from controlplane.api.encoding.unstructured import to_values
-from controlplane.api.errors import ApiError, ExpiredError, InvalidError
+from controlplane.api.errors import ApiError, ConflictError, ExpiredError, InvalidError
 from controlplane.api.extensions.admission_match import webhook_of
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.extensions.webhook_client import WebhookEndpoint, WebhookError
@@ -243,6 +243,18 @@ async def test_every_write_is_stored_in_the_storage_version(things: Things) -> N
     assert (stored["status"], stored["metadata"]["generation"]) == ({"stateV1": "up"}, 4)
 
 
+async def test_server_side_apply_finds_conflicts_with_managers_of_another_version(things: Things) -> None:
+    await things.apply_server_side(thing("b", hostPort="h:1"), "old")
+    shared = await things.apply_server_side(thing("b", port="1"), "new")
+    assert {one["manager"] for one in shared["metadata"]["managedFields"]} == {"old", "new"}
+    with pytest.raises(ConflictError, match=r'conflict with "old": \.spec\.hostPort'):
+        await things.apply_server_side(thing("b", port="2"), "new")
+    forced = await things.apply_server_side(thing("b", port="2"), "new", force=True)
+    assert [one["manager"] for one in forced["metadata"]["managedFields"]] == ["new"]
+    with pytest.raises(ConflictError, match=r'conflict with "new": \.spec\.port'):
+        await things.apply_server_side(thing("b", hostPort="h:1"), "old")
+
+
 async def test_the_answer_to_a_write_lacks_what_the_storage_version_cannot_hold(things: Things) -> None:
     await things.define(definition(v2={"extra": TEXT}))
     answer = await things.cluster.patch(V2, "a", {"spec": {"port": "2", "extra": "lost"}})
@@ -406,6 +418,22 @@ async def test_the_unconverted_kind_cannot_be_used_to_skip_validation(things: Th
 async def test_an_invalid_conversion_is_refused(things: Things, said: Json, told: str) -> None:
     with pytest.raises(InvalidError, match=told):
         await things.define(definition(conversion=said))
+
+
+@pytest.mark.parametrize("strategy", [{"strategy": "Webhook", "webhook": WEBHOOK}, {"strategy": "None"}])
+async def test_a_field_that_the_schema_no_longer_has_is_not_read(things: Things, strategy: Json) -> None:
+    await things.define(definition(v1={"old": TEXT}, conversion=strategy))
+    await things.cluster.patch(V1, "a", {"spec": {"old": "x"}})
+    await things.define(definition(conversion=strategy))
+    assert (await things.read(V1))["spec"] == {"hostPort": "h:1"}
+
+
+async def test_no_object_is_created_while_its_definition_is_deleted(things: Things) -> None:
+    deleted = await things.cluster.delete(DEFINITIONS, f"things.{GROUP}", namespace="")
+    things.cluster.api.served_kinds.set_custom(kinds_of(deleted))
+    with pytest.raises(ApiError, match="custom resource definition is terminating"):
+        await things.cluster.apply(thing("b", hostPort="h:1"))
+    await things.cluster.delete(V1, "a")
 
 
 async def test_the_port_of_a_service_defaults_to_443(things: Things) -> None:
