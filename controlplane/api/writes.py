@@ -394,7 +394,8 @@ class Writes:
         claim_grows = not gone and grows(kind, new, old)
         if claim_grows:
             await self._claim_classes.check_growth(new)
-        if claim_grows or subresource == RESIZE:
+        # The type and the ports of a Service count in quotas, and an update can change them.
+        if claim_grows or subresource == RESIZE or (kind.qualified == "services" and not gone):
             await self._limits.check(kind, new)
             charge = await self._limits.charge(kind, new, old)
             plan.compare.update(charge.compare)
