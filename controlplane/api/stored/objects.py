@@ -57,8 +57,8 @@ log = logging.getLogger("quarterdeck.api")
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """An object as it was read. ``read_revision`` is the revision of the store at that time. ``value`` is the value in the
-    store, which can have another version than ``raw``."""
+    """An object as it was read. ``read_revision`` is the revision of the store at that time. ``value`` is the value in
+    the store, which can have another version than ``raw``."""
 
     kind: Kind
     key: bytes
