@@ -10,7 +10,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Iterable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -20,7 +20,7 @@ from multidict import CIMultiDict
 
 from controlplane.api.access.front_proxy import FrontProxy, FrontProxyCertificate, identity_headers
 from controlplane.api.destinations import Destinations, unavailable
-from controlplane.api.errors import ApiError, bad_request
+from controlplane.api.errors import ApiError, NotFoundError, bad_request
 from controlplane.api.extension_servers import ExtensionServer
 from controlplane.api.rules.users import UserInfo
 from controlplane.api.server import ApiServer
@@ -60,12 +60,13 @@ class _Registration:
     """An extension server, and what this replica has learned about it.
 
     Attributes:
-        resources: see ExtensionApi.
+        resources, has_schema: see ExtensionApi.
         was_read: set when the first attempt to read the resources has ended.
     """
 
     server: ExtensionServer
     resources: bytes | None = None
+    has_schema: bool = False
     was_read: asyncio.Event = field(default_factory=asyncio.Event)
     reading: asyncio.Task[None] | None = None
 
@@ -123,8 +124,7 @@ class Aggregator:
         if not {".", ".."}.isdisjoint(request.path.split("/")):  # the server may resolve them to another object
             raise bad_request("the path must not contain '.' or '..' as a segment")
         if not server.is_available:
-            name = f"{server.version}.{server.group}"
-            raise unavailable(f"service unavailable: see the reason with `kubectl describe apiservice {name}`")
+            raise _not_available(server)
         with self._relay.slot(server.host):
             body = await bodies.read(request) if request.body_exists else None
             traced.begin_step("extension")
@@ -168,13 +168,12 @@ class Aggregator:
     # -- requests of the replica --------------------------------------------------------------------------------------
 
     async def read(self, server: ExtensionServer, path: str = "") -> bytes:
-        """Read a JSON document as the control plane. ``path`` follows the group and version; without it, the document
-        lists the server's resources.
+        """Read a JSON document as the control plane. The default is the list of the server's resources.
 
         Raises:
             ApiError: the server cannot be reached, fails, is too slow, or its answer is too large.
         """
-        path = f"/apis/{server.api_version}{path}"
+        path = path or f"/apis/{server.api_version}"
         headers = CIMultiDict([("Accept", "application/json"), *identity_headers(_AGGREGATOR)])
         body = bytearray()
         try:
@@ -186,12 +185,26 @@ class Aggregator:
         except TimeoutError as error:
             raise unavailable(f"no answer to {path} within {_OWN_ANSWER_S:g} s") from error
         if not 200 <= answer.status < 300:
-            raise unavailable(f"bad status from {path}: {answer.status}")
+            raise unavailable(f"bad status from {path}: {answer.status} {body[:300].decode(errors='replace').strip()}")
         return bytes(body)
+
+    async def read_path(self, path: str) -> bytes:
+        """Like :meth:`read`, but find the server by a path such as ``/apis/GROUP/VERSION/things``.
+
+        Raises:
+            NotFoundError: no extension server serves this group and version.
+        """
+        group, version, _ = path.removeprefix("/apis/").split("/", 2)
+        server = self.find(f"{group}/{version}")
+        if server is None:
+            raise NotFoundError(Code.NOT_FOUND, f"no extension server serves {group}/{version}", reason="NotFound")
+        if not server.is_available:
+            raise _not_available(server)
+        return await self.read(server, path)
 
     def apis(self) -> list[ExtensionApi]:
         """The APIs of all extension servers, as far as they are known now."""
-        return [ExtensionApi(one.server, one.resources) for one in self._registered.values()]
+        return [ExtensionApi(one.server, one.resources, one.has_schema) for one in self._registered.values()]
 
     async def wait_for_new_servers(self) -> None:
         """Wait briefly for the resources of servers that have just become available. Clients ask for them as soon as
@@ -218,7 +231,15 @@ class Aggregator:
                     _log.warning("event=discovery_failed api=%s reason=%r", server.api_version, error.message)
                 registration.resources = None
             registration.was_read.set()
+            if registration.resources is not None and not registration.has_schema:
+                with suppress(ApiError):  # the schema is optional
+                    registration.has_schema = bool(await self.read(server, f"/openapi/v3/apis/{server.api_version}"))
             await self._clock.sleep(_RETRY_S if registration.resources is None else _REFRESH_S)
+
+
+def _not_available(server: ExtensionServer) -> ApiError:
+    name = f"{server.version}.{server.group}"
+    return unavailable(f"service unavailable: see the reason with `kubectl describe apiservice {name}`")
 
 
 def _new_context(ca_bundle: str, is_insecure: bool, certificate: FrontProxyCertificate) -> ssl.SSLContext:

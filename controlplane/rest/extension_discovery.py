@@ -13,7 +13,7 @@ from controlplane.api.encoding.documents import DocumentError, load_json
 from controlplane.api.extension_servers import ExtensionServer
 from controlplane.base.cooperative import let_others_run
 
-__all__ = ["ExtensionApi", "by_priority", "resources_text"]
+__all__ = ["ExtensionApi", "by_priority", "resources_text", "with_schemas"]
 
 _VERSION: Final = re.compile(r"v([0-9]{1,9})(?:(alpha|beta)([0-9]{1,9}))?")
 _MATURITY: Final = {"": 0, "beta": 1, "alpha": 2}
@@ -22,16 +22,28 @@ _MATURITY: Final = {"": 0, "beta": 1, "alpha": 2}
 @dataclass(frozen=True, slots=True)
 class ExtensionApi:
     """The API of an extension server. ``resources`` is the result of :func:`resources_text`, or None if the server does
-    not answer."""
+    not answer. ``has_schema`` tells whether the server has an OpenAPI v3 document."""
 
     server: ExtensionServer
     resources: bytes | None
+    has_schema: bool
 
     def entry(self) -> bytes:
         """The JSON of this version in aggregated discovery. Clients report a stale version as failed."""
         freshness = b"Stale" if self.resources is None else b"Current"
         version = json.dumps(self.server.version).encode()
         return b'{"version":%b,"freshness":"%b","resources":%b}' % (version, freshness, self.resources or b"[]")
+
+
+def with_schemas(index: Mapping[str, Any], apis: Iterable[ExtensionApi]) -> dict[str, Any]:
+    """Add the documents of extension servers to the answer to ``/openapi/v3``."""
+    paths = dict(index["paths"])
+    for api in apis:
+        path = f"apis/{api.server.api_version}"
+        paths.pop(path, None)
+        if api.has_schema:
+            paths[path] = {"serverRelativeURL": f"/openapi/v3/{path}"}
+    return {**index, "paths": paths}
 
 
 def by_priority(apis: Iterable[ExtensionApi]) -> list[ExtensionApi]:

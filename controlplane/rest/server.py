@@ -58,7 +58,7 @@ from controlplane.rest.aggregator import Aggregator
 from controlplane.rest.audit import AuditRecorder
 from controlplane.rest.deletion import deletion, eviction, sent_options
 from controlplane.rest.exec import ExecClients
-from controlplane.rest.extension_discovery import ExtensionApi
+from controlplane.rest.extension_discovery import ExtensionApi, with_schemas
 from controlplane.rest.forward import PortForwards
 from controlplane.rest.messages import MessageStream, is_websocket
 from controlplane.rest.negotiation import FORM, WHOLE, ResponseForm, form_of
@@ -249,7 +249,7 @@ class KubernetesApi:
         parts = [part for part in request.path.split("/") if part]
         top, parts = parts[0], parts[1:]
         if top == "openapi":
-            return await _openapi(self.kinds, "/".join(parts), request.headers.get("Accept", ""))
+            return await self._openapi(request, "/".join(parts))
         length = 1 if top == "api" else 2
         if not parts:
             return await self._groups(request, core=top == "api")
@@ -308,6 +308,23 @@ class KubernetesApi:
         content_type = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
         body = discovery.aggregated(self.kinds, self._extensions(), core=core)
         return web.Response(body=body, headers={"Content-Type": content_type, "Vary": "Accept"})
+
+    async def _openapi(self, request: web.Request, path: str) -> web.StreamResponse:
+        """Answer ``/openapi/PATH``."""
+        if path == "v2":
+            # Use the first of the two formats that the client names.
+            protobuf = "protobuf" in request.headers.get("Accept", "").partition("json")[0]
+            body = await call_cooperatively(MIB, openapi.v2_document, self.kinds, protobuf=protobuf)
+            content_type = openapi.V2_CONTENT_TYPE if protobuf else WHOLE.content_type
+            return web.Response(body=body, headers={"Content-Type": content_type})
+        if path == "v3":
+            return json_response(with_schemas(openapi.index(self.kinds), self._extensions()))
+        if not path.startswith("v3/"):
+            return _no_such_path()
+        if self._aggregator is not None and (server := self._aggregator.find(path.removeprefix("v3/apis/"))):
+            return await self._aggregator.forward(request, server)
+        text = await call_cooperatively(MIB, openapi.document_text, self.kinds, path.removeprefix("v3/"))
+        return _no_such_path() if text is None else _typed(text)
 
     async def _group(self, request: web.Request, name: str) -> web.Response:
         """Answer ``/apis/GROUP``."""
@@ -736,16 +753,3 @@ def _gone(target: RequestTarget, obj: Any) -> dict[str, Any]:
 
 def _no_such_path() -> web.Response:
     return web.Response(status=404, text="404 page not found\n")
-
-
-async def _openapi(kinds: ServedKinds, path: str, accept: str) -> web.Response:
-    if path == "v2":
-        protobuf = "protobuf" in accept.partition("json")[0]  # the first of the two formats that the client names
-        body = await call_cooperatively(MIB, openapi.v2_document, kinds, protobuf=protobuf)
-        return web.Response(body=body, headers={"Content-Type": openapi.V2_CONTENT_TYPE}) if protobuf else _typed(body)
-    if path == "v3":
-        return json_response(openapi.index(kinds))
-    if not path.startswith("v3/"):
-        return _no_such_path()
-    text = await call_cooperatively(MIB, openapi.document_text, kinds, path.removeprefix("v3/"))
-    return _no_such_path() if text is None else _typed(text)

@@ -15,7 +15,7 @@ import pytest
 from aiohttp import web
 
 from controlplane.api.access.front_proxy import FrontProxy
-from controlplane.api.errors import ApiError
+from controlplane.api.errors import ApiError, NotFoundError
 from controlplane.api.extension_servers import ExtensionServer
 from controlplane.rest import aggregator
 from controlplane.rest.extension_discovery import resources_text
@@ -151,7 +151,7 @@ async def test_a_server_that_hangs_harms_nothing_else(front: Front, monkeypatch:
     monkeypatch.setattr(aggregator, "_OWN_ANSWER_S", 0.01)
     assert (await front.ask(TIDES))[0] == 504
     with pytest.raises(ApiError, match="no answer"):
-        await front.aggregator.read(server, "/tides")
+        await front.aggregator.read(server, TIDES)
     assert (await versions_of(front, "apps"))[0]["freshness"] == "Current"
 
 
@@ -165,6 +165,31 @@ async def test_both_forms_of_discovery_show_the_api_until_it_is_removed(front: F
     assert await front.ask(API) == (200, {"resources": RESOURCES})
     front.aggregator.set_servers([])
     assert [(await front.ask(path))[0] for path in (API, f"/apis/{SERVER.group}")] == [404, 404]
+
+
+async def test_the_schema_is_listed_once_the_server_has_one(front: Front) -> None:
+    path, asked, has_schema = f"/openapi/v3{API}", asyncio.Event(), False
+
+    async def schema(_request: web.BaseRequest) -> web.StreamResponse:
+        asked.set()
+        return web.json_response({"openapi": "3.0.0"}, status=200 if has_schema else 404)
+
+    await extend(front, schema)
+    await asked.wait()
+    assert API[1:] not in (await front.ask("/openapi/v3"))[1]["paths"]
+    has_schema = True
+    while not (listed := (await front.ask("/openapi/v3"))[1]["paths"].get(API[1:])):
+        front.cluster.clock.advance(30)
+    assert listed == {"serverRelativeURL": path}
+    assert await front.ask(path) == (200, {"openapi": "3.0.0"})
+
+
+async def test_the_control_plane_reads_by_path(front: Front) -> None:
+    await extend(front, echo)
+    seen = json.loads(await front.aggregator.read_path(f"{TIDES}?a=b"))
+    assert (seen["path"], dict(seen["headers"])["X-Remote-User"]) == (f"{TIDES}?a=b", "system:kube-aggregator")
+    with pytest.raises(NotFoundError):
+        await front.aggregator.read_path("/apis/other.example.com/v1/things")
 
 
 async def test_versions_are_ordered_by_priority_and_maturity(front: Front) -> None:
