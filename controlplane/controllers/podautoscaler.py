@@ -1,12 +1,13 @@
-"""The HorizontalPodAutoscaler controller. Every 15 s it adapts the number of replicas to the resource usage of their
-pods; ``podautoscaler_decide`` makes the decisions.
+"""The HorizontalPodAutoscaler controller. Every 15 s it adapts the number of replicas to their metrics;
+``podautoscaler_decide`` makes the decisions.
 
-It scales by the CPU time and memory that agents measure. It remembers its recent changes and recommendations only for
-one term, so a new leader does not scale down in its first five minutes.
+It scales by the CPU time and memory that agents measure, and by the metrics of extension servers. It remembers its
+recent changes and recommendations only for one term, so a new leader does not scale down in its first five minutes.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final
@@ -21,6 +22,7 @@ from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_LABEL, label_key
 from controlplane.controllers.ownership import selector_of
 from controlplane.controllers.podautoscaler_decide import Condition, PodUsage, ScaleHistory, decide
+from controlplane.controllers.podautoscaler_metrics import ExtensionMetrics, ReadExtension
 from controlplane.controllers.workload_objects import WorkloadObjects
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet, StatefulSet
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
@@ -46,9 +48,12 @@ _TARGETS: Final[dict[tuple[str, str], Any]] = {
 
 class PodAutoscaler(Controller):
     name = "podautoscaler"
+    workers = 5  # a metrics server that hangs occupies a worker for seconds
 
-    def __init__(self, env: Environment, usage: Usage) -> None:
+    def __init__(self, env: Environment, usage: Usage, read_extension: ReadExtension) -> None:
         super().__init__(env)
+        self._metrics = ExtensionMetrics(read_extension, env.kinds)
+        self._measuring = asyncio.Lock()
         self._autoscalers = WorkloadObjects(env, HorizontalPodAutoscaler, default_pod_autoscaler)
         self._pods = env.caches.of(Pod)
         self._usage = usage
@@ -100,9 +105,11 @@ class PodAutoscaler(Controller):
     async def _scale(self, autoscaler: HorizontalPodAutoscaler, kind: Any, target: Any) -> None:
         now_s = self.env.clock.wall_ms() / 1000
         current = target.spec.replicas if target.spec.HasField("replicas") else 1
-        await self._measure()
+        async with self._measuring:
+            await self._measure()
+        readings = await self._metrics.of(autoscaler, selector_of(target))
         history = self._history[autoscaler.metadata.uid]
-        made = decide(autoscaler, current, self._pods_of(target), self._use, history, now_s)
+        made = decide(autoscaler, current, self._pods_of(target), self._use, history, now_s, readings)
         able = Condition("AbleToScale", True, "ReadyForNewScale", "recommended size matches current size")
         if made.replicas != current:
             await self._set_replicas(kind, target, made.replicas)

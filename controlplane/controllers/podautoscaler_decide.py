@@ -25,7 +25,7 @@ from controlplane.pb.k8s.autoscaling_v2_pb2 import (
 )
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
-__all__ = ["Condition", "PodUsage", "ScaleDecision", "ScaleHistory", "decide"]
+__all__ = ["Condition", "MetricReading", "PodUsage", "ScaleDecision", "ScaleHistory", "decide"]
 
 #: Deviations from the target up to this fraction are ignored.
 _TOLERANCE: Final = 0.1
@@ -59,6 +59,15 @@ class PodUsage:
     containers: Mapping[str, Mapping[str, int]]
     at_s: float
     window_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class MetricReading:
+    """The values of a metric from an extension server, by object name, in billionths of the unit. If there are none,
+    ``problem`` says why."""
+
+    values: Mapping[str, int]
+    problem: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +125,7 @@ def decide(
     use: Mapping[tuple[str, str], PodUsage],
     history: ScaleHistory,
     now_s: float,
+    readings: Mapping[int, MetricReading] | None = None,
 ) -> ScaleDecision:
     """Decide the number of replicas.
 
@@ -123,6 +133,7 @@ def decide(
         current: the replicas in the spec of the target.
         pods: the pods that the target selects.
         use: the resource usage of pods, by namespace and name.
+        readings: the metrics of the types Pods, Object and External, by their index in ``spec.metrics``.
     """
     spec = autoscaler.spec
     least = spec.minReplicas if spec.HasField("minReplicas") else 1
@@ -135,7 +146,7 @@ def decide(
         return ScaleDecision(spec.maxReplicas, "Current number of replicas above Spec.MaxReplicas")
     if current < least:
         return ScaleDecision(least, "Current number of replicas below Spec.MinReplicas")
-    made = _by_metrics(spec.metrics, current, pods, use, now_s, _Tolerance.of(spec.behavior))
+    made = _by_metrics(spec.metrics, current, pods, use, readings or {}, now_s, _Tolerance.of(spec.behavior))
     if made.conditions[0].status:
         _limit(made, autoscaler, current, least, history, now_s)
     return made
@@ -146,14 +157,18 @@ def _by_metrics(
     current: int,
     pods: Sequence[Pod],
     use: Mapping[tuple[str, str], PodUsage],
+    readings: Mapping[int, MetricReading],
     now_s: float,
     tolerance: _Tolerance,
 ) -> ScaleDecision:
     proposals: list[_Proposal] = []
     failures: list[_UnmeasuredError] = []
-    for metric in metrics:
+    for number, metric in enumerate(metrics):
         try:
-            proposals.append(_propose(metric, current, pods, use, now_s, tolerance))
+            if number in readings:
+                proposals.append(_propose_by_reading(metric, readings[number], current, pods, now_s, tolerance))
+            else:
+                proposals.append(_propose(metric, current, pods, use, now_s, tolerance))
         except _UnmeasuredError as failure:
             failures.append(failure)
     best = max(proposals, key=lambda one: one.replicas, default=None)
@@ -193,10 +208,7 @@ def _propose(
             status.containerResource.name, status.containerResource.container = resource, container
             measured = status.containerResource.current
         case other:
-            raise _UnmeasuredError(
-                f"FailedGet{other}Metric",
-                f"metrics of type {other} are not supported; use Resource or ContainerResource",
-            )
+            raise _UnmeasuredError(f"FailedGet{other}Metric", f"the metric of type {other} was not read")
     if resource not in ("cpu", "memory"):
         raise _UnmeasuredError(reason, f"the resource {resource} is not measured; use cpu or memory")
     groups = _Groups.of(pods, use, resource, container, now_s)
@@ -205,6 +217,59 @@ def _propose(
     replicas = _wanted(groups, current, _ratio(target, groups, container, resource, measured, reason), tolerance)
     kind = "utilization (percentage of request)" if target.HasField("averageUtilization") else ""
     return _Proposal(replicas, f"{resource} {'container ' if container else ''}resource {kind}".rstrip(), status)
+
+
+def _propose_by_reading(
+    metric: MetricSpec, reading: MetricReading, current: int, pods: Sequence[Pod], now_s: float, tolerance: _Tolerance
+) -> _Proposal:
+    reason, member = f"FailedGet{metric.type}Metric", metric.type.lower()
+    if not reading.values:
+        raise _UnmeasuredError(reason, reading.problem)
+    status = MetricStatus(type=metric.type)
+    source, shown = getattr(metric, member), getattr(status, member)
+    shown.metric.CopyFrom(source.metric)
+    if metric.type == "Object":
+        shown.describedObject.CopyFrom(source.describedObject)
+    if metric.type == "Pods":
+        use = {
+            (pod.metadata.namespace, pod.metadata.name): PodUsage({"": {"": reading.values[pod.metadata.name]}}, 0, 0)
+            for pod in pods
+            if pod.metadata.name in reading.values
+        }
+        groups = _Groups.of(pods, use, "", "", now_s)
+        if not groups.known:
+            raise _UnmeasuredError(reason, "did not receive metrics for targeted pods (pods might be unready)")
+        replicas = _wanted(groups, current, _ratio(source.target, groups, "", "", shown.current, reason), tolerance)
+    else:
+        total = sum(reading.values.values())
+        replicas = _wanted_for_total(total, source.target, shown.current, current, pods, tolerance, reason)
+    return _Proposal(replicas, f"{member} metric {source.metric.name}", status)
+
+
+def _wanted_for_total(
+    total: int,
+    target: MetricTarget,
+    measured: MetricValueStatus,
+    current: int,
+    pods: Sequence[Pod],
+    tolerance: _Tolerance,
+    reason: str,
+) -> int:
+    """The number of replicas for a value that all pods share, such as the length of a queue. This also fills in the
+    ``measured`` part of the status."""
+    is_average = target.type == "AverageValue"
+    wanted = to_nano((target.averageValue if is_average else target.value).string or "0")
+    if wanted <= 0:
+        raise _UnmeasuredError(reason, "the metric's target is neither a value nor an average value above 0")
+    if is_average:
+        running = max(current, 1)
+        measured.averageValue.string = _quantity(total // running, "")
+        return current if tolerance.covers(total / (wanted * running)) else -(-total // wanted)
+    measured.value.string = _quantity(total, "")
+    if not pods:
+        raise _UnmeasuredError(reason, "no pods returned by selector while calculating replica count")
+    ready = sum(pod.status.phase == "Running" and pod_is_ready(pod) for pod in pods)
+    return current if tolerance.covers(total / wanted) else -(-total * ready // wanted)
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,7 +361,7 @@ def _request(pod: Pod, container: str, resource: str, reason: str) -> int:
 
 
 def _quantity(nano: int, resource: str) -> str:
-    return canonical(f"{-(-nano // 10**6)}m" if resource == "cpu" else str(nano // 10**9))
+    return canonical(str(nano // 10**9) if resource == "memory" else f"{-(-nano // 10**6)}m")
 
 
 class _Tolerance(NamedTuple):
@@ -361,8 +426,8 @@ def _limit(
     wanted, most = made.replicas, autoscaler.spec.maxReplicas
     history.forget(now_s)
     history.recommended.append((now_s, wanted))
-    lowest = min((n for at, n in history.recommended if at >= now_s - up.stabilizationWindowSeconds), default=wanted)
-    highest = max((n for at, n in history.recommended if at >= now_s - down.stabilizationWindowSeconds), default=wanted)
+    lowest = min((n for at, n in history.recommended if at > now_s - up.stabilizationWindowSeconds), default=wanted)
+    highest = max((n for at, n in history.recommended if at > now_s - down.stabilizationWindowSeconds), default=wanted)
     steady = min(max(current, lowest), highest)
     if steady != wanted:
         direction, compared, chosen = ("Up", "lower", "lowest") if wanted > current else ("Down", "higher", "highest")

@@ -13,6 +13,7 @@ import gc
 import logging
 import mmap
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from prometheus_client import REGISTRY
@@ -26,7 +27,7 @@ from controlplane.client.events import EventRecorder
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
 from controlplane.client.socket_client import SocketCalls
-from controlplane.manager.remote import RemoteAgents, RemoteKinds
+from controlplane.manager.remote import RemoteAgents, RemoteKinds, read_extension
 from controlplane.manager.workers import Workers
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 
@@ -135,6 +136,7 @@ class Manager:
             kinds,
             events=events,
             usage=self._calls.usage,
+            read_extension=partial(read_extension, self._calls),
             agents=RemoteAgents(self._calls),
             cluster_id=lambda: self._order.cluster_id,
             authorities=lambda: self._order.authorities,

@@ -1,5 +1,5 @@
 """Requests of a manager to its replica that the resource API does not have: the served kinds, and calls to node
-agents."""
+agents and extension API servers."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from google.protobuf import message_factory
+from google.protobuf.wrappers_pb2 import BytesValue, StringValue
 
 from controlplane.base.clock import Clock
 from controlplane.client.interface import ApiError
@@ -19,13 +20,20 @@ from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 
-__all__ = ["RemoteAgents", "RemoteKinds"]
+__all__ = ["RemoteAgents", "RemoteKinds", "read_extension"]
 
 log = logging.getLogger("quarterdeck.manager")
 
 _TYPED: Final = {(info.api_version, info.kind): info for info in KINDS}
 _AGENT: Final = node_pb2.DESCRIPTOR.services_by_name["Agent"]
 _RETRY_S: Final = 1.0
+
+
+async def read_extension(calls: SocketCalls, path: str) -> bytes:
+    """Read a document of an extension API server through the replica, because the replica has the certificate that
+    these servers trust. Raises ApiError."""
+    answer: BytesValue = await calls.call("ReadExtension", StringValue(value=path), BytesValue)
+    return answer.value
 
 
 class RemoteAgents:

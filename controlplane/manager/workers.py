@@ -23,6 +23,7 @@ from controlplane.cloud.provider import load_provider
 from controlplane.controllers.bundle import all_controllers
 from controlplane.controllers.manager import ControllerManager
 from controlplane.controllers.podautoscaler import PodAutoscaler, Usage
+from controlplane.controllers.podautoscaler_metrics import ReadExtension
 from controlplane.controllers.root_certificates import RootCertificates
 from controlplane.controllers.state_metrics import ObjectMetrics
 from controlplane.controllers.volumes import NodeCalls, VolumeController
@@ -41,6 +42,7 @@ class Workers:
         client, caches, events: the API, the shared informers (the caller runs them) and the event recorder.
         kinds: all kinds that the cluster has.
         usage: returns the processor time and memory that pods use.
+        read_extension: reads metrics from extension API servers.
         agents: sends calls to node agents, which create the directories of volumes.
         cluster_id: returns the id by which node agents know this cluster.
         authorities: returns the API's certificate authorities as PEM. Empty without TLS.
@@ -63,6 +65,7 @@ class Workers:
         *,
         events: EventSink,
         usage: Usage,
+        read_extension: ReadExtension,
         agents: NodeCalls,
         cluster_id: Callable[[], str],
         authorities: Callable[[], bytes],
@@ -78,7 +81,7 @@ class Workers:
         factories = (
             *all_controllers(),
             lambda env: RootCertificates(env, authorities),
-            lambda env: PodAutoscaler(env, usage),
+            lambda env: PodAutoscaler(env, usage, read_extension),
             lambda env: VolumeController(env, agents, cluster_id),
         )
         self._client = client

@@ -348,10 +348,10 @@ class App:
             later.ObservabilityServer, routes, kubernetes.versions, body_bytes_max=later.gateway.BODY_BYTES_MAX
         )
         if self._alone:
-            self._start_manager(later)
+            self._start_manager(later, forwarding)
             indexes = later.add_leader_indexes
         else:
-            self._start_workers()
+            self._start_workers(forwarding)
             indexes = _no_indexes
         self._controllers = controllers = later.leader_controllers(
             self.client,
@@ -375,7 +375,7 @@ class App:
         if self._alone:
             self._garbage.keep()
 
-    def _start_manager(self, later: ModuleType) -> None:
+    def _start_manager(self, later: ModuleType, forwarding: Forwarding) -> None:
         """Start a separate process that runs controllers, scheduler and cloud provider while it is appointed."""
         config = self._config
         if config.cloud_provider:
@@ -396,6 +396,7 @@ class App:
             self._nodes,
             cluster_id=lambda: self.sessions.cluster_id,
             authorities=self._authorities,
+            read_extension=forwarding.aggregator.read_path,
             clock=self._clock,
         )
         appointer: Appointer = later.Appointer(
@@ -417,7 +418,7 @@ class App:
         # The leader's manager starts at once. The other managers wait until the cluster serves.
         self._spawn(manager.run(delay_s=_MANAGER_DELAY_S), "manager")
 
-    def _start_workers(self) -> None:
+    def _start_workers(self, forwarding: Forwarding) -> None:
         """Run controllers, scheduler and cloud provider in this process while the replica leads."""
         from controlplane.manager.workers import Workers
 
@@ -427,6 +428,7 @@ class App:
             self.kinds,
             events=self.recorder,
             usage=self.api.running.usage,
+            read_extension=forwarding.aggregator.read_path,
             agents=self._nodes,
             cluster_id=lambda: self.sessions.cluster_id,
             authorities=self._authorities,

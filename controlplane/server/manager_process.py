@@ -23,6 +23,7 @@ from typing import Any, Final
 import psutil
 from google.protobuf import message_factory
 from google.protobuf.message import Message
+from google.protobuf.wrappers_pb2 import BytesValue, StringValue
 from prometheus_client import Counter, Gauge
 
 from controlplane.api.nodes.running import AgentCalls
@@ -75,6 +76,7 @@ class ManagerProcess:
         agents: sends calls to node agents.
         cluster_id: returns the id by which node agents know this cluster.
         authorities: returns the API's certificate authorities, as PEM.
+        read_extension: returns the document at a path of an extension API server.
     """
 
     def __init__(
@@ -86,8 +88,10 @@ class ManagerProcess:
         *,
         cluster_id: Callable[[], str],
         authorities: Callable[[], bytes],
+        read_extension: Callable[[str], Awaitable[bytes]],
         clock: Clock,
     ) -> None:
+        self._read_extension = read_extension
         self._options = options
         self._api = api
         self._kinds = kinds
@@ -240,6 +244,7 @@ class ManagerProcess:
             **resource_methods(self._api),
             "Kinds": _method(api_pb2.KindsRequest, self._serve_kinds),
             "AskAgent": _method(manager_pb2.AgentCall, self._ask_agent),
+            "ReadExtension": _method(StringValue, self._serve_extension),
             "Report": _method(manager_pb2.ManagerReport, self._report),
         }
 
@@ -251,6 +256,9 @@ class ManagerProcess:
                 for k in found
             ]
         )
+
+    async def _serve_extension(self, path: StringValue) -> BytesValue:
+        return BytesValue(value=await self._read_extension(path.value))
 
     async def _ask_agent(self, call: manager_pb2.AgentCall) -> Message:
         node: Node = (await self._api.stored(api_pb2.GetRequest(resource="nodes", name=call.node))).message()

@@ -66,6 +66,7 @@ class Site:
             self.api.running,
             cluster_id=lambda: "c1",
             authorities=lambda: b"",
+            read_extension=lambda _path: asyncio.sleep(0, b""),
             clock=self.clock,
         )
         self.appointments = 0

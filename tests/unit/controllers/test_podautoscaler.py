@@ -10,7 +10,8 @@ import pytest
 
 from controlplane.api.encoding.unstructured import to_values
 from controlplane.api.registry import built_in
-from controlplane.client.interface import InvalidError
+from controlplane.base.errors import Code
+from controlplane.client.interface import InvalidError, NotFoundError
 from controlplane.client.kinds import info_of
 from controlplane.controllers.podautoscaler import PodAutoscaler
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
@@ -35,7 +36,9 @@ class Scaled(Replica):
     """A replica with an autoscaler. Every pod uses ``millicores`` and requests 100."""
 
     def __init__(self, cluster: Cluster) -> None:
-        super().__init__(cluster, [lambda env: PodAutoscaler(env, self.usage)])
+        super().__init__(cluster, [lambda env: PodAutoscaler(env, self.usage, self.read_extension)])
+        #: The documents of extension servers, by path.
+        self.documents: dict[str, Any] = {}
         self.millicores = 80
         self.questions = 0
 
@@ -48,6 +51,11 @@ class Scaled(Replica):
                 namespace=meta.namespace, pod=meta.name, container="web", cpu_nanocores=self.millicores * 10**6
             )
         return api_pb2.UsageResponse(nodes=[node])
+
+    async def read_extension(self, path: str) -> bytes:
+        if path not in self.documents:
+            raise NotFoundError(Code.NOT_FOUND, path)
+        return json.dumps(self.documents[path]).encode()
 
     async def pass_time(self, seconds: float) -> None:
         for _ in range(round(seconds)):
@@ -146,3 +154,61 @@ async def test_kubectl_before_1_33_makes_the_same_object(site: Scaled) -> None:
     assert await site.row() == ["Deployment/web", "cpu: <unknown>/70%", "2", 9, 0]
     with pytest.raises(InvalidError, match=r"spec\.maxReplicas"):
         await site.client.apply({**MANIFEST, "apiVersion": "autoscaling/v1", "spec": spec | {"minReplicas": 10}})
+
+
+EXTERNAL = "/apis/external.metrics.k8s.io/v1beta1/namespaces/default"
+CUSTOM = "/apis/custom.metrics.k8s.io/v1beta2/namespaces/default"
+QUEUE = {"name": "queue", "selector": {"matchLabels": {"a": "b"}}}
+AVERAGE, TOTAL = {"type": "AverageValue", "averageValue": "10"}, {"type": "Value", "value": "10"}
+INGRESS = {"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "name": "front"}
+
+
+async def scale_by(site: Scaled, kind: str, source: dict[str, Any], path: str, items: Any = None) -> None:
+    """Let an autoscaler decide once for two pods. By default, the metric has the value 15 for each pod."""
+    deployment = web("default")
+    deployment.spec.replicas = 2
+    await site.client.create(deployment)
+    await site.live(0.5)
+    pods = (await site.client.list(Pod)).items
+    of_pods = [{"describedObject": {"name": pod.metadata.name}, "value": "15000m"} for pod in pods]
+    site.documents[path] = {"items": of_pods if items is None else items}
+    metrics = [{"type": kind, kind.lower(): source}]
+    await site.client.apply({**MANIFEST, "spec": {**MANIFEST["spec"], "metrics": metrics}})
+    await site.live(0.2)
+
+
+@pytest.mark.parametrize(
+    ("kind", "source", "path", "replicas", "shown"),
+    [
+        ("External", {"target": AVERAGE}, f"{EXTERNAL}/queue?labelSelector=a%3Db", 3, "15/10 (avg)"),
+        ("External", {"target": TOTAL}, f"{EXTERNAL}/queue?labelSelector=a%3Db", 6, "30/10"),
+        ("External", {"target": {**TOTAL, "value": "29"}}, f"{EXTERNAL}/queue?labelSelector=a%3Db", 2, "30/29"),
+        ("Pods", {"target": AVERAGE}, f"{CUSTOM}/pods/*/queue?labelSelector=app%3Dweb&metricLabelSelector=a%3Db", 3,
+         "15/10"),
+        ("Object", {"target": AVERAGE, "describedObject": INGRESS},
+         f"{CUSTOM}/ingresses.networking.k8s.io/front/queue?metricLabelSelector=a%3Db", 3, "15/10 (avg)"),
+        ("Object", {"target": TOTAL, "describedObject": {"apiVersion": "v1", "kind": "Namespace", "name": "other"}},
+         f"{CUSTOM.replace('beta2', 'beta1')}/metrics/queue?metricLabelSelector=a%3Db", 6, "30/10"),
+    ],
+)  # fmt: skip
+async def test_metrics_of_extension_servers_scale_a_deployment(
+    site: Scaled, kind: str, source: dict[str, Any], path: str, replicas: int, shown: str
+) -> None:
+    await scale_by(site, kind, {"metric": QUEUE, **source}, path)
+    assert (await site.replicas(), (await site.row())[1]) == (replicas, shown)
+
+
+@pytest.mark.parametrize(
+    ("name", "items", "why"),
+    [
+        ("other", None, "no APIService serves external.metrics.k8s.io"),
+        ("../other/queue", None, "is not a valid name"),
+        ("queue", [], "no metrics returned"),
+        ("queue", [{"value": "many"}], "not a list of metric values"),
+    ],
+)
+async def test_a_metric_that_cannot_be_read_changes_nothing(site: Scaled, name: str, items: Any, why: str) -> None:
+    await scale_by(site, "External", {"metric": {"name": name}, "target": AVERAGE}, f"{EXTERNAL}/queue", items)
+    active = next(one for one in (await site.status())["conditions"] if one["type"] == "ScalingActive")
+    assert (await site.replicas(), active["reason"]) == (2, "FailedGetExternalMetric")
+    assert why in active["message"]

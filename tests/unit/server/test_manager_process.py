@@ -61,6 +61,7 @@ class Site:
             cluster.api.running,
             cluster_id=lambda: "c1",
             authorities=lambda: b"",
+            read_extension=lambda _path: asyncio.sleep(0, b""),
             clock=self.clock,
         )
         self.running: asyncio.Task[None] | None = None
