@@ -28,6 +28,11 @@ _ENVIRONMENT: Final = (
     "VIRTUAL_ENV",
     "SSL_CERT_FILE",
     "DOCKER_CONFIG",
+    # Docker's credential helpers find the user's keyring by these variables.
+    "DBUS_SESSION_BUS_ADDRESS",
+    "XDG_RUNTIME_DIR",
+    "GNUPGHOME",
+    *(spelled for name in ("HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY") for spelled in (name, name.lower())),
     "QD_REGISTRIES",
     "PYTHONPATH",
     "QUARTERDECK_CONTROLLERS",

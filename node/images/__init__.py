@@ -5,6 +5,7 @@
 | find an image by its name, and unpack it once for all pods | ``store``, ``unpack`` |
 | read the archives of ``docker save``, ``podman save``, ``buildah`` and ``skopeo`` | ``archive`` |
 | pull images according to the pull policies of the pods | ``registry_images``, ``attempts``, ``credentials`` |
+| use the Docker credentials and the HTTP proxies of the agent's user | ``docker_config``, ``proxies`` |
 | download and store images | ``pull``, ``pulled`` |
 | connect to the sources of images | ``registries`` (settings), ``registry`` (client), ``peers`` (other nodes) |
 | give a container the program, user and environment of its image | ``container`` |

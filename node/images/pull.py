@@ -23,7 +23,7 @@ import aiohttp
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
-from node.images import registries
+from node.images import docker_config, registries
 from node.images.archive import DIGEST, ArchiveError, DiskRoom, get, platform_here
 from node.images.attempts import NotPulledError
 from node.images.credentials import auth_of, credentials_for_repository
@@ -44,6 +44,8 @@ _PAUSE_S: Final = 1.0
 _WRITE_BYTES: Final = 1 << 20
 _LAYERS_MAX: Final = 500
 _CONFIG_BYTES_MAX: Final = 4 << 20
+#: Refusals that a login may change. Registries hide private images, and allow fewer pulls without a login.
+_LOGIN_MAY_HELP: Final = (401, 403, 404, 429)
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -118,7 +120,6 @@ class Puller:
         assert separator, "a full name has a tag or a digest"
         try:
             endpoints = await self._endpoints(host)
-            secrets = [*secrets, await self._run(registries.docker_config)]
             whys = [] if endpoints else [f"no registry is asked for {name}"]
             answered: set[tuple[str, str]] = set()
             is_reachable = not endpoints
@@ -174,24 +175,41 @@ class Puller:
         reference: str,
         secrets: Sequence[bytes],
     ) -> int:
-        """Pull from one endpoint, with the first credentials that it accepts."""
+        """Pull from one endpoint, with the first credentials that it accepts.
+
+        A credential helper is asked last. It may be missing, slow or locked, and public images do not need it.
+        """
+
+        async def pull_with(auth: cri.AuthConfig | None) -> int:
+            registry = Registry(http, endpoint, path, auth, self._clock)
+            digest = reference if ":" in reference else await registry.digest(reference)
+            if (size := self._images.size_of(name, digest)) is not None:
+                return size
+            return await self._copy(registry, name, digest if DIGEST.fullmatch(digest) else reference)
+
+        config = await self._run(docker_config.read)
+        secrets = [*secrets, docker_config.stored_credentials(config)]
         host = HUB if endpoint.url.host == HUB_HOST else endpoint.url.authority
         found = [*credentials_for_repository(f"{host}/{path}", secrets), auth_of(endpoint.auth)]
         credentials: list[cri.AuthConfig | None] = [one for one in found if one is not None and one.ByteSize()]
         refused: RegistryError | None = None
         for auth in credentials or [None]:
-            registry = Registry(http, endpoint, path, auth, self._clock)
             try:
-                digest = reference if ":" in reference else await registry.digest(reference)
-                if (size := self._images.size_of(name, digest)) is not None:
-                    return size
-                return await self._copy(registry, name, digest if DIGEST.fullmatch(digest) else reference)
+                return await pull_with(auth)
             except RegistryError as error:
-                if not error.is_denied:
-                    raise
                 refused = error
+                if not error.is_denied:
+                    break
         assert refused is not None
-        raise refused
+        if refused.status not in _LOGIN_MAY_HELP:
+            raise refused
+        try:
+            auth = await self._run(docker_config.ask_helper, config, host)
+        except docker_config.CredentialHelperError as error:
+            raise RegistryError(f"{refused}; {error}", refused.status) from error
+        if auth is None:
+            raise refused
+        return await pull_with(auth)
 
     async def _copy(self, source: ImageSource, name: str, reference: str) -> int:
         """Download the missing blobs of an image, and store the image under its name. Return its size in bytes."""

@@ -17,7 +17,6 @@ The file is read at each pull. So it can be created or changed without a restart
 from __future__ import annotations
 
 import ipaddress
-import json
 import os
 import ssl
 from collections.abc import Mapping, Sequence
@@ -32,7 +31,7 @@ from controlplane.base.errors import ConfigError
 from node.images.archive import get
 from node.images.names import HUB
 
-__all__ = ["DEFAULT_FILE", "HUB_HOST", "VARIABLE", "Endpoint", "Registries", "docker_config", "load"]
+__all__ = ["DEFAULT_FILE", "HUB_HOST", "VARIABLE", "Endpoint", "Registries", "is_loopback", "load"]
 
 #: The default file with the settings.
 DEFAULT_FILE: Final = Path("/etc/quarterdeck/registries.yaml")
@@ -121,10 +120,10 @@ def _own_urls(host: str) -> list[URL]:
         urls = [URL(f"https://{host}")]
     except ValueError as error:
         raise ConfigError(f"{host} is not the address of a registry: {error}") from error
-    return [*urls, URL(f"http://{host}")] if _is_loopback(urls[0].host or "") else urls
+    return [*urls, URL(f"http://{host}")] if is_loopback(urls[0].host or "") else urls
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback(host: str) -> bool:
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -198,15 +197,3 @@ def _is_url(text: object) -> bool:
         return url.scheme in ("http", "https") and bool(url.host) and not url.query_string and url.user is None
     except ValueError:
         return False
-
-
-def docker_config() -> bytes:
-    """Return the Docker configuration of the agent's user, which may contain credentials. Empty if there is none."""
-    folder = Path(os.environ.get("DOCKER_CONFIG") or Path(os.environ.get("HOME", "/"), ".docker"))
-    try:
-        with open(folder / "config.json", "rb") as file:
-            text = file.read(_BYTES_MAX)
-        # Without `auths`, other settings in the file would be read as names of registries, as in `.dockercfg`.
-        return text if "auths" in json.loads(text) else b""
-    except (OSError, ValueError, TypeError):
-        return b""

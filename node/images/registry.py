@@ -26,6 +26,7 @@ from controlplane.base.errors import QuarterdeckError
 from controlplane.base.text import printable
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images.archive import get
+from node.images.proxies import use_proxy
 from node.images.registries import Endpoint
 
 __all__ = [
@@ -115,7 +116,9 @@ def new_session() -> aiohttp.ClientSession:
     """
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=_CONNECT_S, sock_read=_SILENT_S)
     headers = {"User-Agent": "quarterdeck", "Accept-Encoding": "identity"}
-    return aiohttp.ClientSession(timeout=timeout, headers=headers, auto_decompress=False, requote_redirect_url=False)
+    return aiohttp.ClientSession(
+        timeout=timeout, headers=headers, auto_decompress=False, requote_redirect_url=False, middlewares=(use_proxy,)
+    )
 
 
 class Registry:

@@ -19,9 +19,10 @@ import pytest
 from aiohttp import web
 
 from controlplane.base.clock import SystemClock
+from controlplane.pb.cri.v1.runtime_pb2 import AuthConfig
 from controlplane.pb.k8s.core_v1_pb2 import Container
 from controlplane.pb.quarterdeck.v1.node_pb2 import ImageChunk, ImageRequest
-from node.images import archive, store
+from node.images import archive, docker_config, store
 from node.images.archive import ArchivedImage, platform_here
 from node.images.peers import PeerImage
 from node.images.pulled import PartialBlob, PulledImages
@@ -212,6 +213,105 @@ async def test_credentials_may_be_in_the_settings_or_the_docker_configuration(
     auth = {"username": "me", "password": "secret"}
     node.configure({}, {registry.address: {"auth": auth}})
     assert (await node.ensure(f"{registry.address}/web:2")).root.is_dir()
+
+
+def a_credential_helper(node: Node, monkeypatch: pytest.MonkeyPatch, config: Mapping[str, Any], script: str) -> Path:
+    """Install a Docker configuration and the program ``docker-credential-own``. Return the file with its requests."""
+    (node.folder / "config.json").write_text(json.dumps(config))
+    program, asked = node.folder / "docker-credential-own", node.folder / "asked"
+    program.write_text(f"#!/bin/sh\necho $1 $(cat) >>{asked}\n{script}\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("DOCKER_CONFIG", str(node.folder))
+    monkeypatch.setenv("PATH", str(node.folder), prepend=os.pathsep)
+    return asked
+
+
+@pytest.mark.parametrize("key", ["credsStore", "credHelpers"])
+async def test_a_credential_helper_is_asked_only_for_an_image_that_needs_a_login(
+    node: Node, registry: FakeRegistry, monkeypatch: pytest.MonkeyPatch, key: str
+) -> None:
+    config = {"auths": {registry.address: {}}, "credsStore": "other"}
+    config[key] = "own" if key == "credsStore" else {registry.address: "own"}
+    asked = a_credential_helper(node, monkeypatch, config, """echo '{"Username": "me", "Secret": "secret"}'""")
+    registry.push("public:1")
+    await node.ensure(f"{registry.address}/public:1")
+    assert not asked.exists()
+    registry.login = "me:secret"
+    registry.push("private:1")
+    assert (await node.ensure(f"{registry.address}/private:1")).root.is_dir()
+    assert asked.read_text() == f"get {registry.address}\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "script", "ending"),
+    [
+        (
+            "absent",
+            "",
+            "; cannot run docker-credential-absent, which Docker's config.json names: No such file or directory",
+        ),
+        ("own", "echo the keyring is locked; exit 1", "; docker-credential-own has failed: the keyring is locked"),
+        ("own", "echo secret", "; docker-credential-own: its answer is not JSON"),
+        ("own", "echo credentials not found in native keychain; exit 1", ""),
+    ],
+)
+async def test_a_failed_credential_helper_is_part_of_the_reason(
+    node: Node, registry: FakeRegistry, monkeypatch: pytest.MonkeyPatch, name: str, script: str, ending: str
+) -> None:
+    a_credential_helper(node, monkeypatch, {"credsStore": name}, script)
+    registry.login = "me:secret"
+    why = (await refused(node, f"{registry.address}/web:1"))[1]
+    assert why.endswith(f"incorrect username or password{ending}")
+
+
+def test_a_credential_helper_knows_docker_hub_by_its_url_and_may_return_a_token(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = {"credsStore": "own"}
+    asked = a_credential_helper(node, monkeypatch, config, """echo '{"Username": "<token>", "Secret": "refresh"}'""")
+    assert docker_config.ask_helper(config, "docker.io") == AuthConfig(identity_token="refresh")
+    assert asked.read_text() == "get https://index.docker.io/v1/\n"
+
+
+def test_a_credential_helper_has_a_time_limit(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    config = {"credsStore": "own"}
+    a_credential_helper(node, monkeypatch, config, "exec sleep 300")
+    monkeypatch.setattr(docker_config, "_HELPER_S", 0.01)
+    with pytest.raises(docker_config.CredentialHelperError, match="no answer within"):
+        docker_config.ask_helper(config, "docker.io")
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_a_registry_is_asked_through_the_proxy_of_the_environment(
+    node: Node, monkeypatch: pytest.MonkeyPatch, scheme: str
+) -> None:
+    heads = []
+
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        heads.append((await reader.readuntil(b"\r\n\r\n")).decode())
+        writer.write(b"HTTP/1.1 407 Unknown User\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+        writer.close()
+
+    node.configure({"docker.io": {"endpoint": [f"{scheme}://registry.test"], "fallback": False}})
+    async with await asyncio.start_server(refuse, "127.0.0.1", 0) as proxy:
+        monkeypatch.setenv(f"{scheme.upper()}_PROXY", f"http://me:secret@127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
+        monkeypatch.setenv("NO_PROXY", "other.test")
+        why = (await refused(node, "nginx"))[1]
+    wanted = {"http": "HEAD http://registry.test/v2/library/nginx/", "https": "CONNECT registry.test:443 "}
+    assert heads[0].startswith(wanted[scheme])
+    assert f"Proxy-Authorization: Basic {base64.b64encode(b'me:secret').decode()}\r\n" in heads[0]
+    assert "Unknown User" in why
+    assert "secret" not in why
+
+
+async def test_layers_are_downloaded_in_parallel(node: Node, registry: FakeRegistry) -> None:
+    layers = [layer(**{name: bytes(5_000)}) for name in ("one", "two", "three")]
+    registry.push("web:1", Made(layers))
+    registry.hold_at = 4_000
+    pulling = asyncio.ensure_future(node.ensure(f"{registry.address}/web:1"))
+    await eventually(lambda: {f"GET /v2/web/blobs/{digest(one)}" for one in layers} <= {*registry.asked})
+    registry.go_on.set()
+    assert len(os.listdir((await pulling).root)) == len(layers)
 
 
 async def test_a_name_without_a_registry_is_had_from_a_mirror_of_the_hub(node: Node, registry: FakeRegistry) -> None:
@@ -680,6 +780,31 @@ async def test_no_layer_is_removed_while_an_image_is_pulled(
     assert not (node.folder / "pulled/blobs/sha256" / digest(unused.layers[0])[7:]).exists()
     registry.go_on.set()
     assert (await asking).root.joinpath("other").read_text() == "first"
+
+
+async def test_no_layer_is_removed_while_an_image_is_unpacked(
+    node: Node, registry: FakeRegistry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begun, go_on, unpack = threading.Event(), threading.Event(), store.unpack
+
+    def slowly(*args: Any) -> bytes:
+        begun.set()
+        go_on.wait()
+        return unpack(*args)
+
+    monkeypatch.setattr(store, "unpack", slowly)
+    registry.push("web:1")
+    asking = asyncio.create_task(node.ensure(f"{registry.address}/web:1"))
+    try:
+        await eventually(begun.is_set)
+        with monkeypatch.context() as full:
+            full.setattr(store.shutil, "disk_usage", a_disk(90))
+            for _ in range(2):  # the first round only notices the image
+                await node.store.collect(())
+                node.clock.skipped_s += 200
+    finally:
+        go_on.set()
+    assert (await asking).root.joinpath("file").read_text() == "of the image\n"
 
 
 def test_the_removal_of_garbage_leaves_what_is_being_written(tmp_path: Path) -> None:

@@ -1,0 +1,84 @@
+"""Reads the Docker configuration of the agent's user, and asks the credential helpers that it names."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from pathlib import Path
+from typing import Any, Final
+
+from controlplane.base.errors import QuarterdeckError
+from controlplane.base.text import printable
+from controlplane.pb.cri.v1 import runtime_pb2 as cri
+from node.images.archive import get
+from node.images.credentials import auth_of
+from node.images.names import HUB
+
+__all__ = ["CredentialHelperError", "ask_helper", "read", "stored_credentials"]
+
+_BYTES_MAX: Final = 1 << 20
+#: The name under which ``docker login`` stores the credentials for Docker Hub.
+_HUB_SERVER: Final = "https://index.docker.io/v1/"
+#: The time limit of a helper, which may wait for a password of its user.
+_HELPER_S: Final = 20.0
+_NOT_FOUND: Final = "credentials not found"
+#: The user name by which a helper says that the secret is an identity token.
+_TOKEN: Final = "<token>"  # noqa: S105 - no password
+_REASON_MAX: Final = 200
+
+
+class CredentialHelperError(QuarterdeckError):
+    """A credential helper has failed."""
+
+
+def read() -> Any:
+    """Return the content of ``~/.docker/config.json``. None if the file is missing or invalid."""
+    folder = Path(os.environ.get("DOCKER_CONFIG") or Path(os.environ.get("HOME", "/"), ".docker"))
+    try:
+        with open(folder / "config.json", "rb") as file:
+            return json.loads(file.read(_BYTES_MAX))
+    except (OSError, ValueError, RecursionError):
+        return None
+
+
+def stored_credentials(config: Any) -> bytes:
+    """Return the credentials in the configuration itself, in the format of a pull secret."""
+    return json.dumps({"auths": get(config, "auths", dict)}).encode()
+
+
+def ask_helper(config: Any, host: str) -> cri.AuthConfig | None:
+    """Return the credentials for a registry from the program in ``credHelpers`` or ``credsStore``. None if there is no
+    such program, or if it has no credentials. The function blocks, so call it in a thread.
+
+    Raises:
+        CredentialHelperError: the program is missing, fails, or does not answer.
+    """
+    server = _HUB_SERVER if host == HUB else host
+    helpers = get(config, "credHelpers", dict)
+    name = get(helpers, server, str) or get(helpers, host, str) or get(config, "credsStore", str)
+    if not name:
+        return None
+    program = f"docker-credential-{name}"
+    try:
+        done = subprocess.run(
+            [program, "get"], input=server.encode(), capture_output=True, timeout=_HELPER_S, check=False
+        )
+    except subprocess.TimeoutExpired:
+        raise CredentialHelperError(f"{program}: no answer within {_HELPER_S:g} s") from None
+    except (OSError, ValueError) as error:
+        why = error.strerror if isinstance(error, OSError) else error  # a NUL character causes a ValueError
+        raise CredentialHelperError(f"cannot run {program}, which Docker's config.json names: {why}") from error
+    if done.returncode != 0:
+        said = (done.stdout or done.stderr).decode(errors="replace").strip()
+        if _NOT_FOUND in said:
+            return None
+        raise CredentialHelperError(f"{program} has failed: {printable(said[:_REASON_MAX])}")
+    try:
+        answer = json.loads(done.stdout)
+    except (ValueError, RecursionError):
+        raise CredentialHelperError(f"{program}: its answer is not JSON") from None
+    user, secret = get(answer, "Username", str), get(answer, "Secret", str)
+    if not secret:
+        return None
+    return auth_of({"identitytoken": secret} if user == _TOKEN else {"username": user, "password": secret})
