@@ -22,6 +22,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.low_ports import on_host
 from node import dns_message as dns
 from node.cluster_names import DOMAIN, TTL_S, ClusterNames, zone
 
@@ -76,7 +77,7 @@ class DnsServer:
         self._names = names
         self._synced = synced
         self._upstreams = upstreams
-        self._place = (address, port)
+        self._place = on_host(address, port)
         self._udp: socket.socket | None = None
         self._tcp: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.low_ports import on_host
 from controlplane.pb.quarterdeck.v1.api_pb2 import ForwardInput, ForwardOutput, ForwardStart
 from node.pods import NodePods
 
@@ -63,7 +64,7 @@ async def _carry(
 ) -> None:
     try:
         async with asyncio.timeout(_CONNECT_S):
-            reader, writer = await asyncio.open_connection(ip, port)
+            reader, writer = await asyncio.open_connection(*on_host(ip, port))
     except OSError as error:  # a TimeoutError is an OSError
         why = os.strerror(error.errno) if error.errno else f"no answer within {_CONNECT_S:g} s"
         raise StatusError(Code.FAILED_PRECONDITION, f"cannot connect to {ip}:{port}: {why}") from error

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from controlplane.base.clock import Clock
+from controlplane.base.low_ports import on_host
 from controlplane.pb.k8s.core_v1_pb2 import ContainerPort, Pod, PodStatus
 from node.proxy.balancer import Balancer
 from node.proxy.tcp import TcpFrontend
@@ -141,7 +142,7 @@ def _is_bound(kind: socket.SocketKind, ip: str, port: int) -> bool:
         # Without this option, closed connections that linger would look like a program.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, kind is socket.SOCK_STREAM)
         try:
-            probe.bind((ip, port))
+            probe.bind(on_host(ip, port))
         except OSError as error:
             return error.errno == errno.EADDRINUSE
     return False

@@ -16,6 +16,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from controlplane.base import subordinate_ids
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.directories import remove_tree
 from controlplane.base.errors import Code, StatusError
@@ -57,8 +58,8 @@ class PersistentVolumes:
         try:
             path = self._path(handle)
             path.mkdir()
-            # As in an emptyDir, containers of any user can write. Without root, all containers run as the agent's user.
-            path.chmod(0o777 if os.geteuid() == 0 else 0o700)
+            # As in an emptyDir, containers of any user can write, unless all of them run as the agent's user.
+            path.chmod(0o777 if os.geteuid() == 0 or subordinate_ids.find().as_root else 0o700)
         except FileExistsError:
             return
         except OSError as error:

@@ -22,10 +22,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.low_ports import on_host
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from node.cluster_names import DOMAIN
+from node.dns_server import PORT
 from node.layout import Layout
 from node.runtime.base import Mount
+from node.runtime.pod_networks import network_record
 
 __all__ = ["PodNames", "Resolver", "host_resolver", "hostname_of", "hosts_file", "lookups", "resolver_of"]
 
@@ -241,8 +244,10 @@ class PodNames:
 
     def _reached(self, pod: Pod) -> str:
         """Return the address of the node's DNS server if the pod can connect to it. A pod with its own network cannot
-        use the host's loopback addresses."""
+        use the host's loopback addresses in a container runtime."""
         agent = self._agent()
+        if not self._on_usual_port() and not network_record(self._layout, pod.metadata.uid).exists():
+            return ""  # only the networks of pods lead to the moved port
         if not self._own_network or pod.spec.hostNetwork or not agent.startswith("127."):
             return agent
         if not self._warned:
@@ -254,8 +259,13 @@ class PodNames:
             )
         return ""
 
+    def _on_usual_port(self) -> str:
+        """Return the address of the node's DNS server if it has port 53 on the host, and otherwise an empty text."""
+        agent = self._agent()
+        return agent if on_host(agent, PORT) == (agent, PORT) else ""
+
     def _host_files(self, pod: Pod, ip: str) -> Iterator[tuple[str, str]]:
-        resolver = resolver_of(pod, host_resolver(self._etc / "resolv.conf"), self._agent())
+        resolver = resolver_of(pod, host_resolver(self._etc / "resolv.conf"), self._on_usual_port())
         if resolver is not None:
             yield "resolv.conf", resolver.text()
             before = _read(self._etc / "nsswitch.conf")

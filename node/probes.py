@@ -23,8 +23,10 @@ from urllib.parse import urljoin, urlsplit
 import aiohttp
 import grpc
 from grpc_health.v1 import health_pb2
+from yarl import URL
 
 from controlplane.base.clock import Clock
+from controlplane.base.low_ports import on_host
 from controlplane.pb.k8s.core_v1_pb2 import Container, HTTPGetAction, Probe
 from controlplane.pb.k8s.intstr_pb2 import IntOrString
 from node.runtime.base import ContainerRuntimeError, Runtime
@@ -198,7 +200,8 @@ class RealProber:
                 result = await self._runtime.exec_sync(target.container_id, argv, timeout_s)
                 return ProbeResult(result.exit_code == 0, result.output.strip() or f"exit code {result.exit_code}")
             if handler.HasField("grpc"):
-                return await _ask_health(f"{target.ip}:{handler.grpc.port}", handler.grpc.service, timeout_s)
+                host, port = on_host(target.ip, handler.grpc.port)
+                return await _ask_health(f"{host}:{port}", handler.grpc.service, timeout_s)
         except (ValueError, ContainerRuntimeError) as error:
             return ProbeResult(ok=False, message=str(error))
         return ProbeResult(
@@ -224,7 +227,9 @@ class RealProber:
         try:
             async with asyncio.timeout(timeout_s):
                 for _ in range(_REDIRECTS_MAX + 1):
-                    async with self._http.get(at, headers=headers, allow_redirects=False, ssl=False) as response:
+                    async with self._http.get(
+                        _moved(at), headers=headers, allow_redirects=False, ssl=False
+                    ) as response:
                         await response.content.read(_BODY_BYTES_MAX)
                         location = response.headers.get("Location", "") if 300 <= response.status < 400 else ""
                         at = urljoin(at, location)
@@ -237,6 +242,13 @@ class RealProber:
             return ProbeResult(ok=False, message=f'Get "{url}": no answer within {timeout_s:g} s')
         except (aiohttp.ClientError, OSError) as error:
             return ProbeResult(ok=False, message=f'Get "{url}": {_no_answer(error)}')
+
+
+def _moved(url: str) -> str | URL:
+    """Return the URL with the port at which the host serves it. Raises ValueError: the URL is invalid."""
+    parsed = URL(url)
+    _, port = on_host(parsed.host or "", parsed.port or 0)
+    return url if port == (parsed.port or 0) else parsed.with_port(port)
 
 
 async def _ask_health(address: str, service: str, timeout_s: float) -> ProbeResult:
@@ -267,7 +279,7 @@ async def _connect(host: str, port: int, timeout_s: float) -> ProbeResult:
             found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
             for *_, address in found:
                 try:
-                    _, writer = await asyncio.open_connection(str(address[0]), port)
+                    _, writer = await asyncio.open_connection(*on_host(str(address[0]), port))
                 except OSError as error:
                     refused = refused or error
                 else:

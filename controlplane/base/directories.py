@@ -13,9 +13,12 @@ import os
 import re
 import shutil
 import stat
+import subprocess
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path, PurePath
+
+from controlplane.base import subordinate_ids
 
 __all__ = ["disk_bytes", "files_below", "make_directory", "put_link", "remove_tree", "unmount_below"]
 
@@ -108,6 +111,10 @@ def remove_tree(directory: Path) -> None:
         if not os.path.lexists(directory):
             raise
         remove_tree(directory)  # another process is also removing files in it
+    except PermissionError:
+        if not subordinate_ids.find().as_root:
+            raise
+        _remove_as_root(directory)
     except (RecursionError, OSError) as error:
         if isinstance(error, OSError) and error.errno != errno.EMFILE:
             raise
@@ -125,6 +132,14 @@ def _remove_usual(directory: Path) -> None:
                 if not os.path.islink(inner):
                     os.chmod(inner, 0o700)
         shutil.rmtree(directory)
+
+
+def _remove_as_root(directory: Path) -> None:
+    """Remove a tree in which containers have given files to subordinate IDs of this user."""
+    remove = [*subordinate_ids.find().as_root, "rm", "-rf", "--", str(directory)]
+    done = subprocess.run(remove, capture_output=True, check=False)
+    if done.returncode != 0:
+        raise OSError(errno.EACCES, done.stderr.decode(errors="replace").partition("\n")[0], str(directory))
 
 
 def _remove_deep(directory: Path) -> None:

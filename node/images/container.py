@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import re
 import signal
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -18,12 +19,19 @@ from node.images.unpack import resolve_inside
 from node.runtime.base import ContainerConfig, CreateError, Mount
 from node.runtime.cri.messages import check_user
 
-__all__ = ["ImageUser", "of_image"]
+__all__ = ["ImageUser", "of_image", "switched_user"]
 
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _ID_MAX: Final = (1 << 32) - 2
 _DIGITS_MAX: Final = 10
 _FILE_BYTES_MAX: Final = 1 << 20
+#: Entry points are short. The limit keeps the search in them quick.
+_SCRIPT_BYTES_MAX: Final = 64 << 10
+_ASKS_FOR_USER: Final = re.compile(r"\bid -u\b|\$\{?E?UID\b|\bwhoami\b")
+#: A command that switches users. The group is the user, which may also be a variable.
+_SWITCH: Final = re.compile(
+    r"""(?:\b(?:gosu|su-exec|setuidgid|runuser -u) +|--(?:reuid|userspec)[= ])["']?([\w$][-\w{}]*)"""
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +70,24 @@ def of_image(config: ContainerConfig, image: Image) -> tuple[ContainerConfig, Im
         run_as=(),
     )
     return completed, user
+
+
+def switched_user(config: ContainerConfig, image: Image) -> str | None:
+    """Return the name of the user to whom a container's entry point switches if it finds that it runs as root.
+
+    The result is None if the container's program is no such script, and empty if the script does not name a user of the
+    image. ``config`` is a result of :func:`of_image`.
+    """
+    program = config.argv[0]
+    places = [""] if "/" in program else config.env["PATH"].split(":")
+    paths = (os.path.join(config.working_dir, place, program) for place in places)
+    script = next(filter(None, (_read(image.root, path, _SCRIPT_BYTES_MAX) for path in paths)), "")
+    code = "\n".join(line for line in script.splitlines() if not line.lstrip().startswith("#"))
+    wanted = _SWITCH.findall(code)
+    if not (script.startswith("#!") and wanted and _ASKS_FOR_USER.search(code)):
+        return None
+    names = {key: one[0] for one in _lines(image.root, "/etc/passwd", 7) if one[2] != "0" for key in (one[0], one[2])}
+    return next((names[one] for one in wanted if one in names), "")
 
 
 def _texts(settings: Mapping[str, Any], key: str) -> tuple[str, ...]:
@@ -122,14 +148,20 @@ def _number(text: str) -> int | None:
 
 def _lines(root: Path, path: str, fields: int) -> Iterator[Sequence[str]]:
     """Yield the fields of each line in a file of the image, such as /etc/passwd. The file may be missing."""
-    try:
-        place = resolve_inside(str(root), path)
-        descriptor = os.open(place, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
-        with open(descriptor, errors="replace") as file:
-            text = file.read(_FILE_BYTES_MAX)
-    except OSError:
-        return
-    for line in text.splitlines():
+    for line in _read(root, path, _FILE_BYTES_MAX).splitlines():
         found = line.split(":")
         if len(found) >= fields:
             yield found
+
+
+def _read(root: Path, path: str, bytes_max: int) -> str:
+    """Return the beginning of a file of the image. Empty if there is no such file."""
+
+    def open_plain(place: str, flags: int) -> int:
+        return os.open(place, flags | os.O_NONBLOCK | os.O_NOFOLLOW)
+
+    try:
+        with open(resolve_inside(str(root), path), errors="replace", opener=open_plain) as file:
+            return file.read(bytes_max)
+    except (OSError, ValueError):  # a NUL character in the path causes a ValueError
+        return ""

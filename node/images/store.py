@@ -64,6 +64,8 @@ _ADVICE: Final = "Save the image there with `docker save`, or use `image: host` 
 #: Downloads and unpacking have their own threads, so that they do not delay other work of the agent.
 _THREADS: Final = 8
 
+_OWNERS: Final = "owners"
+
 _Stamp = tuple[int, int, int]
 
 
@@ -85,6 +87,11 @@ class Image:
     settings: Mapping[str, Any]
     names: frozenset[str] = frozenset()
     size: int = 0
+
+    @property
+    def owners(self) -> Path:
+        """The file with the owners that ``unpack`` could not set. Earlier releases did not write it."""
+        return self.root.with_name(_OWNERS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -495,7 +502,7 @@ class ImageStore:
             with open_archive(path, room) as archive:
                 layers = ((partial(archive.open, layer), digest) for layer, digest in found.layers)
                 opened = room.used
-                unpack(layers, root, room)
+                (made / _OWNERS).write_bytes(unpack(layers, root, room))
             make_volumes(root, get(found.settings, "Volumes", dict))
             size = room.used - opened
             known = {"digest": found.digest, "names": sorted(found.names), "settings": dict(found.settings)}

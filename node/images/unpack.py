@@ -5,9 +5,9 @@ everything that lower layers have in its directory. Layers are not trusted: all 
 if they contain links or ``..``, so nothing outside of the tree is read or written. Nothing else may change the tree
 meanwhile.
 
-If the agent runs as root, files get their owners, modes and capabilities. Otherwise the agent's user owns all files.
-Device files are not created, because an image could give any user access to a disk of the host. Containers get the
-devices that every program may use.
+If the agent runs as root, files get their owners, modes and capabilities. Otherwise the agent's user owns all files,
+and the caller gets a list of the intended owners. Device files are not created, because an image could give any user
+access to a disk of the host. Containers get the devices that every program may use.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import stat
 import tarfile
 from collections.abc import Callable, Collection, Iterable
 from contextlib import closing
+from functools import cache
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -72,8 +73,11 @@ def resolve_inside(root: str, path: str) -> str:
     return "/".join((root, *at))
 
 
-def unpack(layers: Iterable[tuple[Callable[[], BinaryIO], str]], root: Path, room: DiskRoom) -> None:
-    """Unpack layers into an empty directory.
+def unpack(layers: Iterable[tuple[Callable[[], BinaryIO], str]], root: Path, room: DiskRoom) -> bytes:
+    """Unpack layers into an empty directory. Return the owners that could not be set.
+
+    The result has an entry ``UID GID MODE PATH`` for each file that should not belong to root, with decimal numbers. A
+    NUL character ends each entry. The paths are relative to ``root``, and do not lead through links.
 
     Args:
         layers: for each layer a function that opens it, and the digest of its uncompressed tar. The lowest layer comes
@@ -93,6 +97,7 @@ def unpack(layers: Iterable[tuple[Callable[[], BinaryIO], str]], root: Path, roo
             why = f"its layer {number} is damaged or still being written: {error}"
             raise ArchiveError(why) from error
     tree.set_times()
+    return tree.missing_owners()
 
 
 def make_volumes(root: Path, paths: Collection[str]) -> None:
@@ -178,6 +183,8 @@ class _Tree:
         self._places: dict[str, str] = {}
         #: Modification times of directories by path. Some of these directories may have been removed or replaced.
         self._times_s: dict[str, int] = {}
+        #: The user, group and mode of files that should not belong to root, by path. Some may have been removed.
+        self._owners: dict[str, tuple[int, int, int]] = {}
 
     def add(self, layer: _Layer) -> None:
         self._new = {self._root}
@@ -204,6 +211,15 @@ class _Tree:
             if has_no_link and stat.S_ISDIR(_mode(place)):
                 real.add(place)
                 os.utime(place, (time_s, time_s))
+
+    def missing_owners(self) -> bytes:
+        """Return the result of :func:`unpack`."""
+        resolved = cache(os.path.realpath)
+        return b"".join(
+            os.fsencode(f"{uid} {gid} {mode} .{place.removeprefix(self._root)}\0")
+            for place, (uid, gid, mode) in self._owners.items()
+            if resolved(parent := os.path.dirname(place)) == parent and _mode(place)
+        )
 
     def _add(self, entry: tarfile.TarInfo, archive: tarfile.TarFile, layer: _Layer) -> None:
         parts: list[str] = []
@@ -232,6 +248,8 @@ class _Tree:
             if source != place:
                 self._remove(place, there)
                 os.link(source, place, follow_symlinks=False)
+                if source in self._owners:
+                    self._owners[place] = self._owners[source]
         else:
             self._remove(place, there)
             if entry.issym():
@@ -294,6 +312,7 @@ class _Tree:
                     waiting.append(entry.path)
 
     def _remove(self, place: str, mode: int) -> None:
+        self._owners.pop(place, None)
         if stat.S_ISDIR(mode):
             remove_tree(Path(place))
         elif mode:
@@ -321,6 +340,10 @@ class _Tree:
     def _own(self, place: str, entry: tarfile.TarInfo) -> None:
         if self._is_root:
             os.chown(place, entry.uid, entry.gid, follow_symlinks=False)
+        elif entry.uid or entry.gid:
+            self._owners[place] = entry.uid, entry.gid, entry.mode & 0o7777
+        else:
+            self._owners.pop(place, None)
         if entry.issym():
             return
         mode = entry.mode & 0o7777

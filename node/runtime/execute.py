@@ -111,7 +111,7 @@ class ProcessCommand:
         self._input, theirs = os.openpty()
         os.set_blocking(self._input, False)
         self._outputs[self._input] = STDOUT
-        if owner:
+        if owner and os.geteuid() == 0:
             os.fchown(theirs, owner[0], owner[1])
         return theirs, theirs, theirs
 

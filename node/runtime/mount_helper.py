@@ -13,7 +13,7 @@ created or changed, and processes outside of the container do not see these moun
 
 The root of a container with an image is the directory tree of the image, below an overlay for the container's own
 writes. If the kernel cannot mount this overlay, the root is a copy of the tree. The directories for volumes are created
-in the root.
+in the root. ``image_users`` describes the kinds of namespaces.
 
 The helper imports as few modules as possible, because imports delay the start of each container.
 """
@@ -46,15 +46,37 @@ _DEVICES_BYTES = "64m"
 _FREE_BYTES_MIN = 256 << 20
 #: The prefix of the environment variables by which the agent finds the processes of a container or command.
 _MARKS = "QD_"
+_CONTAINER = "QD_CONTAINER_ID"
 _PRIVATE_BYTES = "16m"
 #: SIGPIPE and SIGXFSZ. Python ignores these signals, and the program would inherit this.
 _IGNORED = (13, 25)
+#: The ID of each architecture in seccomp filters, and the numbers of its calls that change users, groups or owners.
+_SWITCHING_CALLS = {
+    "x86_64": (0xC000003E, (92, 93, 94, 260, 105, 106, 113, 114, 116, 117, 119)),
+    "aarch64": (0xC00000B7, (54, 55, 143, 144, 145, 146, 147, 149, 159)),
+}
+_SET_SECCOMP, _FILTER = 22, 2
+#: Instructions of a seccomp filter, and its results. The first result skips the call, which then returns 0.
+_LOAD, _IF_EQUAL, _RETURN, _SUCCEED, _ALLOW = 0x20, 0x15, 0x06, 0x00050000, 0x7FFF0000
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class _How(ctypes.Structure):
     _fields_ = (("flags", ctypes.c_uint64), ("mode", ctypes.c_uint64), ("resolve", ctypes.c_uint64))
+
+
+class _Instruction(ctypes.Structure):
+    _fields_ = (
+        ("code", ctypes.c_uint16),
+        ("skip_if_true", ctypes.c_uint8),
+        ("skip_if_false", ctypes.c_uint8),
+        ("value", ctypes.c_uint32),
+    )
+
+
+class _Filter(ctypes.Structure):
+    _fields_ = (("length", ctypes.c_ushort), ("instructions", ctypes.POINTER(_Instruction)))
 
 
 def _check(result: int, what: str) -> int:
@@ -200,9 +222,10 @@ class _ImageRoot(_Root):
     Args:
         image: the directory with the image's files.
         written, work: empty directories that belong to the container.
+        owners: the list of files that get another owner. Empty: there is none.
     """
 
-    def __init__(self, top: str, image: str, written: str, work: str, *, user: bool) -> None:
+    def __init__(self, top: str, image: str, written: str, work: str, *, user: bool, owners: str) -> None:
         self._top = top
         self._ours, self._volumes, self._unfinished = {"/"}, [], []
         layers = [os.open(path, _PATH) for path in (image, written, work)]
@@ -215,6 +238,8 @@ class _ImageRoot(_Root):
             bind(layers[1], top)
         for descriptor in layers:
             os.close(descriptor)
+        if owners:
+            _set_owners(top, owners)
         for place in ("/proc", "/sys", "/dev"):
             self.add(place, os.open(place, _PATH), read_only=False, own=False)
         self._make_devices(f"{top}/dev")
@@ -224,7 +249,9 @@ class _ImageRoot(_Root):
 
     def _make_devices(self, place: str) -> None:
         """Replace the host's /dev with a directory that has only the devices which every program may use."""
-        _mount("tmpfs", place, "tmpfs", _NOSUID | _NODEV, f"mode=755,size={_DEVICES_BYTES}")
+        # The source's name shows the container of processes whose environment the agent may not read.
+        name = f"{_CONTAINER}={os.environ.get(_CONTAINER, '')}"
+        _mount(name, place, "tmpfs", _NOSUID | _NODEV, f"mode=755,size={_DEVICES_BYTES}")
         for name in (*_DEVICES, "ptmx", "pts"):
             source, shown = f"/dev/{name}", f"{place}/{name}"
             if not os.path.exists(source):
@@ -241,6 +268,24 @@ class _ImageRoot(_Root):
         os.chmod(f"{place}/shm", 0o1777)  # noqa: S103 - as everywhere
         for name, target in (("fd", ""), ("stdin", "/0"), ("stdout", "/1"), ("stderr", "/2")):
             os.symlink(f"/proc/self/fd{target}", f"{place}/{name}")
+
+
+def _set_owners(top: str, owners: str) -> None:
+    """Give files the owners that an agent without root could not set in the shared image. The overlay copies these
+    files."""
+    with open(owners, "rb") as file:
+        entries = file.read().split(b"\0")[:-1]
+    for entry in entries:
+        uid, gid, mode, path = os.fsdecode(entry).split(" ", 3)
+        try:
+            os.lchown(f"{top}/{path}", int(uid), int(gid))
+        except OverflowError:
+            continue  # the number is no ID
+        except OSError as error:
+            if error.errno != errno.EINVAL:  # IDs beyond the subordinate IDs are left out
+                raise
+        if not os.path.islink(f"{top}/{path}"):
+            os.chmod(f"{top}/{path}", int(mode))
 
 
 def _copy(tree: str, target: str) -> None:
@@ -292,7 +337,7 @@ def _join_network(path: str) -> None:
 
 def _prepare(
     *,
-    user: bool,
+    kind: str,
     hostname: str,
     top: str,
     cwd: str,
@@ -304,13 +349,13 @@ def _prepare(
     """Create the namespaces and the root directory of a container, and enter them.
 
     Args:
-        image: the three directories for :class:`_ImageRoot`, and optionally the IDs for :func:`_own_namespace`. Empty:
-            the container has the host's files.
+        image: the three directories for :class:`_ImageRoot`, and then the IDs for :func:`_own_namespace` (kind
+            ``user``) or the list of owners (kind ``subordinate``). Empty: the container has the host's files.
         network: the network namespace to join. Empty: the container uses the host's network.
     """
     if network:
         _join_network(network)
-    _own_namespace(user=user, hostname=hostname, ids=list(map(int, image[3:])))
+    _own_namespace(user=kind == "user", hostname=hostname, ids=list(map(int, image[3:])) if kind == "user" else [])
     found, of_pod = [], os.path.dirname(top) + "/"
     for path, volume, inside, read_only in zip(*(iter(mounts),) * 4, strict=True):
         try:
@@ -323,10 +368,13 @@ def _prepare(
         # Resolve links of the host: /var/run may be /run. For an image, the agent has already resolved the links.
         place = path if image else os.path.realpath(path)
         found.append((place, source, bool(read_only), volume.startswith(of_pod)))
-    root = _ImageRoot(top, *image[:3], user=user) if image else _Root(top)
+    owners = image[3] if kind == "subordinate" else ""
+    root = _ImageRoot(top, *image[:3], user=kind != "mount", owners=owners) if image else _Root(top)
     for place, source, closed, own in sorted(found, key=lambda one: one[0].count("/")):
         root.add(place, source, read_only=closed, own=own)
     root.finish()
+    if image and kind == "user":
+        _pretend_to_switch_users()
     os.chdir(top)
     _mount(".", "/", "", _MOVE)
     os.chroot(".")
@@ -345,8 +393,31 @@ def _join(pid: int, *, cwd: str, run_as: list[int]) -> None:
     for descriptor, own in zip(theirs, ours, strict=True):
         if os.fstat(descriptor).st_ino != own:
             _check(_libc.setns(descriptor, 0), "setns")
+    if not run_as:
+        _pretend_to_switch_users()
     os.chdir(_own_place(cwd))
     _switch(run_as)
+
+
+def _pretend_to_switch_users() -> None:
+    """If root is the only user of the namespace, let calls that switch users or change owners succeed without an
+    effect. They would all fail, and servers such as nginx would end."""
+    with open("/proc/self/uid_map") as file:
+        is_only_root = file.read().split()[::2] == ["0", "1"]
+    machine, calls = _SWITCHING_CALLS.get(os.uname().machine, (0, ()))
+    if not is_only_root or not calls:
+        return
+    steps = [
+        (_LOAD, 0, 0, 4),  # the architecture
+        (_IF_EQUAL, 0, len(calls) + 1, machine),
+        (_LOAD, 0, 0, 0),  # the number of the call
+        *((_IF_EQUAL, len(calls) - index, 0, call) for index, call in enumerate(calls)),
+        (_RETURN, 0, 0, _ALLOW),
+        (_RETURN, 0, 0, _SUCCEED),
+    ]
+    program = _Filter(len(steps), (_Instruction * len(steps))(*steps))
+    # If the kernel has no seccomp, this call fails. The container still runs, and gets the errors of its own calls.
+    _libc.prctl(_SET_SECCOMP, ctypes.c_ulong(_FILTER), ctypes.byref(program))
 
 
 def _own_place(path: str) -> str:
@@ -378,11 +449,11 @@ def main() -> None:
     os.set_inheritable(status, False)
     # The files of a running agent can be replaced by a newer release. An older agent sends no image and no network.
     (kind, hostname, top, cwd, open_files), users, mounts, argv, env, *more = _groups(int(sys.argv[1]))
-    user, run_as, image = kind == "user", list(map(int, users)), more[0] if more else []
+    run_as, image = list(map(int, users)), more[0] if more else []
     network = more[1][0] if len(more) > 1 else ""
     try:
         _prepare(
-            user=user, hostname=hostname, top=top, cwd=cwd, run_as=run_as, mounts=mounts, image=image, network=network
+            kind=kind, hostname=hostname, top=top, cwd=cwd, run_as=run_as, mounts=mounts, image=image, network=network
         )
     except OSError as error:
         _fail(status, f"{error.filename}: {error.strerror}")

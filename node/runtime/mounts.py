@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from controlplane.base import subordinate_ids
 from node.runtime import kernel, procs
 from node.runtime.base import Mount
 
@@ -34,6 +35,10 @@ _HELPER: Final = Path(__file__).with_name("mount_helper.py")
 #: Environment variables of the agent that Python may need to start.
 _FOR_PYTHON: Final = ("LD_LIBRARY_PATH",)
 _CHECK_S: Final = 20.0
+_ALLOW_USER_NAMESPACES: Final = (
+    "without root, mounts need user namespaces; Ubuntu allows them after "
+    "`sysctl kernel.apparmor_restrict_unprivileged_userns=0`"
+)
 _MISSING: Final = "/quarterdeck-check/volume"
 
 
@@ -44,13 +49,15 @@ class ImageRoot:
     Attributes:
         tree: the directory with the image's files.
         written, work: empty directories on the same file system, for the files that the container writes.
-        ids: the user ID and group ID of the container's processes in a user namespace.
+        ids: the user ID and group ID of the container's processes in a user namespace with a single user.
+        owners: the list of files that get another owner in a user namespace with subordinate IDs. See ``unpack``.
     """
 
     tree: Path
     written: Path
     work: Path
     ids: tuple[int, int]
+    owners: Path = Path(os.devnull)
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,13 +158,13 @@ def _texts(mount: Mount) -> tuple[str, str, str, str]:
 def _image_texts(image: ImageRoot | None, kind: str) -> list[str]:
     if image is None:
         return []
-    ids = map(str, image.ids) if kind == "user" else ()
-    return [str(image.tree), str(image.written), str(image.work), *ids]
+    further: Mapping[str, Sequence[object]] = {"user": image.ids, "subordinate": (image.owners,)}
+    return list(map(str, (image.tree, image.written, image.work, *further.get(kind, ()))))
 
 
 class MountNamespaces:
     """Starts processes in their own mount namespaces. ``kind`` is ``user`` if these need a user namespace, and
-    otherwise ``mount``."""
+    otherwise ``mount``. Containers with images may also have the kind ``subordinate``; see ``image_users``."""
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
@@ -168,7 +175,11 @@ class MountNamespaces:
         made = cls("mount" if os.geteuid() == 0 else "user")
         why = await asyncio.to_thread(made.check)
         if not why:
+            if made.kind == "user" and (why := (await asyncio.to_thread(subordinate_ids.find)).why_none):
+                log.info("event=single-user why=%r: programs in images cannot switch users", why)
             return made
+        if made.kind == "user":
+            why += f"; {_ALLOW_USER_NAMESPACES}"
         log.warning(
             "event=no-mounts why=%r: volumes are not at their mountPath on this node, but below it in the working "
             "directory, and in $QD_VOLUMES, and pods find Services by the variables *_SERVICE_HOST, not by name", why
@@ -200,6 +211,8 @@ class MountNamespaces:
             opened.callback(os.close, theirs)
             env = {**marks, **python_environment()}
             argv = [sys.executable, "-IS", "-X", "utf8", str(_HELPER), str(told), str(theirs)]
+            if self.kind == "subordinate" and not start.network:  # a pod's network has such a user namespace already
+                argv = [*subordinate_ids.find().as_root, *argv]
             try:
                 pid = procs.spawn(
                     argv,

@@ -21,6 +21,9 @@ namespace. Datagrams are sent from sockets of the host.
 Connections to the pod: the ports on which the pod's programs listen are open at the pod's address on the host. Other
 ports refuse connections, as probes and Services expect.
 
+The variable ``QD_LOW_PORTS`` has the lowest port that the agent may open, and the number that is added to lower ports
+on the host. See ``controlplane.base.low_ports``.
+
 The agent ends this process. If the agent has ended, this process ends after the last program in the namespace.
 """
 
@@ -76,6 +79,7 @@ _ALONE_S = 2.0
 _CHECK_ADDRESS, _CHECK_S = "127.255.255.254", 10.0
 #: The kernel gives these ports to client sockets, so datagram sockets on them are no servers.
 _EPHEMERAL = range(32768, 61000)
+_FIRST_ALLOWED, _OFFSET = map(int, os.environ.get("QD_LOW_PORTS", "0 0").split())
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _Address = tuple[str, int]
@@ -209,6 +213,12 @@ def _make_device(address: str) -> int:
 
 
 # -- connections -------------------------------------------------------------------------------------------------------
+
+
+def _on_host(ip: str, port: int) -> _Address:
+    """Return the address at which the host serves a port of a pod or Service."""
+    is_moved = port < _FIRST_ALLOWED and ip.startswith("127.") and not ip.startswith("127.0.")
+    return ip, port + _OFFSET if is_moved else port
 
 
 def _listening(link: socket.socket, family: int, kind: int) -> Iterator[tuple[bytes, int]]:
@@ -423,7 +433,7 @@ class _FromPod:
 
     def _to_host(self, kind: int, ends: bytes) -> tuple[socket.socket, _Address]:
         """Return a new socket of the host for a connection of the pod, and the address of the destination."""
-        target = socket.inet_ntoa(ends[4:8]), int.from_bytes(ends[10:12], "big")
+        target = _on_host(socket.inet_ntoa(ends[4:8]), int.from_bytes(ends[10:12], "big"))
         sock = socket.socket(socket.AF_INET, kind)
         sock.setblocking(False)
         if target[0].startswith("127.") and self._address.startswith("127."):
@@ -548,7 +558,7 @@ class _ToPod:
             sock.setblocking(False)
             if kind == socket.SOCK_STREAM:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            sock.bind((self._address, number))
+            sock.bind(_on_host(self._address, number))
             if kind == socket.SOCK_STREAM:
                 sock.listen(_BACKLOG)
         except OSError:

@@ -19,6 +19,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
+from controlplane.base import low_ports, subordinate_ids
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.layout import Layout, read_json, write_json
 from node.runtime import kernel, procs
@@ -26,7 +27,7 @@ from node.runtime.base import HOST_IMAGE, NO_SANDBOX, ContainerRuntimeError, Tel
 from node.runtime.mounts import python_environment
 from node.runtime.procs import ProcessIdentity
 
-__all__ = ["PodNetworks", "has_own_network"]
+__all__ = ["PodNetworks", "has_own_network", "network_record"]
 
 log = logging.getLogger("quarterdeck.runtime")
 
@@ -42,6 +43,11 @@ def has_own_network(pod: Pod) -> bool:
     return (
         bool(containers) and not pod.spec.hostNetwork and all(one.image not in ("", HOST_IMAGE) for one in containers)
     )
+
+
+def network_record(layout: Layout, uid: str) -> Path:
+    """Return the file that describes the network of a pod. It exists only if the pod has got its own network."""
+    return layout.pod_facts(uid).with_name("network.json")
 
 
 @dataclasses.dataclass(slots=True)
@@ -220,7 +226,7 @@ class PodNetworks:
     # -- helpers -----------------------------------------------------------------------------------------------------
 
     def _record(self, uid: str) -> Path:
-        return self._layout.pod_facts(uid).with_name("network.json")
+        return network_record(self._layout, uid)
 
     async def _start(self, uid: str, address: str, program: ProcessIdentity | None, kind: str) -> _Network:
         """Start a helper. It takes over the network of ``program``. If there is no program, it creates a new network.
@@ -235,8 +241,12 @@ class PodNetworks:
             watched, status = await loop.connect_read_pipe(
                 lambda: _Status(lambda text: self._warn(uid, text)), os.fdopen(ours, "rb", 0)
             )
-            argv = [sys.executable, "-IS", str(_HELPER), kind, address, str(theirs), *map(str, joined)]
-            env = {procs.MARKER: f"network of {uid}", **python_environment()}
+            # Containers join the user namespace of the network, so it gets the subordinate IDs if there are any.
+            as_root = subordinate_ids.find().as_root if kind == "user" and not joined else ()
+            arguments = ["mount" if as_root else kind, address, str(theirs), *map(str, joined)]
+            argv = [*as_root, sys.executable, "-IS", str(_HELPER), *arguments]
+            moved = f"{low_ports.first_allowed()} {low_ports.OFFSET}"
+            env = {procs.MARKER: f"network of {uid}", "QD_LOW_PORTS": moved, **python_environment()}
             try:
                 pid = procs.spawn(argv, env=env, cwd="/", stdout=subprocess.DEVNULL, keep=(theirs, *joined))
             except OSError:

@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from controlplane.base import subordinate_ids
 from node.runtime import kernel
 
 __all__ = [
@@ -256,7 +257,11 @@ def kill_marked(ids: frozenset[str], marker: str = MARKER) -> int:
     their environment.
     """
     wanted = {f"{marker}={one}".encode() for one in ids}
-    return kill_where("environ", lambda raw: not wanted.isdisjoint(raw.split(b"\0")))
+    killed = kill_where("environ", lambda raw: not wanted.isdisjoint(raw.split(b"\0")))
+    if marker == MARKER and subordinate_ids.find().as_root:
+        # The environment of processes with subordinate IDs is not readable, but one of their mounts has the marker.
+        killed += kill_where("mountinfo", lambda raw: not wanted.isdisjoint(raw.split(b" ")))
+    return killed
 
 
 def kill_where(file: str, is_wanted: Callable[[bytes], bool]) -> int:
@@ -277,6 +282,9 @@ def kill_where(file: str, is_wanted: Callable[[bytes], bool]) -> int:
                 killed += 1
         except (FileNotFoundError, ProcessLookupError, PermissionError):
             continue  # the process has ended, or belongs to another user, and so to no container of this agent
+        except OSError as error:
+            if error.errno != errno.EINVAL:  # a zombie has no mounts
+                raise
         finally:
             os.close(descriptor)
     return killed

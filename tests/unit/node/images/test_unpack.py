@@ -104,6 +104,22 @@ def test_modes_are_kept_and_devices_are_not_made(tmp_path: Path) -> None:
     assert not (root / "null").exists()
 
 
+def test_without_root_the_intended_owners_are_listed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    written = io.BytesIO()
+    with tarfile.open(fileobj=written, mode="w") as archive:
+        for name in ("data/kept file", "removed", "replaced", "linked/name"):
+            entry = tarfile.TarInfo(name)
+            entry.uid, entry.gid, entry.mode = 999, 998, 0o640
+            archive.addfile(entry)
+    above = tar({
+        ".wh.removed": b"", "replaced": b"", "hard": (HARD, "data/kept file"), "other/name": b"",
+        "linked": link("other"),
+    })  # fmt: skip
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    layers = [(partial(io.BytesIO, one), digest(one)) for one in (written.getvalue(), above)]
+    assert unpack(layers, tmp_path, DiskRoom(tmp_path)) == b"999 998 416 ./data/kept file\0" + b"999 998 416 ./hard\0"
+
+
 def test_a_sparse_file_has_its_holes(tmp_path: Path) -> None:
     """For a sparse file, GNU tar writes a map of the data regions, and then the data."""
     header = tarfile.TarInfo("sparse")

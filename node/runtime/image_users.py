@@ -1,0 +1,94 @@
+"""Decides how a container with an image gets its user. There are three kinds of namespaces:
+
+``mount``
+    The agent is root. Users and file owners are those of the machine.
+``subordinate``
+    Root of the container is the agent's user, and its other users are subordinate IDs. Programs can switch users.
+``user``
+    The container has a single user, who is the agent's user on the host and owns all files. If that user is root, calls
+    that switch users or change owners succeed without an effect. That is enough for nginx and Apache.
+
+The entry points of redis, postgres and many other images start themselves again until they are no longer root. With a
+single user they would never end, so such a container starts as the user to whom its entry point would switch.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection
+from pathlib import Path
+
+from controlplane.base import subordinate_ids
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from node.images.container import ImageUser, of_image, switched_user
+from node.images.store import Image
+from node.runtime.base import ContainerConfig
+from node.runtime.mounts import ImageRoot, MountNamespaces
+
+__all__ = ["plan_container"]
+
+
+def plan_container(
+    config: ContainerConfig, image: Image, own_dir: Path, found: MountNamespaces, earlier: Collection[str]
+) -> tuple[ContainerConfig, ImageRoot, MountNamespaces]:
+    """Return the completed configuration, the root file system and the namespaces of a container.
+
+    Args:
+        own_dir: the directory for the files that the container writes.
+        found: the namespaces that work on this machine.
+        earlier: the kinds of namespaces of the pod's earlier containers with images.
+
+    Raises:
+        ContainerRuntimeError: see ``of_image``.
+    """
+    completed, user = of_image(config, image)
+    kind = found.kind
+    if kind == "user":
+        if not (why := _why_single_user(config.pod, image, user, earlier)):
+            kind = "subordinate"
+        elif user.uid == 0:
+            completed, user = _past_the_switch(config, image, completed, user, why)
+    if kind != "user" and (user.uid, user.gid, *user.further) != (0, 0):
+        completed = dataclasses.replace(completed, run_as=(user.uid, user.gid, *user.further))
+    root = ImageRoot(image.root, own_dir / "written", own_dir / "work", (user.uid, user.gid), image.owners)
+    return completed, root, MountNamespaces(kind)
+
+
+def _why_single_user(pod: Pod, image: Image, user: ImageUser, earlier: Collection[str]) -> str:
+    """Return the reason why a container gets no subordinate IDs. Empty if it gets them.
+
+    The first container decides for the pod, because containers share volumes. A single user is better for pods that do
+    not need root: all files in their volumes stay readable for them and for the agent's user, as with ``fsGroup``.
+    """
+    if why := subordinate_ids.find().why_none:
+        return why
+    if not image.owners.exists():
+        return "an earlier release has unpacked the image: remove it with `qd images rm`"
+    if max(user.uid, user.gid, *user.further) > subordinate_ids.ID_MAX:
+        return f"the container has an ID above {subordinate_ids.ID_MAX}"
+    contexts = [one.securityContext for one in (pod.spec, *pod.spec.initContainers, *pod.spec.containers)]
+    if pod.spec.securityContext.HasField("fsGroup") or any(one.runAsUser for one in contexts):
+        return "the pod sets fsGroup or runAsUser"
+    if "subordinate" not in earlier and (earlier or user.uid != 0):
+        return "the pod's first container has started with a single user"
+    return ""
+
+
+def _past_the_switch(
+    config: ContainerConfig, image: Image, completed: ContainerConfig, root: ImageUser, why: str
+) -> tuple[ContainerConfig, ImageUser]:
+    """Return the configuration and the user with which a container starts instead of root. Add an event if the entry
+    point would switch users."""
+    name = switched_user(completed, image)
+    if name is None:
+        return completed, root
+    problem = f"Container {config.name} cannot switch users ({why})"
+    if not name:
+        config.tell("Warning", "SingleUser", f"{problem}. If it does not start, set securityContext.runAsUser")
+        return completed, root
+    completed, user = of_image(config, dataclasses.replace(image, settings={**image.settings, "User": name}))
+    if user.uid == 0:  # the pod insists on root
+        config.tell("Warning", "SingleUser", f"{problem}. If it does not start, remove runAsUser: 0")
+    else:
+        config.tell("Normal", "SingleUser", f"{problem}, so it starts as the user {name}")
+    return completed, user

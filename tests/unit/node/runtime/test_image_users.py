@@ -1,0 +1,108 @@
+"""Tests of the users that containers get from an agent without root."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controlplane.base import subordinate_ids
+from controlplane.base.subordinate_ids import SubordinateIds
+from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodSecurityContext, PodSpec
+from node.images.store import Image
+from node.runtime.base import ContainerConfig
+from node.runtime.image_users import plan_container
+from node.runtime.mounts import MountNamespaces
+
+IF_ROOT = '#!/bin/sh\nif [ "$(id -u)" = 0 ]; then\n  {}\nfi\n'
+
+
+class Agent:
+    """An image with the entry point ``start``, and the events of its pod."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.events: list[str] = []
+        for name in ("etc", "bin"):
+            (folder / "root" / name).mkdir(parents=True)
+        (folder / "root/etc/passwd").write_text("root:x:0:0::/root:\nredis:x:999:998::/data:\n")
+        (folder / "owners").touch()
+
+    def plan(
+        self, script: str = "", user: str = "", earlier: Collection[str] = (), **context: Any
+    ) -> tuple[str, tuple[int, int], tuple[int, ...]]:
+        """Return the kind of namespaces, the IDs in the container, and the IDs to which its first process switches."""
+        (self.folder / "root/bin/start").write_text(script)
+        image = Image("sha256:1", self.folder / "root", {"Entrypoint": ["start"], "User": user})
+        pod = Pod(spec=PodSpec(securityContext=PodSecurityContext(**context)))
+        config = ContainerConfig(
+            "main",
+            0,
+            "a:1",
+            (),
+            {},
+            pod=pod,
+            container=Container(),
+            tell=lambda *said: self.events.append(" ".join(said)),
+        )
+        config, root, namespaces = plan_container(config, image, self.folder, MountNamespaces("user"), earlier)
+        return namespaces.kind, root.ids, tuple(config.run_as)
+
+
+@pytest.fixture
+def with_ids(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Agent:
+    monkeypatch.setattr(subordinate_ids, "find", lambda: SubordinateIds(("as-root",)))
+    return Agent(tmp_path)
+
+
+@pytest.fixture
+def without_ids(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Agent:
+    monkeypatch.setattr(subordinate_ids, "find", lambda: SubordinateIds(why_none="install uidmap"))
+    return Agent(tmp_path)
+
+
+def test_the_first_container_of_a_pod_decides_whether_the_pod_has_subordinate_ids(with_ids: Agent) -> None:
+    assert with_ids.plan() == ("subordinate", (0, 0), ())
+    assert with_ids.plan(user="redis", earlier={"subordinate"}) == ("subordinate", (999, 998), (999, 998))
+    assert with_ids.plan(user="redis") == ("user", (999, 998), ())
+    assert with_ids.plan(earlier={"user"}) == ("user", (0, 0), ())
+
+
+def test_a_pod_that_names_its_user_or_group_keeps_a_single_user(with_ids: Agent) -> None:
+    assert with_ids.plan(fsGroup=7)[0] == with_ids.plan(runAsUser=7, earlier={"subordinate"})[0] == "user"
+    assert with_ids.plan(user="70000", earlier={"subordinate"})[0] == "user"
+
+
+def test_an_image_without_a_list_of_owners_has_a_single_user(with_ids: Agent) -> None:
+    (with_ids.folder / "owners").unlink()
+    assert with_ids.plan()[0] == "user"
+
+
+@pytest.mark.parametrize(
+    "switch",
+    [
+        'exec gosu redis "$0" "$@"',
+        'exec su-exec redis:redis "$BASH_SOURCE" "$@"',
+        'SETPRIV="/usr/bin/setpriv --reuid redis --regid redis --clear-groups"',
+        'exec chroot --userspec=999:998 / "$0"',
+    ],
+)
+def test_a_single_user_is_the_one_to_whom_the_entry_point_would_switch(without_ids: Agent, switch: str) -> None:
+    assert without_ids.plan(IF_ROOT.format(switch)) == ("user", (999, 998), ())
+    assert without_ids.events == [
+        "Normal SingleUser Container main cannot switch users (install uidmap), so it starts as the user redis"
+    ]
+
+
+@pytest.mark.parametrize("script", ["", IF_ROOT.format("# gosu redis"), "#!/bin/sh\nexec gosu redis redis-server\n"])
+def test_other_programs_start_as_root(without_ids: Agent, script: str) -> None:
+    assert (without_ids.plan(script), without_ids.events) == (("user", (0, 0), ()), [])
+
+
+def test_a_warning_gives_advice_if_the_user_of_the_entry_point_cannot_be_used(without_ids: Agent) -> None:
+    assert without_ids.plan(IF_ROOT.format('exec gosu "$WHO" "$0"'))[1] == (0, 0)
+    assert without_ids.plan(IF_ROOT.format('exec gosu redis "$0"'), runAsUser=0)[1] == (0, 0)
+    problem = "Warning SingleUser Container main cannot switch users (install uidmap). If it does not start,"
+    assert without_ids.events == [f"{problem} set securityContext.runAsUser", f"{problem} remove runAsUser: 0"]
