@@ -37,7 +37,7 @@ def running_cluster(runtime: str, replicas: int, port_base: int, logs: Path) -> 
     with tempfile.TemporaryDirectory(prefix="qd-") as folder:  # the path of a socket must be short
         Path(folder).chmod(0o755)  # pods run as other users, too
         qd = Qd(Path(folder))
-        qd.environment["QD_REGISTRIES"] = str(REPOSITORY / "tests" / "registries.yaml")
+        qd.environment["QD_REGISTRIES"] = str(Path(__file__).with_name("registries.yaml"))
         shape = (f"--replicas={replicas}", "--nodes=2", f"--port-base={port_base}", f"--runtime={runtime}")
         try:
             qd.ok("local", "up", *shape, f"--timeout={120 * PATIENCE}", timeout_s=150 * PATIENCE)

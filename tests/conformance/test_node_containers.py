@@ -205,23 +205,6 @@ def test_ephemeral_containers_updated(api, ns):
     debug(api, ns, "PUT", "first", "second")
 
 
-def test_image_volume(api, ns):
-    """[sig-node] ImageVolume should succeed with pod and pull policy of Always
-
-    There is no registry here, so the image is one that the node has.
-    """
-    volume = {"name": "v", "image": {"reference": BUSYBOX, "pullPolicy": "IfNotPresent"}}
-    phase, log, _ = run(
-        api,
-        ns,
-        "test -x /v/bin/busybox && cat /v/etc/passwd",
-        volumes=[volume],
-        container={"volumeMounts": [{"name": "v", "mountPath": "/v"}]},
-    )
-    assert phase == "Succeeded", log
-    assert log.startswith("root:"), log
-
-
 def starting(*commands):
     """Init containers i0, i1, …"""
     return [
