@@ -4,7 +4,7 @@ Its images, containers and socket are in the cluster's folder. :meth:`Containerd
 it creates outside the folder (N is the cluster's number):
 
 - the bridge ``qdpodsN`` with the pod network 240.N.0.0/16, in which the host has the first address;
-- a local route for 241.N.0.0/16: one half of the range is for Services, the other half for the nodes' DNS servers;
+- a local route for 241.N.0.0/16: one half of the range is for Services, the other half for the nodes;
 - the nftables table ``qdpodsN``, which lets pods reach other machines under the host's address;
 - containerd's runtime state of each container in ``/run/containerd``.
 

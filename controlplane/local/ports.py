@@ -8,11 +8,15 @@ from controlplane.base.options import split_address
 
 __all__ = ["free_port", "is_free"]
 
+#: The Linux socket option for binding an address that the machine does not have.
+_IP_FREEBIND = 15
+
 
 def is_free(address: str) -> bool:
-    """Whether a program could listen on ``host:port`` now."""
+    """Whether a program could listen on ``host:port`` now, or as soon as this machine has that address."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
         try:
             probe.bind(split_address(address))
         except OSError:

@@ -21,7 +21,8 @@ netns       each process has a network namespace (``hosts``), at 198.18.N.x, whe
 ==========  ==========================================================================================================
 
 If nodes run images, pods have their own network, from which they cannot reach 127.x. Pod addresses are then in
-240.N.0.0/16. The Services and the nodes' DNS servers are in 241.N.0.0/16 (``containerd``).
+240.N.0.0/16. The Services and the nodes are in 241.N.0.0/16 (``containerd``), so that pods reach node ports, host ports
+and DNS servers.
 """
 
 from __future__ import annotations
@@ -162,7 +163,7 @@ class ClusterSpec:
     def dns_address(self, node: NodeSpec) -> str:
         """Return the address of a node's DNS server for its pods, or an empty string if pods have no network of their
         own."""
-        return f"241.{self.network}.128.{_trailing_number(node.name)}" if self.has_images else ""
+        return _host_for_pods(self.port_base, _trailing_number(node.name)) if self.has_images else ""
 
     @property
     def load_balancers(self) -> str:
@@ -226,7 +227,7 @@ class ClusterSpec:
         number = next(n for n in range(1, NODES_MAX + 2) if f"node-{n}" not in taken)
         if number > most:
             raise ConfigError(f"a local cluster has at most {most} nodes; remove one first")
-        node = _node(self.port_base, number, self.hosts)
+        node = _node(self.port_base, number, self.hosts, self.runtime)
         return replace(self, nodes=(*self.nodes, node)), node
 
     def with_new_token(self) -> ClusterSpec:
@@ -346,7 +347,7 @@ def plan(
         service_cidr=services,
         cluster_cidr=f"240.{number}.0.0/16" if hosts == "netns" or runtime == "cri" else f"127.{128 + number}.0.0/16",
         replicas=tuple(_replica(port_base, i, hosts) for i in range(1, replicas + 1)),
-        nodes=tuple(_node(port_base, j, hosts) for j in range(1, nodes + 1)),
+        nodes=tuple(_node(port_base, j, hosts, runtime) for j in range(1, nodes + 1)),
         store=tuple(_store_member(port_base, i, hosts) for i in range(1, STORE_MEMBERS + 1)) if store == "etcd" else (),
         tls=tls,
         hosts=hosts,
@@ -391,6 +392,12 @@ def _store_member(port_base: int, number: int, hosts: str) -> StoreMemberSpec:
     return StoreMemberSpec(f"etcd-{number}", f"{host}:{first}", f"{host}:{first + 1}")
 
 
-def _node(port_base: int, number: int, hosts: str) -> NodeSpec:
+def _host_for_pods(port_base: int, number: int) -> str:
+    """Return the address of node ``number`` that containers can reach."""
+    return f"241.{_number(port_base)}.128.{number}"
+
+
+def _node(port_base: int, number: int, hosts: str, runtime: str) -> NodeSpec:
     first, host = port_base + 100 + 2 * number, _host(port_base, hosts, 20 + number)
-    return NodeSpec(f"node-{number}", f"{host}:{first}", f"{host}:{first + 1}")
+    own = _host_for_pods(port_base, number) if runtime == "cri" else host
+    return NodeSpec(f"node-{number}", f"{own}:{first}", f"{host}:{first + 1}")

@@ -112,3 +112,10 @@ def test_a_file_of_before_there_were_hosts_is_read(tmp_path: Path) -> None:
     del raw["hosts"]
     path.write_text(json.dumps({**raw, "version": 1}))
     assert ClusterSpec.load(path).hosts == "loopback"
+
+
+def test_containers_can_reach_the_address_of_each_node() -> None:
+    """Regression: all nodes had 127.0.0.1, so a container that connected to a node port reached only itself."""
+    spec, _ = plan(replicas=1, nodes=1, port_base=7400, runtime="cri").with_node()
+    assert [node.listen for node in spec.nodes] == ["241.25.128.1:7502", "241.25.128.2:7504"]
+    assert [spec.dns_address(node) for node in spec.nodes] == ["241.25.128.1", "241.25.128.2"]
