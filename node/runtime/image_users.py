@@ -15,11 +15,10 @@ single user they would never end, so such a container starts as the user to whom
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection
+from collections.abc import Mapping
 from pathlib import Path
 
 from controlplane.base import subordinate_ids
-from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.images.container import ImageUser, of_image, switched_user
 from node.images.store import Image
 from node.runtime.base import ContainerConfig
@@ -29,14 +28,14 @@ __all__ = ["plan_container"]
 
 
 def plan_container(
-    config: ContainerConfig, image: Image, own_dir: Path, found: MountNamespaces, earlier: Collection[str]
+    config: ContainerConfig, image: Image, own_dir: Path, found: MountNamespaces, earlier: Mapping[str, str]
 ) -> tuple[ContainerConfig, ImageRoot, MountNamespaces]:
     """Return the completed configuration, the root file system and the namespaces of a container.
 
     Args:
         own_dir: the directory for the files that the container writes.
         found: the namespaces that work on this machine.
-        earlier: the kinds of namespaces of the pod's earlier containers with images.
+        earlier: the kinds of namespaces of the pod's earlier runs with images, by the container's name.
 
     Raises:
         ContainerRuntimeError: see ``of_image``.
@@ -44,7 +43,7 @@ def plan_container(
     completed, user = of_image(config, image)
     kind = found.kind
     if kind == "user":
-        if not (why := _why_single_user(config.pod, image, user, earlier)):
+        if not (why := _why_single_user(config, image, user, earlier)):
             kind = "subordinate"
         elif user.uid == 0:
             completed, user = _past_the_switch(config, image, completed, user, why)
@@ -54,12 +53,14 @@ def plan_container(
     return completed, root, MountNamespaces(kind)
 
 
-def _why_single_user(pod: Pod, image: Image, user: ImageUser, earlier: Collection[str]) -> str:
+def _why_single_user(config: ContainerConfig, image: Image, user: ImageUser, earlier: Mapping[str, str]) -> str:
     """Return the reason why a container gets no subordinate IDs. Empty if it gets them.
 
-    The first container decides for the pod, because containers share volumes. A single user is better for pods that do
-    not need root: all files in their volumes stay readable for them and for the agent's user, as with ``fsGroup``.
+    A single user is better for containers that do not start as root: they own all files in their volumes, as if the
+    agent could apply ``fsGroup``. But init containers and earlier runs may have set owners in the volumes, so later
+    containers get the same kind of users.
     """
+    pod = config.pod
     if why := subordinate_ids.find().why_none:
         return why
     if not image.owners.exists():
@@ -69,9 +70,12 @@ def _why_single_user(pod: Pod, image: Image, user: ImageUser, earlier: Collectio
     contexts = [one.securityContext for one in (pod.spec, *pod.spec.initContainers, *pod.spec.containers)]
     if pod.spec.securityContext.HasField("fsGroup") or any(one.runAsUser for one in contexts):
         return "the pod sets fsGroup or runAsUser"
-    if "subordinate" not in earlier and (earlier or user.uid != 0):
-        return "the pod's first container has started with a single user"
-    return ""
+    before = {earlier.get(name) for name in (config.name, *(one.name for one in pod.spec.initContainers))}
+    if "subordinate" in before:
+        return ""
+    if "user" in before:
+        return "an init container or an earlier run had a single user"
+    return "it does not start as root" if user.uid else ""
 
 
 def _past_the_switch(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -31,12 +31,12 @@ class Agent:
         (folder / "owners").touch()
 
     def plan(
-        self, script: str = "", user: str = "", earlier: Collection[str] = (), **context: Any
+        self, script: str = "", user: str = "", earlier: Mapping[str, str] | None = None, **context: Any
     ) -> tuple[str, tuple[int, int], tuple[int, ...]]:
         """Return the kind of namespaces, the IDs in the container, and the IDs to which its first process switches."""
         (self.folder / "root/bin/start").write_text(script)
         image = Image("sha256:1", self.folder / "root", {"Entrypoint": ["start"], "User": user})
-        pod = Pod(spec=PodSpec(securityContext=PodSecurityContext(**context)))
+        pod = Pod(spec=PodSpec(initContainers=[Container(name="init")], securityContext=PodSecurityContext(**context)))
         config = ContainerConfig(
             "main",
             0,
@@ -47,7 +47,7 @@ class Agent:
             container=Container(),
             tell=lambda *said: self.events.append(" ".join(said)),
         )
-        config, root, namespaces = plan_container(config, image, self.folder, MountNamespaces("user"), earlier)
+        config, root, namespaces = plan_container(config, image, self.folder, MountNamespaces("user"), earlier or {})
         return namespaces.kind, root.ids, tuple(config.run_as)
 
 
@@ -63,16 +63,20 @@ def without_ids(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Agent:
     return Agent(tmp_path)
 
 
-def test_the_first_container_of_a_pod_decides_whether_the_pod_has_subordinate_ids(with_ids: Agent) -> None:
-    assert with_ids.plan() == ("subordinate", (0, 0), ())
-    assert with_ids.plan(user="redis", earlier={"subordinate"}) == ("subordinate", (999, 998), (999, 998))
-    assert with_ids.plan(user="redis") == ("user", (999, 998), ())
-    assert with_ids.plan(earlier={"user"}) == ("user", (0, 0), ())
+def test_a_container_that_starts_as_root_gets_subordinate_ids_whichever_container_starts_first(with_ids: Agent) -> None:
+    assert with_ids.plan() == with_ids.plan(earlier={"other": "user"}) == ("subordinate", (0, 0), ())
+    assert with_ids.plan(user="redis", earlier={"other": "subordinate"}) == ("user", (999, 998), ())
+
+
+@pytest.mark.parametrize("name", ["init", "main"])
+def test_a_container_keeps_the_kind_of_users_of_init_containers_and_earlier_runs(with_ids: Agent, name: str) -> None:
+    assert with_ids.plan(user="redis", earlier={name: "subordinate"}) == ("subordinate", (999, 998), (999, 998))
+    assert with_ids.plan(earlier={name: "user"}) == ("user", (0, 0), ())
 
 
 def test_a_pod_that_names_its_user_or_group_keeps_a_single_user(with_ids: Agent) -> None:
-    assert with_ids.plan(fsGroup=7)[0] == with_ids.plan(runAsUser=7, earlier={"subordinate"})[0] == "user"
-    assert with_ids.plan(user="70000", earlier={"subordinate"})[0] == "user"
+    assert with_ids.plan(fsGroup=7)[0] == with_ids.plan(runAsUser=7, earlier={"init": "subordinate"})[0] == "user"
+    assert with_ids.plan(user="70000", earlier={"init": "subordinate"})[0] == "user"
 
 
 def test_an_image_without_a_list_of_owners_has_a_single_user(with_ids: Agent) -> None:
