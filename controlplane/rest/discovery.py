@@ -15,7 +15,7 @@ from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import Kind
 from controlplane.base import process
 from controlplane.rest import usage
-from controlplane.rest.extension_discovery import ExtensionApi, by_priority
+from controlplane.rest.extension_discovery import ExtensionApi, by_priority, version_order
 from controlplane.rest.reviews import REVIEWS
 from controlplane.rest.special_writes import BINDINGS
 
@@ -98,10 +98,11 @@ def versions(address: str) -> dict[str, Any]:
 def _by_group(kinds: ServedKinds, extensions: Sequence[ExtensionApi]) -> dict[str, list[str]]:
     """The versions of each group, with the preferred version first. Those of extension servers follow our own."""
     found: dict[str, list[str]] = {}
-    theirs = [one.server.api_version for one in by_priority(extensions)]
-    for api_version in dict.fromkeys((*group_versions(kinds), *theirs)):
-        group, version = _split(api_version)
-        found.setdefault(group, []).append(version)
+    for group, version in map(_split, group_versions(kinds)):
+        found[group] = sorted([*found.get(group, ()), version], key=version_order)
+    for one in by_priority(extensions):
+        if one.server.version not in found.setdefault(one.server.group, []):
+            found[one.server.group].append(one.server.version)
     return found
 
 

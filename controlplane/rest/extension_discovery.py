@@ -13,7 +13,7 @@ from controlplane.api.encoding.documents import DocumentError, load_json
 from controlplane.api.extension_servers import ExtensionServer
 from controlplane.base.cooperative import let_others_run
 
-__all__ = ["ExtensionApi", "by_priority", "resources_text", "with_schemas"]
+__all__ = ["ExtensionApi", "by_priority", "resources_text", "version_order", "with_schemas"]
 
 _VERSION: Final = re.compile(r"v([0-9]{1,9})(?:(alpha|beta)([0-9]{1,9}))?")
 _MATURITY: Final = {"": 0, "beta": 1, "alpha": 2}
@@ -56,12 +56,12 @@ def by_priority(apis: Iterable[ExtensionApi]) -> list[ExtensionApi]:
 
     def order(api: ExtensionApi) -> tuple[Any, ...]:
         server = api.server
-        return -highest[server.group], server.group, -server.version_priority, _version_order(server.version)
+        return -highest[server.group], server.group, -server.version_priority, version_order(server.version)
 
     return sorted(apis, key=order)
 
 
-def _version_order(version: str) -> tuple[int, int, int, str]:
+def version_order(version: str) -> tuple[int, int, int, str]:
     """Order versions such as v2, v1, v2beta1, v1beta2, v1alpha1. Names of another form come last."""
     found = _VERSION.fullmatch(version)
     if found is None:

@@ -289,6 +289,7 @@ class KubernetesApi:
         request[FORM] = form_of(request, attributes.verb)
         serve: _Serve = KubernetesApi._watch if attributes.verb == "watch" else _method_of(request.method, target)
         request[REQUEST].warnings = parameters.request_warnings(request)
+        request[REQUEST].warnings.warn(filter(None, [target.kind.deprecation]))
         try:
             return await serve(self, request, target)
         except ApiError as error:
@@ -399,7 +400,7 @@ class KubernetesApi:
 
     async def _get(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         stored = await self._stored(request, target)
-        return await self._one(request, target.kind, stored.raw, stored.mod_revision)
+        return _warned(request, await self._one(request, target.kind, stored.raw, stored.mod_revision))
 
     async def _one(
         self, request: web.Request, kind: Kind, raw: bytes, revision: int, *, status: int = 200
@@ -430,7 +431,8 @@ class KubernetesApi:
             meta["continue"] = page.continue_token
             if page.remaining:
                 meta["remainingItemCount"] = page.remaining
-        return _typed(await self._texts.many(request[FORM], target.kind, page.items, meta), request[FORM])
+        body = await self._texts.many(request[FORM], target.kind, page.items, meta)
+        return _warned(request, _typed(body, request[FORM]))
 
     async def _watch(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         fields = request.query.get("fieldSelector", "")
