@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+from controlplane.base import subordinate_ids
 from controlplane.base.clock import Clock
 from controlplane.base.directories import disk_bytes, files_below, make_directory, remove_tree
 from controlplane.client.labels import compile_selector
@@ -324,7 +325,7 @@ def _for_its_readers(pod: Pod, mode: int) -> int:
     others = any(context.HasField("runAsUser") or context.HasField("runAsGroup") for context in contexts)
     # An image may specify a user.
     others |= any(container.image != "host" for container in (*pod.spec.initContainers, *pod.spec.containers))
-    return mode if others and os.geteuid() == 0 else mode & 0o700
+    return mode if others and (os.geteuid() == 0 or subordinate_ids.find().as_root) else mode & 0o700
 
 
 def _group_of(pod: Pod) -> int | None:

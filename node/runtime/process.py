@@ -39,7 +39,6 @@ from controlplane.base.process import version
 from controlplane.base.rand import Rand
 from controlplane.pb.k8s.core_v1_pb2 import Container
 from node import logs
-from node.images.container import of_image
 from node.images.store import ImageStore
 from node.images.unpack import resolve_inside
 from node.layout import Layout, read_json, write_json
@@ -61,6 +60,7 @@ from node.runtime.base import (
 )
 from node.runtime.control_groups import ControlGroups
 from node.runtime.execute import ProcessCommand, resize, run_command, sweep
+from node.runtime.image_users import plan_container
 from node.runtime.last_words import falls_back_to_logs, make_last_words, why_ended
 from node.runtime.mounts import ImageRoot, MountNamespaces, ProcessStart, beside, enter, python_environment
 from node.runtime.pod_networks import PodNetworks, has_own_network
@@ -344,11 +344,10 @@ class ProcessRuntime:
             )
         image = await images.ensure(config.image, uid, config)
         own_dir = self._layout.container_dir(uid, config.name)
+        records = (run.record for run in self._runs.values())
+        earlier = {one.name: one.namespaces for one in records if one.pod_uid == uid and one.image_id}
         try:
-            config, user = of_image(config, image)
-            if namespaces.kind == "mount" and (user.uid, user.gid, *user.further) != (0, 0):
-                config = dataclasses.replace(config, run_as=(user.uid, user.gid, *user.further))
-            root = ImageRoot(image.root, own_dir / "written", own_dir / "work", (user.uid, user.gid))
+            config, root, namespaces = plan_container(config, image, own_dir, namespaces, earlier)
             await asyncio.to_thread(_make_anew, own_dir, (root.written, root.work))
             self._layout.new_root(uid).mkdir(exist_ok=True)
             self._layout.log(uid, config.name, config.attempt).parent.mkdir(parents=True, exist_ok=True)
@@ -397,7 +396,7 @@ class ProcessRuntime:
         config, record = run.config, run.record
         if config is None or record.pid:
             raise ContainerRuntimeError("RunContainerError", f"container {container_id} was started before")
-        namespaces = await self._found_namespaces()
+        namespaces = MountNamespaces(record.namespaces) if record.namespaces else None
         network = await self._networks.path(record.pod_uid, config.tell) if run.root is not None else ""
         where = "in the image" if record.image_id else "on this host"
         told = given = -1
@@ -901,7 +900,7 @@ def _open_terminal(record: ContainerRecord, config: ContainerConfig) -> tuple[in
     Raises OSError."""
     ours, theirs = os.openpty()
     try:
-        if config.run_as:
+        if config.run_as and os.geteuid() == 0:
             os.fchown(theirs, config.run_as[0], config.run_as[1])
         argv = [sys.executable, "-IS", str(_TERMINAL_HELPER), str(ours)]
         with _streams(record, config, -1) as (stdin, stdout):
@@ -921,7 +920,9 @@ def _open_output(log_file: int, owner: Sequence[int]) -> tuple[int, int]:
     """
     ours, theirs = os.pipe()
     try:
-        if owner:
+        if os.geteuid() != 0:
+            os.fchmod(theirs, 0o666)  # for subordinate IDs; other users of the host cannot reach the pipe
+        elif owner:
             os.fchown(theirs, owner[0], owner[1])
         argv = [sys.executable, "-IS", str(_TERMINAL_HELPER), str(ours)]
         return theirs, procs.spawn(argv, env=python_environment(), cwd="/", stdout=log_file, keep=[ours])

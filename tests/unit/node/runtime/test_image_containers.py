@@ -146,6 +146,14 @@ async def test_what_a_container_writes_changes_neither_the_image_nor_the_next_ru
     assert not (image / "root/new").exists()
 
 
+async def test_root_can_change_owners_and_switch_users_even_if_it_is_the_only_user(host: Host) -> None:
+    save(host.folder / "own.tar", "own:1", image=Made([image_layer()], AS_ROOT))
+    script = "busybox chown worker:work /of-image && busybox start-stop-daemon -S -c worker -x /bin/cat /of-image"
+    assert await host.prints(script) == "whole\n"
+    done = await host.runtime.exec_sync((await host.run("sleep 300")).id, ["sh", "-c", script], 60)
+    assert (done.exit_code, done.output) == (0, "whole\n")
+
+
 async def test_a_log_is_not_emptied_by_who_opens_dev_stderr(host: Host) -> None:
     """The entry points of many images open /dev/stderr for writing, as users that do not own the log."""
     assert await host.prints("echo one; echo two >/dev/stderr; echo three >/dev/stdout") == "one\ntwo\nthree\n"
