@@ -27,6 +27,7 @@ KUBERNETES_NAMES: Final = {
     "nodelifecycle": "node-lifecycle-controller",
     "persistentvolume": "persistentvolume-binder-controller",
     "podautoscaler": "horizontal-pod-autoscaler-controller",
+    "podcertificaterequestcleaner": "podcertificaterequest-cleaner-controller",
     "podgc": "pod-garbage-collector-controller",
     "replicaset": "replicaset-controller",
     "replicationcontroller": "replicationcontroller-controller",
@@ -35,6 +36,7 @@ KUBERNETES_NAMES: Final = {
     "serviceaccount": "serviceaccount-controller",
     "serviceaccount-token": "serviceaccount-token-controller",
     "statefulset": "statefulset-controller",
+    "storageversionmigrator": "storage-version-migrator-controller",
     "tainteviction": "taint-eviction-controller",
 }
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controlplane.controllers.cleanup import EventSweeper, PodSweeper
+from controlplane.controllers.cleanup import CertificateRequestSweeper, EventSweeper, PodSweeper
 from controlplane.controllers.clusterroles import ClusterRoleAggregation
 from controlplane.controllers.cronjob import CronJobController
 from controlplane.controllers.custom_resources import CustomResourceCleanup
@@ -22,6 +22,7 @@ from controlplane.controllers.replication_controller import ReplicationControlle
 from controlplane.controllers.resourcequota import ResourceQuotaController
 from controlplane.controllers.serviceaccounts import DefaultServiceAccounts, TokenSecretController
 from controlplane.controllers.statefulset import StatefulSetController
+from controlplane.controllers.storage_migration import StorageMigrator
 from controlplane.controllers.tainteviction import TaintEviction
 
 __all__ = ["all_controllers"]
@@ -49,8 +50,10 @@ def all_controllers() -> list[ControllerFactory]:
         TokenSecretController,
         GarbageCollector,
         CustomResourceCleanup,
+        StorageMigrator,
         ClusterRoleAggregation,
         TaintEviction,
         PodSweeper,
         EventSweeper,
+        CertificateRequestSweeper,
     ]

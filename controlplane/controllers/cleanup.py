@@ -1,4 +1,4 @@
-"""Controllers that delete surplus finished pods and old Events, a few at a time. ``cleanup_decide`` selects them."""
+"""Controllers that delete surplus finished pods, old Events and old PodCertificateRequests, a few at a time."""
 
 from __future__ import annotations
 
@@ -7,11 +7,14 @@ import logging
 from collections.abc import Iterable, Sequence
 
 from controlplane.client.interface import ApiError, ConflictError, NotFoundError, UnavailableError
+from controlplane.client.kinds import WORKLOADS
+from controlplane.client.objects import queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.cleanup_decide import expired_events, finished_surplus
+from controlplane.pb.k8s.certificates_v1_pb2 import PodCertificateRequest
 from controlplane.pb.k8s.core_v1_pb2 import Event, Pod
 
-__all__ = ["EventSweeper", "PodSweeper"]
+__all__ = ["CertificateRequestSweeper", "EventSweeper", "PodSweeper"]
 
 log = logging.getLogger("quarterdeck.cleanup")
 
@@ -20,6 +23,8 @@ _EVENT_SWEEP_S = 30.0
 #: Maximum number of deletions in one sweep, so that sweeps do not delay other writes.
 _PODS_PER_SWEEP = 500
 _EVENTS_PER_SWEEP = 200
+#: Signers answer a PodCertificateRequest, and its node reads the answer, within this time.
+_REQUEST_LIFETIME_S = 15 * 60
 
 
 class PodSweeper(Controller):
@@ -78,3 +83,34 @@ class EventSweeper(Controller):
                 log.debug("Event not deleted, trying again later name=%s reason=%s", meta.name, error)
                 return
             raise
+
+
+class CertificateRequestSweeper(Controller):
+    """Delete old PodCertificateRequests. Nodes create one for each renewal of a certificate."""
+
+    name = "podcertificaterequestcleaner"
+
+    def __init__(self, env: Environment) -> None:
+        super().__init__(env)
+        self._kind = WORKLOADS[PodCertificateRequest].as_type
+        self._requests = env.caches.of(self._kind)
+        self._requests.on_change(lambda _old, new: self.enqueue(queue_key(new)) if new else None)
+
+    def keys(self) -> Iterable[str]:
+        return [queue_key(one) for one in self._requests.list()]
+
+    async def reconcile(self, key: str) -> float | None:
+        namespace, name = split_key(key)
+        request = self._requests.get(name, namespace)
+        if request is None or request.metadata.HasField("deletionTimestamp"):
+            return None
+        left_s: int = (
+            request.metadata.creationTimestamp.seconds + _REQUEST_LIFETIME_S - self.env.clock.wall_ms() // 1000
+        )
+        if left_s > 0:
+            return left_s
+        try:
+            await self.env.client.delete(self._kind, name, namespace=namespace, uid=request.metadata.uid)
+        except (NotFoundError, ConflictError):
+            log.debug("PodCertificateRequest is already deleted key=%s", key)
+        return None
