@@ -13,6 +13,7 @@ import sys
 import tarfile
 import tempfile
 from pathlib import Path
+from typing import Any
 
 from controlplane.client import ApiError, GrpcClient, OperatorClient
 from controlplane.local.cluster import FOLDER, LocalCluster
@@ -41,7 +42,8 @@ MANIFESTS = [
 ]
 
 
-async def make(commit: str) -> None:
+async def make(commit: str, manifests: list[dict[str, Any]], into: Path) -> None:
+    """Apply manifests to a replica of a commit, and save its snapshot in the folder ``into``."""
     with tempfile.TemporaryDirectory(prefix="quarterdeck-golden-") as folder:
         source = Path(folder) / "source"
         archive = Path(folder) / "source.tar"
@@ -55,18 +57,30 @@ async def make(commit: str) -> None:
         cluster.start("r1")
         try:
             endpoint = cluster.spec.endpoints[0]
-            INTO.mkdir(exist_ok=True)
             async with OperatorClient(endpoint) as operator:
                 await _ready(operator)
                 client = GrpcClient([endpoint])
-                for manifest in MANIFESTS:
-                    await client.apply(manifest)
+                for manifest in manifests:
+                    await _apply(client, manifest)
                 await client.close()
-                with (INTO / f"{commit}.snapshot").open("wb") as file:
+                with (into / f"{commit}.snapshot").open("wb") as file:
                     async for chunk in operator.snapshot():
                         file.write(chunk.data)
         finally:
             await asyncio.to_thread(cluster.down)
+
+
+async def _apply(client: GrpcClient, manifest: dict[str, Any]) -> None:
+    """Apply a manifest. A custom kind is served a moment after its definition is stored."""
+    for _ in range(100):
+        try:
+            await client.apply(manifest, dry_run=True)
+            break
+        except ApiError as error:
+            if "no matches for kind" not in error.message:
+                raise
+        await asyncio.sleep(0.1)
+    await client.apply(manifest)
 
 
 async def _ready(operator: OperatorClient) -> None:
@@ -81,4 +95,4 @@ async def _ready(operator: OperatorClient) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(make(sys.argv[1]))
+    asyncio.run(make(sys.argv[1], MANIFESTS, INTO))
