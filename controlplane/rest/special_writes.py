@@ -53,10 +53,11 @@ def check_bound(result: api_pb2.BindResult) -> None:
 
 
 def approval_patch(sent: Any) -> dict[str, Any]:
-    """The patch for a PUT to ``certificatesigningrequests/NAME/approval``. Only the conditions of the object in the
-    body are used."""
-    status = _mapping(sent, "status")
-    return {"metadata": _version(sent), "status": {"conditions": status.get("conditions") or []}}
+    """The patch for a PUT to ``certificatesigningrequests/NAME/approval``. Only the conditions, labels and
+    annotations of the object in the body are used."""
+    status, meta = _mapping(sent, "status"), _mapping(sent, "metadata")
+    added = {name: meta[name] for name in ("labels", "annotations") if meta.get(name)}
+    return {"metadata": {**_version(sent), **added}, "status": {"conditions": status.get("conditions") or []}}
 
 
 def finalize_patch(sent: Any) -> dict[str, Any]:
