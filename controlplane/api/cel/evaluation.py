@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from controlplane.api.cel.functions import Function, run_chosen
+from controlplane.api.cel.library import sorted_by
 from controlplane.api.cel.types import BOOL, EvaluationError, Optional, Type, list_of, map_of, type_name
 
 __all__ = [
@@ -236,6 +237,10 @@ def _mapped(loop: Loop, frame: Frame) -> list[Any]:
     return [loop.term(frame) for _ in loop.rounds(frame)]
 
 
+def _sorted(loop: Loop, frame: Frame) -> list[Any]:
+    return sorted_by(frame[0], [(loop.term(frame), item) for item in loop.rounds(frame)])
+
+
 def _mapped_values(loop: Loop, frame: Frame) -> dict[Any, Any]:
     return {key: loop.term(frame) for key in loop.rounds(frame)}
 
@@ -277,6 +282,7 @@ LOOPS: Final = {
     "existsOne": _ONE,
     "filter": _Macro(_filtered, lambda name, term, over: list_of(name), asks=True),
     "map": _Macro(_mapped, lambda name, term, over: list_of(term)),
+    "sortBy": _Macro(_sorted, lambda name, term, over: list_of(name)),
     "transformList": _Macro(_mapped, lambda name, term, over: list_of(term)),
     "transformMap": _Macro(_mapped_values, lambda name, term, over: map_of(name, term)),
     "transformMapEntry": _Macro(_mapped_entries, lambda name, term, over: term),

@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Callable
 from datetime import datetime, tzinfo
+from functools import cmp_to_key
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
@@ -26,7 +27,7 @@ from controlplane.api.cel.types import (
 )
 from controlplane.base.regex import Regex, RegexError, Steps, regex
 
-__all__ = ["LIBRARY", "is_regex"]
+__all__ = ["LIBRARY", "is_regex", "sorted_by"]
 
 LIBRARY: Final = Functions()
 _function, _method = LIBRARY.function, LIBRARY.method
@@ -387,6 +388,63 @@ def _index_of_item(steps: Steps, items: list[Any], wanted: Any) -> int:
 def _last_index_of_item(steps: Steps, items: list[Any], wanted: Any) -> int:
     backwards = reversed(range(len(counted(steps, items))))
     return next((at for at in backwards if equal(steps, items[at], wanted)), -1)
+
+
+@_method("includes", "A, B -> bool")
+def _includes(steps: Steps, target: Any, wanted: Any) -> bool:
+    return within(steps, wanted, target) if isinstance(target, list) else equal(steps, target, wanted)
+
+
+@_method("slice", "list(A), int, int -> list(A)")
+def _slice(steps: Steps, items: list[Any], start: int, end: int) -> list[Any]:
+    if not 0 <= start <= end <= len(items):
+        raise EvaluationError(f"cannot slice({start}, {end}), list is length {len(items)}")
+    return counted(steps, items[start:end])
+
+
+@_method("flatten", "list(list(A)) -> list(A)", "list(A), int -> list(dyn)")
+def _flatten(steps: Steps, items: list[Any], depth: int = 1) -> list[Any]:
+    if depth < 0:
+        raise EvaluationError("level must be non-negative")
+    flat: list[Any] = []
+    for item in counted(steps, items):
+        flat += _flatten(steps, item, depth - 1) if depth and isinstance(item, list) else [item]
+    return flat
+
+
+@_method("distinct", "list(A) -> list(A)")
+def _distinct(steps: Steps, items: list[Any]) -> list[Any]:
+    found: list[Any] = []
+    for item in counted(steps, items):
+        if not within(steps, item, found):
+            found.append(item)
+    return found
+
+
+@_method("reverse", "list(A) -> list(A)")
+def _reverse(steps: Steps, items: list[Any]) -> list[Any]:
+    return counted(steps, items)[::-1]
+
+
+@_function("lists.range", "int -> list(int)")
+def _range(steps: Steps, count: int) -> list[int]:
+    steps.spend(1 + max(count, 0))
+    return list(range(count))
+
+
+@_method("sort", *(f"list({one}) -> list({one})" for one in _SORTED))
+def _sort(steps: Steps, items: list[Any]) -> list[Any]:
+    return sorted_by(steps, [(item, item) for item in counted(steps, items)])
+
+
+def sorted_by(steps: Steps, pairs: list[tuple[Any, Any]]) -> list[Any]:
+    """Sort pairs of a key and an item by their keys, and return the items."""
+
+    def compare(one: tuple[Any, Any], other: tuple[Any, Any]) -> int:
+        steps.spend(2 + (len(one[0]) // CHARS_A_STEP if isinstance(one[0], str | bytes) else 0))
+        return -1 if less(steps, one[0], other[0]) else 0  # sorted() asks only whether one is less
+
+    return [item for _, item in sorted(pairs, key=cmp_to_key(compare))]
 
 
 @_function("sets.contains", "list(A), list(A) -> bool")

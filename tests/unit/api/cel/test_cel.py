@@ -51,6 +51,9 @@ def value_of(text: str, self: Any = VALUES, kind: Type = THING) -> Any:
         "self.m.all(k, self.m[k] == 'v') && 'k' in self.m && self.m.k == 'v' && has(self.m.k) && !has(self.m.z)",
         "self.l.all(i, v, i < 2 && v != '') && self.l.transformMap(i, v, v) == {0: 'b', 1: 'a'}",
         "sets.contains(self.l, ['a']) && sets.equivalent([1, 1, 2], [2, 1]) && !sets.intersects([1], [2])",
+        "self.li.sort() == [1, 2, 3] && self.li.reverse() == [2, 1, 3] && self.li.slice(1, 3) == [1, 2]",
+        "[[1], [2, 1]].flatten().distinct() == [1, 2] && [[[1]], [[2]]].flatten(2) == [1, 2]",
+        "lists.range(3) == [0, 1, 2] && self.l.includes('a') && 'a'.includes('a') && !self.li.includes(9)",
         # optional values
         "self.?i.orValue(1) == 3 && self.m[?'z'].orValue('none') == 'none' && !optional.none().hasValue()",
         "self.?i.optMap(x, x + 1).value() == 4 && self.l.first().value() == 'b'",
@@ -103,7 +106,7 @@ def test_an_expression_without_a_value_says_why(text: str, why: str) -> None:
         ("self.s == null", 8, "found no matching overload for '_==_' applied to '(string, null)'"),
         ("self.l.sum() == 'a'", 11, "found no matching overload for 'sum' applied to 'list(string).()'"),
         ("size(self.i) == 1", 5, "found no matching overload for 'size' applied to '(int)'"),
-        ("self.s.reverse() == 'a'", 15, "undeclared reference to 'reverse' (in container '')"),
+        ("self.s.reverse() == 'a'", 15, "found no matching overload for 'reverse' applied to 'string.()'"),
         ("foo == 1", 1, "undeclared reference to 'foo' (in container '')"),
         ("self.i in [1, 'a']", 15, "expected type 'int' but found 'string'"),
         ("self.l.all(x, x)", 15, "expected type 'bool' but found 'string'"),
