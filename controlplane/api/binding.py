@@ -9,12 +9,12 @@ A retry needs no request id: a pod that an earlier attempt bound is found on its
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from controlplane.api.errors import ApiError
-from controlplane.api.registry import kind_of_resource
+from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.rules.names import check_name_subdomain, check_path_segment
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import fence_revisions, fenced, kv_errors, mod_compare, put_op, read_or_skip
@@ -37,6 +37,9 @@ _TXN_BYTES_MAX: Final = MIB
 _POD: Final = kind_of_resource("pods")
 #: The first round reads without a quorum. Pods that fail on such a read are checked again with linearizable reads.
 _ROUNDS: Final = 3
+_NODE: Final = kind_of_resource("nodes")
+#: A pod gets these labels of its node when it is bound, so that it can read them through the downward API.
+_TOPOLOGY_LABELS: Final = ("topology.kubernetes.io/region", "topology.kubernetes.io/zone")
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,13 +66,14 @@ async def bind(
     """
     _check(bindings)
     results: list[api_pb2.BindResult | None] = [None] * len(bindings)
+    topology = await _topology(kv, list(dict.fromkeys(binding.node_name for binding in bindings)))
     for round_number in range(_ROUNDS):
         pending = [i for i, result in enumerate(results) if result is None or not result.bound]
         if not pending:
             break
         ready: list[_Ready] = []
         for index, found in await _read(kv, bindings, pending, serializable=round_number == 0):
-            judged = _judge(bindings[index], found, index, now_s)
+            judged = _judge(bindings[index], found, index, topology.get(bindings[index].node_name, {}), now_s)
             if isinstance(judged, _Ready):
                 ready.append(judged)
             else:
@@ -111,25 +115,42 @@ async def _read(
 ) -> list[tuple[int, Any]]:
     """The pods with the indexes of their bindings. A pod is None if it does not exist or its stored value is
     unreadable."""
-    found: list[tuple[int, Any]] = []
-    for start in range(0, len(indexes), TXN_OPS_MAX):
-        part = indexes[start : start + TXN_OPS_MAX]
-        keys = [storage.storage_key(_POD, bindings[i].namespace, bindings[i].name) for i in part]
+    keys = [storage.storage_key(_POD, bindings[i].namespace, bindings[i].name) for i in indexes]
+    return list(zip(indexes, await _objects(kv, _POD, keys, serializable=serializable), strict=True))
+
+
+async def _topology(kv: KVStore, names: Sequence[str]) -> dict[str, dict[str, str]]:
+    """The topology labels of each node that exists."""
+    found: dict[str, dict[str, str]] = {}
+    for key_of in (storage.storage_key, storage.old_key_of):  # nodes have their old keys until they are relocated
+        keys = [key_of(_NODE, "", name) for name in names if name not in found]
+        for node in filter(None, await _objects(kv, _NODE, keys, serializable=True)):
+            labels = node.metadata.labels
+            found[node.metadata.name] = {key: labels[key] for key in _TOPOLOGY_LABELS if key in labels}
+    return found
+
+
+async def _objects(kv: KVStore, kind: Kind, keys: Sequence[bytes], *, serializable: bool) -> list[Any]:
+    found: list[Any] = []
+    for start in range(0, len(keys), TXN_OPS_MAX):
         request = etcd.TxnRequest(
             success=[
-                etcd.RequestOp(request_range=etcd.RangeRequest(key=key, serializable=serializable)) for key in keys
+                etcd.RequestOp(request_range=etcd.RangeRequest(key=key, serializable=serializable))
+                for key in keys[start : start + TXN_OPS_MAX]
             ]
         )
         with kv_errors():
             response = await kv.txn(request)
-        for index, answer in zip(part, response.responses, strict=True):
+        for answer in response.responses:
             stored = next(iter(answer.response_range.kvs), None)
-            raw = read_or_skip(_POD, stored) if stored is not None else None
-            found.append((index, storage.decode(_POD, raw, stored.mod_revision) if stored and raw else None))
+            raw = read_or_skip(kind, stored) if stored is not None else None
+            found.append(storage.decode(kind, raw, stored.mod_revision) if stored and raw else None)
     return found
 
 
-def _judge(binding: api_pb2.Binding, pod: Pod | None, index: int, now_s: int) -> _Ready | api_pb2.BindResult:
+def _judge(
+    binding: api_pb2.Binding, pod: Pod | None, index: int, labels: Mapping[str, str], now_s: int
+) -> _Ready | api_pb2.BindResult:
     if pod is None or (binding.uid and pod.metadata.uid != binding.uid):
         return _refused("NotFound", f'pods "{binding.name}" not found')
     if pod.spec.nodeName:
@@ -142,6 +163,8 @@ def _judge(binding: api_pb2.Binding, pod: Pod | None, index: int, now_s: int) ->
         return _refused("Conflict", f'pod "{binding.name}" has been modified since it was read')
     revision = int(pod.metadata.resourceVersion)
     pod.spec.nodeName = binding.node_name
+    pod.metadata.labels.update(labels)
+    pod.status.ClearField("nominatedNodeName")
     _set_scheduled(pod, now_s)
     value, _ = storage.encode(_POD, pod)
     return _Ready(index, storage.storage_key(_POD, binding.namespace, binding.name), revision, value)

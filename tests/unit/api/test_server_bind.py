@@ -9,7 +9,7 @@ import pytest
 from controlplane.api.errors import ApiError, InvalidError
 from controlplane.base.limits import TXN_OPS_MAX
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from tests.unit.api.support import Cluster, pod
+from tests.unit.api.support import Cluster, node, pod
 
 
 @pytest.fixture
@@ -35,6 +35,19 @@ async def test_a_bound_pod_has_its_node_and_the_condition(cluster: Cluster) -> N
     condition = bound.status.conditions[0]
     assert (condition.type, condition.status) == ("PodScheduled", "True")
     assert condition.lastTransitionTime.seconds == cluster.clock.wall_ms() // 1000
+
+
+async def test_a_bound_pod_gets_the_zone_of_its_node_and_loses_its_nomination(cluster: Cluster) -> None:
+    zoned = node("n1")
+    zoned.metadata.labels.update({"topology.kubernetes.io/zone": "north", "disk": "fast"})
+    await cluster.create(zoned)
+    nominated = await cluster.create(pod("a"))
+    nominated.status.nominatedNodeName = "n2"
+    await cluster.api.update_status(api_pb2.UpdateRequest(object=api_pb2.Object(pod=nominated)))
+    await bind(cluster, binding("a"))
+    bound = await cluster.get("pods", "a")
+    assert bound.metadata.labels == {**nominated.metadata.labels, "topology.kubernetes.io/zone": "north"}
+    assert not bound.status.nominatedNodeName
 
 
 async def test_each_pod_fails_for_its_own_reason(cluster: Cluster) -> None:
