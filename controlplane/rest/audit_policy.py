@@ -65,7 +65,9 @@ class AuditRule:
         if self.namespaces and asked.namespace not in self.namespaces:
             return False
         return not self.resources or any(
-            group == asked.group and (not names or asked.name in names) and (not listed or _is_listed(asked, listed))
+            group in (asked.group, "*")
+            and (not names or asked.name in names)
+            and (not listed or _is_listed(asked, listed))
             for group, listed, names in self.resources
         )
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from controlplane.api.encoding.schema import kubernetes_version
 from controlplane.pb.k8s.core_v1_pb2 import PodSpec
 
 __all__ = ["LATEST", "LEVELS", "Violation", "violations"]
@@ -18,7 +19,7 @@ __all__ = ["LATEST", "LEVELS", "Violation", "violations"]
 #: The levels, from the most permissive to the strictest.
 LEVELS: Final = ("privileged", "baseline", "restricted")
 #: Minor version of the newest standards that are implemented here.
-LATEST: Final = 34
+LATEST: Final = int(kubernetes_version().partition(".")[2])
 
 _APP_ARMOR_ANNOTATION: Final = "container.apparmor.security.beta.kubernetes.io/"
 _SECCOMP_ANNOTATION: Final = "seccomp.security.alpha.kubernetes.io/pod"
@@ -42,6 +43,8 @@ _SYSCTLS: Final = {
     "net.ipv4.tcp_keepalive_time": 29,
     "net.ipv4.tcp_rmem": 32,
     "net.ipv4.tcp_wmem": 32,
+    "net.ipv4.tcp_notsent_lowat": 37,
+    "net.ipv4.tcp_slow_start_after_idle": 37,
 }
 #: SELinux type -> first minor version that allows it.
 _SELINUX_TYPES: Final = {"": 0, "container_t": 0, "container_init_t": 0, "container_kvm_t": 0, "container_engine_t": 31}

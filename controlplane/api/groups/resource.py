@@ -26,6 +26,7 @@ KINDS: Final = (
         "resource.k8s.io/v1", "DeviceTaintRule", "devicetaintrules", (), False,
         with_status=True, versioned_updates=True,
         on_create=device_taint_rules.new_rule,
+        set_times=device_taint_rules.set_time_added,
         validate=device_taint_rules.validate,
         status_metadata=(),
         acted_on=False,

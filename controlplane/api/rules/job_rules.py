@@ -233,11 +233,12 @@ def validate_job_update(new: Job, old: Job, faults: FieldErrors) -> None:
     limits = [(spec.HasField("backoffLimitPerIndex"), spec.backoffLimitPerIndex) for spec in (new.spec, old.spec)]
     if limits[0] != limits[1]:
         faults.invalid("spec.backoffLimitPerIndex", "(changed)", "field is immutable")
-    # Until a suspended Job starts, the template's scheduling constraints, labels and annotations may change.
+    # While a suspended Job has no active pods, the template's scheduling constraints, resources, labels and annotations
+    # may change. The controller removes the start time when it suspends a Job.
     wanted, stored = PodTemplateSpec(), PodTemplateSpec()
     wanted.CopyFrom(new.spec.template)
     stored.CopyFrom(old.spec.template)
-    if old.spec.suspend and not old.status.HasField("startTime"):
+    if old.spec.suspend and not old.status.HasField("startTime") and not old.status.active:
         for template in (wanted, stored):
             template.metadata.ClearField("labels")
             template.metadata.ClearField("annotations")
@@ -245,6 +246,8 @@ def validate_job_update(new: Job, old: Job, faults: FieldErrors) -> None:
             template.spec.ClearField("tolerations")
             template.spec.ClearField("schedulingGates")
             template.spec.affinity.nodeAffinity.Clear()  # afterwards the field is present and empty in both templates
+            for container in (*template.spec.initContainers, *template.spec.containers):
+                container.ClearField("resources")
     if wanted != stored:
         faults.invalid("spec.template", "(changed)", "field is immutable")
     if (new.spec.HasField("completions"), new.spec.completions) != (

@@ -47,7 +47,7 @@ def check_name_label(name: str) -> str | None:
 
 
 def check_name_service(name: str) -> str | None:
-    """Check an RFC 1035 label: the name of a Service, which becomes a DNS label."""
+    """Check an RFC 1035 label: the name of a resource or of an API version."""
     if len(name) > 63:
         return "must be no more than 63 characters"
     if not _LABEL_1035.fullmatch(name):

@@ -72,6 +72,7 @@ def csi_driver(values: dict[str, Any]) -> None:
         "attachRequired": True,
         "fsGroupPolicy": "ReadWriteOnceWithFSType",
         "podInfoOnMount": False,
+        "preventPodSchedulingIfMissing": False,
         "requiresRepublish": False,
         "seLinuxMount": False,
         "storageCapacity": False,

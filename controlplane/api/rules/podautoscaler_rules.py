@@ -54,7 +54,11 @@ def default_pod_autoscaler(autoscaler: HorizontalPodAutoscaler) -> None:
 def validate_pod_autoscaler(autoscaler: HorizontalPodAutoscaler, faults: FieldErrors) -> None:
     spec, name = autoscaler.spec, autoscaler.metadata.name
     faults.check("metadata.name", name, check_name_subdomain(name))
-    faults.at_least("spec.minReplicas", spec.minReplicas, 1)
+    faults.at_least("spec.minReplicas", spec.minReplicas, 0)
+    if not spec.minReplicas and not any(metric.type in ("External", "Object") for metric in spec.metrics):
+        faults.forbidden(
+            "spec.metrics", "must specify at least one Object or External metric to scale to zero replicas"
+        )
     faults.at_least("spec.maxReplicas", spec.maxReplicas, 1)
     if spec.maxReplicas < spec.minReplicas:
         faults.invalid("spec.maxReplicas", spec.maxReplicas, "must be greater than or equal to `minReplicas`")

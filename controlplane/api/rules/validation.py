@@ -18,7 +18,6 @@ from controlplane.api.rules.names import (
     check_label_key,
     check_label_value,
     check_name_label,
-    check_name_service,
     check_name_subdomain,
     check_port_name,
 )
@@ -244,7 +243,7 @@ def int_or_percent(value: IntOrString, path: str, faults: FieldErrors) -> int:
 
 def validate_service(service: Service, faults: FieldErrors) -> None:
     spec = service.spec
-    faults.check("metadata.name", service.metadata.name, check_name_service(service.metadata.name))
+    faults.check("metadata.name", service.metadata.name, check_name_label(service.metadata.name))
     faults.one_of("spec.type", spec.type, ("ClusterIP", "NodePort", "LoadBalancer", "ExternalName"))
     faults.one_of("spec.sessionAffinity", spec.sessionAffinity, ("ClientIP", "None"))
     if spec.sessionAffinity == "ClientIP":
@@ -323,7 +322,7 @@ def _validate_outside(service: Service, faults: FieldErrors) -> None:
             if any(field.name == name for field, _ in spec.ListFields()):
                 faults.forbidden(f"spec.{name}", "may only be used when `type` is 'LoadBalancer'")
     for index, network in enumerate(spec.loadBalancerSourceRanges):
-        _check_cidr(network.strip(), f"spec.loadBalancerSourceRanges[{index}]", faults, host_bits=True)
+        _check_cidr(network.strip(), f"spec.loadBalancerSourceRanges[{index}]", faults)
 
 
 def _validate_service_ports(service: Service, faults: FieldErrors) -> None:
@@ -461,9 +460,9 @@ def _check_ip(text: str, path: str, faults: FieldErrors, *, version: int = 4) ->
     )
 
 
-def _check_cidr(text: str, path: str, faults: FieldErrors, *, host_bits: bool = False) -> None:
-    """Check a network in CIDR notation. With ``host_bits``, it may be given by any address within it."""
+def _check_cidr(text: str, path: str, faults: FieldErrors) -> None:
+    """Check a network in CIDR notation. Its address may not have bits set beyond the prefix."""
     try:
-        ipaddress.ip_network(text, strict=not host_bits)
+        ipaddress.ip_network(text)
     except ValueError as error:
         faults.invalid(path, text, f"must be a network such as 10.9.8.0/24: {error}")

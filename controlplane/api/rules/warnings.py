@@ -3,7 +3,6 @@ reads no clock."""
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -66,13 +65,7 @@ def _of_service(service: Service) -> Iterator[str]:
     for index, port in enumerate(service.spec.ports):
         if port.protocol == "SCTP":
             yield f"spec.ports[{index}].protocol: SCTP is served by agents with --proxy-mode nftables only"
-    for index, text in enumerate(service.spec.loadBalancerSourceRanges):
-        try:
-            address = ipaddress.ip_interface(text.strip())
-        except ValueError:  # validation reports the invalid network
-            continue
-        if address.ip != address.network.network_address:
-            yield (
-                f'spec.loadBalancerSourceRanges[{index}]: CIDR value "{text}" is ambiguous in this context (should be '
-                f'"{address.network}" or "{address.ip}/{address.max_prefixlen}"?)'
-            )
+    if service.spec.externalIPs:
+        yield "spec.externalIPs is deprecated and may no longer be implemented in some clusters"
+    if service.spec.trafficDistribution == "PreferClose":
+        yield 'spec.trafficDistribution: "PreferClose" is deprecated; use "PreferSameZone"'

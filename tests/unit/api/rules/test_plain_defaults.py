@@ -51,6 +51,7 @@ FILLED: list[tuple[dict[str, Any], dict[str, Any]]] = [
                 "attachRequired": True,
                 "fsGroupPolicy": "ReadWriteOnceWithFSType",
                 "podInfoOnMount": True,
+                "preventPodSchedulingIfMissing": False,
                 "requiresRepublish": False,
                 "seLinuxMount": False,
                 "storageCapacity": False,
