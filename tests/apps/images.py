@@ -107,36 +107,36 @@ def import_images(images: Sequence[Image], archive: Path, *, cluster: Path) -> N
         _run(*ctr, "tag", image.name, f"localhost/{image.name}")
 
 
-def build_images(images: Sequence[Image], cache: Path) -> Path:
+def build_images(images: Sequence[Image], cache: Path, left_out: Sequence[str] = ()) -> Path:
     """Return an archive with these images from the cache, and build it if necessary.
 
     The archive's name depends on its contents: the packages with their versions, and the definitions of the images. Any
-    number of processes may share the cache."""
+    number of processes may share the cache. ``left_out`` names further dependencies that the images do not need."""
     cache.mkdir(parents=True, exist_ok=True)
     with (cache / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         wanted = (*_BASE, *(package for image in images for package in image.packages))
         # There is one line for each package that the folder lacks, with its URL, its file name, which contains the
         # version, and more.
-        lines = _apt(cache, "none", "--print-uris", "install", *wanted).splitlines()
+        lines = _apt(cache, left_out, "none", "--print-uris", "install", *wanted).splitlines()
         files = [line.split()[1] for line in lines]
         content = json.dumps([[asdict(image) for image in images], sorted(files)], sort_keys=True, default=list)
         code = Path(__file__).read_bytes()
         archive = cache / f"{hashlib.sha256(content.encode() + code).hexdigest()}.tar"
         if not archive.exists():
-            _apt(cache, "packages", "--download-only", "install", *wanted)
+            _apt(cache, left_out, "packages", "--download-only", "install", *wanted)
             with tempfile.TemporaryDirectory(dir=cache) as made:
                 _write(images, [cache / "packages" / file for file in files], Path(made))
                 (Path(made) / "image.tar").rename(archive)
         return archive
 
 
-def _apt(cache: Path, packages: str, *words: str) -> str:
+def _apt(cache: Path, left_out: Sequence[str], packages: str, *words: str) -> str:
     """Run apt-get. It treats only the omitted packages as installed, and stores its packages in this folder of the
     cache."""
     (cache / packages / "partial").mkdir(parents=True, exist_ok=True)
     installed = cache / "installed"
-    stanzas = "".join(_INSTALLED.format(name) for name in _LEFT_OUT)
+    stanzas = "".join(_INSTALLED.format(name) for name in (*_LEFT_OUT, *left_out))
     # this check keeps the file's time, by which apt decides whether its cache is still valid
     if not installed.exists() or installed.read_text() != stanzas:
         installed.write_text(stanzas)
