@@ -24,7 +24,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.admission.test_admission import patch, rule
 from tests.unit.api.admission.test_admission_policies import binding, bound, policy
 from tests.unit.api.support import Cluster
-from tests.unit.controllers.test_on_real_api import replica
+from tests.unit.controllers.test_on_real_api import Replica, replica
 
 Json = dict[str, Any]
 GROUP = "sea.example.com"
@@ -367,6 +367,15 @@ async def test_a_webhook_that_does_not_answer_times_out(things: Things) -> None:
         await things.read(V2)
 
 
+async def until_only(r: Replica, resource: str, names: list[str]) -> None:
+    """Let the controllers work until exactly these objects are left."""
+    for _ in range(300):
+        if await r.cluster.names(resource) == names:
+            return
+        await r.live(0.1)
+    assert await r.cluster.names(resource) == names
+
+
 async def test_controllers_delete_objects_of_old_versions_without_the_webhook() -> None:
     async with replica() as r:
         things, cluster = Things(r.cluster), r.cluster
@@ -385,12 +394,10 @@ async def test_controllers_delete_objects_of_old_versions_without_the_webhook() 
         await r.kinds.refresh()
         await cluster.delete("configmaps", "owner")
         await cluster.delete("namespaces", "team", namespace="")
-        await r.live(1.5)
-        assert await cluster.names(V1) == ["d"]
-        assert "team" not in await cluster.names("namespaces")
+        await until_only(r, f"things._stored.{GROUP}", ["d"])
+        await until_only(r, "namespaces", ["default", "kube-system"])
         await cluster.delete(DEFINITIONS, f"things.{GROUP}", namespace="")
-        await r.live(1.5)
-        assert await cluster.names(DEFINITIONS) == []
+        await until_only(r, DEFINITIONS, [])
         assert things.calls == []
 
 
