@@ -41,7 +41,7 @@ from controlplane.api.patches.other_versions import take_from_other_versions
 from controlplane.api.pod_resize import RESIZE
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request
-from controlplane.api.signing_requests import SIGNING_REQUESTS, set_condition_times, sign
+from controlplane.api.signing_requests import SIGNING_REQUESTS, sign
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import (
     Committed,
@@ -268,8 +268,6 @@ class Writes:
 
         def owned_change(old: Any) -> Any:
             new = change(old)
-            if kind.qualified == SIGNING_REQUESTS and subresource == "status":
-                set_condition_times(new, old, self._now_s())
             kind.set_times(new, old, self._now_s())
             if verb in ("update", "status"):
                 keep_owners(kind, new, old, options.field_manager, subresource, self._now_s())

@@ -608,7 +608,7 @@ _MACROS: Final[dict[tuple[str, int, bool], Callable[[_Checker, Call], _Part]]] =
     ("_?_:_", 3, False): _Checker.choice,
     ("optMap", 2, True): _Checker.optional_map,
     ("optFlatMap", 2, True): _Checker.optional_map,
-    **{(name, 2, True): _Checker.loop for name in ("all", "exists", "exists_one", "filter", "map")},
+    **{(name, 2, True): _Checker.loop for name in ("all", "exists", "exists_one", "filter", "map", "sortBy")},
     **{(name, 3, True): _Checker.loop for name in ("all", "exists", "existsOne", "exists_one", "map")},
     **{
         (name, count, True): _Checker.loop
