@@ -181,7 +181,8 @@ class Puller:
         """
 
         async def pull_with(auth: cri.AuthConfig | None) -> int:
-            registry = Registry(http, endpoint, path, auth, self._clock)
+            # Loading the machine's certificate authorities takes tens of milliseconds.
+            registry = await self._run(Registry, http, endpoint, path, auth, self._clock)
             digest = reference if ":" in reference else await registry.digest(reference)
             if (size := self._images.size_of(name, digest)) is not None:
                 return size
