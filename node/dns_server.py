@@ -78,6 +78,7 @@ class DnsServer:
         self._synced = synced
         self._upstreams = upstreams
         self._place = on_host(address, port)
+        self._is_moved = self._place != (address, port)
         self._udp: socket.socket | None = None
         self._tcp: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -114,6 +115,11 @@ class DnsServer:
         self._udp, self._refused = udp, ""
         asyncio.get_running_loop().add_reader(udp, self._read, udp)
         log.info("event=dns address=%s:%d", *self._place)
+        if self._is_moved:
+            log.warning(
+                "event=no-dns: pods on the host's network resolve Services with /etc/hosts, and cannot resolve pods. "
+                "Port 53 needs root, or net.ipv4.ip_unprivileged_port_start=53"
+            )
 
     async def stop(self) -> None:
         if self._udp is not None:

@@ -10,6 +10,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from node.layout import Layout
 from node.pod_names import PodNames
 from node.runtime.base import Mount
+from node.runtime.pod_networks import network_record
 from tests.unit.node.support import make_pod
 
 FIRST = "# Kubernetes-managed hosts file.\n"
@@ -89,10 +90,22 @@ def test_what_a_volume_brings_is_not_covered(layout: Layout, etc: Path, pod: Pod
     assert list(files(layout, etc, pod, "192.0.2.7", Mount("/etc/hosts", Path("/v")))) == ["/etc/resolv.conf"]
 
 
+def test_only_a_pod_with_its_own_network_asks_a_dns_server_on_a_moved_port(
+    layout: Layout, etc: Path, pod: Pod, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controlplane.base.low_ports.first_allowed", lambda: 1024)
+    shared = files(layout, etc, pod, "127.40.1.1", own_network=False)
+    assert (shared["/etc/resolv.conf"].split()[1], "cart" in shared["/etc/hosts"]) == ("192.0.2.1", True)
+    network_record(layout, "uid-a").touch()
+    own = files(layout, etc, pod, "127.40.1.1", own_network=False)
+    assert (own["/etc/resolv.conf"].split()[1], "cart" in own["/etc/hosts"]) == ("127.40.1.1", False)
+
+
 def test_a_container_of_each_kind_has_its_own_resolvers_in_one_pod(
     layout: Layout, etc: Path, pod: Pod, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.pod_names._ONE_BY_ONE", True)
+    monkeypatch.setattr("controlplane.base.low_ports.first_allowed", lambda: 0)
     names = PodNames(layout, lambda: "127.40.1.1", etc)
     found = [names.make(pod, "127.128.0.2", [], has_image=has_image) for has_image in (False, True)]
     mounts = [next(mount for mount in made if mount.path.endswith("resolv.conf")) for made in found]
