@@ -107,6 +107,8 @@ class PodNetworks:
         self._repairs: set[asyncio.Task[None]] = set()
         self._closed = False
         self._trial: asyncio.Task[str] | None = None
+        #: The reason why pod networks do not work on this machine. Empty if they work, or before :meth:`check`.
+        self.why_none = ""
 
     async def check(self, kind: str) -> str:
         """Test once whether pod networks work on this machine. Return the reason if they do not, or an empty text.
@@ -121,8 +123,10 @@ class PodNetworks:
         try:
             await self._end(await self._start("", _TRIAL_ADDRESS, None, kind))
         except OSError as error:
-            log.warning("event=no-pod-networks why=%r: pods with images share the host's network", str(error))
-            return str(error)
+            advice = "; the agent's user must be allowed to open this device" if "/dev/net/tun" in str(error) else ""
+            self.why_none = f"{error}{advice}"
+            log.warning("event=no-pod-networks why=%r: pods with images share the host's network", self.why_none)
+            return self.why_none
         log.info("event=pod-networks: each pod with images has a network of its own")
         return ""
 
