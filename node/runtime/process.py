@@ -398,6 +398,8 @@ class ProcessRuntime:
             raise ContainerRuntimeError("RunContainerError", f"container {container_id} was started before")
         namespaces = MountNamespaces(record.namespaces) if record.namespaces else None
         network = await self._networks.path(record.pod_uid, config.tell) if run.root is not None else ""
+        if not network and has_own_network(config.pod) and (why := self._networks.why_none):
+            config.tell("Warning", "NetworkProblem", f"The pod shares the ports of its host: {why}")
         where = "in the image" if record.image_id else "on this host"
         told = given = -1
         helper_pid = writer_pid = 0
