@@ -6,8 +6,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from controlplane.api.columns import selector_text
 from controlplane.api.registry import Kind
 from controlplane.api.stored_columns import at
+from controlplane.api.stored_columns import selector as label_selector
 
 __all__ = ["scale_of"]
 
@@ -19,8 +21,9 @@ def scale_of(kind: Kind, whole: Mapping[str, Any]) -> dict[str, Any]:
     assert kind.scale is not None  # other kinds have no scale subresource
     selector = at(whole, *kind.scale.selector) if kind.scale.selector else ""
     if isinstance(selector, dict):
-        labels = selector.get("matchLabels", selector)
-        selector = ",".join(f"{key}={value}" for key, value in sorted(labels.items()))
+        # A ReplicationController has plain labels in place of a LabelSelector.
+        is_plain = kind.qualified == "replicationcontrollers"
+        selector = selector_text(selector, ()) if is_plain else label_selector(*kind.scale.selector)(whole)
     return {
         "kind": "Scale",
         "apiVersion": "autoscaling/v1",

@@ -141,6 +141,7 @@ def scale_works(at, plural, kind, name="app"):
     """Read, update and patch the scale of a workload with one replica, and check that the pods follow."""
     scale = at.get(plural, name, "scale")
     assert (scale["kind"], scale["spec"]["replicas"], scale["metadata"]["name"]) == ("Scale", 1, name)
+    assert scale["status"]["selector"] == f"app={name}"
     assert at.update(plural, name, lambda s: s["spec"].update(replicas=2), "scale")["spec"]["replicas"] == 2
     assert at.get(plural, name)["spec"]["replicas"] == 2, f"the {kind} has not followed its scale"
     at.ready(f"app={name}", 2)

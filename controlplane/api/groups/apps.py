@@ -93,7 +93,7 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "apps/v1", "StatefulSet", "statefulsets", ("sts",), with_status=True, scale=ScalePaths(), categories=("all",),
+        "apps/v1", "StatefulSet", "statefulsets", ("sts",), with_status=True, scale=_SELECTED, categories=("all",),
         model=apps.StatefulSet,
         default=set_rules.default_stateful_set,
         validate=set_rules.validate_stateful_set,
