@@ -108,6 +108,8 @@ class PodCertificates:
                     await self._advance(pod, wanted, state)
                 except ApiError as error:
                     why = f"cannot request a certificate of signer {wanted.signerName} now: {error}"
+                except (KeyError, TypeError, ValueError) as error:  # the status was written to the store directly
+                    why = f"the answer of signer {wanted.signerName} cannot be read: {error!r}"
         if state.issued is not None and now_s < state.ends_at_s:
             return state.issued
         raise ContainerConfigError(state.refusal) if state.refusal else NotNowError(why)

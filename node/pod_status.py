@@ -1,8 +1,8 @@
 """Creates a pod's status from the states of its containers, by Kubernetes' rules for phase and conditions. The module
 has no side effects.
 
-The agent sets the conditions Initialized, ContainersReady, Ready and those of a resize, and copies all others. A
-condition keeps its transition time while its status stays the same.
+The agent sets the conditions PodReadyToStartContainers, Initialized, ContainersReady, Ready and those of a resize, and
+copies all others. A condition keeps its transition time while its status stays the same.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from node.runtime.base import ContainerInfo, ContainerState
 
 __all__ = ["RESIZE_PENDING", "ContainerView", "PodState", "build_status", "time_of", "usual_waiting_reason"]
 
-_OUR_CONDITIONS: Final = ("Initialized", "ContainersReady", "Ready")
+_OUR_CONDITIONS: Final = ("Initialized", "ContainersReady", "Ready", "PodReadyToStartContainers")
 RESIZE_PENDING: Final = "PodResizePending"
 _RESIZE_IN_PROGRESS: Final = "PodResizeInProgress"
 
@@ -79,6 +79,7 @@ class PodState:
     host_ip: str
     accepted_at_ms: int
     ephemeral: Mapping[str, ContainerView] = field(default_factory=dict)
+    has_sandbox: bool = False
     stopping: bool = False
     #: All containers of the pod have ended for good.
     stopped: bool = False
@@ -224,7 +225,10 @@ def _condition(
     counted = [*(c for c in status.initContainerStatuses if c.name in sidecars), *status.containerStatuses]
     unready = [c.name for c in counted if not c.ready]
     reason, message = "", ""
-    if type_ == "Initialized":
+    if type_ == "PodReadyToStartContainers":
+        has_run = any(one.current is not None for one in (*view.init.values(), *view.main.values()))
+        true = (view.has_sandbox or has_run) and not view.stopped and status.phase not in ("Succeeded", "Failed")
+    elif type_ == "Initialized":
         true = _initialized(pod, view)
         if not true:
             reason, message = "ContainersNotInitialized", _named("incomplete", _incomplete(pod, view))

@@ -217,6 +217,7 @@ class PodWorker:
             ip=self.ip,
             host_ip=self._deps.host_ip,
             accepted_at_ms=self._accepted_at_ms,
+            has_sandbox=self._has_sandbox,
             stopping=self._stop.is_set(),
             stopped=self._stopped.is_set(),
             failed_reason=self._failed[0],

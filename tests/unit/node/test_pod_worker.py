@@ -294,3 +294,15 @@ async def test_a_volume_that_cannot_be_mounted_keeps_the_container_waiting_and_a
         True,
     )
     assert bench.events.of("FailedMount") == [waiting.message]
+
+
+async def test_a_pod_is_ready_to_start_containers_until_it_has_ended(bench: Bench) -> None:
+    worker = await bench.begin(make_pod("a", restart_policy="Never"))
+
+    def condition() -> str:
+        return next(one.status for one in worker.status().conditions if one.type == "PodReadyToStartContainers")
+
+    assert condition() == "True"
+    bench.runtime.end("main-0", 0)
+    await bench.clock.settle()
+    assert condition() == "False"
