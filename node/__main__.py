@@ -74,6 +74,7 @@ async def _serve(config: AgentConfig) -> None:
     type=click.Choice(PROXY_MODES),
     help="How connections to Services are forwarded.",
 )
+@click.option("--metrics-on-node-address", is_flag=True, help="Also serve /metrics at the host of --listen.")
 @click.option("--api-listen", default="", metavar="HOST:PORT", help="Additional address for the API's Service.")
 @click.option(
     "--mounts/--no-mounts", default=True, show_default=True, help="Mount volumes at their mountPath, if possible."
@@ -184,6 +185,7 @@ def main(
     state_dir: Path,
     listen: str,
     metrics_listen: str,
+    metrics_on_node_address: bool,
     labels: tuple[str, ...],
     capacity: str,
     taints: tuple[str, ...],
@@ -228,6 +230,7 @@ def main(
             state_dir=state_dir,
             listen=listen,
             metrics_listen=metrics_listen,
+            metrics_on_node_address=metrics_on_node_address,
             labels=parse_labels(labels),
             capacity=parse_capacity(capacity),
             taints=tuple(parse_taint(text) for text in taints),

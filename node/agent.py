@@ -172,6 +172,10 @@ class Agent:
         self._volumes = PersistentVolumes(self._layout, clock)
         self._server = AgentServer(self.pods, self.runtime, clock, self._tls, self._volumes, images)
         self._http = ObservabilityServer(config.metrics_listen, {"session": self._session_check})
+        #: The server that replicas reach at the node's address, for the subresource nodes/proxy.
+        self._node_http = self._http
+        if config.metrics_on_node_address:
+            self._node_http = ObservabilityServer(f"{config.host_ip}:0", {"session": self._session_check})
         self._proxy: ServiceProxy | None = None
         self._dns: DnsServer | None = None
         if config.proxy:
@@ -209,7 +213,7 @@ class Agent:
 
     def hello(self) -> Hello:
         node = node_object(self._config, self.runtime, agent_port=self._server.port, pressures=self.pressures())
-        node.metadata.annotations["quarterdeck.dev/http-port"] = str(self._http.port)  # for the subresource nodes/proxy
+        node.metadata.annotations["quarterdeck.dev/http-port"] = str(self._node_http.port)
         return Hello(
             node_name=self._config.name,
             boot_id=self._boot_id,
@@ -277,6 +281,8 @@ class Agent:
             self._route_pods()
             await self._server.start(self._config.listen)
             await self._http.start()
+            if self._node_http is not self._http:
+                await self._node_http.start()
             async with standing_by(self.runtime, self.session, self._stop, self._clock) as has_started:
                 if not has_started:
                     return
@@ -382,6 +388,7 @@ class Agent:
         closers: list[Coroutine[Any, Any, None]] = [
             self._server.stop(),
             self._http.stop(),
+            self._node_http.stop(),
             self._prober.close(),
             self.runtime.close(),
             self._client.close(),

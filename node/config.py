@@ -47,6 +47,7 @@ class AgentConfig:
         state_dir: the directory for pods, logs and records. An agent locks it, so that no other agent uses it.
         listen: the address of the agent's own gRPC service. Replicas call it to read logs.
         metrics_listen: the address of ``/metrics``, ``/livez`` and ``/readyz``.
+        metrics_on_node_address: also serve these paths on a free port of ``host_ip``.
         labels: added to the Node's labels.
         capacity: quantities by resource name, which replace those of the machine.
         taints: set when the Node object is created.
@@ -104,6 +105,7 @@ class AgentConfig:
     cri_socket: str = "unix:///run/containerd/containerd.sock"
     pod_logs: Path = Path("/var/log/pods")
     dns_address: str = ""
+    metrics_on_node_address: bool = False
     discover: bool = True
     shutdown_grace_s: float = 10.0
     shutdown_periods: dict[int, float] = field(default_factory=dict)

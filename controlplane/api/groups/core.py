@@ -284,7 +284,8 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "v1", "ReplicationController", "replicationcontrollers", ("rc",), with_status=True, scale=ScalePaths(),
+        "v1", "ReplicationController", "replicationcontrollers", ("rc",), with_status=True,
+        scale=ScalePaths(selector=("spec", "selector")),
         categories=("all",), prefix="controllers", orphans_by_default=True,
         model=core.ReplicationController,
         default=replication_controller_rules.default_replication_controller,
