@@ -53,8 +53,7 @@ class PolicyMutations:
 
     async def apply(self, obj: ReviewedObject, selects: Selects) -> ReviewedObject:
         """Run all policies that match the request."""
-        # A deletion has no object, and changes to a Scale, an eviction or a connection are ignored.
-        if obj.message is None or self._asked.object_kind:
+        if obj.message is None:  # a deletion has no object
             return obj
         async for one, kind, bindings in self._policies.matching(self._policies.mutating, self._asked, selects):
             if problem := self._policies.unknown_params(one):
@@ -152,7 +151,8 @@ def _patched(kind: Kind, values: dict[str, Any], patch: Any) -> Any:
         ValueError: the patch does not fit the object.
     """
     if isinstance(patch, dict):
-        schema = published(kind.api_version, kind.kind) if kind.schema is None else kind.schema()
+        is_whole = values["kind"] == kind.kind  # otherwise it is the object's Scale
+        schema = kind.schema() if kind.schema and is_whole else published(values["apiVersion"], values["kind"])
         try:
             return with_configuration(values, patch, schema)
         except ValueError as error:

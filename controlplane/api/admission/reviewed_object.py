@@ -14,9 +14,11 @@ from typing import Any
 from controlplane.api.errors import ApiError
 from controlplane.api.extensions.admission_match import AdmissionRequest, text_of
 from controlplane.api.patches.codec import as_answered, fields_from_dict
+from controlplane.api.patches.patch import merge_patch
 from controlplane.api.registry import Kind
 from controlplane.api.scale import scale_of
 from controlplane.api.stored.conversion import Converter
+from controlplane.api.stored_columns import at
 
 __all__ = ["InvalidChangeError", "ReviewedObject"]
 
@@ -78,7 +80,9 @@ class ReviewedObject:
             return self
         if not isinstance(values, dict) or any(values.get(name) != before[name] for name in ("apiVersion", "kind")):
             raise InvalidChangeError("the patched object has another apiVersion or kind")
-        if kind.api_version != wanted.api_version:
+        if self._asked.object_kind == "Scale":
+            values = _scaled(wanted, self.message, values)
+        elif kind.api_version != wanted.api_version:
             if _has_own_fields(kind, wanted):
                 values = as_answered(_decoded(kind, values, strict=strict))
             values = await self._converted(values, kind, wanted)
@@ -106,6 +110,15 @@ class ReviewedObject:
 def _has_own_fields(one: Kind, other: Kind) -> bool:
     """Whether two versions of a kind differ in more than their ``apiVersion``."""
     return one.conversion is not None or one.to_stored is not None or other.to_stored is not None
+
+
+def _scaled(kind: Kind, message: Any, scale: dict[str, Any]) -> Any:
+    """Return an object as plain values, with the replicas of a Scale. The other fields of a Scale cannot change."""
+    assert kind.scale is not None
+    patch = at(scale, "spec", "replicas") or 0
+    for name in reversed(kind.scale.replicas):
+        patch = {name: patch}
+    return merge_patch(as_answered(message), patch)
 
 
 def _decoded(kind: Kind, values: dict[str, Any], *, strict: bool) -> Any:

@@ -311,7 +311,7 @@ class Review:
     ) -> ReviewedObject:
         """Call a mutating webhook and return the changed object. Return ``new`` itself if nothing changed."""
         answer = await self._ask(one, asked, new, old)
-        if answer is None or not answer.patch or asked.object_kind:
+        if answer is None or not answer.patch:
             return new
         values = await new.values_in(one.kind)
         failure = f'failed calling webhook "{one.webhook.name}": its patch cannot be applied'

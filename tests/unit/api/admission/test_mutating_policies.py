@@ -14,6 +14,7 @@ from tests.unit.api.admission.test_admission_policies import binding as validati
 from tests.unit.api.admission.test_admission_policies import policy as validating_policy
 from tests.unit.api.extensions.test_conversion import GROUP, V1, Things, definition, thing
 from tests.unit.api.support import Cluster, pod
+from tests.unit.rest.test_server import DEPLOYMENTS, WEB, Site
 
 Json = dict[str, Any]
 PODS = [{**MAPS, "resources": ["pods"], "operations": ["CREATE"]}]
@@ -155,6 +156,17 @@ async def test_validating_policies_see_the_result(cluster: Cluster) -> None:
         cluster, policy(appending("!")), binding(), validating_policy("object.data.x == '1!'"), validating_binding()
     )
     assert await data(cluster, x="1") == {"x": "1!"}
+
+
+async def test_a_policy_changes_the_replicas_of_a_scale() -> None:
+    async with Site() as site:
+        await site.ask("POST", DEPLOYMENTS, WEB)
+        rules = [rule("deployments/scale", operations="UPDATE")]
+        await bound(site.cluster, policy("Object{spec: Object.spec{replicas: 5}}", rules=rules), binding())
+        asked = {"spec": {"replicas": 9}}
+        _, scale = await site.ask("PATCH", f"{DEPLOYMENTS}/web/scale", asked, "application/merge-patch+json")
+        assert scale["spec"] == {"replicas": 5}
+        assert (await site.ask("GET", f"{DEPLOYMENTS}/web"))[1]["spec"]["replicas"] == 5
 
 
 async def test_a_deletion_is_not_mutated(cluster: Cluster) -> None:
