@@ -28,6 +28,7 @@ from controlplane.api.admission.quotas import NamespaceLimits
 from controlplane.api.admission.reviews import Admission, Complete, Review
 from controlplane.api.admission.runtime_classes import RuntimeClasses
 from controlplane.api.admission.token_secrets import TokenSecrets
+from controlplane.api.apply_across_versions import take_from_other_versions
 from controlplane.api.errors import (
     AlreadyExistsError,
     ApiError,
@@ -37,7 +38,6 @@ from controlplane.api.errors import (
     bad_request,
 )
 from controlplane.api.patches.manifests import keep_owners
-from controlplane.api.patches.other_versions import take_from_other_versions
 from controlplane.api.pod_resize import RESIZE
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request

@@ -8,7 +8,7 @@ both have the same value, they share the field.
 
 Kubernetes computes the same result with trees of paths (structured-merge-diff). There are two differences. When a field
 is removed here, the mappings around it are removed too if they contain no other owned field. And all versions of a kind
-are assumed to have the same fields; ``other_versions`` finds the conflicts that this misses.
+are assumed to have the same fields; ``api.apply_across_versions`` finds the conflicts that this misses.
 Source: "Server-Side Apply", in Kubernetes' documentation.
 """
 
