@@ -96,7 +96,8 @@ class ProxyLocation:
     Attributes:
         ip: the address for node ports; empty: node ports are not served.
         node, zone: the names of this machine's node and zone; empty: unknown.
-        api: ``host:port``, an additional address for the Service of the API; empty: none.
+        api: ``host:port``, an additional address for the Service of the API; empty: none. Its host also serves the
+            node ports, so that they are on 127.0.0.1 in every local cluster.
     """
 
     ip: str = ""
@@ -183,6 +184,8 @@ def _ports_of(service: Service, slices: list[EndpointSlice], place: ProxyLocatio
         outside = replace(inside, endpoints=endpoints[external], external=True, local=external)
         if port.nodePort and place.ip:
             found[Frontend(place.ip, port.nodePort, protocol)] = outside
+            if place.api:
+                found[Frontend(split_address(place.api)[0], port.nodePort, protocol)] = outside
         for ip in spec.externalIPs:
             found[Frontend(ip, port.port, protocol)] = outside
         for ip in balancers if spec.type == "LoadBalancer" else ():

@@ -104,6 +104,13 @@ def test_a_node_port_is_served_on_the_address_of_the_node() -> None:
     assert set(build([made], [])) == {Frontend("127.96.0.1", 80, "TCP")}
 
 
+def test_a_node_port_is_served_beside_the_additional_address_of_the_api() -> None:
+    made = service(type="NodePort")
+    made.spec.ports[0].nodePort = 30_080
+    table = build([made], [endpoint_slice(("127.1.0.1", True))], ProxyLocation(ip="10.0.0.5", api="127.0.0.1:7400"))
+    assert {frontend.ip for frontend in table if frontend.port == 30_080} == {"10.0.0.5", "127.0.0.1"}
+
+
 def test_the_api_is_served_at_an_address_of_the_machine_as_well() -> None:
     """Behind an HTTP proxy, ``NO_PROXY=localhost,127.0.0.1`` does not cover the address of a Service."""
     api = service("kubernetes", port=443)
