@@ -14,6 +14,7 @@ import struct
 from typing import cast
 
 from controlplane.base.clock import Clock
+from controlplane.base.low_ports import on_host
 from node.proxy import metrics
 from node.proxy.balancer import Balancer, Endpoint
 
@@ -41,7 +42,7 @@ def bound_socket(kind: socket.SocketKind, ip: str, port: int, *, shared: bool) -
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, shared)
         sock.setblocking(False)
-        sock.bind((ip, port))
+        sock.bind(on_host(ip, port))
     except OSError:
         sock.close()
         raise
@@ -165,7 +166,7 @@ class TcpFrontend:
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                _, backend = await loop.create_connection(lambda: _Side(self._sides), *endpoint)
+                _, backend = await loop.create_connection(lambda: _Side(self._sides), *on_host(*endpoint))
         except (OSError, TimeoutError) as error:
             log.debug("event=connect-failed endpoint=%s:%d reason=%s", *endpoint, error)
             return None

@@ -12,6 +12,7 @@ from collections.abc import Coroutine
 from typing import cast
 
 from controlplane.base.clock import Clock
+from controlplane.base.low_ports import on_host
 from node.proxy import metrics
 from node.proxy.balancer import Balancer, Endpoint
 from node.proxy.tcp import bound_socket
@@ -112,7 +113,7 @@ class UdpFrontend:
         self._waiting[client] = waiting
         try:
             _, session = await loop.create_datagram_endpoint(
-                lambda: _Session(self, client, endpoint, now_s), remote_addr=endpoint
+                lambda: _Session(self, client, endpoint, now_s), remote_addr=on_host(*endpoint)
             )
         except OSError:
             self.balancer.failed(endpoint, now_s)

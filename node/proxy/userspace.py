@@ -17,6 +17,7 @@ import errno
 import logging
 
 from controlplane.base.clock import Clock
+from controlplane.base.low_ports import on_host
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ApiClient
 from node.proxy import metrics
@@ -100,6 +101,14 @@ class UserspaceProxy(ServiceProxy):
             "event=listening frontend=%s:%d/%s service=%s/%s",
             frontend.ip, frontend.port, frontend.protocol, wanted.namespace, wanted.service,
         )  # fmt: skip
+        self._tell_if_moved(frontend, wanted)
+
+    def _tell_if_moved(self, frontend: Frontend, wanted: ServicePort) -> None:
+        _, port = on_host(frontend.ip, frontend.port)
+        service = self._services.get(wanted.service, wanted.namespace)
+        if port != frontend.port and service is not None:
+            why = f"port {frontend.port} needs root on the host, so only pods with their own network can use it"
+            self._report(service, "PortMoved", f"{why}; other programs connect to {frontend.ip}:{port}")
 
     def _refuse(self, frontend: Frontend, wanted: ServicePort, why: str, *, tell: bool = True) -> None:
         if self._refused.get(frontend) == why:
