@@ -49,7 +49,16 @@ def plan_container(
             completed, user = _past_the_switch(config, image, completed, user, why)
     if kind != "user" and (user.uid, user.gid, *user.further) != (0, 0):
         completed = dataclasses.replace(completed, run_as=(user.uid, user.gid, *user.further))
-    root = ImageRoot(image.root, own_dir / "written", own_dir / "work", (user.uid, user.gid), image.owners)
+    context = config.container.securityContext
+    root = ImageRoot(
+        image.root,
+        own_dir / "written",
+        own_dir / "work",
+        (user.uid, user.gid),
+        image.owners,
+        read_only=context.readOnlyRootFilesystem,
+        no_new_privileges=context.HasField("allowPrivilegeEscalation") and not context.allowPrivilegeEscalation,
+    )
     return completed, root, MountNamespaces(kind)
 
 

@@ -34,6 +34,7 @@ _RDONLY, _NOSUID, _NODEV, _REMOUNT, _BIND, _MOVE, _REC, _SLAVE = 1, 2, 4, 32, 40
 #: Flags that a mount must keep when it becomes read-only. Each pair has the flag's value in statvfs and in mount.
 _KEPT = ((2, 2), (4, 4), (8, 8), (1024, 1024), (2048, 2048), (4096, 1 << 21))
 _OPENAT2 = 437
+_SET_NO_NEW_PRIVS = 38
 #: The ioctl that opens the user namespace to which another namespace belongs.
 _GET_USERNS = 0xB701
 #: The flag of openat2 that refuses paths which lead out of the start directory.
@@ -345,6 +346,7 @@ def _prepare(
     mounts: list[str],
     image: list[str],
     network: str,
+    restrictions: list[str],
 ) -> None:
     """Create the namespaces and the root directory of a container, and enter them.
 
@@ -352,6 +354,7 @@ def _prepare(
         image: the three directories for :class:`_ImageRoot`, and then the IDs for :func:`_own_namespace` (kind
             ``user``) or the list of owners (kind ``subordinate``). Empty: the container has the host's files.
         network: the network namespace to join. Empty: the container uses the host's network.
+        restrictions: the names of the restrictions of ``mounts.ImageRoot`` that apply.
     """
     if network:
         _join_network(network)
@@ -381,6 +384,10 @@ def _prepare(
     if image:
         cwd = _own_place(cwd)
         os.makedirs(cwd, exist_ok=True)
+    if "read_only" in restrictions:
+        _make_read_only(os.open("/", _PATH))
+    if "no_new_privileges" in restrictions:
+        _forbid_new_privileges()
     os.chdir(cwd)
     _switch(run_as)
 
@@ -388,6 +395,9 @@ def _prepare(
 def _join(pid: int, *, cwd: str, run_as: list[int]) -> None:
     """Join the namespaces of another process, and change to the directory ``cwd``."""
     theirs = [os.open(f"/proc/{pid}/ns/{name}", os.O_RDONLY | os.O_CLOEXEC) for name in ("user", "mnt", "uts")]
+    with open(f"/proc/{pid}/status", "rb") as status:
+        if b"\nNoNewPrivs:\t1" in status.read():
+            _forbid_new_privileges()
     _join_network(f"/proc/{pid}/ns/net")
     ours = [os.stat(f"/proc/self/ns/{name}").st_ino for name in ("user", "mnt", "uts")]
     for descriptor, own in zip(theirs, ours, strict=True):
@@ -418,6 +428,10 @@ def _pretend_to_switch_users() -> None:
     program = _Filter(len(steps), (_Instruction * len(steps))(*steps))
     # If the kernel has no seccomp, this call fails. The container still runs, and gets the errors of its own calls.
     _libc.prctl(_SET_SECCOMP, ctypes.c_ulong(_FILTER), ctypes.byref(program))
+
+
+def _forbid_new_privileges() -> None:
+    _check(_libc.prctl(_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0))), "prctl")
 
 
 def _own_place(path: str) -> str:
@@ -453,7 +467,15 @@ def main() -> None:
     network = more[1][0] if len(more) > 1 else ""
     try:
         _prepare(
-            kind=kind, hostname=hostname, top=top, cwd=cwd, run_as=run_as, mounts=mounts, image=image, network=network
+            kind=kind,
+            hostname=hostname,
+            top=top,
+            cwd=cwd,
+            run_as=run_as,
+            mounts=mounts,
+            image=image,
+            network=network,
+            restrictions=more[2] if len(more) > 2 else [],
         )
     except OSError as error:
         _fail(status, f"{error.filename}: {error.strerror}")

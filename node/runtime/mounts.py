@@ -51,6 +51,8 @@ class ImageRoot:
         written, work: empty directories on the same file system, for the files that the container writes.
         ids: the user ID and group ID of the container's processes in a user namespace with a single user.
         owners: the list of files that get another owner in a user namespace with subordinate IDs. See ``unpack``.
+        read_only: whether the container can write only to its volumes.
+        no_new_privileges: whether setuid programs run without the privileges of their owner.
     """
 
     tree: Path
@@ -58,6 +60,8 @@ class ImageRoot:
     work: Path
     ids: tuple[int, int]
     owners: Path = Path(os.devnull)
+    read_only: bool = False
+    no_new_privileges: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,6 +208,7 @@ class MountNamespaces:
             _pairs(start.env),
             _image_texts(start.image, self.kind),
             [start.network],
+            [name for name in ("read_only", "no_new_privileges") if start.image and getattr(start.image, name)],
         )
         with ExitStack() as opened:
             told = opened.enter_context(_told(spec))
