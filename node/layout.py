@@ -10,6 +10,7 @@
         NAME/                           working directory of container NAME; with an image, the files that it writes
         .agent/pod.pb                   the pod as last assigned (k8s.io.api.core.v1.Pod)
         .agent/pod.json                 its address, and the time of its acceptance
+        .agent/network.json             the helper of its network, if it has its own and runs as processes
         .agent/containers/ID.json       one run of a container: pid, pgid, start time, how it ended
         .logs/NAME/ATTEMPT.log[.N]      output of a run; N counts rotations, 1 is the newest. With a container
                                         runtime, .logs may be a link to the pod's directory in /var/log/pods
@@ -131,6 +132,9 @@ class Layout:
 
     def pod_facts(self, uid: str) -> Path:
         return self.pod(uid) / ".agent" / "pod.json"
+
+    def pod_network(self, uid: str) -> Path:
+        return self.pod(uid) / ".agent" / "network.json"
 
     def records(self, uid: str) -> Path:
         return self.pod(uid) / ".agent" / "containers"
