@@ -27,7 +27,10 @@ NEEDS_IMAGES: Final = frozenset(
 #: Some of these fields also have an effect on some nodes that run processes. The values say where.
 PARTLY_SERVED: Final = {
     "medium": "by nodes whose agent runs as root",
-    "terminationMessagePath": "in containers with an image, not with `image: host`",
+    **dict.fromkeys(
+        ("allowPrivilegeEscalation", "readOnlyRootFilesystem", "terminationMessagePath"),
+        "in containers with an image, not with `image: host`",
+    ),
 }
 
 IGNORED_FIELDS: Final[dict[str, dict[str, Any]]] = {

@@ -282,3 +282,16 @@ async def test_an_ended_container_has_its_termination_message(host: Host, script
     config = ContainerConfig("main", 0, "own:1", (script,), {}, container=container)
     info = await host.runtime.start_container(await host.runtime.create_container(UID, config))
     assert (await host.runtime.wait(info.id)).message == message
+
+
+async def test_the_security_context_restricts_a_container_and_its_commands(host: Host, tmp_path: Path) -> None:
+    container = Container(name="main", command=["sleep", "60"])
+    container.securityContext.readOnlyRootFilesystem, container.securityContext.allowPrivilegeEscalation = True, False
+    (volume := tmp_path / "volume").mkdir()
+    volume.chmod(0o777)
+    await host.runtime.run_pod_sandbox(SandboxConfig(UID, "default", "a", "a", "127.130.1.2"))
+    config = ContainerConfig("main", 0, "own:1", ("sleep", "60"), {}, container=container, mounts=[Mount("/v", volume)])
+    info = await host.runtime.start_container(await host.runtime.create_container(UID, config))
+    done = await host.runtime.exec_sync(info.id, ["sh", "-c", "touch /new /v/new; cat /proc/self/status"], 60)
+    assert "touch: /new: Read-only file system" in done.output
+    assert ("NoNewPrivs:\t1" in done.output, (volume / "new").exists()) == (True, True)
