@@ -1,7 +1,7 @@
 """Moves the ports of pods and Services that an agent without root may not open on its host, such as 80 and 53.
 
-On the host, port 80 of such an address is port 61080. The agent's proxy, its probes and the networks of pods all apply
-this rule, so pods with their own network use port 80 as usual. Only other programs of the host notice the difference.
+On the host, port 80 of such an address is port 61080. Agents, replicas and the networks of pods all apply this rule, so
+pods with their own network use port 80 as usual. Only other programs of the host notice the difference.
 """
 
 from __future__ import annotations

@@ -76,8 +76,8 @@ def _why_single_user(config: ContainerConfig, image: Image, user: ImageUser, ear
         return "an earlier release has unpacked the image: remove it with `qd images rm`"
     if max(user.uid, user.gid, *user.further) > subordinate_ids.ID_MAX:
         return f"the container has an ID above {subordinate_ids.ID_MAX}"
-    contexts = [one.securityContext for one in (pod.spec, *pod.spec.initContainers, *pod.spec.containers)]
-    if pod.spec.securityContext.HasField("fsGroup") or any(one.runAsUser for one in contexts):
+    of_pod, containers = pod.spec.securityContext, (*pod.spec.initContainers, *pod.spec.containers)
+    if of_pod.HasField("fsGroup") or of_pod.runAsUser or any(one.securityContext.runAsUser for one in containers):
         return "the pod sets fsGroup or runAsUser"
     before = {earlier.get(name) for name in (config.name, *(one.name for one in pod.spec.initContainers))}
     if "subordinate" in before:

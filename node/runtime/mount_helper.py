@@ -425,7 +425,7 @@ def _pretend_to_switch_users() -> None:
         (_RETURN, 0, 0, _ALLOW),
         (_RETURN, 0, 0, _SUCCEED),
     ]
-    program = _Filter(len(steps), (_Instruction * len(steps))(*steps))
+    program = _Filter(len(steps), (_Instruction * len(steps))(*(_Instruction(*step) for step in steps)))
     # If the kernel has no seccomp, this call fails. The container still runs, and gets the errors of its own calls.
     _libc.prctl(_SET_SECCOMP, ctypes.c_ulong(_FILTER), ctypes.byref(program))
 
