@@ -322,6 +322,7 @@ async def test_pods_share_the_network_of_a_host_that_allows_no_other(
     info = await host.run(FIRST, "sleep 300")
     assert network_of(info.pid) == network_of(os.getpid())
     assert "event=no-pod-networks" in caplog.text
+    assert ("Warning", "NetworkProblem", "The pod shares the ports of its host: its process has ended") in host.events
 
 
 async def test_a_pod_may_ask_for_the_network_of_the_host(host: Host) -> None:
