@@ -28,7 +28,6 @@ from node.cluster_names import DOMAIN
 from node.dns_server import PORT
 from node.layout import Layout
 from node.runtime.base import Mount
-from node.runtime.pod_networks import network_record
 
 __all__ = ["PodNames", "Resolver", "host_resolver", "hostname_of", "hosts_file", "lookups", "resolver_of"]
 
@@ -246,7 +245,7 @@ class PodNames:
         """Return the address of the node's DNS server if the pod can connect to it. A pod with its own network cannot
         use the host's loopback addresses in a container runtime."""
         agent = self._agent()
-        if not self._on_usual_port() and not network_record(self._layout, pod.metadata.uid).exists():
+        if not self._on_usual_port() and not self._layout.pod_network(pod.metadata.uid).exists():
             return ""  # only the networks of pods lead to the moved port
         if not self._own_network or pod.spec.hostNetwork or not agent.startswith("127."):
             return agent

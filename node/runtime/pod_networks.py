@@ -27,7 +27,7 @@ from node.runtime.base import HOST_IMAGE, NO_SANDBOX, ContainerRuntimeError, Tel
 from node.runtime.mounts import python_environment
 from node.runtime.procs import ProcessIdentity
 
-__all__ = ["PodNetworks", "has_own_network", "network_record"]
+__all__ = ["PodNetworks", "has_own_network"]
 
 log = logging.getLogger("quarterdeck.runtime")
 
@@ -43,11 +43,6 @@ def has_own_network(pod: Pod) -> bool:
     return (
         bool(containers) and not pod.spec.hostNetwork and all(one.image not in ("", HOST_IMAGE) for one in containers)
     )
-
-
-def network_record(layout: Layout, uid: str) -> Path:
-    """Return the file that describes the network of a pod. It exists only if the pod has got its own network."""
-    return layout.pod_facts(uid).with_name("network.json")
 
 
 @dataclasses.dataclass(slots=True)
@@ -134,7 +129,7 @@ class PodNetworks:
         """Find the networks of earlier agents, and repair networks whose helper has ended. Call this in the event
         loop."""
         for uid in self._layout.pod_uids():
-            saved = read_json(self._record(uid))
+            saved = read_json(self._layout.pod_network(uid))
             if saved is None:
                 continue
             try:
@@ -150,7 +145,7 @@ class PodNetworks:
 
     def has(self, uid: str) -> bool:
         """Return whether a pod has its own network. This includes networks that are being repaired."""
-        return uid in self._networks or self._record(uid).exists()
+        return uid in self._networks or self._layout.pod_network(uid).exists()
 
     async def path(self, uid: str, tell: Tell) -> str:
         """Return the file of the pod's network namespace, which a process can join. Empty if the pod uses the host's
@@ -187,7 +182,7 @@ class PodNetworks:
                 network = await self._start(uid, address, program, kind)
                 self._watch(uid, network)
                 facts = {"thread_id": network.thread_id, "address": address, "kind": kind}
-                write_json(self._record(uid), {**dataclasses.asdict(network.identity), **facts})
+                write_json(self._layout.pod_network(uid), {**dataclasses.asdict(network.identity), **facts})
             except OSError as error:
                 if uid in self._networks:  # without its record, the next agent would not find the network
                     await self._end(self._networks.pop(uid))
@@ -228,9 +223,6 @@ class PodNetworks:
         self._networks.clear()
 
     # -- helpers -----------------------------------------------------------------------------------------------------
-
-    def _record(self, uid: str) -> Path:
-        return network_record(self._layout, uid)
 
     async def _start(self, uid: str, address: str, program: ProcessIdentity | None, kind: str) -> _Network:
         """Start a helper. It takes over the network of ``program``. If there is no program, it creates a new network.

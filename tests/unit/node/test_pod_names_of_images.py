@@ -10,7 +10,6 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from node.layout import Layout
 from node.pod_names import PodNames
 from node.runtime.base import Mount
-from node.runtime.pod_networks import network_record
 from tests.unit.node.support import make_pod
 
 FIRST = "# Kubernetes-managed hosts file.\n"
@@ -96,7 +95,7 @@ def test_only_a_pod_with_its_own_network_asks_a_dns_server_on_a_moved_port(
     monkeypatch.setattr("controlplane.base.low_ports.first_allowed", lambda: 1024)
     shared = files(layout, etc, pod, "127.40.1.1", own_network=False)
     assert (shared["/etc/resolv.conf"].split()[1], "cart" in shared["/etc/hosts"]) == ("192.0.2.1", True)
-    network_record(layout, "uid-a").touch()
+    layout.pod_network("uid-a").touch()
     own = files(layout, etc, pod, "127.40.1.1", own_network=False)
     assert (own["/etc/resolv.conf"].split()[1], "cart" in own["/etc/hosts"]) == ("127.40.1.1", False)
 
