@@ -73,6 +73,8 @@ class ObservabilityServer:
         more_metrics: returns the metrics of another process in Prometheus' text format, which are included. Called
             before ``registry`` is read.
         routes: additional routes.
+        serves_pages: tells whether a request is for a route that serves web applications. Over TLS, such a route also
+            accepts pages of the client's own machine, because browsers open it through ``kubectl proxy``.
         body_bytes_max: maximum size of a request body.
         versions: additional fields of ``/version``.
         tls: context for clients that use TLS. None: such connections are closed.
@@ -89,6 +91,7 @@ class ObservabilityServer:
         registry: CollectorRegistry = REGISTRY,
         more_metrics: Callable[[], Awaitable[bytes]] | None = None,
         routes: Iterable[web.RouteDef] = (),
+        serves_pages: Callable[[web.Request], bool] = lambda _request: False,
         body_bytes_max: int = 64 * 1024,
         versions: Mapping[str, str] | None = None,
         tls: ssl.SSLContext | None = None,
@@ -102,6 +105,7 @@ class ObservabilityServer:
         self._registry = registry
         self._more_metrics = more_metrics
         self._routes = tuple(routes)
+        self._serves_pages = serves_pages
         self._body_bytes_max = body_bytes_max
         self._versions = dict(versions or {})
         self._tls = tls
@@ -158,7 +162,7 @@ class ObservabilityServer:
             self._listener.check_certificates()
 
     def _own_paths(self) -> web.Application:
-        app = web.Application(client_max_size=self._body_bytes_max, middlewares=[_refuse_web_pages])
+        app = web.Application(client_max_size=self._body_bytes_max, middlewares=[self._refuse_web_pages])
         app.router.add_get("/metrics", self._metrics)
         app.router.add_get("/version", self._version)
         app.router.add_get("/version/", self._version)  # some Kubernetes clients use this path
@@ -167,6 +171,19 @@ class ObservabilityServer:
             app.router.add_get(path, self._handler(path, checks))
             app.router.add_get(path + "/{check}", self._handler(path, checks))
         return app
+
+    @web.middleware
+    async def _refuse_web_pages(
+        self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
+    ) -> web.StreamResponse:
+        """Refuse requests from web pages of other sites. A browser lets any page send requests to this port, and names
+        the page's site in the Origin header. Other programs do not send this header."""
+        origin = request.headers.get("Origin")
+        if origin is None or _is_our_own(origin, request):
+            return await handler(request)
+        if request.secure and _is_on_loopback(origin) and self._serves_pages(request):
+            return await handler(request)
+        raise web.HTTPForbidden(text=f"web pages of {origin[:256]!r} must not use this port\n")
 
     async def _metrics(self, _request: web.Request) -> web.Response:
         more = b"" if self._more_metrics is None else await self._more_metrics()
@@ -239,16 +256,11 @@ def json_response(value: Any, *, status: int = 200) -> web.Response:
     return web.Response(body=json.dumps(value).encode(), status=status, headers={"Content-Type": "application/json"})
 
 
-@web.middleware
-async def _refuse_web_pages(
-    request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
-) -> web.StreamResponse:
-    """Refuse requests from web pages of other sites. A browser lets any page send requests to this port, and names the
-    page's site in the Origin header. Other programs do not send this header."""
-    origin = request.headers.get("Origin")
-    if origin is not None and not _is_our_own(origin, request):
-        raise web.HTTPForbidden(text=f"web pages of {origin[:256]!r} must not use this port\n")
-    return await handler(request)
+def _is_on_loopback(origin: str) -> bool:
+    try:
+        return urlsplit(origin).hostname in ("localhost", "127.0.0.1", "::1")
+    except ValueError:
+        return False
 
 
 def _is_our_own(origin: str, request: web.Request) -> bool:

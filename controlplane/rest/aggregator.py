@@ -34,7 +34,7 @@ from controlplane.base.rand import Rand
 from controlplane.rest import bodies, parameters
 from controlplane.rest.extension_discovery import ExtensionApi, resources_text
 from controlplane.rest.parameters import REQUEST
-from controlplane.rest.relay import Outgoing, Relay, answer_headers, pass_on, request_headers
+from controlplane.rest.relay import HttpRelay, Outgoing, answer_headers, pass_on, request_headers
 
 __all__ = ["Aggregator"]
 
@@ -79,7 +79,7 @@ class Aggregator:
         self._destinations = Destinations(api, rand)
         self._front_proxy = front_proxy
         self._clock = clock
-        self._relay = Relay()
+        self._relay = HttpRelay()
         self._registered: dict[str, _Registration] = {}
         self._contexts: dict[tuple[str, bool, FrontProxyCertificate], ssl.SSLContext] = {}
 

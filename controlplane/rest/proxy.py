@@ -28,9 +28,9 @@ from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand
 from controlplane.rest.links import LinkRewriter
 from controlplane.rest.parameters import REQUEST, verb_of
-from controlplane.rest.relay import Outgoing, Relay, answer_headers, pass_on, request_headers, wants_upgrade
+from controlplane.rest.relay import HttpRelay, Outgoing, answer_headers, pass_on, request_headers, wants_upgrade
 
-__all__ = ["Proxy", "ProxyTarget", "proxy_target"]
+__all__ = ["Proxy", "ProxyTarget", "is_proxied", "proxy_target"]
 
 _PATH: Final = re.compile(r"(/api/v1/(?:namespaces/([^/]+)/(pods|services)|nodes)/([^/]+)/proxy)(/.*)?")
 #: Maximum size of an HTML page whose links are rewritten. Larger pages are passed on as they are.
@@ -56,6 +56,11 @@ class ProxyTarget:
     path: str
 
 
+def is_proxied(request: web.Request) -> bool:
+    """Whether a request is for a proxy subresource."""
+    return proxy_target(request) is not None
+
+
 def proxy_target(request: web.Request) -> ProxyTarget | None:
     """Parse the path of a request. Returns None if it is not that of a proxy."""
     found = _PATH.fullmatch(request.rel_url.raw_path)
@@ -72,7 +77,7 @@ class Proxy:
     def __init__(self, api: ApiServer, rand: Rand) -> None:
         self._api = api
         self._destinations = Destinations(api, rand)
-        self._relay = Relay()
+        self._relay = HttpRelay()
 
     async def close(self) -> None:
         """Close all connections."""

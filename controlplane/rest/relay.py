@@ -30,7 +30,7 @@ from controlplane.rest.audit import RECORD
 from controlplane.rest.parameters import REQUEST
 from controlplane.rest.upgrade import READ_BYTES, RawParser, RawResponse
 
-__all__ = ["Outgoing", "Relay", "answer_headers", "begin_response", "pass_on", "request_headers", "wants_upgrade"]
+__all__ = ["HttpRelay", "Outgoing", "answer_headers", "begin_response", "pass_on", "request_headers", "wants_upgrade"]
 
 _log = logging.getLogger("quarterdeck.rest")
 
@@ -70,7 +70,7 @@ class Outgoing:
     server_name: str | None = None
 
 
-class Relay:
+class HttpRelay:
     """An HTTP client with limits on its open requests."""
 
     def __init__(self) -> None:

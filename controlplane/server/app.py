@@ -345,7 +345,11 @@ class App:
         )
         routes = (*kubernetes.recorded(self.backend.routes()), *kubernetes.routes())
         await self._serve_http(
-            later.ObservabilityServer, routes, kubernetes.versions, body_bytes_max=later.gateway.BODY_BYTES_MAX
+            later.ObservabilityServer,
+            routes,
+            kubernetes.versions,
+            serves_pages=later.is_proxied,
+            body_bytes_max=later.gateway.BODY_BYTES_MAX,
         )
         if self._alone:
             self._start_manager(later, forwarding)
@@ -453,6 +457,7 @@ class App:
         routes: Iterable[Any],
         versions: Mapping[str, str],
         *,
+        serves_pages: Callable[[Any], bool],
         body_bytes_max: int,
     ) -> None:
         tls = self.tls.server("http/1.1") if self.tls is not None else None
@@ -461,6 +466,7 @@ class App:
         http = server(
             self._config.me.metrics,
             routes=routes,
+            serves_pages=serves_pages,
             body_bytes_max=body_bytes_max,
             versions={**self.backend.versions, **versions},
             registry=self._registry,

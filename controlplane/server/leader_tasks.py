@@ -28,6 +28,7 @@ from controlplane.controllers.manager import ControllerFactory, ControllerManage
 from controlplane.controllers.nodelifecycle import NodeLifecycle
 from controlplane.controllers.nodelifecycle_decide import LifecycleConfig
 from controlplane.etcd import database, gateway
+from controlplane.rest.proxy import is_proxied
 from controlplane.rest.server import KubernetesApi
 from controlplane.scheduler import metrics  # noqa: F401 - serve these names before the manager process has started
 from controlplane.server.api_replicas import ApiReplicas, service_ports
@@ -45,6 +46,7 @@ __all__ = [
     "ObservabilityServer",
     "WebhookCalls",
     "add_leader_indexes",
+    "is_proxied",
     "leader_controllers",
 ]
 

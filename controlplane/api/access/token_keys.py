@@ -27,7 +27,7 @@ from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
 from controlplane.pb.etcd import rpc_pb2 as etcd
 
-__all__ = ["ALGORITHM_KEY", "LIFE_S_MAX", "RS256", "HmacKey", "RsaKey", "TokenKeys", "base64url"]
+__all__ = ["ALGORITHM_KEY", "LIFE_S_MAX", "RS256", "HmacKey", "RsaKey", "SigningKeys", "base64url"]
 
 #: The algorithm of new tokens. If this key is missing or has another value than RS256, the algorithm is HS256.
 ALGORITHM_KEY: Final = b"/quarterdeck/token-algorithm"
@@ -108,7 +108,7 @@ class RsaKey:
         return {"use": "sig", "kty": "RSA", "kid": self.id, "alg": RS256, "n": n, "e": e}
 
 
-class TokenKeys:
+class SigningKeys:
     """Reads and creates the keys. Every method raises ApiError if the store does not answer."""
 
     def __init__(self, store: ObjectStore, rand: Rand) -> None:

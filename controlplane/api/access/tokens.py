@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from controlplane.api.access.token_keys import LIFE_S_MAX, TokenKeys, base64url
+from controlplane.api.access.token_keys import LIFE_S_MAX, SigningKeys, base64url
 from controlplane.api.encoding.unstructured import fields_of
 from controlplane.api.errors import ApiError, bad_request
 from controlplane.api.kinds import ServedKinds
@@ -54,7 +54,7 @@ class ServiceAccountTokens:
         self._store = store
         self._clock = clock
         self._rand = rand
-        self.keys = TokenKeys(store, rand)
+        self.keys = SigningKeys(store, rand)
         kinds = ServedKinds()
         self._accounts, self._pods = kinds.of_resource("serviceaccounts"), kinds.of_resource("pods")
         self._secrets = kinds.of_resource("secrets")

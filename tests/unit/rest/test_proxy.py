@@ -14,6 +14,7 @@ from aiohttp import web
 from controlplane.api.destinations import Destination, Destinations
 from controlplane.api.errors import ApiError
 from controlplane.base import identity
+from controlplane.base.http import ObservabilityServer
 from controlplane.base.rand import SeededRand
 from controlplane.rest import proxy, relay
 from controlplane.rest.links import LinkRewriter
@@ -153,6 +154,26 @@ async def test_redirects_and_pages_lead_through_the_proxy(front: Front, monkeypa
     assert await front.ask(f"{WEB}/?type=text/plain") == (302, b'<a href="/next">x</a>')
     monkeypatch.setattr(proxy, "_PAGE_BYTES_MAX", 10)
     assert await front.ask(f"{WEB}/") == (302, b'<a href="/next">x</a>')
+
+
+async def test_pages_behind_kubectl_proxy_may_use_only_proxies_and_only_over_tls(front: Front) -> None:
+    routes = [web.route("*", "/{path:.*}", echo)]
+    tls = server_context(front, "localhost")
+    server = ObservabilityServer("127.0.0.1:0", {}, routes=routes, serves_pages=proxy.is_proxied, tls=tls)
+    await server.start()
+
+    async def status(scheme: str, path: str, origin: str) -> int:
+        url = f"{scheme}://127.0.0.1:{server.port}{path}"
+        async with front.http.post(url, headers={"Origin": origin}, ssl=False) as answer:
+            return answer.status
+
+    try:
+        assert await status("https", WEB, "http://localhost:1") == 200
+        assert await status("https", WEB, "http://localhost.example") == 403
+        assert await status("https", PODS, "http://localhost:1") == 403
+        assert await status("http", WEB, "http://localhost:1") == 403
+    finally:
+        await server.stop()
 
 
 @pytest.mark.parametrize(
