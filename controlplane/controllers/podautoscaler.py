@@ -178,3 +178,4 @@ class PodAutoscaler(Controller):
             if known.status != status:
                 known.lastTransitionTime.seconds = now_s
             known.status, known.reason, known.message = status, said.reason, said.message
+            known.observedGeneration = autoscaler.metadata.generation

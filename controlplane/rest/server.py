@@ -657,6 +657,10 @@ class KubernetesApi:
         patch = special_writes.approval_patch(await bodies.value(request))
         return await self._merge(request, dataclasses.replace(target, subresource="status"), patch)
 
+    async def _patch_approval(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        """Patch the status. Changes other than an approval need the permission to sign; see ``access.signers``."""
+        return await self._patch(request, dataclasses.replace(target, subresource="status"))
+
     async def _finalize(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         patch = special_writes.finalize_patch(await bodies.value(request))
         return await self._merge(request, dataclasses.replace(target, subresource=""), patch)
@@ -701,6 +705,7 @@ _SUBRESOURCES: Final[dict[tuple[str, str], _Serve]] = {
     ("POST", "eviction"): KubernetesApi._evict,
     ("POST", "binding"): KubernetesApi._bind,
     ("GET", "approval"): KubernetesApi._get,
+    ("PATCH", "approval"): KubernetesApi._patch_approval,
     ("PUT", "approval"): KubernetesApi._approve,
     ("PUT", "finalize"): KubernetesApi._finalize,
     ("GET", "exec"): KubernetesApi._exec,
