@@ -29,6 +29,8 @@ API_SERVICE: Final[Any] = KindInfo.of(API_SERVICES).as_type
 #: Interval between two checks of an available server, and of one that does not answer.
 _CHECK_S: Final = 10.0
 _CHECK_FAILED_S: Final = 2.0
+#: Delay before a deleted local APIService is created again. Nothing depends on it, and a client may replace it.
+_RESTORE_S: Final = 30.0
 _PASSED: Final = "Passed"
 _LOCAL: Final = "Local"
 _NO_ANSWER: Final = "FailedDiscoveryCheck"
@@ -166,7 +168,9 @@ class LocalApiServices(Controller):
         return [""]
 
     def _changed(self, _old: Unstructured | None, new: Unstructured | None) -> None:
-        if new is None or new.metadata.name not in self._names:
+        if new is None:
+            self.enqueue("", _RESTORE_S)
+        elif new.metadata.name not in self._names:
             self.enqueue("")
 
     async def reconcile(self, key: str) -> float | None:

@@ -262,10 +262,11 @@ def _wanted_for_total(
     if wanted <= 0:
         raise _UnmeasuredError(reason, "the metric's target is neither a value nor an average value above 0")
     if is_average:
-        running = max(current, 1)
-        measured.averageValue.string = _quantity(total // running, "")
-        return current if tolerance.covers(total / (wanted * running)) else -(-total // wanted)
-    measured.value.string = _quantity(total, "")
+        measured.averageValue.string = _quantity(total // max(current, 1), "")
+    else:
+        measured.value.string = _quantity(total, "")
+    if is_average or not current:
+        return current if current and tolerance.covers(total / (wanted * current)) else -(-total // wanted)
     if not pods:
         raise _UnmeasuredError(reason, "no pods returned by selector while calculating replica count")
     ready = sum(pod.status.phase == "Running" and pod_is_ready(pod) for pod in pods)

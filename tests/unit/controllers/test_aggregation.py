@@ -109,6 +109,8 @@ async def test_local_api_services_follow_the_served_apis(leader: Leader) -> None
     await leader.register()
     leader.versions = ["v1", "ships.example.com/v2"]
     await leader.client.delete(API_SERVICE, "v1.")
+    await leader.live(0.1)
+    leader.clock.advance(30)
     assert await leader.names(API_SERVICE) == ["v1.", "v1.tides.example.com", "v2.ships.example.com"]
 
 

@@ -163,7 +163,7 @@ AVERAGE, TOTAL = {"type": "AverageValue", "averageValue": "10"}, {"type": "Value
 INGRESS = {"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "name": "front"}
 
 
-async def scale_by(site: Scaled, kind: str, source: dict[str, Any], path: str, items: Any = None) -> None:
+async def scale_by(site: Scaled, kind: str, source: dict[str, Any], path: str, items: Any = None, **spec: Any) -> None:
     """Let an autoscaler decide once for two pods. By default, the metric has the value 15 for each pod."""
     deployment = web("default")
     deployment.spec.replicas = 2
@@ -173,7 +173,7 @@ async def scale_by(site: Scaled, kind: str, source: dict[str, Any], path: str, i
     of_pods = [{"describedObject": {"name": pod.metadata.name}, "value": "15000m"} for pod in pods]
     site.documents[path] = {"items": of_pods if items is None else items}
     metrics = [{"type": kind, kind.lower(): source}]
-    await site.client.apply({**MANIFEST, "spec": {**MANIFEST["spec"], "metrics": metrics}})
+    await site.client.apply({**MANIFEST, "spec": {**MANIFEST["spec"], "metrics": metrics, **spec}})
     await site.live(0.2)
 
 
@@ -212,3 +212,15 @@ async def test_a_metric_that_cannot_be_read_changes_nothing(site: Scaled, name: 
     active = next(one for one in (await site.status())["conditions"] if one["type"] == "ScalingActive")
     assert (await site.replicas(), active["reason"]) == (2, "FailedGetExternalMetric")
     assert why in active["message"]
+
+
+@pytest.mark.parametrize("target", [AVERAGE, TOTAL])
+async def test_a_deployment_scales_to_zero_and_back(site: Scaled, target: dict[str, str]) -> None:
+    path, eager = f"{EXTERNAL}/queue", {"scaleDown": {"stabilizationWindowSeconds": 0}}
+    spec = {"minReplicas": 0, "behavior": eager}
+    await scale_by(site, "External", {"metric": {"name": "queue"}, "target": target}, path, [{"value": "0"}], **spec)
+    assert await site.replicas() == 0
+    site.documents[path] = {"items": [{"value": "10"}]}
+    site.clock.advance(15)
+    await site.live(0.2)
+    assert await site.replicas() == 1
