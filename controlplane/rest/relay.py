@@ -12,7 +12,7 @@ import ssl
 from collections import Counter
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import aiohttp
@@ -26,6 +26,7 @@ from controlplane.api.errors import ApiError
 from controlplane.base.clock import run_until_first
 from controlplane.base.errors import Code
 from controlplane.base.https import connection_problem
+from controlplane.base.low_ports import on_host
 from controlplane.rest.audit import RECORD
 from controlplane.rest.parameters import REQUEST
 from controlplane.rest.upgrade import READ_BYTES, RawParser, RawResponse
@@ -115,6 +116,7 @@ class HttpRelay:
         if self._http.closed:
             raise unavailable("the replica is shutting down: try another")
         to = outgoing.destination
+        to = replace(to, port=on_host(to.host, to.port)[1])
         try:
             answer = await self._http.request(
                 outgoing.method,
