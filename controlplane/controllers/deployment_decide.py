@@ -220,8 +220,13 @@ class _Plan:
             return
         if not rolling:
             return
-        sizes = [rs.spec.replicas for rs in active]
         total = self.bounds.ceiling if self.bounds.desired > 0 else 0
+        # Each set has its own write. If only some writes have succeeded, the other sets share the remaining pods.
+        pending = [rs for rs in active if not _is_sized_for(rs, self.bounds)]
+        if pending:
+            total = max(0, total - sum(rs.spec.replicas for rs in active if _is_sized_for(rs, self.bounds)))
+            active = pending
+        sizes = [rs.spec.replicas for rs in active]
         for rs, wanted in zip(active, scale_in_proportion(sizes, total), strict=True):
             self._resize_any(rs, wanted, new)
 
@@ -280,8 +285,13 @@ def _is_empty(rs: ReplicaSet) -> bool:
     return idle and seen and not rs.metadata.HasField("deletionTimestamp")
 
 
+def _is_sized_for(rs: ReplicaSet, bounds: Bounds) -> bool:
+    """Whether the ReplicaSet was last resized for the Deployment's current ``replicas``."""
+    return rs.metadata.annotations.get(DESIRED_REPLICAS) == str(bounds.desired)
+
+
 def _is_saturated(rs: ReplicaSet, bounds: Bounds) -> bool:
-    told = rs.metadata.annotations.get(DESIRED_REPLICAS) == str(bounds.desired)
+    told = _is_sized_for(rs, bounds)
     return told and rs.spec.replicas == bounds.desired and rs.status.availableReplicas == bounds.desired
 
 

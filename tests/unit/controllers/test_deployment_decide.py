@@ -92,6 +92,21 @@ def test_scaling_during_a_rollout_keeps_the_mix() -> None:
     assert sizes(decide(owner, [old, new])) == {"v1": 12, "v2": 8}
 
 
+@pytest.mark.parametrize(
+    ("old_size", "new_size", "rest"), [((12, 20), (4, 10), {"v2": 8}), ((6, 10), (8, 20), {"v1": 12})]
+)
+def test_scaling_that_has_reached_only_one_set_keeps_the_mix(
+    old_size: tuple[int, int], new_size: tuple[int, int], rest: dict[str, int]
+) -> None:
+    """Regression: after a conflict on the second ReplicaSet, the first one was scaled up a second time."""
+    owner = deployment(20, image="v2")
+    owner.spec.strategy.rollingUpdate.maxSurge.intVal = 0
+    owner.spec.strategy.rollingUpdate.maxUnavailable.intVal = 2
+    old = set_of(owner, "v1", wanted=old_size[0], desired=old_size[1])
+    new = set_of(owner, "v2", wanted=new_size[0], revision=2, desired=new_size[1])
+    assert sizes(decide(owner, [old, new])) == rest
+
+
 def test_recreate_waits_for_the_last_old_pod() -> None:
     owner = deployment(3, image="v2")
     owner.spec.strategy.type = "Recreate"
