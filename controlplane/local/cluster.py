@@ -326,7 +326,7 @@ class LocalCluster:
         if any(node.name == name for node in spec.nodes):
             node = self.node(name)
             tls = self.certificate(identity.node(name), node.listen)
-            return programs.node_argv(
+            argv = programs.node_argv(
                 self.python,
                 node,
                 spec,
@@ -338,6 +338,9 @@ class LocalCluster:
                 registries=self.root.resolve() / "registries.yaml" if name not in self.sources else None,
                 api_listen=spec.api_address if name not in self.sources and spec.hosts != "netns" else "",
             )
+            # Replicas proxy to the node's address, and Prometheus scrapes 127.0.0.1.
+            is_split = split_address(node.listen)[0] != split_address(node.metrics)[0]
+            return [*argv, "--metrics-on-node-address"] if is_split and name not in self.sources else argv
         me = self.replica(name)
         tls = self.certificate(identity.member(name), me.client, me.peer, me.metrics, names=spec.api_names)
         return programs.replica_argv(
