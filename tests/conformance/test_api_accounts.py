@@ -3,6 +3,7 @@
 import base64
 import json
 
+from tests.conformance.pods import logs, ready
 from tests.conformance.support import Watching, pod, unique
 from tests.conformance.test_api_operations import found_in_discovery
 
@@ -52,19 +53,23 @@ def test_root_ca(api, ns):
 
 def test_mounted(api, ns):
     """[sig-auth] ServiceAccounts should mount an API token into pods"""
-    third = [
-        {**pod("x", f"cat {MOUNT}/{file}")["spec"]["containers"][0], "name": name}
-        for name, file in (("ca", "ca.crt"), ("space", "namespace"))
-    ]
-    api.apply(pod("one", f"cat {MOUNT}/token", restartPolicy="Never", containers=third), ns=ns)
-    done = api.phase("one", ns, "Succeeded", "Failed")
-    assert done["status"]["phase"] == "Succeeded"
-    assert all(MOUNT in [m["mountPath"] for m in c["volumeMounts"]] for c in done["spec"]["containers"])
-    token, ca, space = (api.kubectl("logs", "one", "-c", c, "-n", ns) for c in ("c", "ca", "space"))
+    files = {"c": "token", "ca": "ca.crt", "space": "namespace"}
+    first, *others = (
+        pod("x", f"cat {MOUNT}/{file}; echo; exec sleep 100000")["spec"]["containers"][0] | {"name": name}
+        for name, file in files.items()
+    )
+    api.apply(pod("one", container=first, containers=others), ns=ns)
+    running = ready(api, ns, "one")
+    assert all(MOUNT in [m["mountPath"] for m in c["volumeMounts"]] for c in running["spec"]["containers"])
+    token, ca, space = (
+        api.wait(lambda name=name: logs(api, ns, "one", name), 30, f"the log of {name}") for name in files
+    )
     assert space == ns
     assert ca == api.ok("GET", core(ns, "configmaps", "kube-root-ca.crt"))["data"]["ca.crt"].strip()
-    claims = token.split(".")
-    assert len(claims) == 3
+    user = reviewed(api, token)["user"]
+    assert user["username"] == f"system:serviceaccount:{ns}:default"
+    assert {"system:authenticated", "system:serviceaccounts", f"system:serviceaccounts:{ns}"} <= set(user["groups"])
+    assert user["extra"]["authentication.kubernetes.io/pod-uid"] == [running["metadata"]["uid"]]
 
 
 def test_projected_token(api, ns):

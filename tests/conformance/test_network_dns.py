@@ -116,10 +116,5 @@ def test_dns_config(at):
     }
     phase, log = at.api.run(at.ns, "one", "cat /etc/resolv.conf", dnsPolicy="None", dnsConfig=config)
     assert phase == "Succeeded"
-    assert [line.split() for line in log.splitlines()] == [
-        ["search", "resolv.example.com"],
-        ["nameserver", "192.0.2.53"],
-        ["options", "ndots:2"],
-    ] or sorted(log.split()) == sorted(
-        ["search", "resolv.example.com", "nameserver", "192.0.2.53", "options", "ndots:2"]
-    )
+    lines = sorted(" ".join(line.split()) for line in log.splitlines() if line.strip())
+    assert lines == ["nameserver 192.0.2.53", "options ndots:2", "search resolv.example.com"]

@@ -143,12 +143,10 @@ def test_exec_websocket(api, ns):
     """[sig-node] Pods should support remote command execution over websockets"""
     place(api, ns, pod("one", "sleep infinity"))
     ready(api, ns, "one")
-    parts = connect(
-        api,
-        f"/api/v1/namespaces/{ns}/pods/one/exec?command=echo&command=remote+words&stdout=1&stderr=1&container=c",
-        "v4.channel.k8s.io",
-    )
-    assert b"".join(part[1:] for part in parts if part[0] == 1) == b"remote words\n", parts
+    path = f"/api/v1/namespaces/{ns}/pods/one/exec?command=echo&command=remote+words&stdout=1&stderr=1&container=c"
+    for protocol in ("channel.k8s.io", "v4.channel.k8s.io", "v5.channel.k8s.io"):
+        parts = connect(api, path, protocol)
+        assert b"".join(part[1:] for part in parts if part[0] == 1) == b"remote words\n", (protocol, parts)
 
 
 def test_logs_websocket(api, ns):

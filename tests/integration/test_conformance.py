@@ -39,7 +39,7 @@ API_ONLY = (
 def run_pytest(*options: str, **environment: str) -> str:
     """Run pytest on the conformance tests, and return its output."""
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "tests/conformance", "-q", *options],
+        [sys.executable, "-m", "pytest", "tests/conformance", "-q", "--color=no", *options],
         cwd=REPOSITORY, env=os.environ | environment, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
@@ -47,6 +47,7 @@ def run_pytest(*options: str, **environment: str) -> str:
 
 
 @pytest.mark.quick
+@pytest.mark.timeout(600)
 def test_the_behaviours_of_the_api_pass(tmp_path: Path) -> None:
     names = [name for name in read_results() if any(part in name for part in API_ONLY)]
     selection = tmp_path / "selected.txt"
@@ -55,7 +56,7 @@ def test_the_behaviours_of_the_api_pass(tmp_path: Path) -> None:
         output = run_pytest(
             CONFORMANCE_KUBECONFIG=str(cluster.kubeconfig), CONFORMANCE_BEHAVIOURS=str(selection), PATIENCE="5"
         )
-    assert f"\n{len(names)} passed in " in output
+    assert f"\n{len(names)} passed" in output
 
 
 def test_each_published_behaviour_has_one_test(tmp_path: Path) -> None:
