@@ -21,6 +21,7 @@ from controlplane.api.errors import ApiError, NotFoundError
 from controlplane.api.extensions.webhook_client import WebhookEndpoint, WebhookError
 from controlplane.base.https import bundle_context, connection_problem
 from controlplane.base.limits import MIB
+from controlplane.base.low_ports import on_host
 from controlplane.base.rand import Rand
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -128,8 +129,9 @@ class _Resolver(AbstractResolver):
             raise OSError(None, f'no endpoints available for service "{name}"')
         first = self._rand.randint(0, len(found) - 1)
         return [
-            ResolveResult(hostname=host, host=address, port=to, family=0, proto=0, flags=0)
+            ResolveResult(hostname=host, host=address, port=number, family=0, proto=0, flags=0)
             for address, to in found[first:] + found[:first]
+            for _, number in dict.fromkeys((on_host(address, to), (address, to)))  # the pod's agent may be root
         ]
 
     async def _endpoints(self, namespace: str, name: str, port: int) -> list[tuple[str, int]]:
