@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from controlplane.api.encoding.jsonpb import time_text
 from controlplane.api.encoding.unstructured import fields_of, set_fields
+from controlplane.api.field_errors import FieldErrors
+from controlplane.api.rules.conditions import conditions_of
 from controlplane.api.rules.users import UserInfo
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
-__all__ = ["SIGNING_REQUESTS", "keep_spec", "set_condition_times", "sign"]
+__all__ = ["SIGNING_REQUESTS", "keep_spec", "set_condition_times", "sign", "validate_decision"]
 
 SIGNING_REQUESTS: Final = "certificatesigningrequests.certificates.k8s.io"
 
@@ -40,18 +42,29 @@ def set_condition_times(new: Unstructured, old: Unstructured, now_s: int) -> Non
     if new.status == old.status:
         return
     fields, now = fields_of(new), time_text(now_s)
-    before = {(one.get("type"), one.get("status")): one for one in _conditions(fields_of(old))}
-    for one in _conditions(fields):
+    before = {(one.get("type"), one.get("status")): one for one in conditions_of(fields_of(old))}
+    for one in conditions_of(fields):
         known = before.get((one.get("type"), one.get("status")), {})
         one["lastUpdateTime"] = one.get("lastUpdateTime") or now
         one["lastTransitionTime"] = one.get("lastTransitionTime") or known.get("lastTransitionTime") or now
     set_fields(new, fields)
 
 
-def _conditions(fields: dict[str, Any]) -> list[dict[str, Any]]:
-    return [one for one in (fields.get("status") or {}).get("conditions") or () if isinstance(one, dict)]
-
-
 def keep_spec(new: Unstructured, old: Unstructured) -> None:
     """Keep the spec of a CertificateSigningRequest: an update changes its metadata only."""
     new.fields.CopyFrom(old.fields)
+
+
+def validate_decision(new: Unstructured, old: Unstructured | None, faults: FieldErrors) -> None:
+    """Refuse a status that reverses an approval, a denial or a failure, or that replaces an issued certificate."""
+    if old is None or new.status == old.status or faults.causes:
+        return
+    values, stored = fields_of(new), fields_of(old)
+    now, before = ({str(one.get("type")) for one in conditions_of(fields)} for fields in (values, stored))
+    for lost in sorted((before - now) & {"Approved", "Denied", "Failed"}):
+        faults.forbidden("status.conditions", f'updates may not remove a condition of type "{lost}"')
+    if {"Approved", "Denied"} <= now:
+        faults.forbidden("status.conditions", "Approved and Denied conditions are mutually exclusive")
+    issued = (stored.get("status") or {}).get("certificate")
+    if issued and (values.get("status") or {}).get("certificate") != issued:
+        faults.forbidden("status.certificate", "updates may not modify existing certificate content")

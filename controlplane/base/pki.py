@@ -18,9 +18,10 @@ from pathlib import Path
 from typing import Final
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from controlplane.base.errors import ConfigError
@@ -45,6 +46,7 @@ LEAF_DAYS: Final = 365
 _LIST: Final = re.compile(rb"-----BEGIN X509 CRL-----.+?-----END X509 CRL-----", re.DOTALL)
 #: A certificate is valid from this long before its creation, because the clocks of machines differ.
 _BACKDATE: Final = dt.timedelta(minutes=5)
+_USER_KEYS: Final = (ec.EllipticCurvePublicKey, ed25519.Ed25519PublicKey, rsa.RSAPublicKey)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,8 +139,7 @@ class Authority:
         Raises:
             ConfigError: the identity is invalid, a server has no name, or the authority has expired.
         """
-        serves = identity.kind is not IdentityKind.USER
-        if serves and not names:
+        if identity.kind is not IdentityKind.USER and not names:
             raise ConfigError(f"{identity}: want at least one address or DNS name for its certificate")
         if days < 1:
             raise ConfigError(f"validity of {days} days: want at least 1")
@@ -146,13 +147,52 @@ class Authority:
         if _utc(now_ms) >= self._certificate.not_valid_after_utc:
             raise ConfigError("the certificate authority has expired; make a new one with: qd certs init --force")
         key = ec.generate_private_key(ec.SECP256R1())
+        return _pair(self._sign(identity, key.public_key(), names, now_ms, days), key)
+
+    def issue_to_user(self, request: bytes, *, now_ms: int, seconds: int) -> bytes:
+        """Issue a client certificate for a PKCS#10 request; both are PEM. Only the key, the common name and the
+        organizations of the request are used.
+
+        Raises:
+            ValueError: the request is damaged, its key is weak, its subject is no user or an administrator, or the
+                authority has expired.
+        """
+        try:
+            asked = x509.load_pem_x509_csr(request)
+            subject, public, is_signed = asked.subject, asked.public_key(), asked.is_signature_valid
+        except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion) as error:
+            raise ValueError(f"the request is not a PKCS#10 request in PEM: {error}") from error
+        if not is_signed:
+            raise ValueError("the request is not signed by its key")
+        if not isinstance(public, _USER_KEYS) or (isinstance(public, rsa.RSAPublicKey) and public.key_size < 2048):
+            raise ValueError("the key must be ECDSA, Ed25519, or RSA with at least 2048 bits")
+        common, groups = (
+            [str(attribute.value) for attribute in subject.get_attributes_for_oid(oid)]
+            for oid in (NameOID.COMMON_NAME, NameOID.ORGANIZATION_NAME)
+        )
+        if len(common) != 1:
+            raise ValueError(f"the subject has {len(common)} common names: want one, the name of the user")
+        try:
+            identity = identity_of_subject(common[0], groups)
+        except IdentityError as error:
+            raise ValueError(str(error)) from error
+        if identity.kind is not IdentityKind.USER or identity.is_admin:
+            raise ValueError("certificates of replicas, nodes and administrators are issued only by: qd certs issue")
+        if _utc(now_ms) >= self._certificate.not_valid_after_utc:
+            raise ValueError("the certificate authority has expired")
+        return self._sign(identity, public, (), now_ms, seconds / 86_400).public_bytes(serialization.Encoding.PEM)
+
+    def _sign(
+        self, identity: Identity, public: CertificatePublicKeyTypes, names: Sequence[str], now_ms: int, days: float
+    ) -> x509.Certificate:
+        serves = identity.kind is not IdentityKind.USER
         subject = x509.Name(
             [x509.NameAttribute(NameOID.ORGANIZATION_NAME, group) for group in identity.organizations]
             + [x509.NameAttribute(NameOID.COMMON_NAME, identity.common_name)]
         )
         purposes = [ExtendedKeyUsageOID.CLIENT_AUTH] + ([ExtendedKeyUsageOID.SERVER_AUTH] if serves else [])
         builder = (
-            _builder(subject, self._certificate.subject, key.public_key(), now_ms, days,
+            _builder(subject, self._certificate.subject, public, now_ms, days,
                      until=self._certificate.not_valid_after_utc)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
@@ -163,7 +203,7 @@ class Authority:
         )  # fmt: skip
         if names:
             builder = builder.add_extension(x509.SubjectAlternativeName([_san(name) for name in names]), critical=False)
-        return _pair(builder.sign(self._key, hashes.SHA256()), key)
+        return builder.sign(self._key, hashes.SHA256())
 
     def revoke(self, serials: Iterable[int], *, now_ms: int) -> bytes:
         """Return the revocation list (PEM) of this authority. The list expires together with the authority, because all
@@ -302,9 +342,9 @@ def _pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> Key
 def _builder(
     subject: x509.Name,
     issuer: x509.Name,
-    public: ec.EllipticCurvePublicKey,
+    public: CertificatePublicKeyTypes,
     now_ms: int,
-    days: int,
+    days: float,
     *,
     until: dt.datetime | None = None,
 ) -> x509.CertificateBuilder:

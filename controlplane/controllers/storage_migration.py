@@ -102,7 +102,7 @@ class StorageMigrator(Controller):
         if running is None or running["status"] != "True":
             await self._start(migration, definition)
         elif not at(values, "status", "resourceVersion"):
-            started_s = datetime.fromisoformat(running["lastTransitionTime"]).timestamp()
+            started_s = datetime.fromisoformat(running["lastTransitionTime"].upper()).timestamp()
             if definition is not None and self._now_s() < started_s + _SETTLE_S:
                 return 1.0
             values["status"]["resourceVersion"] = (await self.env.client.list(kind.as_type, limit=1)).resource_version

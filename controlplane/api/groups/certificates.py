@@ -9,7 +9,7 @@ from controlplane.api.encoding.unstructured import text_at
 from controlplane.api.kind import Kind, Subresource
 from controlplane.api.rules import certificate_rules
 from controlplane.api.rules.conditions import true_conditions
-from controlplane.api.signing_requests import keep_spec, set_condition_times
+from controlplane.api.signing_requests import keep_spec, set_condition_times, validate_decision
 from controlplane.api.stored_columns import AGE, Values, at, field, labels, text, wide
 from controlplane.api.workloads import immutable_spec
 from controlplane.pb.k8s.certificates_v1_pb2 import ClusterTrustBundle, PodCertificateRequest
@@ -36,10 +36,10 @@ KINDS: Final = (
         "certificates.k8s.io/v1", "CertificateSigningRequest", "certificatesigningrequests", ("csr",), False,
         with_status=True, free_names=True,
         carry_over=keep_spec,
+        ask_rules=validate_decision,
         set_times=set_condition_times,
         selectable={"spec.signerName": text_at("spec", "signerName")},
         subresources=(Subresource("approval", ("get", "patch", "update")),),
-        acted_on=False,
         columns=(
             AGE,
             field("SignerName", "spec", "signerName", absent="<none>"),

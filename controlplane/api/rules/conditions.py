@@ -35,6 +35,8 @@ def validate_conditions(values: Mapping[str, Any], faults: FieldErrors) -> None:
         faults.check(f"{at}.type", one.get("type"), check_label_key(one.get("type") or ""))
         faults.one_of(f"{at}.status", one.get("status") or "", ("False", "True", "Unknown"))
         faults.at_least(f"{at}.observedGeneration", one.get("observedGeneration") or 0, 0)
+        if not one.get("lastTransitionTime"):
+            faults.required(f"{at}.lastTransitionTime")
         if len(reason) > _REASON_MAX:
             faults.too_long(f"{at}.reason", _REASON_MAX)
         elif not _REASON.fullmatch(reason):

@@ -1,4 +1,4 @@
-"""ClusterTrustBundles and PodCertificateRequests follow the rules of Kubernetes."""
+"""ClusterTrustBundles and requests for certificates follow the rules of Kubernetes."""
 
 from __future__ import annotations
 
@@ -131,6 +131,9 @@ async def test_a_request_is_answered_once_and_its_spec_never_changes(site, answe
 INVALID_ANSWERS = {
     "at most one condition": outcome("Denied", "Failed"),
     'Unsupported value: "Approved"': outcome("Approved"),
+    "lastTransitionTime: Required": {
+        "conditions": [{**outcome("Denied")["conditions"][0], "lastTransitionTime": None}]
+    },
     "must be empty unless": issued(**outcome("Denied")),
     "at least one certificate": issued(certificateChain=""),
     "not issued to the requested public key": issued(certificateChain=certificate(OTHER_KEY)),
@@ -147,3 +150,20 @@ async def test_an_invalid_answer_is_refused(site, error):
     status, refused = await site.ask("PUT", f"{REQUESTS}/r/status", {**made, "status": INVALID_ANSWERS[error]})
     assert status == 422
     assert error in refused["message"]
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        (outcome("Denied"), 'may not remove a condition of type "Approved"'),
+        (outcome("Approved", "Denied"), "mutually exclusive"),
+        ({"certificate": "bm8="}, "may not modify existing certificate"),
+    ],
+)
+async def test_the_answer_to_a_signing_request_is_final(site, change, error):
+    path, head = f"/apis/{GROUP}/certificatesigningrequests", {"metadata": {"name": "r"}}
+    await site.ask("POST", path, {**head, "spec": {"signerName": "example.com/s", "request": "aGk="}})
+    status = {**outcome("Approved"), "certificate": "aGk="}
+    assert (await site.ask("PUT", f"{path}/r/status", {**head, "status": status}))[0] == 200
+    code, refused = await site.ask("PUT", f"{path}/r/status", {**head, "status": {**status, **change}})
+    assert (code, error in refused["message"]) == (422, True)

@@ -94,3 +94,19 @@ async def test_a_namespace_that_waits_for_its_finalizers_is_let_go(site):
     waiting["spec"]["finalizers"] = []
     assert (await site.ask("PUT", "/api/v1/namespaces/s/finalize", waiting))[0] == 200
     assert (await site.ask("GET", "/api/v1/namespaces/s"))[0] == 404
+
+
+@pytest.mark.parametrize("method", ["PUT", "PATCH"])
+async def test_an_approval_may_annotate_the_request(site, method):
+    spec = {"signerName": "example.com/s", "request": "aGk=", "usages": ["client auth"]}
+    await site.ask("POST", REQUESTS, {"metadata": {"name": "mary"}, "spec": spec})
+    meta, status = (
+        {"name": "mary", "annotations": {"by": "me"}},
+        {"conditions": [{"type": "Approved", "status": "True"}]},
+    )
+    form = "application/json" if method == "PUT" else "application/merge-patch+json"
+    _, approved = await site.ask(method, f"{REQUESTS}/mary/approval", {"metadata": meta, "status": status}, form)
+    assert (approved["metadata"]["annotations"], approved["status"]["conditions"][0]["type"]) == (
+        {"by": "me"},
+        "Approved",
+    )

@@ -1,0 +1,104 @@
+"""Issue the certificates of approved CertificateSigningRequests for the signer ``kubernetes.io/kube-apiserver-client``.
+
+It issues only certificates of users outside the group ``system:masters``, so roles limit everybody who gets one.
+Certificates of replicas, nodes and administrators come from ``qd certs``.
+"""
+
+from __future__ import annotations
+
+import base64
+import logging
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+from controlplane.api import registry
+from controlplane.api.encoding.unstructured import fields_of, set_fields
+from controlplane.api.rules.conditions import conditions_of, true_conditions
+from controlplane.api.signing_requests import SIGNING_REQUESTS
+from controlplane.base.errors import ConfigError
+from controlplane.base.pki import LEAF_DAYS, Authority
+from controlplane.client.kinds import KindInfo
+from controlplane.controllers.base import Controller, Environment
+from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+
+__all__ = ["CLIENT_SIGNER", "REQUESTS", "CertificateSigner"]
+
+log = logging.getLogger("quarterdeck.signer")
+
+CLIENT_SIGNER: Final = "kubernetes.io/kube-apiserver-client"
+REQUESTS: Final = next(KindInfo.of(kind) for kind in registry.BUILT_IN if kind.qualified == SIGNING_REQUESTS)
+_USAGES: Final = frozenset({"client auth", "digital signature", "key encipherment"})
+_DAY_S: Final = 24 * 3600
+_VALIDITY_S_MIN: Final = 600
+_REQUEST_BYTES_MAX: Final = 64 * 1024
+#: Interval between two attempts to load the authority.
+_AGAIN_S: Final = 60.0
+
+
+class CertificateSigner(Controller):
+    """Sign approved requests.
+
+    Args:
+        authority: loads the cluster's authority. It raises ConfigError if this replica does not have its key. Requests
+            then wait, because the key may be added, or another program may sign them.
+    """
+
+    name = "csrsigning"
+
+    def __init__(self, env: Environment, authority: Callable[[], Authority]) -> None:
+        super().__init__(env)
+        self._authority = authority
+        self._requests = env.caches.of(REQUESTS.as_type)
+        self._requests.on_change(lambda _old, new: self.enqueue(new.metadata.name) if new else None)
+
+    def keys(self) -> Iterable[str]:
+        return [one.metadata.name for one in self._requests.list()]
+
+    async def reconcile(self, key: str) -> float | None:
+        request = self._requests.get(key)
+        if request is None or not _waits(values := fields_of(request)):
+            return None
+        try:
+            authority = self._authority()
+        except ConfigError as error:
+            text = f"the leading replica cannot sign: {error}. Put ca.key beside ca.crt, or run another signer"
+            self.env.events.event(request, "Warning", "SignerUnavailable", text)
+            return _AGAIN_S
+        status = values["status"]
+        try:
+            status["certificate"] = base64.b64encode(self._issue(authority, request, values["spec"])).decode()
+        except ValueError as error:
+            failed = {"type": "Failed", "status": "True", "reason": "SignerValidationFailure"}
+            status["conditions"] = [*conditions_of(values), {**failed, "message": str(error)[:1024]}]
+        answered = Unstructured()
+        answered.CopyFrom(request)
+        set_fields(answered, values)
+        await self.env.client.update_status(answered)
+        log.info("event=request_answered name=%s issued=%s", key, "certificate" in status)
+        return None
+
+    def _issue(self, authority: Authority, request: Unstructured, spec: dict[str, Any]) -> bytes:
+        """Return the certificate as PEM. Raises ValueError if the signer refuses the request."""
+        now_ms, usages = self.env.clock.wall_ms(), set(spec.get("usages") or ())
+        # Kubernetes deletes such requests. An old approval must not become a certificate when a key appears.
+        if request.metadata.creationTimestamp.seconds + _DAY_S < now_ms // 1000:
+            raise ValueError("the request is older than a day: create a new one")
+        if "client auth" not in usages or not usages <= _USAGES:
+            raise ValueError(f"usages must contain 'client auth', and may contain only {sorted(_USAGES)}")
+        pem = base64.b64decode(spec["request"])
+        if len(pem) > _REQUEST_BYTES_MAX:
+            raise ValueError(f"the request has more than {_REQUEST_BYTES_MAX} bytes")
+        longest_s = LEAF_DAYS * _DAY_S
+        seconds = min(max(spec.get("expirationSeconds") or longest_s, _VALIDITY_S_MIN), longest_s)
+        return authority.issue_to_user(pem, now_ms=now_ms, seconds=seconds)
+
+
+def _waits(values: dict[str, Any]) -> bool:
+    """Whether a request is for this signer, is approved, and has no answer yet."""
+    answers = {one.get("type") for one in conditions_of(values)} & {"Denied", "Failed"}
+    return (
+        (values.get("spec") or {}).get("signerName") == CLIENT_SIGNER
+        and "Approved" in true_conditions(values)
+        and not answers
+        and not values["status"].get("certificate")
+    )
