@@ -38,8 +38,10 @@ _POD: Final = kind_of_resource("pods")
 #: The first round reads without a quorum. Pods that fail on such a read are checked again with linearizable reads.
 _ROUNDS: Final = 3
 _NODE: Final = kind_of_resource("nodes")
-#: A pod gets these labels of its node when it is bound, so that it can read them through the downward API.
+#: A pod that reads these labels through the downward API gets them from its node when it is bound. Unlike in
+#: Kubernetes, other pods keep their labels: every local node has a zone, and clients compare the labels of their pods.
 _TOPOLOGY_LABELS: Final = ("topology.kubernetes.io/region", "topology.kubernetes.io/zone")
+_TOPOLOGY_PATHS: Final = frozenset({"metadata.labels", *(f"metadata.labels['{key}']" for key in _TOPOLOGY_LABELS)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,14 +68,17 @@ async def bind(
     """
     _check(bindings)
     results: list[api_pb2.BindResult | None] = [None] * len(bindings)
-    topology = await _topology(kv, list(dict.fromkeys(binding.node_name for binding in bindings)))
     for round_number in range(_ROUNDS):
         pending = [i for i, result in enumerate(results) if result is None or not result.bound]
         if not pending:
             break
         ready: list[_Ready] = []
-        for index, found in await _read(kv, bindings, pending, serializable=round_number == 0):
-            judged = _judge(bindings[index], found, index, topology.get(bindings[index].node_name, {}), now_s)
+        pods = await _read(kv, bindings, pending, serializable=round_number == 0)
+        readers = {index for index, pod in pods if pod is not None and _reads_topology(pod)}
+        topology = await _topology(kv, sorted({bindings[index].node_name for index in readers}))
+        for index, found in pods:
+            labels = topology.get(bindings[index].node_name, {}) if index in readers else {}
+            judged = _judge(bindings[index], found, index, labels, now_s)
             if isinstance(judged, _Ready):
                 ready.append(judged)
             else:
@@ -117,6 +122,16 @@ async def _read(
     unreadable."""
     keys = [storage.storage_key(_POD, bindings[i].namespace, bindings[i].name) for i in indexes]
     return list(zip(indexes, await _objects(kv, _POD, keys, serializable=serializable), strict=True))
+
+
+def _reads_topology(pod: Pod) -> bool:
+    """Whether a variable or a file of the pod shows a topology label."""
+    spec = pod.spec
+    paths = [one.valueFrom.fieldRef.fieldPath for each in (*spec.initContainers, *spec.containers) for one in each.env]
+    for source in (volume.volumeSource for volume in spec.volumes):
+        for files in (source.downwardAPI.items, *(one.downwardAPI.items for one in source.projected.sources)):
+            paths += [file.fieldRef.fieldPath for file in files]
+    return not _TOPOLOGY_PATHS.isdisjoint(paths)
 
 
 async def _topology(kv: KVStore, names: Sequence[str]) -> dict[str, dict[str, str]]:

@@ -37,14 +37,18 @@ async def test_a_bound_pod_has_its_node_and_the_condition(cluster: Cluster) -> N
     assert condition.lastTransitionTime.seconds == cluster.clock.wall_ms() // 1000
 
 
-async def test_a_bound_pod_gets_the_zone_of_its_node_and_loses_its_nomination(cluster: Cluster) -> None:
+async def test_a_bound_pod_loses_its_nomination_and_gets_the_zone_if_it_reads_it(cluster: Cluster) -> None:
     zoned = node("n1")
     zoned.metadata.labels.update({"topology.kubernetes.io/zone": "north", "disk": "fast"})
     await cluster.create(zoned)
-    nominated = await cluster.create(pod("a"))
+    reader, other = pod("a"), await cluster.create(pod("b"))
+    variable = reader.spec.containers[0].env.add(name="ZONE")
+    variable.valueFrom.fieldRef.fieldPath = "metadata.labels['topology.kubernetes.io/zone']"
+    nominated = await cluster.create(reader)
     nominated.status.nominatedNodeName = "n2"
     await cluster.api.update_status(api_pb2.UpdateRequest(object=api_pb2.Object(pod=nominated)))
-    await bind(cluster, binding("a"))
+    await bind(cluster, binding("a"), binding("b"))
+    assert (await cluster.get("pods", "b")).metadata.labels == other.metadata.labels
     bound = await cluster.get("pods", "a")
     assert bound.metadata.labels == {**nominated.metadata.labels, "topology.kubernetes.io/zone": "north"}
     assert not bound.status.nominatedNodeName
