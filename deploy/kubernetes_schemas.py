@@ -39,6 +39,15 @@ _DEFAULTS: Final = {
     "io.k8s.api.core.v1.ServicePort": {"protocol": "TCP"},
     "io.k8s.api.core.v1.TopologySpreadConstraint": {"whenUnsatisfiable": "DoNotSchedule"},
 }
+#: Fields that Kubernetes requires, but that earlier releases of this API did not. Manifests without them stay valid.
+_OPTIONAL: Final = {
+    "io.k8s.api.flowcontrol.v1.FlowSchema": "spec",
+    "io.k8s.api.flowcontrol.v1.FlowSchemaCondition": "type",
+    "io.k8s.api.flowcontrol.v1.LimitedPriorityLevelConfiguration": "limitResponse",
+    "io.k8s.api.flowcontrol.v1.PriorityLevelConfiguration": "spec",
+    "io.k8s.api.flowcontrol.v1.PriorityLevelConfigurationCondition": "type",
+    "io.k8s.api.networking.v1.IPAddress": "spec",
+}
 _FORMATS: Final = {
     "io.k8s.apimachinery.pkg.api.resource.Quantity": "quantity",
     "io.k8s.apimachinery.pkg.util.intstr.IntOrString": "int-or-string",
@@ -84,6 +93,8 @@ def converted(source: dict[str, Any], version: str) -> dict[str, dict[str, Any]]
         found = published(node)
         for field, default in _DEFAULTS.get(name, {}).items():
             found["properties"][field]["default"] = default
+        if required := [field for field in found.pop("required", ()) if field != _OPTIONAL.get(name)]:
+            found["required"] = required
         if name in _FORMATS:
             found["format"] = _FORMATS[name]
         if (
@@ -108,10 +119,10 @@ def served_kinds() -> set[str]:
     return names & published_kinds().keys()
 
 
-def _fields(files: dict[str, dict[str, Any]]) -> set[tuple[str, str]]:
-    """Return all fields as pairs of a definition's name and a field's name."""
+def _fields(files: dict[str, dict[str, Any]], keyword: str = "properties") -> set[tuple[str, str]]:
+    """Return the fields that a keyword lists, as pairs of a definition's name and a field's name."""
     packages = (found for name, found in files.items() if name not in ("kinds", "release"))
-    return {(name, field) for found in packages for name, node in found.items() for field in node.get("properties", ())}
+    return {(name, field) for found in packages for name, node in found.items() for field in node.get(keyword, ())}
 
 
 def _declared_fields() -> set[tuple[str, str]]:
@@ -152,6 +163,8 @@ def changes(old: dict[str, dict[str, Any]], new: dict[str, dict[str, Any]]) -> I
             yield f"new field, not used: {name}.{field}"
         elif name in known:
             yield f"new field, its name occurs in the code: {name}.{field}"
+    for name, field in sorted((_fields(new, "required") - _fields(old, "required")) & before):
+        yield f"now required, which may refuse existing manifests: {name}.{field}"
     for name, field in sorted(before - after):
         yield f"removed field: {name}.{field}"
 

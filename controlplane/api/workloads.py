@@ -8,13 +8,15 @@ as a Deployment. The object is ``Unstructured`` on its way to and from the store
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
-from controlplane.api.encoding.jsonpb import VALUES_MAX, MessageReader, to_json
+from controlplane.api.encoding.envelope import message_of
+from controlplane.api.encoding.jsonpb import VALUES_MAX, MessageReader, to_json, write_out
 from controlplane.api.encoding.presence import keep_form, leave_out_empty, same
 from controlplane.api.encoding.schema import published
 from controlplane.api.encoding.unstructured import by_schema, fields_of, set_fields
@@ -108,7 +110,21 @@ def stored_as_json(row: Kind) -> Kind:
         if not faults.causes:
             rules.validate(obj, faults)
 
-    return dataclasses.replace(rules, schema=schema, default=default, validate=validate)
+    def carry_over(new: Unstructured, old: Unstructured) -> None:
+        if old.fields.text == b"{}" and _is_absent_spec(new):
+            new.fields.CopyFrom(old.fields)
+        rules.carry_over(new, old)
+
+    return dataclasses.replace(rules, schema=schema, default=default, carry_over=carry_over, validate=validate)
+
+
+def _is_absent_spec(obj: Unstructured) -> bool:
+    """Whether an object has only the empty spec that answers show in place of an absent one. A client that sends it
+    back has not changed the object."""
+    shown: dict[str, Any] = {}
+    if (message := message_of(obj.api_version, obj.kind)) is not None:
+        write_out(shown, message)
+    return "spec" in shown and json.loads(obj.fields.text or b"{}") == {"spec": shown["spec"]}
 
 
 def _by_message(row: Kind, message: type[Message]) -> Kind:

@@ -24,7 +24,7 @@ def of_kind(name: str) -> dict[str, Any]:
 def release(**fields_of_pod: Any) -> dict[str, Any]:
     """Definitions of all current kinds. Only the Pod has fields."""
     found = {name: of_kind(kind) for kind, name in published_kinds().items()}
-    found[POD]["properties"] = fields_of_pod
+    found[POD]["properties"] = {"spec": {}, **fields_of_pod}
     return found
 
 
@@ -37,6 +37,7 @@ def wheel(folder: Path, newer: dict[str, Any]) -> Path:
 
 def test_an_update_writes_the_release_and_lists_what_needs_work(tmp_path: Path) -> None:
     newer = release(sails={"$ref": "#/$defs/io.k8s.api.ships.v1alpha1.Sails"})
+    newer[POD]["required"] = ["spec"]
     newer[DEFINITION]["properties"] = {"neverHeardOf": {}}
     newer["io.k8s.api.ships.v1alpha1.Sails"] = {"type": "string"}
     for version, kind in (("v1", "Ship"), ("v1", "ShipList"), ("v1beta1", "Boat")):
@@ -45,6 +46,7 @@ def test_an_update_writes_the_release_and_lists_what_needs_work(tmp_path: Path) 
         "new kind, not served: ships/v1/Ship",
         f"new field, missing in proto/k8s: {POD}.sails",
         f"new field, not used: {DEFINITION}.neverHeardOf",
+        f"now required, which may refuse existing manifests: {POD}.spec",
         f"removed field: {POD}.gone",
     ]
     with zipfile.ZipFile(tmp_path / "out.zip") as archive:

@@ -364,7 +364,7 @@ def _shown(value: Any) -> str:
 
 # -- string and number formats --------------------------------------------------------------------------------------
 
-_NUMBER_LIMITS: Final = {"int32": 1 << 31, "int64": 1 << 63, "float": 1 << 128}
+_INTEGERS: Final = {"int32": 1 << 31, "int64": 1 << 63}
 #: Formats that are checked, by a pattern and by a function that raises ValueError. Other formats accept any text.
 _SHAPES: Final = {
     "cidr": "/",
@@ -388,7 +388,7 @@ _READERS: Final[dict[str, Callable[[str], object]]] = {
 
 def _is_of(wanted: str, value: str | float, steps: Steps) -> bool:
     if not isinstance(value, str):
-        limit = _NUMBER_LIMITS.get(wanted, 0)
+        limit = _INTEGERS.get(wanted, 0)
         return not limit or -limit <= value < limit
     steps.spend(len(value) // 50)
     if wanted in _SHAPES and not regex(_SHAPES[wanted]).search(value, steps):

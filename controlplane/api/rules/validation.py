@@ -322,7 +322,7 @@ def _validate_outside(service: Service, faults: FieldErrors) -> None:
             if any(field.name == name for field, _ in spec.ListFields()):
                 faults.forbidden(f"spec.{name}", "may only be used when `type` is 'LoadBalancer'")
     for index, network in enumerate(spec.loadBalancerSourceRanges):
-        _check_cidr(network.strip(), f"spec.loadBalancerSourceRanges[{index}]", faults)
+        _check_cidr(network.strip(), f"spec.loadBalancerSourceRanges[{index}]", faults, host_bits=True)
 
 
 def _validate_service_ports(service: Service, faults: FieldErrors) -> None:
@@ -460,9 +460,9 @@ def _check_ip(text: str, path: str, faults: FieldErrors, *, version: int = 4) ->
     )
 
 
-def _check_cidr(text: str, path: str, faults: FieldErrors) -> None:
-    """Check a network in CIDR notation. Its address may not have bits set beyond the prefix."""
+def _check_cidr(text: str, path: str, faults: FieldErrors, *, host_bits: bool = False) -> None:
+    """Check a network in CIDR notation. With ``host_bits``, it may be given by any address within it."""
     try:
-        ipaddress.ip_network(text)
+        ipaddress.ip_network(text, strict=not host_bits)
     except ValueError as error:
         faults.invalid(path, text, f"must be a network such as 10.9.8.0/24: {error}")

@@ -3,6 +3,7 @@ reads no clock."""
 
 from __future__ import annotations
 
+import ipaddress
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -69,3 +70,13 @@ def _of_service(service: Service) -> Iterator[str]:
         yield "spec.externalIPs is deprecated and may no longer be implemented in some clusters"
     if service.spec.trafficDistribution == "PreferClose":
         yield 'spec.trafficDistribution: "PreferClose" is deprecated; use "PreferSameZone"'
+    for index, text in enumerate(service.spec.loadBalancerSourceRanges):
+        try:
+            address = ipaddress.ip_interface(text.strip())
+        except ValueError:  # validation reports the invalid network
+            continue
+        if address.ip != address.network.network_address:
+            yield (
+                f'spec.loadBalancerSourceRanges[{index}]: CIDR value "{text}" is ambiguous in this context (should be '
+                f'"{address.network}" or "{address.ip}/{address.max_prefixlen}"?)'
+            )

@@ -30,7 +30,6 @@ async def site():
     ("path", "spec", "error"),
     [
         (SERVICES, PORTS, ""),
-        (SERVICES, {**PORTS, "type": "LoadBalancer", "loadBalancerSourceRanges": ["192.0.2.1/24"]}, "host bits"),
         (SCALERS, {**TO_ZERO, "metrics": [QUEUE]}, ""),
         (SCALERS, TO_ZERO, "Object or External metric"),
         (TAINTS, {"taint": TAINT, "deviceSelector": {"driver": "Example.com", "pool": "a/b", "device": "c"}}, ""),

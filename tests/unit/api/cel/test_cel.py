@@ -54,6 +54,7 @@ def value_of(text: str, self: Any = VALUES, kind: Type = THING) -> Any:
         "self.li.sort() == [1, 2, 3] && self.li.reverse() == [2, 1, 3] && self.li.slice(1, 3) == [1, 2]",
         "[[1], [2, 1]].flatten().distinct() == [1, 2] && [[[1]], [[2]]].flatten(2) == [1, 2]",
         "lists.range(3) == [0, 1, 2] && self.l.includes('a') && 'a'.includes('a') && !self.li.includes(9)",
+        "self.li.sortBy(x, -x) == [3, 2, 1] && ['bb', 'c', 'aa'].sortBy(x, size(x)) == ['c', 'bb', 'aa']",
         # optional values
         "self.?i.orValue(1) == 3 && self.m[?'z'].orValue('none') == 'none' && !optional.none().hasValue()",
         "self.?i.optMap(x, x + 1).value() == 4 && self.l.first().value() == 'b'",

@@ -42,6 +42,16 @@ def service(**spec: Any) -> dict[str, Any]:
             OF_CONTAINER,
         ),
         (
+            service(type="LoadBalancer", loadBalancerSourceRanges=["203.0.113.7/24", "203.0.113.0/24"]),
+            "spec.loadBalancerSourceRanges[0]",
+            [
+                (
+                    '{}: CIDR value "203.0.113.7/24" is ambiguous in this context (should be "203.0.113.0/24" or '
+                    '"203.0.113.7/32"?)'
+                )
+            ],
+        ),
+        (
             service(externalIPs=["203.0.113.7"]),
             "spec.externalIPs",
             ["{} is deprecated and may no longer be implemented in some clusters"],
@@ -57,7 +67,7 @@ def service(**spec: Any) -> dict[str, Any]:
             ["{}.protocol: SCTP is served by agents with --proxy-mode nftables only"],
         ),
     ],
-    ids=["pod", "template", "external address", "distribution", "sctp"],
+    ids=["pod", "template", "source range", "external address", "distribution", "sctp"],
 )
 async def test_the_writer_is_warned(manifest: dict[str, Any], path: str, warnings: list[str]) -> None:
     cluster = await Cluster().start()
