@@ -1,0 +1,46 @@
+"""Computes the Linux capabilities of a process that runs an image. The module has no side effects.
+
+A container that says nothing about privileges keeps all capabilities of its agent or its user namespace, because such
+programs have always had them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from controlplane.pb.k8s.core_v1_pb2 import SecurityContext
+
+__all__ = ["bounding_set"]
+
+#: All capabilities, in the order of their numbers.
+_NAMES: Final = (
+    "CHOWN", "DAC_OVERRIDE", "DAC_READ_SEARCH", "FOWNER", "FSETID", "KILL", "SETGID", "SETUID", "SETPCAP",
+    "LINUX_IMMUTABLE", "NET_BIND_SERVICE", "NET_BROADCAST", "NET_ADMIN", "NET_RAW", "IPC_LOCK", "IPC_OWNER",
+    "SYS_MODULE", "SYS_RAWIO", "SYS_CHROOT", "SYS_PTRACE", "SYS_PACCT", "SYS_ADMIN", "SYS_BOOT", "SYS_NICE",
+    "SYS_RESOURCE", "SYS_TIME", "SYS_TTY_CONFIG", "MKNOD", "LEASE", "AUDIT_WRITE", "AUDIT_CONTROL", "SETFCAP",
+    "MAC_OVERRIDE", "MAC_ADMIN", "SYSLOG", "WAKE_ALARM", "BLOCK_SUSPEND", "AUDIT_READ", "PERFMON", "BPF",
+    "CHECKPOINT_RESTORE",
+)  # fmt: skip
+#: The capabilities that containerd gives to an unprivileged container.
+_USUAL: Final = frozenset(
+    {
+        "AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE", "NET_RAW",
+        "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
+    }
+)  # fmt: skip
+
+
+def bounding_set(context: SecurityContext) -> int | None:
+    """Return the capabilities that a container may have, as a bit mask. None if they are not limited."""
+    if context.privileged or not (context.HasField("privileged") or context.HasField("capabilities")):
+        return None
+    added, dropped = _plain(context.capabilities.add), _plain(context.capabilities.drop)
+    base = () if "ALL" in dropped else _NAMES if "ALL" in added else _USUAL
+    # With containerd 2, containers need no capability for ports below 1024, so manifests often drop it.
+    kept = ({*base, *added} - dropped) | {"NET_BIND_SERVICE"}
+    return sum(1 << number for number, name in enumerate(_NAMES) if name in kept)
+
+
+def _plain(names: Iterable[str]) -> set[str]:
+    return {name.upper().removeprefix("CAP_") for name in names}
