@@ -20,6 +20,8 @@ from controlplane.local.containerd_image import find_busybox, write_archive
 from tests.conftest import find_program, not_run
 from tests.e2e.support import PATIENCE_S, Qd, wait_until
 from tests.ports import free_port
+from tests.unit.node.images.registry import MANIFEST
+from tests.unit.node.images.support import Made, digest
 
 pytestmark = [
     pytest.mark.slow,
@@ -68,8 +70,26 @@ class PrivateRegistry:
             return trying.connect_ex((host, int(port))) == 0
 
     def push(self, archive: Path, name: str) -> None:
-        source, target = f"docker-archive:{archive}:localhost/busybox:1", f"docker://{self.address}/{name}"
-        options = ("--insecure-policy", "copy", "--dest-tls-verify=false", "--dest-creds=me:secret")
+        self._copy(f"docker-archive:{archive}:localhost/busybox:1", name)
+
+    def push_image(self, image: Made, name: str) -> None:
+        """Push an image without compressing its layers, which would take long."""
+        folder = self.ca.with_name(name.replace("/", "-").replace(":", "-"))
+        folder.mkdir()
+
+        def stored(data: bytes, media_type: str) -> dict[str, Any]:
+            (folder / digest(data).removeprefix("sha256:")).write_bytes(data)
+            return {"mediaType": f"application/vnd.oci.image.{media_type}", "digest": digest(data), "size": len(data)}
+
+        layers = [stored(layer, "layer.v1.tar") for layer in image.layers]
+        config = stored(image.configuration, "config.v1+json")
+        manifest = {"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": layers}
+        (folder / "manifest.json").write_text(json.dumps(manifest))
+        self._copy(f"dir:{folder}", name, "--preserve-digests")
+
+    def _copy(self, source: str, name: str, *more: str) -> None:
+        target = f"docker://{self.address}/{name}"
+        options = ("--insecure-policy", "copy", "--dest-tls-verify=false", "--dest-creds=me:secret", *more)
         done = subprocess.run(["skopeo", *options, source, target], capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
 
