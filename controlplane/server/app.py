@@ -366,6 +366,7 @@ class App:
             replicas=later.ApiReplicas(self.group, lambda: self._stopping),
             service_cidr=self._config.service_cidr,
             tls=self.tls is not None,
+            ca=None if self._config.tls is None else self._config.tls.ca,
             more=forwarding.controllers(self.kinds.refresh, self._authorities),
             indexes=indexes,
             choice=ControllerChoice.parse(self._config.controllers),

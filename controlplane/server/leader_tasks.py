@@ -12,6 +12,8 @@ module (``tests/unit/server/test_start_imports.py``).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
+from pathlib import Path
 
 from controlplane.api.admission.webhook_calls import WebhookCalls
 from controlplane.api.extensions import admission_policy, custom_rules
@@ -19,10 +21,12 @@ from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.clock import Clock
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.http import ObservabilityServer
+from controlplane.base.pki import Authority
 from controlplane.base.rand import Rand
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.interface import ApiClient
 from controlplane.controllers.api_service import ApiServiceController
+from controlplane.controllers.certificate_signer import CertificateSigner
 from controlplane.controllers.indexes import add_leader_indexes
 from controlplane.controllers.manager import ControllerFactory, ControllerManager
 from controlplane.controllers.nodelifecycle import NodeLifecycle
@@ -65,6 +69,7 @@ def leader_controllers(
     replicas: ApiReplicas,
     service_cidr: str,
     tls: bool,
+    ca: Path | None = None,
     more: Iterable[ControllerFactory] = (),
     indexes: Callable[[Caches], None] = add_leader_indexes,
     choice: ControllerChoice | None = None,
@@ -79,11 +84,14 @@ def leader_controllers(
         sessions: the sessions of all nodes.
         replica_grace_s: see LifecycleConfig.
         replicas, service_cidr, tls: describe the Service ``kubernetes``.
+        ca: the file of the certificate authority. If its key is beside it, approved certificate requests are signed.
         more: further controllers.
         indexes, choice: see ControllerManager.
     """
     lifecycle = LifecycleConfig(replica_grace_s=replica_grace_s)
     ports = service_ports()
+    if ca is not None:
+        more = (*more, partial(CertificateSigner, authority=partial(Authority.load, ca, ca.with_suffix(".key"))))
     return ControllerManager(
         client,
         caches,
