@@ -303,7 +303,8 @@ def _managers(replicas: Sequence[ReplicaRow]) -> str:
     """Describe the manager processes: which one runs the controllers and the scheduler, and which ones wait. Empty if
     the replicas have none."""
     said = []
-    for state, what in (("working", "at work"), ("waiting", "ready to take over"), ("down", "down")):
+    states = {"working": "at work", "waiting": "ready to take over", "starting": "starting", "down": "down"}
+    for state, what in states.items():
         names = [f"{r.name} (pid {r.manager_pid})" if r.manager_pid else r.name for r in replicas if r.manager == state]
         if names:
             said.append(f"{', '.join(names)} {what}")

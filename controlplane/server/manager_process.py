@@ -115,12 +115,17 @@ class ManagerProcess:
         #: Whether a report waits for its answer. Then the manager is alive.
         self._reporting = False
         self._heard_s: float | None = None
+        #: Whether a process has ended, or could not be started.
+        self._has_ended = False
         self._metrics = b""
         self._metrics_waiters: list[asyncio.Future[None]] = []
 
     def describe(self, status: operator_pb2.StatusResponse) -> None:
         """Add the state of the manager to the replica's status."""
-        status.manager = ("working" if self.appointment else "waiting") if self.healthy else "down"
+        if self.healthy:
+            status.manager = "working" if self.appointment else "waiting"
+        else:
+            status.manager = "down" if self._has_ended or self._heard_s is not None else "starting"
         status.manager_pid = self.pid
 
     # -- interface for the leader ------------------------------------------------------------------------------------
@@ -225,7 +230,7 @@ class ManagerProcess:
         return f"{reason} object={self.ended_on}" if self.ended_on else reason
 
     def _note_end(self, worked_on: str) -> None:
-        self.ended_on, self.ended_in = worked_on, self.appointment
+        self.ended_on, self.ended_in, self._has_ended = worked_on, self.appointment, True
         self._heard_s, self._reporting, self._appointment, self.pid = None, False, None, 0
         self._set_healthy(False)
 

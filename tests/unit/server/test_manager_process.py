@@ -14,6 +14,7 @@ import pytest
 
 from controlplane.client.kinds import KINDS
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
+from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.server import manager_process
 from controlplane.server.manager_process import HUNG_S, ManagerProcess
 from controlplane.transport.socket_calls import SocketCaller
@@ -99,6 +100,20 @@ async def test_a_replica_goes_on_when_no_manager_can_be_started(site, monkeypatc
     site.run(monkeypatch, start)
     await site.pass_time_until(lambda: len(starts) >= 3)
     assert not site.running.done()
+
+
+async def test_a_manager_is_starting_until_it_has_failed_once(site, monkeypatch):
+    def state():
+        status = StatusResponse()
+        site.manager.describe(status)
+        return status.manager
+
+    def start(*_args, **_options):
+        raise OSError(errno.ENOMEM, "Cannot allocate memory")
+
+    assert state() == "starting"
+    site.run(monkeypatch, start)
+    await site.pass_time_until(lambda: state() == "down")
 
 
 async def test_a_process_that_cannot_be_connected_is_ended(site, monkeypatch):

@@ -134,8 +134,8 @@ class StatusResponse(_message.Message):
     compiled: _builtins.bool
     """Whether it runs the modules that can be compiled, compiled."""
     manager: _builtins.str
-    """The manager process of this replica, which runs controllers and the scheduler while it is appointed: working, waiting
-    or down; empty: it has none.
+    """The manager process of this replica, which runs controllers and the scheduler while it is appointed: working, waiting,
+    starting or down; empty: it has none.
     """
     manager_pid: _builtins.int
     @_builtins.property
