@@ -22,7 +22,7 @@ from controlplane.api.encoding.unstructured import fill, to_values
 from controlplane.api.errors import FieldCause
 from controlplane.api.field_errors import FieldErrors
 from controlplane.api.registry import Kind, built_in, invalid, kind_of, kind_of_manifest
-from controlplane.api.rules.ignored import IGNORED_FIELDS, NEEDS_IMAGES, PARTLY_SERVED
+from controlplane.api.rules.ignored import IGNORED_FIELDS, NEEDS_IMAGES, SERVED_WITH_IMAGE
 from controlplane.api.rules.warnings import warnings_of
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -135,17 +135,35 @@ def fields_from_dict(
     if (manifest.get("metadata") or {}).get("managedFields") == []:
         # An empty entry stands for an empty list, which clears the managed fields; a message cannot hold an empty list.
         message.metadata.managedFields.add()
-    ignored = (f"{path}: {_why_ignored(path)}" for path in dict.fromkeys(reader.warnings))
+    ignored = (
+        f"{path}: {_why_ignored(path)}" for path in dict.fromkeys(reader.warnings) if not _is_served(path, manifest)
+    )
     warnings = (*ignored, *warnings_of(model))
     if not kind.acted_on:
         warnings = (f"{kind.resource} are stored, but {kind.why_unused}", *warnings)
     return message, warnings
 
 
+def _is_served(path: str, manifest: Mapping[str, Any]) -> bool:
+    """Whether a field has an effect because its container has an image."""
+    container, found, _ = path.rpartition("].")
+    if not found or path.rpartition(".")[2] not in SERVED_WITH_IMAGE:
+        return False
+    value: Any = manifest
+    try:
+        for step in container.replace("[", ".").split("."):
+            value = value[int(step) if step.isdecimal() else step]
+        return bool(value["image"] != "host")
+    except (LookupError, TypeError):  # for example, the container of a partial configuration has no image
+        return False
+
+
 def _why_ignored(path: str) -> str:
     name = path.rpartition(".")[2]
-    if name in PARTLY_SERVED:
-        return f"acted on only {PARTLY_SERVED[name]}"
+    if name in SERVED_WITH_IMAGE:
+        return "acted on only in containers with an image, not with `image: host`"
+    if name == "medium":
+        return "acted on only by nodes whose agent runs as root"
     if name in NEEDS_IMAGES:
         return "acted on only by nodes that run containers of images (--runtime cri)"
     return "kept, but not acted on by this control plane"

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-__all__ = ["IGNORED_FIELDS", "NEEDS_IMAGES", "PARTLY_SERVED"]
+__all__ = ["IGNORED_FIELDS", "NEEDS_IMAGES", "SERVED_WITH_IMAGE"]
 
 _CORE: Final = "k8s.io.api.core.v1."
 
@@ -24,14 +24,10 @@ NEEDS_IMAGES: Final = frozenset(
     }
 )  # fmt: skip
 
-#: Some of these fields also have an effect on some nodes that run processes. The values say where.
-PARTLY_SERVED: Final = {
-    "medium": "by nodes whose agent runs as root",
-    **dict.fromkeys(
-        ("allowPrivilegeEscalation", "readOnlyRootFilesystem", "terminationMessagePath"),
-        "in containers with an image, not with `image: host`",
-    ),
-}
+#: Those of these fields that every node serves, unless their container has ``image: host``.
+SERVED_WITH_IMAGE: Final = frozenset(
+    {"allowPrivilegeEscalation", "capabilities", "readOnlyRootFilesystem", "terminationMessagePath"}
+)
 
 IGNORED_FIELDS: Final[dict[str, dict[str, Any]]] = {
     f"{_CORE}PodSpec": {

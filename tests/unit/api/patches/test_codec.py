@@ -203,7 +203,8 @@ def test_fields_kept_but_not_acted_on_are_warned_of() -> None:
                 "terminationMessagePath": "/tmp/why",
                 "securityContext": {"privileged": True, "seLinuxOptions": {"level": "s0"}},
                 "livenessProbe": {"grpc": {"port": 1}},
-            }
+            },
+            {"name": "b", "image": "nginx", "securityContext": {"readOnlyRootFilesystem": True}},
         ],
         volumes=[{"name": "v", "secret": {"secretName": "s"}}],
     )
