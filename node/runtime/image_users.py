@@ -22,6 +22,7 @@ from controlplane.base import subordinate_ids
 from node.images.container import ImageUser, of_image, switched_user
 from node.images.store import Image
 from node.runtime.base import ContainerConfig
+from node.runtime.capabilities import bounding_set
 from node.runtime.mounts import ImageRoot, MountNamespaces
 
 __all__ = ["plan_container"]
@@ -58,6 +59,7 @@ def plan_container(
         image.owners,
         read_only=context.readOnlyRootFilesystem,
         no_new_privileges=context.HasField("allowPrivilegeEscalation") and not context.allowPrivilegeEscalation,
+        capabilities=bounding_set(context),
     )
     return completed, root, MountNamespaces(kind)
 

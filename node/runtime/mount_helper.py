@@ -34,7 +34,7 @@ _RDONLY, _NOSUID, _NODEV, _REMOUNT, _BIND, _MOVE, _REC, _SLAVE = 1, 2, 4, 32, 40
 #: Flags that a mount must keep when it becomes read-only. Each pair has the flag's value in statvfs and in mount.
 _KEPT = ((2, 2), (4, 4), (8, 8), (1024, 1024), (2048, 2048), (4096, 1 << 21))
 _OPENAT2 = 437
-_SET_NO_NEW_PRIVS = 38
+_CAPBSET_READ, _CAPBSET_DROP, _SET_NO_NEW_PRIVS = 23, 24, 38
 #: The ioctl that opens the user namespace to which another namespace belongs.
 _GET_USERNS = 0xB701
 #: The flag of openat2 that refuses paths which lead out of the start directory.
@@ -347,6 +347,7 @@ def _prepare(
     image: list[str],
     network: str,
     restrictions: list[str],
+    capabilities: list[str],
 ) -> None:
     """Create the namespaces and the root directory of a container, and enter them.
 
@@ -355,6 +356,7 @@ def _prepare(
             ``user``) or the list of owners (kind ``subordinate``). Empty: the container has the host's files.
         network: the network namespace to join. Empty: the container uses the host's network.
         restrictions: the names of the restrictions of ``mounts.ImageRoot`` that apply.
+        capabilities: the bit mask of the allowed capabilities. Empty: they are not limited.
     """
     if network:
         _join_network(network)
@@ -388,6 +390,8 @@ def _prepare(
         _make_read_only(os.open("/", _PATH))
     if "no_new_privileges" in restrictions:
         _forbid_new_privileges()
+    if capabilities:
+        _limit_capabilities(int(capabilities[0]))
     os.chdir(cwd)
     _switch(run_as)
 
@@ -395,14 +399,16 @@ def _prepare(
 def _join(pid: int, *, cwd: str, run_as: list[int]) -> None:
     """Join the namespaces of another process, and change to the directory ``cwd``."""
     theirs = [os.open(f"/proc/{pid}/ns/{name}", os.O_RDONLY | os.O_CLOEXEC) for name in ("user", "mnt", "uts")]
-    with open(f"/proc/{pid}/status", "rb") as status:
-        if b"\nNoNewPrivs:\t1" in status.read():
-            _forbid_new_privileges()
+    with open(f"/proc/{pid}/status", "rb") as file:
+        status = file.read()
+    if b"\nNoNewPrivs:\t1" in status:
+        _forbid_new_privileges()
     _join_network(f"/proc/{pid}/ns/net")
     ours = [os.stat(f"/proc/self/ns/{name}").st_ino for name in ("user", "mnt", "uts")]
     for descriptor, own in zip(theirs, ours, strict=True):
         if os.fstat(descriptor).st_ino != own:
             _check(_libc.setns(descriptor, 0), "setns")
+    _limit_capabilities(int(status.rpartition(b"\nCapBnd:")[2].split()[0], 16))
     if not run_as:
         _pretend_to_switch_users()
     os.chdir(_own_place(cwd))
@@ -432,6 +438,13 @@ def _pretend_to_switch_users() -> None:
 
 def _forbid_new_privileges() -> None:
     _check(_libc.prctl(_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0))), "prctl")
+
+
+def _limit_capabilities(allowed: int) -> None:
+    """Remove all other capabilities from the bounding set, so that no later program gets them."""
+    for number in range(64):
+        if not allowed >> number & 1 and _libc.prctl(_CAPBSET_READ, ctypes.c_ulong(number)) == 1:
+            _check(_libc.prctl(_CAPBSET_DROP, ctypes.c_ulong(number)), "dropping capabilities")
 
 
 def _own_place(path: str) -> str:
@@ -476,6 +489,7 @@ def main() -> None:
             image=image,
             network=network,
             restrictions=more[2] if len(more) > 2 else [],
+            capabilities=more[3] if len(more) > 3 else [],
         )
     except OSError as error:
         _fail(status, f"{error.filename}: {error.strerror}")

@@ -53,6 +53,7 @@ class ImageRoot:
         owners: the list of files that get another owner in a user namespace with subordinate IDs. See ``unpack``.
         read_only: whether the container can write only to its volumes.
         no_new_privileges: whether setuid programs run without the privileges of their owner.
+        capabilities: the bit mask of the capabilities that the container may have; None: they are not limited.
     """
 
     tree: Path
@@ -62,6 +63,7 @@ class ImageRoot:
     owners: Path = Path(os.devnull)
     read_only: bool = False
     no_new_privileges: bool = False
+    capabilities: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,6 +211,7 @@ class MountNamespaces:
             _image_texts(start.image, self.kind),
             [start.network],
             [name for name in ("read_only", "no_new_privileges") if start.image and getattr(start.image, name)],
+            [str(start.image.capabilities)] if start.image and start.image.capabilities is not None else [],
         )
         with ExitStack() as opened:
             told = opened.enter_context(_told(spec))
