@@ -14,7 +14,7 @@ import pytest
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
 from controlplane.local.containerd_image import find_busybox
-from controlplane.pb.k8s.core_v1_pb2 import Container, ImageVolumeSource, Pod
+from controlplane.pb.k8s.core_v1_pb2 import Capabilities, Container, ImageVolumeSource, Pod, SecurityContext
 from node.images.store import ImageStore
 from node.layout import Layout
 from node.runtime import mount_helper
@@ -295,3 +295,24 @@ async def test_the_security_context_restricts_a_container_and_its_commands(host:
     done = await host.runtime.exec_sync(info.id, ["sh", "-c", "touch /new /v/new; cat /proc/self/status"], 60)
     assert "touch: /new: Read-only file system" in done.output
     assert ("NoNewPrivs:\t1" in done.output, (volume / "new").exists()) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("context", "wanted"),
+    [
+        (SecurityContext(privileged=False), 0xA80425FB),
+        (SecurityContext(capabilities=Capabilities(drop=["ALL"], add=["CAP_CHOWN"])), 0x401),
+    ],
+)
+async def test_an_unprivileged_container_has_few_capabilities(
+    host: Host, context: SecurityContext, wanted: int
+) -> None:
+    container = Container(name="main", command=["sleep", "60"], securityContext=context)
+    await host.runtime.run_pod_sandbox(SandboxConfig(UID, "default", "a", "a", "127.130.1.2"))
+    config = ContainerConfig("main", 0, "own:1", ("sleep", "60"), {}, container=container)
+    info = await host.runtime.start_container(await host.runtime.create_container(UID, config))
+    for process in (info.pid, "self"):  # the container's program, and a command in the container
+        done = await host.runtime.exec_sync(info.id, ["cat", f"/proc/{process}/status"], 60)
+        held = int(done.output.partition("CapBnd:")[2].split()[0], 16)
+        assert held & ~wanted == 0  # the agent itself may lack some
+        assert held & 1
