@@ -32,7 +32,7 @@ SOURCES := controlplane node chaos quarterdeck tests deploy
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-native check fix lint types layers gen gen-check sim clients transcripts bench dr-drill picture lock dist lowest pythons
+.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-native check fix lint types layers gen gen-check sim clients conformance kubernetes transcripts bench dr-drill picture lock dist lowest pythons
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -121,6 +121,12 @@ sim: setup-dev ## Simulate SEEDS seeds, or replay one: make sim SEED=7
 
 clients: setup-dev ## The Python clients of etcd (aetcd, etcd3, etcd3gw) run their own tests against us
 	@$(BIN)/python -m tests.clients
+
+conformance: setup-dev ## Kubernetes' published behaviours, on a cluster with containers (root); writes docs/conformance.md
+	@$(BIN)/python -m tests.conformance $(call said,RUNTIME,--runtime $(RUNTIME)) $(ONLY)
+
+kubernetes: setup ## Serve the API of another Kubernetes release, and list what is new: make kubernetes VERSION=1.38
+	@$(BIN)/python deploy/kubernetes_schemas.py $(VERSION)
 
 transcripts: setup-dev ## Every sub-command of etcdctl, and the Python clients, against us; writes reports/transcripts.md
 	@$(BIN)/python -m tests.clients.transcripts --port-base $(PORT_BASE)

@@ -16,13 +16,13 @@ from controlplane.api.encoding import structural
 from controlplane.api.extensions import admission_rules, custom_schema
 from controlplane.api.kinds import BUILT_IN
 from controlplane.api.patches import server_side_apply
-from controlplane.api.stored import encryption_at_rest
+from controlplane.api.stored import conversion, encryption_at_rest
 from controlplane.base import limits
 from controlplane.base.limits import MIB
 from controlplane.etcd import kv
+from controlplane.rest import aggregator, relay, server
 from controlplane.rest import exec as rest_exec
 from controlplane.rest import forward as rest_forward
-from controlplane.rest import server
 from controlplane.store import txn
 from controlplane.testing import cluster
 from controlplane.testing.cluster import Cluster, Pods
@@ -70,6 +70,9 @@ LIMITS: dict[str, dict[str, tuple[float, ...]]] = {
         "response": (webhook_calls.ANSWER_BYTES_MAX / MIB,),
         "connections of a replica": (webhook_calls._CONNECTIONS_MAX, webhook_calls._CONNECTIONS_TO_ONE_MAX),
         "concurrent calls": (reviews.CALLS_MAX, reviews.CALLS_BYTES_MAX / MIB),
+        "objects in one conversion": (conversion.BATCH_BYTES / 1024, conversion.WAITING_BYTES_MAX / MIB),
+        "forwarded requests": (relay._REQUESTS_MAX, relay._REQUESTS_TO_ONE_MAX),
+        "APIServices with a Service": (aggregator._SERVERS_MAX, aggregator._ANSWER_S),
         "rules for an object": (program.STEPS_MAX / STEPS_A_SECOND,),
         "characters of an expression": (
             program.STEPS_MAX / program._CHAR_STEPS,
