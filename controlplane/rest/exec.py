@@ -42,6 +42,9 @@ _log = logging.getLogger("quarterdeck.rest")
 
 #: Only the first protocol lets a client close a single channel, which is how it reports the end of stdin.
 _PROTOCOLS: Final = ("v5.channel.k8s.io", "v4.channel.k8s.io")
+#: The original protocol, only for WebSockets. Its result is the text of a failure, not a Status.
+_ORIGINAL: Final = "channel.k8s.io"
+_SOCKET_PROTOCOLS: Final = (*_PROTOCOLS, _ORIGINAL)
 #: The names of the SPDY streams, in the order of the channel numbers.
 _STREAMS: Final = ("stdin", "stdout", "stderr", "error", "resize")
 _STDIN, _STDOUT, _STDERR, _RESULT, _SIZE = range(5)
@@ -116,15 +119,15 @@ class _Socket(web.WebSocketResponse):
     """Channels on a WebSocket."""
 
     def __init__(self) -> None:
-        super().__init__(protocols=_PROTOCOLS, compress=False, max_msg_size=_MESSAGE_BYTES_MAX, timeout=_CLOSE_S)
+        super().__init__(protocols=_SOCKET_PROTOCOLS, compress=False, max_msg_size=_MESSAGE_BYTES_MAX, timeout=_CLOSE_S)
 
     async def prepare(self, request: web.BaseRequest) -> Any:
         if self.prepared:  # aiohttp calls this again at the end
             return await super().prepare(request)
-        offered = set(websocket_protocols(request)) & set(_PROTOCOLS)
+        offered = set(websocket_protocols(request)) & set(_SOCKET_PROTOCOLS)
         if request.method != "GET" or not offered or not self.can_prepare(request).ok:
             raise bad_request(
-                f"send GET with an upgrade to a WebSocket of the protocol {' or '.join(_PROTOCOLS)}, "
+                f"send GET with an upgrade to a WebSocket of the protocol {' or '.join(_SOCKET_PROTOCOLS)}, "
                 f"or POST with an upgrade to {SPDY} and the protocol {_PROTOCOLS[-1]}"
             )
         return await super().prepare(request)
@@ -147,7 +150,10 @@ class _Socket(web.WebSocketResponse):
 
     async def finish(self, result: bytes) -> None:
         """Send the result and close the WebSocket."""
-        await self.put(_RESULT, result)
+        if self.ws_protocol == _ORIGINAL:
+            result = json.loads(result).get("message", "").encode()
+        if result:
+            await self.put(_RESULT, result)
         await self.close()
 
 
