@@ -38,7 +38,7 @@ from controlplane.base.listener import HttpListener, bind_http
 from controlplane.base.options import split_address
 from controlplane.base.process import KUBERNETES, Check, CheckOutcomes, version
 
-__all__ = ["Framing", "ObservabilityServer", "json_response"]
+__all__ = ["Framing", "ObservabilityServer", "json_response", "set_up_runner"]
 
 log = logging.getLogger("quarterdeck.http")
 
@@ -130,7 +130,7 @@ class ObservabilityServer:
         listening = listening or bind_http(self._host, self._port)
         app = self._own_paths()
         app.router.add_routes(self._routes)
-        runner = await _set_up(app)
+        runner = await set_up_runner(app)
         assert runner.server is not None
         listener = HttpListener(runner.server, self._tls)
         listener.start([listening])
@@ -281,7 +281,8 @@ def _is_our_own(origin: str, request: web.Request) -> bool:
     return True
 
 
-async def _set_up(app: web.Application) -> web.AppRunner:
+async def set_up_runner(app: web.Application) -> web.AppRunner:
+    """Prepare an application without binding a port. The runner's server also accepts :class:`Framing` transports."""
     # Cancel a handler when its client has disconnected. Otherwise an idle watch would never notice.
     runner = web.AppRunner(
         app,
