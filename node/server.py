@@ -1,13 +1,14 @@
 """The gRPC server of the agent. Replicas call it for clients to read logs, run commands, connect to pods and measure
-usage. Other nodes copy images from it."""
+usage. Other nodes copy images from it. With TLS, the same port serves metrics over HTTPS, see ``node.https``."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from typing import Any, Final
 
 import grpc
@@ -15,6 +16,8 @@ import grpc
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.options import split_address
+from controlplane.client.reviews import Reviews
+from controlplane.client.serving import ServerOptions, listen_on, new_server
 from controlplane.client.tls import Identity, IdentityKind, Reloader, caller_of, warn_if_open
 from controlplane.pb.quarterdeck.v1.api_pb2 import (
     ExecInput,
@@ -29,6 +32,7 @@ from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentServicer, add_Agen
 from node import logs
 from node.exec import ExecServer
 from node.forward import Connections
+from node.https import HttpsApi
 from node.images.store import ImageStore
 from node.persistent_volumes import PersistentVolumes
 from node.pods import NodePods
@@ -45,16 +49,14 @@ _CHUNK_BYTES: Final = 64 * 1024
 _LOOK_S: Final = 1.0
 _GRPC_CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 
-_OPTIONS: Final = (
-    # Without SO_REUSEPORT, a second agent on this port fails instead of sharing the port.
-    ("grpc.so_reuseport", 0),
+_OPTIONS: Final = ServerOptions(
+    recv_bytes_max=4 * 1024 * 1024,
+    connections_max=1_024,
     # Replicas send a ping every second while a call is open, even if the call has no data. Do not treat this as abuse.
-    ("grpc.http2.max_ping_strikes", 0),
+    keepalive_min_time_ms=0,
     # Detect replicas that have disappeared, because the commands and connections of their clients must end.
-    ("grpc.keepalive_time_ms", 5_000),
-    ("grpc.keepalive_timeout_ms", 5_000),
-    ("grpc.http2.ping_timeout_ms", 5_000),
-    ("grpc.http2.max_pings_without_data", 0),
+    keepalive_time_ms=5_000,
+    keepalive_timeout_ms=5_000,
 )
 
 _Context = grpc.aio.ServicerContext[Any, Any]
@@ -71,6 +73,8 @@ class AgentServer(AgentServicer):
         tls: Reloader | None = None,
         volumes: PersistentVolumes | None = None,
         images: ImageStore | None = None,
+        *,
+        replicas: Sequence[str] = (),
     ) -> None:
         """
         Args:
@@ -78,6 +82,7 @@ class AgentServer(AgentServicer):
                 administrator. To copy images, the certificate of a node is enough.
             volumes: the persistent volumes of this node; None: there are none.
             images: the images that other nodes may copy; None: other nodes cannot copy images.
+            replicas: ``host:port`` of the replicas that decide who may read metrics.
         """
         self._images = images
         self._volumes = volumes
@@ -91,21 +96,27 @@ class AgentServer(AgentServicer):
         self._log_times = logs.LogTimes()
         self._connections = Connections(pods)
         self._usage = UsageMeter(pods, runtime, clock)
+        self._https: HttpsApi | None = None
+        if tls is not None:
+            self._https = HttpsApi(tls.identity.name, Reviews(replicas, tls), self._usage, clock)
         self._watching: list[asyncio.Task[None]] = []
         self._server: grpc.aio.Server | None = None
         self.port = 0
 
     async def start(self, listen: str) -> None:
         """Bind the address and start the server. Raises ConfigError: the address cannot be bound."""
-        self._server = grpc.aio.server(options=_OPTIONS)
+        if self._https is None:
+            self._server = new_server(replace(_OPTIONS, front="grpcio"))
+        else:
+            self._server = new_server(_OPTIONS, http1=await self._https.start())
         add_AgentServicer_to_server(self, self._server)
         try:
             if self._tls is None:
                 warn_if_open("agent", split_address(listen)[0])
                 self.port = self._server.add_insecure_port(listen)
             else:
-                self.port = self._server.add_secure_port(listen, self._tls.server_credentials())
-        except RuntimeError as error:
+                self.port = listen_on(self._server, listen, self._tls, accept_tokens=True)
+        except (RuntimeError, ConfigError) as error:
             raise ConfigError(
                 f"--listen {listen}: the address cannot be bound; stop what uses the port, or choose another"
             ) from error
@@ -120,6 +131,8 @@ class AgentServer(AgentServicer):
         if self._server is not None:
             await self._server.stop(grace=0.2)
             self._server = None
+        if self._https is not None:
+            await self._https.stop()
 
     # The names of these methods are generated. The generated types allow only generators, but grpc also accepts
     # coroutines that write to the context.

@@ -22,7 +22,7 @@ from node.pods import NodePods
 from node.runtime.base import ContainerInfo, ContainerState, Runtime
 from node.runtime.memory import used_bytes
 
-__all__ = ["UsageMeter"]
+__all__ = ["ContainerTotals", "UsageMeter"]
 
 #: The interval at which processor time is recorded. The reported usage covers the last one or two intervals.
 _PERIOD_S: Final = 15.0
@@ -36,6 +36,18 @@ class _Look:
 
     at_s: float
     used_ns: Mapping[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class ContainerTotals:
+    """The processor time that a container has used since its start, and its current memory."""
+
+    namespace: str
+    pod: str
+    container: str
+    started_at_ms: int
+    cpu_ns: int
+    memory_bytes: int
 
 
 class UsageMeter:
@@ -86,6 +98,17 @@ class UsageMeter:
             told.cpu_nanocores += cpu_nanocores
             told.memory_bytes += memory[info.id]
         return told
+
+    async def totals(self) -> list[ContainerTotals]:
+        """Measure all running containers, for callers that compute rates themselves."""
+        running = self._running()
+        families, memory = await asyncio.to_thread(_measure, self._proc, running)
+        pods = {uid: worker.pod.metadata for uid, worker in self._pods.workers.items()}
+        return [
+            ContainerTotals(pod.namespace, pod.name, one.name, one.started_at_ms, families[one.id][0], memory[one.id])
+            for one in running
+            if (pod := pods.get(one.pod_uid)) is not None
+        ]
 
     def _running(self) -> list[ContainerInfo]:
         return [one for one in self._runtime.list_containers() if one.state is ContainerState.RUNNING and one.pid]

@@ -23,10 +23,17 @@ from typing import Final
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
 
-__all__ = ["ADMINS", "Identity", "IdentityError", "IdentityKind", "identity_of_subject", "member", "node", "user"]
+__all__ = [
+    "ADMINS", "AUTHENTICATED", "USERS", "Identity", "IdentityError", "IdentityKind", "identity_of_subject", "member",
+    "node", "user",
+]  # fmt: skip
 
 #: The group whose users may do anything.
 ADMINS: Final = "system:masters"
+AUTHENTICATED: Final = "system:authenticated"
+#: The group of all users with a user certificate. It contains all authenticated users except service accounts and
+#: nodes.
+USERS: Final = "quarterdeck:users"
 
 _MEMBER_PREFIX, _MEMBERS = "system:member:", "system:members"
 _NODE_PREFIX, _NODES = "system:node:", "system:nodes"

@@ -3,6 +3,7 @@ they may do. The server answers them and never stores them.
 
 ``kubectl auth can-i`` and ``whoami`` ask about the caller, and ``create token`` requests a token for a service account.
 Programs that serve other users ask about those users, for which they need the role ``system:auth-delegator``.
+Nodes ask about the callers of their agents, and need no role.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from controlplane.api.request import Request
 from controlplane.api.rules.rbac import Attributes, Rule
 from controlplane.api.rules.users import UserInfo
 from controlplane.base.errors import Code
+from controlplane.base.identity import IdentityKind
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.parameters import RequestTarget, target_of
 
@@ -39,7 +41,8 @@ async def answer(access: Access, request: Request, target: RequestTarget, review
     """
     request.caller = await access.caller(request)
     kind, caller = target.kind, request.caller.user
-    if kind.resource not in _OF_ONESELF:
+    is_node = request.identity is not None and request.identity.kind is IdentityKind.NODE
+    if kind.resource not in _OF_ONESELF and not (is_node and kind.resource in _FOR_NODES):
         attributes = Attributes("create", kind.group, kind.resource, namespace=target.namespace)
         if target.name:
             attributes = Attributes("create", "", "serviceaccounts", "token", target.namespace, target.name)
@@ -156,6 +159,7 @@ _ANSWERS: Final[dict[str, _Answer]] = {
     "tokenreviews": _whose,
 }
 _OF_ONESELF: Final = frozenset({"selfsubjectaccessreviews", "selfsubjectrulesreviews", "selfsubjectreviews"})
+_FOR_NODES: Final = frozenset({"subjectaccessreviews", "tokenreviews"})
 
 
 def _review(api_version: str, kind: str) -> Kind:

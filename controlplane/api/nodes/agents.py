@@ -26,9 +26,9 @@ __all__ = ["Agents", "agent_address"]
 _log = logging.getLogger("quarterdeck.api")
 
 #: An unanswered ping reveals a paused agent. A timeout between messages could not, because a followed log may be silent
-#: forever.
+#: forever. With TLS, the agent's event loop answers pings and handshakes, so the timeouts allow for a busy machine.
 _OPTIONS: Final = ChannelOptions(
-    keepalive_time_ms=1_000, keepalive_timeout_ms=1_000, reconnect_initial_ms=50, reconnect_max_ms=500
+    keepalive_time_ms=1_000, keepalive_timeout_ms=5_000, connect_ms=5_000, reconnect_initial_ms=50, reconnect_max_ms=500
 )
 #: Maximum number of channels. Beyond it, the least recently used channels without open calls are closed.
 _CHANNELS_MAX: Final = 256

@@ -6,12 +6,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from controlplane.base.identity import AUTHENTICATED, USERS
+
 __all__ = ["AUTHENTICATED", "USERS", "UserInfo", "service_account", "user_name", "user_named"]
 
-AUTHENTICATED: Final = "system:authenticated"
-#: The group of all users with a user certificate. It contains all authenticated users except service accounts and
-#: nodes.
-USERS: Final = "quarterdeck:users"
 #: Prefix of user names that stand for service accounts.
 _SERVICE_ACCOUNT: Final = "system:serviceaccount:"
 

@@ -30,7 +30,7 @@ class Unbound:
 async def test_without_tls_it_warns_of_a_port_that_others_reach(
     listen: str, warned: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(server.grpc.aio, "server", lambda options: Unbound())
+    monkeypatch.setattr(server, "new_server", lambda _options: Unbound())
     runtime: Any = SimpleNamespace(list_containers=list)
     pods: Any = SimpleNamespace(workers={})
     agent = server.AgentServer(pods, runtime, ManualClock())
