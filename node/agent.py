@@ -170,7 +170,9 @@ class Agent:
             pod_grace_s_max=config.eviction_pod_grace_s_max,
         )
         self._volumes = PersistentVolumes(self._layout, clock)
-        self._server = AgentServer(self.pods, self.runtime, clock, self._tls, self._volumes, images)
+        self._server = AgentServer(
+            self.pods, self.runtime, clock, self._tls, self._volumes, images, replicas=config.endpoints
+        )
         self._http = ObservabilityServer(config.metrics_listen, {"session": self._session_check})
         #: The server that replicas reach at the node's address, for the subresource nodes/proxy.
         self._node_http = self._http
