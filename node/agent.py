@@ -24,6 +24,7 @@ from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import ConfigError
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.identity import node
+from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
@@ -157,6 +158,7 @@ class Agent:
             clock=clock,
             report=lambda pod, reason, why: self._events.event(pod, "Warning", reason, why),
             own_network=self._images,
+            shared_ip=split_address(config.api_listen)[0] if config.api_listen else "",
         )
         self._static = StaticPods(config.manifests, config.name)
         self._node_uid = ""

@@ -33,19 +33,24 @@ _RETRY_S: Final = 5.0
 #: No pod binds this particular address. If it is in use, some process has bound all addresses.
 _ANY: Final = "127.254.254.254"
 
+_Report = Callable[[Pod, str, str], None]
+
 
 class HostPorts:
     """The host ports of this node's pods.
 
     Args:
         host_ip: the address for ports that do not specify one.
+        shared_ip: an address that several nodes of this machine share; empty: none. Such ports are also opened there if
+            they are free.
         own_network: the container runtime gives pods their own network.
         report: is called with (pod, reason, message) when a port cannot be opened.
     """
 
     def __init__(
-        self, host_ip: str, *, clock: Clock, report: Callable[[Pod, str, str], None], own_network: bool = False
+        self, host_ip: str, *, clock: Clock, report: _Report, own_network: bool = False, shared_ip: str = ""
     ) -> None:
+        self._shared_ip = shared_ip if shared_ip != host_ip else ""
         self._host_ip = host_ip
         self._own_network = own_network
         self._clock = clock
@@ -64,7 +69,11 @@ class HostPorts:
             containers = (*sidecars, *pod.spec.containers)
             ports = [port for container in containers for port in container.ports if port.hostPort]
             loop = asyncio.get_running_loop()
-            self._tasks[uid] = [loop.create_task(self._serve(pod, status.podIP, port)) for port in ports]
+            self._tasks[uid] = [
+                loop.create_task(self._serve(pod, status.podIP, port, ip, report))
+                for port in ports
+                for ip, report in self._addresses(port)
+            ]
 
     def forget(self, uid: str) -> None:
         """Close the ports of a pod that has ended."""
@@ -78,12 +87,21 @@ class HostPorts:
             self.forget(uid)
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _serve(self, pod: Pod, pod_ip: str, port: ContainerPort) -> None:
+    def _addresses(self, port: ContainerPort) -> Iterator[tuple[str, _Report]]:
+        """Yield the addresses of a port, each with the function that reports failures."""
+        if port.hostIP not in ("", "0.0.0.0"):
+            yield port.hostIP, self._report
+            return
+        yield self._host_ip, self._report
+        if self._shared_ip:  # a pod of another node may have the port there, which is not a failure
+            yield self._shared_ip, lambda _pod, _reason, why: log.debug("event=shared-host-port why=%s", why)
+
+    async def _serve(self, pod: Pod, pod_ip: str, port: ContainerPort, ip: str, report: _Report) -> None:
         kind, frontend_of = (
             (socket.SOCK_DGRAM, UdpFrontend) if port.protocol == "UDP" else (socket.SOCK_STREAM, TcpFrontend)
         )
         if port.protocol == "SCTP":
-            self._report(
+            report(
                 pod,
                 "HostPortFailed",
                 f"hostPort {port.hostPort} cannot be opened, because the protocol SCTP is not supported",
@@ -91,7 +109,6 @@ class HostPorts:
             return
         while not (self._own_network or _is_bound(kind, pod_ip, port.containerPort)):
             await self._clock.sleep(_LOOK_S)
-        ip = port.hostIP if port.hostIP not in ("", "0.0.0.0") else self._host_ip
         balancer = Balancer()
         balancer.update(((pod_ip, port.containerPort),), 0)
         said = ""
@@ -107,7 +124,7 @@ class HostPorts:
                     return
                 why = f"hostPort {port.hostPort} cannot be opened on {ip}: {error.strerror or error}"
             if why != said:
-                self._report(pod, "HostPortFailed", why)
+                report(pod, "HostPortFailed", why)
                 said = why
             await self._clock.sleep(_RETRY_S)
         try:

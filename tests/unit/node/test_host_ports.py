@@ -155,3 +155,12 @@ async def test_a_port_that_somebody_else_has_is_said_of_the_pod(ports: HostPorts
     assert said == [f"p: hostPort {host_port} cannot be opened on {HOST}: Address already in use"]
     taken.close()
     server.close()
+
+
+async def test_a_port_is_also_open_on_the_address_that_nodes_share() -> None:
+    ports = HostPorts("127.77.2.1", clock=SystemClock(), report=lambda *_: None, own_network=True, shared_ip=HOST)
+    async with await serve(POD_IP, 0) as server:
+        outer = free_port(HOST)
+        ports.follow(pod("a", outer, server.sockets[0].getsockname()[1]), status())
+        await until(outer, POD_IP)
+        await ports.stop()
