@@ -21,7 +21,7 @@ __all__ = ["UNCONVERTED", "Conversion", "Kind", "ScalePaths", "Subresource", "in
 
 #: Metadata fields that a write of the status may change too.
 _STATUS_METADATA: Final = ("labels", "annotations", "finalizers", "ownerReferences")
-#: The version in the name of a kind whose objects are not converted. No definition can have a version of this name.
+#: The version name of unconverted kinds; see ``Kind.is_unconverted``. Validation refuses this name in definitions.
 UNCONVERTED: Final = "_stored"
 
 
@@ -63,7 +63,7 @@ class Conversion:
 
     Attributes:
         name: the name of the definition.
-        url, ca: where the webhook is called, and its ``caBundle``.
+        url, ca: the webhook's URL and its ``caBundle``.
         review_version: the version of the ConversionReview.
         versions: a kind for each apiVersion of the definition, served or not, and for :data:`UNCONVERTED`. Each of them
             stores objects in its own version.
@@ -99,8 +99,8 @@ class Kind:
             kinds.
         validate_status: adds the errors of the status. It is called in addition to ``validate``.
         on_create: sets the first status of a new object.
-        set_times: sets the times that an update leaves to the server. It gets the new and the stored object, and the
-            current time in seconds.
+        set_times: fills in the timestamps that the client omitted in an update. It gets the new object, the stored
+            object, and the current time in seconds.
         status_on_create: whether the status that a client sends with a new object is kept, as nodes need when they
             register.
         versioned_updates: whether an update must contain the resource version that it replaces.
@@ -245,7 +245,8 @@ class Kind:
         """Whether this kind returns the fields of each object as they are stored, whatever their version is.
 
         Controllers that handle all kinds use it instead of a kind with a conversion webhook. They need only metadata,
-        and must keep working while the webhook is down. Discovery and the HTTP API do not have it.
+        and must keep working while the webhook is down. Discovery and the HTTP API do not offer it, and only the
+        control plane may write through it.
         """
         return self.conversion is not None and self.version == UNCONVERTED
 

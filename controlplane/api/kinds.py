@@ -30,19 +30,24 @@ class ServedKinds(KindTable):
             self._by_request_name[row.request_name] = self._by_manifest[row.api_version, row.kind] = row
 
     @asynccontextmanager
-    async def until_conversion_changes(
+    async def until_definition_changes(
         self, kind: Kind, watch: AbstractAsyncContextManager[AsyncIterator[bytes]]
     ) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Pass on the events of a watch. Raise ExpiredError instead of an event if the kind has got another conversion
-        webhook, or has lost it, because the watch converts objects in the old way."""
+        """Pass on the events of a watch. Raise ExpiredError instead of an event if the kind's definition has changed,
+        because the watch still prunes and converts objects according to the old definition."""
 
         async def checked(events: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
             async for event in events:
                 current = self.at(kind.api_version, kind.resource)
-                if current is not None and current.conversion != kind.conversion:
-                    text = f"the conversion of {kind.qualified} has changed: list again"
+                if current is not None and current is not kind and _digest(current) != _digest(kind):
+                    text = f"the definition of {kind.qualified} has changed: list again"
                     raise ExpiredError(Code.OUT_OF_RANGE, text, reason="Expired")
                 yield event
 
         async with watch as events:
             yield checked(events)
+
+
+def _digest(kind: Kind) -> int:
+    """The checksum of a custom kind's version and of the whole spec of its definition."""
+    return 0 if kind.schema is None else int(kind.schema().digest)

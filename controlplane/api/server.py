@@ -187,7 +187,7 @@ class ApiServer:
             bookmarks=request.bookmarks,
             converter=self._store.converter,
         )
-        return self.served_kinds.until_conversion_changes(kind, watch) if kind.is_custom else watch
+        return self.served_kinds.until_definition_changes(kind, watch) if kind.is_custom else watch
 
     async def kinds(self, request: api_pb2.KindsRequest) -> api_pb2.KindsResponse:
         """The kinds that this replica serves."""
@@ -239,12 +239,22 @@ class ApiServer:
     async def update(self, request: api_pb2.UpdateRequest, origin: Request | None = None) -> api_pb2.Object:
         """Replace everything but the status. If the request has a resource version, it must equal the stored one."""
         kind, obj = await self._sent(request.object)
-        if kind.is_unconverted:
-            kind = await self._store.writable_kind(kind, obj.metadata.namespace, obj.metadata.name)
-            obj.api_version = kind.api_version
         origin = origin or self._own_request()
+        if kind.is_unconverted:
+            kind = await self._writable_kind(origin, kind, obj.metadata.namespace, obj.metadata.name)
+            obj.api_version = kind.api_version
         written = await self._writes.modify(origin, kind, obj, request.options, lambda old: _next(kind, obj, old))
         return _wrap(kind, written.obj)
+
+    async def _writable_kind(self, origin: Request, kind: Kind, namespace: str, name: str) -> Kind:
+        """Resolve an unconverted kind to the version in which an object is stored, so that a write needs no conversion.
+
+        Only the control plane may write in this way, because that version may no longer be served, and then no
+        admission rule names it. For other callers the kind stays unconverted, and ``writes`` refuses it.
+        """
+        if not kind.is_unconverted or origin.caller is not CONTROL_PLANE:
+            return kind
+        return kind.in_version(await self._store.stored_version(kind, namespace, name))
 
     async def update_status(self, request: api_pb2.UpdateRequest, origin: Request | None = None) -> api_pb2.Object:
         """Replace the status only. If the request has a resource version, it must equal the stored one."""
@@ -399,7 +409,7 @@ class ApiServer:
 
     async def _delete(self, origin: Request, request: api_pb2.DeleteRequest) -> api_pb2.Object:
         kind = self.served_kinds.of_resource(request.resource)
-        kind = await self._store.writable_kind(kind, request.namespace, request.name)
+        kind = await self._writable_kind(origin, kind, request.namespace, request.name)
         target = kind.new_object(request.namespace, request.name)
         target.metadata.resourceVersion = request.resource_version
         grace_s = request.grace_period_seconds if request.HasField("grace_period_seconds") else None

@@ -264,7 +264,7 @@ class AdmissionPolicies:
         try:
             policy = policy_of(one.text)
             params = await self.params(one, binding, asked)
-        # An invalid policy was stored by an older release, or written to the store directly.
+        # ValueError: an invalid policy was stored by an older release, or written to the store directly.
         except (ParamsError, ValueError) as error:
             return [] if one.fails_open else [PolicyFailure(f"failed to configure binding: {error}")]
         variables = await self.variables(policy.sees_namespace, kind, asked, new, old)
@@ -282,7 +282,7 @@ class AdmissionPolicies:
         """Return the parameter objects that a binding selects, or ``[None]`` if the policy has no parameters.
 
         Raises:
-            ParamsError: the binding needs parameters and selects none, or it selects too many.
+            ParamsError: the binding needs parameters and selects none, it selects too many, or they cannot be read.
         """
         kind, wanted = one.param_kind, binding.params
         if kind is None or not wanted:
@@ -291,11 +291,16 @@ class AdmissionPolicies:
         namespace = (wanted.get("namespace") or asked.namespace) if row.namespaced else ""
         if row.namespaced and not namespace:
             raise ParamsError("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources")
-        if name := wanted.get("name"):
-            stored = await self._store.get(row, namespace, name, serializable=True)
-            found = [] if stored is None else [as_answered(stored.message())]
-        else:
-            found = await self._selected(row, namespace, wanted.get("selector") or {})
+        try:
+            if name := wanted.get("name"):
+                stored = await self._store.get(row, namespace, name, serializable=True)
+                found = [] if stored is None else [as_answered(stored.message())]
+            else:
+                found = await self._selected(row, namespace, wanted.get("selector") or {})
+        except ApiError as error:
+            if error.code != Code.INTERNAL:
+                raise
+            raise ParamsError(error.message) from error  # the value is unreadable, or its conversion webhook failed
         if not found and wanted.get("parameterNotFoundAction") != "Allow":
             raise ParamsError("no params found for policy binding with `Deny` parameterNotFoundAction")
         return found

@@ -295,7 +295,7 @@ class Review:
             if await self._is_for(one, asked, obj, before):
                 obj = await self._changed(one, asked, obj, before)
                 called += [(one, obj)] if one.webhook.is_called_again else []
-        if obj is not first:  # as in Kubernetes, a policy's own change counts, too
+        if obj is not first:  # as in Kubernetes, a policy runs again even if only its own mutation changed the object
             obj = await policies.apply_again(obj if complete is None else await obj.completed(complete))
         for one, seen in called:
             if seen is not obj and await self._is_for(one, asked, obj, before):

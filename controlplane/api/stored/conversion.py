@@ -75,7 +75,7 @@ class Converter:
         self._can_call.set()
 
     async def for_reading(self, kind: Kind, stored: Sequence[KeyValue]) -> Sequence[KeyValue]:
-        """Return stored values in the version of ``kind``. Values that are no objects are returned unchanged."""
+        """Return stored values in the version of ``kind``. Unreadable values are returned unchanged."""
         if kind.conversion is None or kind.is_unconverted:
             return stored
         read: list[KeyValue] = []
@@ -100,8 +100,8 @@ class Converter:
             raise self._failure(kind, kind.conversion, _too_slow(kind.conversion)) from error
 
     async def for_writing(self, kind: Kind, obj: Unstructured) -> bytes:
-        """Return the value to store for an object. ``obj`` becomes the object that a client will read from this value,
-        which lacks the fields that the storage version cannot hold."""
+        """Return the value to store for an object. Also replace ``obj`` with the result of reading that value back, so
+        that the answer lacks the fields that the storage version cannot hold."""
         assert kind.conversion is not None
         size_bytes = obj.ByteSize()
         values = await call_cooperatively(size_bytes, to_values, obj)
@@ -168,8 +168,8 @@ def _batches(stored: Sequence[KeyValue]) -> Iterator[tuple[Sequence[KeyValue], i
 
 
 def _objects_to_change(kind: Kind, batch: Sequence[KeyValue]) -> dict[int, Values]:
-    """Decode the values that have another version or that their schema changes, and return them by their index. As in
-    Kubernetes, an object is pruned and gets its defaults in its stored version."""
+    """Decode the values that need conversion, pruning or defaults, and return them by their index. As in Kubernetes,
+    the schema of the stored version determines the pruning and the defaults."""
     found = {}
     for number, kv in enumerate(batch):
         let_others_run()
@@ -188,7 +188,7 @@ def _objects_to_change(kind: Kind, batch: Sequence[KeyValue]) -> dict[int, Value
 
 
 def _with_values(kind: Kind, batch: Sequence[KeyValue], changed: dict[int, Values]) -> list[KeyValue]:
-    """Return the batch with other objects at some indexes."""
+    """Return a copy of the batch in which ``changed`` replaces the values at its indexes."""
     result = list(batch)
     for number, values in changed.items():
         kv = result[number] = KeyValue()

@@ -114,14 +114,11 @@ class ObjectStore:
         raw = await call_cooperatively(len(converted.value), storage.read, kind, converted)
         return Stored(kind, found.key, raw, found.mod_revision, read_revision, found.value)
 
-    async def writable_kind(self, kind: Kind, namespace: str, name: str) -> Kind:
-        """The kind with which an object is changed: ``kind`` itself, unless it is unconverted. Then the object is
-        changed in the version in which it is stored, so that the write needs no conversion either."""
-        if not kind.is_unconverted:
-            return kind
+    async def stored_version(self, kind: Kind, namespace: str, name: str) -> str:
+        """The apiVersion in which a custom object is stored. For a missing object, the kind's storage version."""
         found, _ = await self.find(kind, namespace, name)
         version = "" if found is None else storage.version_in(found.value)
-        return kind.in_version(version or kind.stored_version)
+        return version or kind.stored_version
 
     async def find(
         self, kind: Kind, namespace: str, name: str, *, serializable: bool = False, revision: int = 0

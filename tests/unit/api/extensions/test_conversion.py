@@ -16,13 +16,15 @@ from controlplane.api.errors import ApiError, ConflictError, ExpiredError, Inval
 from controlplane.api.extensions.admission_match import webhook_of
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.extensions.webhook_client import WebhookEndpoint, WebhookError
+from controlplane.api.request import AuthenticatedCaller
+from controlplane.api.rules.users import UserInfo
 from controlplane.api.stored import conversion
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.admission.test_admission import patch, rule
-from tests.unit.api.admission.test_admission_policies import binding, bound, policy
+from tests.unit.api.admission.test_admission_policies import binding, bound, config_map, policy
 from tests.unit.api.support import Cluster
 from tests.unit.controllers.test_on_real_api import Replica, replica
 
@@ -226,6 +228,17 @@ async def test_a_watch_ends_when_the_conversion_changes(things: Things) -> None:
             await anext(events)
 
 
+async def test_a_watch_does_not_drop_a_field_that_was_added_to_the_schema(things: Things) -> None:
+    """The watch pruned objects with the old schema, so a controller that wrote one back lost the new field."""
+    await things.define(definition(conversion={"strategy": "None"}))
+    since = (await things.read(V1))["metadata"]["resourceVersion"]
+    async with things.cluster.api.watch(api_pb2.WatchRequest(resource=V1, resource_version=since)) as events:
+        await things.define(definition(v1={"new": TEXT}, conversion={"strategy": "None"}))
+        await things.cluster.patch(V1, "a", {"spec": {"new": "x"}})
+        with pytest.raises(ExpiredError, match="list again"):
+            await anext(events)
+
+
 # -- writes ---------------------------------------------------------------------------------------------------------
 
 
@@ -408,6 +421,30 @@ async def test_the_unconverted_kind_cannot_be_used_to_skip_validation(things: Th
     obj.fields.text = b'{"spec":{"hostPort":1}}'
     with pytest.raises(InvalidError, match="must be of type string"):
         await things.cluster.update(obj)
+
+
+async def test_only_the_control_plane_writes_through_the_unconverted_kind(things: Things) -> None:
+    """A client could write in a stored version that is no longer served, and that no admission rule names."""
+    api, unconverted = things.cluster.api, f"things._stored.{GROUP}"
+    client = api.acting_as(AuthenticatedCaller(UserInfo("ann", ()), limited=False, record="ann"))
+    obj = await things.cluster.get(unconverted, "a")
+    with pytest.raises(ApiError, match="use a version of the definition"):
+        await client.update(api_pb2.UpdateRequest(object=api_pb2.Object(unstructured=obj)))
+    with pytest.raises(ApiError, match="use a version of the definition"):
+        await client.delete(api_pb2.DeleteRequest(resource=unconverted, namespace="default", name="a"))
+
+
+@pytest.mark.parametrize("reference", [{"name": "a"}, {"selector": {}}])
+async def test_the_failure_policy_applies_if_parameters_cannot_be_converted(things: Things, reference: Json) -> None:
+    """A dead conversion webhook failed every request that the policy matched, in spite of ``Ignore``."""
+    things.is_down = True
+    kind = {"apiVersion": f"{GROUP}/v2", "kind": "Thing"}
+    with_params = binding(paramRef={**reference, "parameterNotFoundAction": "Deny"})
+    await bound(things.cluster, policy("false", paramKind=kind, failurePolicy="Ignore"), with_params)
+    await things.cluster.apply(config_map(x="1"))
+    await bound(things.cluster, policy("true", paramKind=kind, failurePolicy="Fail"), with_params)
+    with pytest.raises(ApiError, match=r"failed to configure binding: .*connection refused"):
+        await things.cluster.apply(config_map(x="2"))
 
 
 # -- definitions ----------------------------------------------------------------------------------------------------
