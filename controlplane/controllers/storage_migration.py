@@ -4,8 +4,9 @@ the current encryption key.
 A migration has these steps, and its status records each of them:
 
 1. It gets the condition Running. The definition of a custom resource gets the condition StorageMigrating.
-2. It gets a resource version. Objects that are written later need no migration.
-3. All older objects get an empty patch, page by page. The API server writes only those that are stored in an old form.
+2. It gets a resource version, when all replicas have had time to learn the storage version.
+3. All objects get an empty patch, page by page. The API server writes only those that are stored in an old form. Newer
+   objects are included, because a write of the garbage collector can keep the old version of an object.
 4. It gets the condition Succeeded or Failed. After a success, ``storedVersions`` of the definition contains only the
    storage version, unless the definition changed in the meantime.
 """
@@ -25,7 +26,7 @@ from controlplane.api.rules.conditions import conditions_of, true_conditions
 from controlplane.api.stored.listing import token_at_newest
 from controlplane.api.stored_columns import at
 from controlplane.base.errors import Code
-from controlplane.client.interface import ApiError, ConflictError, NotFoundError
+from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.client.kinds import DEFINITIONS, WORKLOADS, KindInfo
 from controlplane.controllers.base import Controller, Environment
 from controlplane.pb.k8s.storagemigration_v1_pb2 import StorageVersionMigration
@@ -58,6 +59,8 @@ class _Progress:
 
 
 class StorageMigrator(Controller):
+    """Advances each migration by one step or one page in each reconcile."""
+
     name = "storageversionmigrator"
 
     def __init__(self, env: Environment) -> None:
@@ -120,17 +123,16 @@ class StorageMigrator(Controller):
         await self._report(migration, "The migration is running")
 
     async def _migrate_page(self, migration: Unstructured, kind: KindInfo, definition: Unstructured | None) -> None:
-        name, started_at = migration.metadata.name, int(fields_of(migration)["status"]["resourceVersion"])
+        name = migration.metadata.name
         progress = self._progress.get(name)
         if progress is None or progress.uid != migration.metadata.uid:
             progress = self._progress[name] = _Progress(migration.metadata.uid)
         page = await self.env.client.list(kind.as_type, limit=_PAGE, token=progress.token)
-        for meta in (one.metadata for one in page.items if int(one.metadata.resourceVersion) <= started_at):
-            unchanged = {"metadata": {"resourceVersion": meta.resourceVersion}}
+        for meta in (one.metadata for one in page.items):
             try:
-                await self.env.client.patch(kind.as_type, meta.name, unchanged, namespace=meta.namespace)
-            except (ConflictError, NotFoundError):
-                log.debug("event=changed_meanwhile kind=%s key=%s/%s", kind.kind, meta.namespace, meta.name)
+                await self.env.client.patch(kind.as_type, meta.name, {}, namespace=meta.namespace)
+            except NotFoundError:
+                log.debug("event=deleted_meanwhile kind=%s key=%s/%s", kind.kind, meta.namespace, meta.name)
             except ApiError as error:
                 if error.code not in _REFUSALS:
                     raise

@@ -82,6 +82,26 @@ async def test_all_pages_are_migrated_in_spite_of_a_new_leader(monkeypatch: pyte
         assert await definition_status(r) == (["v2"], "False", "MigrationSucceeded")
 
 
+async def test_an_object_that_is_written_in_the_old_version_meanwhile_is_migrated(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The garbage collector keeps the version of an object that needs a conversion webhook. The migration skipped such
+    an object, and still removed the old version from ``storedVersions``."""
+    async with replica() as r:
+        list_page = r.client.list
+
+        async def list_after_a_write(kind: Any, **options: Any) -> Any:
+            if options.get("limit") == storage_migration._PAGE:
+                key = b"/registry/example.com/ships/s0"
+                await r.cluster.put_raw(key, (await r.cluster.kv.range(RangeRequest(key=key))).kvs[0].value)
+            return await list_page(kind, **options)
+
+        monkeypatch.setattr(r.client, "list", list_after_a_write)
+        await start_with_old_ships(r, 1)
+        assert true_conditions(await until(r, has_ended)) == ["Succeeded"]
+        assert await stored_versions(r) == ["example.com/v2"]
+
+
 async def test_a_definition_that_changes_meanwhile_keeps_its_stored_versions() -> None:
     async with replica() as r:
         await start_with_old_ships(r, 1)
