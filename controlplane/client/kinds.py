@@ -47,6 +47,12 @@ class KindInfo:
         return cls(kind.message, kind.kind, kind.api_version, kind.request_name, kind.field, kind.namespaced)
 
     @property
+    def qualified(self) -> str:
+        """The resource with its group and without a version, as messages name it: ``deployments.apps``."""
+        plural, group = self.resource.partition(".")[0], self.api_version.rpartition("/")[0]
+        return f"{plural}.{group}" if group else plural
+
+    @property
     def as_type(self) -> Any:
         """The value to pass to clients and caches for this kind: its message class, or the row itself."""
         return self if self.message is api_pb2.Unstructured else self.message

@@ -139,9 +139,8 @@ class DisruptionController(Controller):
         for row in self.env.kinds.all():
             if (row.kind, row.api_version.rpartition("/")[0]) == (reference.kind, group):
                 found: Any = self.env.caches.of(row.as_type).get(reference.name, namespace)
-                resource = row.resource.partition(".")[0]
                 is_meant = found is not None and found.metadata.uid == reference.uid
-                return found if is_meant else None, f"{resource}.{group}" if group else resource
+                return found if is_meant else None, row.qualified
         return None, ""
 
 

@@ -94,11 +94,7 @@ class ResourceQuotaController(Controller):
         return _RECOUNT_S
 
     def _row(self, resource: str) -> KindInfo | None:
-        for row in self.env.kinds.all():
-            group = row.api_version.rpartition("/")[0]
-            if resource == ".".join(filter(None, (row.resource.partition(".")[0], group))):
-                return row
-        return None
+        return next((row for row in self.env.kinds.all() if row.qualified == resource), None)
 
 
 def _usage_differs(old: Any, new: Any) -> bool:
