@@ -128,6 +128,14 @@ async def test_a_command_says_what_it_prints_and_how_it_ended(site: Site) -> Non
     assert (await site.run(f"p/exec?command=exit&command=0&{OUTPUTS}"))[1] == {"metadata": {}, "status": "Success"}
 
 
+@pytest.mark.parametrize(
+    ("code", "result"), [(0, []), (3, [b"\x03command terminated with non-zero exit code: exit status 3"])]
+)
+async def test_the_original_protocol_reports_only_a_failure(site: Site, code: int, result: list[bytes]) -> None:
+    async with site.connect(f"p/exec?command=exit&command={code}&stderr=true", ("channel.k8s.io",)) as socket:
+        assert [message.data async for message in socket] == [b"\x02err", *result]
+
+
 async def test_only_what_was_asked_for_is_sent(site: Site) -> None:
     said, _ = await site.run("p/exec?command=exit&command=0&stderr=true", (V4,))
     assert said == [b"\x02err"]
