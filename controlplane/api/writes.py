@@ -33,6 +33,7 @@ from controlplane.api.errors import (
     AlreadyExistsError,
     ApiError,
     ConflictError,
+    InvalidError,
     NotFoundError,
     UnavailableError,
     bad_request,
@@ -284,8 +285,10 @@ class Writes:
         for _ in range(ATTEMPTS_MAX):
             request.begin_step("admission")
             commit_id = attempt_id(options.request_id, commits, b"change " + _identity(kind, target))
+            is_outdated = False
             try:
                 stored = await self._store.require(kind, namespace, name, serializable=not fresh)
+                is_outdated = wanted_revision not in (0, stored.mod_revision)
                 step = await self._prepare(
                     request,
                     kind,
@@ -298,11 +301,15 @@ class Writes:
                     force=force,
                     fresh=fresh,
                 )
-                if wanted_revision and wanted_revision != stored.mod_revision and not options.request_id:
+                if is_outdated and not options.request_id:
                     raise lifecycle.conflict(kind, name)
             except ApiError as error:
                 if fresh or isinstance(error, UnavailableError):
-                    return await self._first_outcome(error, kind, target.metadata, commit_id, options)
+                    # An outdated object may be invalid only because it lacks the newer changes.
+                    refusal = (
+                        lifecycle.conflict(kind, name) if is_outdated and isinstance(error, InvalidError) else error
+                    )
+                    return await self._first_outcome(refusal, kind, target.metadata, commit_id, options)
                 fresh = True
                 continue
             expected = wanted_revision or stored.mod_revision
