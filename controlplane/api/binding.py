@@ -38,8 +38,8 @@ _POD: Final = kind_of_resource("pods")
 #: The first round reads without a quorum. Pods that fail on such a read are checked again with linearizable reads.
 _ROUNDS: Final = 3
 _NODE: Final = kind_of_resource("nodes")
-#: A pod that reads these labels through the downward API gets them from its node when it is bound. Unlike in
-#: Kubernetes, other pods keep their labels: every local node has a zone, and clients compare the labels of their pods.
+#: A binding copies these labels from the node to a pod that reads them through the downward API. Unlike in Kubernetes,
+#: other pods do not get them: every local node has a zone, so clients would find unexpected labels on all their pods.
 _TOPOLOGY_LABELS: Final = ("topology.kubernetes.io/region", "topology.kubernetes.io/zone")
 _TOPOLOGY_PATHS: Final = frozenset({"metadata.labels", *(f"metadata.labels['{key}']" for key in _TOPOLOGY_LABELS)})
 

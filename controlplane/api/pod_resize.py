@@ -130,7 +130,7 @@ def _fixed(quantities: Mapping[str, Quantity]) -> dict[str, int]:
 def _check_resizable(pod: Pod, faults: FieldErrors) -> None:
     if MIRROR_ANNOTATION in pod.metadata.annotations:
         faults.forbidden("spec", "static pods cannot be resized: change the pod's file on its node")
-    # Agents that can resize a container report its resources.
+    # An agent that supports resizing reports the resources of each running container.
     elif any(one.state.HasField("running") and not one.HasField("resources") for one in pod.status.containerStatuses):
         why = f"Pod running on node without support for resize: upgrade the agent of node {pod.spec.nodeName}"
         faults.forbidden("spec", why)

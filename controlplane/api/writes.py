@@ -507,7 +507,7 @@ def _identity(kind: Kind, obj: Any) -> bytes:
 
 def _check_writable(kind: Kind) -> None:
     if kind.is_unconverted:  # it has no schema, so nothing would validate the object
-        raise bad_request(f"{kind.api_version} is no version of {kind.qualified}: use a version of the definition")
+        raise bad_request(f"{kind.api_version} is not a version of {kind.qualified}: use a version of the definition")
 
 
 def _has_storage_version(stored: Stored) -> bool:

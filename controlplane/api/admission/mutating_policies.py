@@ -67,7 +67,7 @@ class PolicyMutations:
         return obj
 
     async def apply_again(self, obj: ReviewedObject) -> ReviewedObject:
-        """Run the policies once more that have run and whose ``reinvocationPolicy`` is ``IfNeeded``."""
+        """Repeat the policies whose ``reinvocationPolicy`` is ``IfNeeded``, if they ran the first time."""
         for one, binding, kind, param in self._repeatable:
             obj, _ = await self._run(one, binding, kind, param, obj)
         return obj

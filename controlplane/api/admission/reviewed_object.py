@@ -24,7 +24,7 @@ __all__ = ["InvalidChangeError", "ReviewedObject"]
 
 
 class InvalidChangeError(ValueError):
-    """The result of a mutation is no valid object of its kind."""
+    """The result of a mutation is not a valid object of its kind."""
 
 
 class ReviewedObject:
@@ -72,7 +72,7 @@ class ReviewedObject:
         ``values`` are in the version of ``kind``. Unknown fields are dropped, or refused if ``strict`` is true.
 
         Raises:
-            InvalidChangeError: the values are no valid object.
+            InvalidChangeError: the values are not a valid object.
             ApiError: a conversion webhook fails.
         """
         before, wanted = await self.values_in(kind), self._asked.kind

@@ -1,4 +1,4 @@
-"""Pure functions for the extensions of CEL in Kubernetes 1.34: quantities, URLs, addresses, versions and named formats.
+"""Pure functions for the extensions of CEL in Kubernetes: quantities, URLs, addresses, versions and named formats.
 
 The ``authorizer`` variable and the objects of mutations are in separate modules.
 """

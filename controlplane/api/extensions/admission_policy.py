@@ -232,10 +232,10 @@ class _Policy:
 
 
 class Mutation(NamedTuple):
-    """A compiled mutation. ``gives`` is the type of its result: an ``Object`` or a list of ``JSONPatch``."""
+    """A compiled mutation. ``result_type`` is an ``Object`` or a list of ``JSONPatch``."""
 
     program: Program
-    gives: Type
+    result_type: Type
 
 
 #: The ``patchType`` of a mutation -> the field with its expression, and the type of the result.
@@ -252,8 +252,8 @@ class MutatingPolicy(_Policy):
         super().__init__(spec)
         self.mutations = []
         for one in spec["mutations"]:
-            field, gives = _PATCH_TYPES[one["patchType"]]
-            self.mutations.append(Mutation(self._compiled(one[field]["expression"]), gives))
+            field, result_type = _PATCH_TYPES[one["patchType"]]
+            self.mutations.append(Mutation(self._compiled(one[field]["expression"]), result_type))
 
     def patch_of(self, mutation: Mutation, variables: Json, authorizer: Json, steps: Steps) -> tuple[Any, str]:
         """Evaluate a mutation. Return a configuration or a list of patch operations as plain values, or the reason why
@@ -262,8 +262,8 @@ class MutatingPolicy(_Policy):
 
         def evaluate() -> Any:
             patch = mutation.program.evaluate(values, steps)
-            if not isinstance(patch, dict if mutation.gives == OBJECT else list):
-                raise EvaluationError(f"the result must be of type {mutation.gives}")
+            if not isinstance(patch, dict if mutation.result_type == OBJECT else list):
+                raise EvaluationError(f"the result must be of type {mutation.result_type}")
             return as_json(patch, steps)
 
         patch, error = _outcome(evaluate, steps)
@@ -354,7 +354,7 @@ def _compiled_policy(compiled: Callable[[Json], _Read], fields: bytes) -> _Read:
         return compiled(json.loads(fields)["spec"])
     # the policy was written to the store directly, without validation
     except (AttributeError, KeyError, TypeError) as error:
-        raise ValueError(f"the policy is not as its schema wants it: {error!r}") from error
+        raise ValueError(f"the policy does not match its schema: {error!r}") from error
 
 
 # -- validation of expressions --------------------------------------------------------------------------------------
@@ -384,9 +384,9 @@ def judge_expressions(spec: Json, at: str, faults: FieldErrors, steps: Steps) ->
         path = f"{at}.variables[{number}].expression"
         types[one["name"]] = _judge(one["expression"], known, path, faults, steps, constructs="mutations" in spec)
     for number, one in enumerate(spec.get("mutations") or ()):
-        field, gives = _PATCH_TYPES[one["patchType"]]
+        field, result_type = _PATCH_TYPES[one["patchType"]]
         path = f"{at}.mutations[{number}].{field}.expression"
-        _judge(one[field]["expression"], known, path, faults, steps, gives, constructs=True)
+        _judge(one[field]["expression"], known, path, faults, steps, result_type, constructs=True)
     for number, one in enumerate(spec.get("validations") or ()):
         path = f"{at}.validations[{number}]"
         _judge(one["expression"], known, f"{path}.expression", faults, steps, BOOL)

@@ -17,7 +17,7 @@ class WebhookError(Exception):
 
 
 class WebhookEndpoint(Protocol):
-    """The place where a webhook is called."""
+    """The address of a webhook, and the certificates that verify it."""
 
     @property
     def address(self) -> str:
@@ -26,7 +26,7 @@ class WebhookEndpoint(Protocol):
 
     @property
     def ca(self) -> str:
-        """The trusted certificates, as PEM text in base64. Empty: those of the machine."""
+        """The trusted certificates, as PEM text in base64. If empty, the machine's certificates are trusted."""
         ...
 
 

@@ -24,7 +24,7 @@ NEEDS_IMAGES: Final = frozenset(
     }
 )  # fmt: skip
 
-#: Those of these fields that every node serves, unless their container has ``image: host``.
+#: The fields of ``NEEDS_IMAGES`` that every runtime supports, except in containers with ``image: host``.
 SERVED_WITH_IMAGE: Final = frozenset(
     {"allowPrivilegeEscalation", "capabilities", "readOnlyRootFilesystem", "terminationMessagePath"}
 )

@@ -306,4 +306,4 @@ async def test_a_policy_that_came_past_the_api_and_is_none_denies_what_it_is_for
     await cluster.put_raw(b"/registry/validatingadmissionpolicies/p", json.dumps(odd).encode())
     await bound(cluster, binding())
     said = await refused(cluster, config_map())
-    assert said.startswith(f"{DENIED}failed to configure binding: the policy is not as its schema wants it")
+    assert said.startswith(f"{DENIED}failed to configure binding: the policy does not match its schema")
