@@ -54,7 +54,7 @@ async def test_discovery_names_it_with_its_short_name_and_versions(site: Site):
     assert resources["resources"][0]["shortNames"] == ["sh"]
     _, everything = await site.ask("GET", "/apis", accept=AGGREGATED)
     group = next(item for item in everything["items"] if item["metadata"]["name"] == "sea.example.com")
-    assert [one["version"] for one in group["versions"]] == ["v1", "v2"]
+    assert [one["version"] for one in group["versions"]] == ["v2", "v1"]  # the newest version is preferred
 
 
 async def test_one_object_is_read_and_written_in_every_version(site: Site):
