@@ -8,15 +8,15 @@ not recent enough. A refresh reads only the objects that have changed.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any, Final
 
 from controlplane.api import lifecycle
 from controlplane.api.access.default_roles import DEFAULTS, OPEN_BINDING
 from controlplane.api.calls import ResourceCalls
 from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import AlreadyExistsError
+from controlplane.api.errors import AlreadyExistsError, ApiError
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.codec import decode
 from controlplane.api.registry import Kind
@@ -24,6 +24,7 @@ from controlplane.api.rules.rbac import Binding, RbacPolicy, RbacRole, parse_bin
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op, read_or_skip
 from controlplane.base.clock import Clock
+from controlplane.base.errors import Code
 from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.base.rand import Rand
 from controlplane.pb.etcd import rpc_pb2 as etcd
@@ -32,6 +33,8 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.kv import KVStore
 
 __all__ = ["Permissions", "make_default_roles"]
+
+_log = logging.getLogger("quarterdeck.api")
 
 #: This key exists once a leader has created the binding that allows users everything. Without the key, roles are not in
 #: force, because the current leader runs an earlier release or did until now.
@@ -55,8 +58,13 @@ async def make_default_roles(calls: ResourceCalls, store: ObjectStore, *, now_s:
     (*there, in_force), _ = await _read_all(store.kv, ranges)
 
     async def make(message: Any) -> None:
-        with suppress(AlreadyExistsError):
+        try:
             await calls.create(api_pb2.CreateRequest(object=api_pb2.Object(unstructured=message)))
+        except ApiError as error:
+            if error.code is Code.PERMISSION_DENIED:  # a quota refuses the role; the next leader tries again
+                _log.warning("event=default_role_refused name=%s reason=%r", message.metadata.name, error.message)
+            elif not isinstance(error, AlreadyExistsError):
+                raise
 
     # Create them concurrently, because each write waits for the disk.
     await asyncio.gather(*(make(one.message) for one, found in zip(wanted, there, strict=True) if not found))

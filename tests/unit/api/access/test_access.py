@@ -142,6 +142,17 @@ async def test_a_user_may_do_everything_until_the_binding_is_deleted(gate: Gate)
         await gate.ask(ALICE, "List", PODS)
 
 
+async def test_a_quota_that_refuses_a_default_role_does_not_stop_the_leader(caplog: pytest.LogCaptureFixture) -> None:
+    """Regression: after an upgrade, each new leader ended with Forbidden."""
+    cluster = await Cluster().start()
+    name = "extension-apiserver-authentication-reader"
+    await cluster.api.delete(pb.DeleteRequest(resource="roles", namespace="kube-system", name=name))
+    meta, hard = {"name": "none", "namespace": "kube-system"}, {"count/roles.rbac.authorization.k8s.io": "0"}
+    await cluster.apply({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": meta, "spec": {"hard": hard}})
+    await cluster.api.bootstrap()
+    assert f"event=default_role_refused name={name}" in caplog.text
+
+
 async def test_on_a_cluster_that_an_earlier_release_leads_roles_do_not_decide(tmp_path: Path) -> None:
     gate = Gate(tmp_path)
     await gate.ask(ALICE, "List", PODS)
