@@ -12,6 +12,7 @@ import json
 import os
 import ssl
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote
@@ -53,12 +54,22 @@ class FrontProxyCertificate:
         return {f"requestheader-{name}": value for name, value in settings.items()}
 
     def load_into(self, context: ssl.SSLContext) -> None:
-        """Make a TLS context present this certificate. OpenSSL reads keys only from files, so this uses a file that
-        exists only in memory."""
-        with open(os.memfd_create("front-proxy"), "w", encoding="ascii") as file:
-            file.write(self.client)
-            file.flush()
-            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        """Make a TLS context present this certificate. Python loads keys only from paths, so this passes the key
+        through a pipe and keeps it off the disk."""
+        pem = self.client.encode()
+        with _piped(pem) as certificate, _piped(pem) as key:
+            context.load_cert_chain(certificate, key)
+
+
+@contextmanager
+def _piped(data: bytes) -> Iterator[str]:
+    """Yield a path from which the data can be read once. Data that does not fit into a pipe is cut off."""
+    reading, writing = os.pipe()
+    with open(reading, "rb"):
+        with open(writing, "wb", buffering=0) as pipe:
+            os.set_blocking(writing, False)
+            pipe.write(data)
+        yield f"/dev/fd/{reading}"
 
 
 class FrontProxy:

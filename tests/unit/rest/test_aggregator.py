@@ -116,6 +116,13 @@ async def test_verification_can_be_skipped(front: Front) -> None:
     assert (await front.ask(TIDES))[0] == 200
 
 
+async def test_the_certificate_needs_no_memfd(front: Front, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: some builds of Python lack ``os.memfd_create``, so every request failed with 500."""
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    await extend(front, echo)
+    assert (await front.ask(TIDES))[0] == 200
+
+
 async def test_events_of_a_watch_arrive_one_by_one(front: Front) -> None:
     received = asyncio.Event()
 
