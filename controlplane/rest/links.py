@@ -10,9 +10,12 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from controlplane.base.cooperative import let_others_run
+from controlplane.base.limits import MIB
 
 __all__ = ["LinkRewriter"]
 
+#: Maximum number of bytes by which a page may grow. A page that would grow more is not rewritten.
+_GROWTH_BYTES_MAX: Final = 2 * MIB
 #: The attributes of HTML that contain one URL.
 _URL_ATTRIBUTES: Final = frozenset(
     {"action", "background", "cite", "codebase", "data", "formaction", "href", "icon", "longdesc", "manifest",
@@ -31,7 +34,7 @@ class LinkRewriter:
 
     Attributes:
         prefix: the path of the proxy, without a slash at its end.
-        hosts: the hosts under which the server knows itself, as URLs contain them.
+        hosts: the server's host names and addresses, in the form that they have in a URL.
     """
 
     prefix: str
@@ -52,13 +55,17 @@ class LinkRewriter:
     def page(self, html: bytes) -> bytes:
         """Rewrite the URLs in the attributes of an HTML page. All other bytes stay as they are."""
         text = html.decode("latin-1")
-        parts, copied, at = [], 0, 0
+        parts, copied, at, growth = [], 0, 0, 0
         while tag := _COMMENT_OR_TAG.search(text, at):
             at = tag.end()
             while tag[1] and (attribute := _ATTRIBUTE.match(text, at)):
                 at, value = attribute.end(), attribute.lastindex or 1
                 if value > 1 and attribute[1].lower() in _URL_ATTRIBUTES:
-                    parts += [text[copied : attribute.start(value)], self.url(attribute[value])]
+                    url = self.url(attribute[value])
+                    growth += len(url) - len(attribute[value])
+                    if growth > _GROWTH_BYTES_MAX:
+                        return html
+                    parts += [text[copied : attribute.start(value)], url]
                     copied = attribute.end(value)
                 let_others_run()
             if tag[1] and (pattern := _RAW_TEXT.get(tag[1].lower())) and (end := pattern.search(text, at)):

@@ -130,11 +130,28 @@ class HttpRelay:
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise _unreachable(to, error) from error
         try:
+            _fail_body_on_close(answer)
             yield answer
         except aiohttp.ClientError as error:
             raise _unreachable(to, error) from error
         finally:
             answer.close()
+
+
+def _fail_body_on_close(answer: aiohttp.ClientResponse) -> None:
+    """Make reads of the body fail if the connection closes before its end. After an invalid chunk, aiohttp closes the
+    connection but lets the reader wait forever."""
+
+    def fail(closed: asyncio.Future[None] | None) -> None:
+        cause = closed.exception() if closed is not None and not closed.cancelled() else None
+        if not answer.content.is_eof() and answer.content.exception() is None:
+            answer.content.set_exception(cause or aiohttp.ClientPayloadError("the body of its answer is invalid"))
+
+    protocol = answer.connection.protocol if answer.connection is not None else None
+    if protocol is None or protocol.closed is None:
+        fail(None)
+    else:
+        protocol.closed.add_done_callback(fail)
 
 
 def _unreachable(destination: Destination, error: Exception) -> ApiError:

@@ -193,6 +193,12 @@ def test_only_absolute_links_to_the_server_are_rewritten(html: str, rewritten: s
     assert LinkRewriter("/p", ["pod:80"]).page(html.encode("latin-1")).decode("latin-1") == (rewritten or html)
 
 
+def test_a_page_stays_as_it_is_if_rewriting_would_add_megabytes() -> None:
+    """Regression: a page of 2 MiB became 120 MiB in the replica's memory."""
+    html = b"<a src=/>" * 10_000
+    assert len(LinkRewriter("/p" * 150, []).page(html)) == len(html)
+
+
 @pytest.mark.parametrize("part", [b"<!--", b'<a b="', b"<a ", b"<script>", b"<a" + b" " * 9_999 + b">"])
 def test_broken_pages_take_linear_time(part: bytes) -> None:
     with within(2.0):
@@ -232,12 +238,15 @@ async def test_an_invalid_answer_is_a_503(front: Front, said: bytes) -> None:
     assert (status, failure["message"].partition(":")[0]) == (503, "error trying to reach service")
 
 
-async def test_a_partial_answer_does_not_look_complete(front: Front) -> None:
+@pytest.mark.parametrize("rest", [b"", b"not a chunk\r\n"])
+async def test_a_partial_answer_does_not_look_complete(front: Front, rest: bytes) -> None:
+    """Regression: after an invalid chunk, the client waited forever."""
     received = asyncio.Event()
 
     async def talk(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n")
         await received.wait()
+        writer.write(rest)
 
     await add_pod(front.cluster, await front.serve_bytes(talk))
     async with front.http.get(front.url(f"{WEB}/")) as answer:
