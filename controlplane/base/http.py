@@ -74,7 +74,7 @@ class ObservabilityServer:
             before ``registry`` is read.
         routes: additional routes.
         serves_pages: tells whether a request is for a route that serves web applications. Over TLS, such a route also
-            accepts pages of the client's own machine, because browsers open it through ``kubectl proxy``.
+            accepts an Origin on loopback, because browsers open these applications through ``kubectl proxy``.
         body_bytes_max: maximum size of a request body.
         versions: additional fields of ``/version``.
         tls: context for clients that use TLS. None: such connections are closed.

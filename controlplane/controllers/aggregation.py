@@ -29,7 +29,7 @@ API_SERVICE: Final[Any] = KindInfo.of(API_SERVICES).as_type
 #: Interval between two checks of an available server, and of one that does not answer.
 _CHECK_S: Final = 10.0
 _CHECK_FAILED_S: Final = 2.0
-#: Delay before a deleted local APIService is created again. Nothing depends on it, and a client may replace it.
+#: Delay before a deleted local APIService is created again. In this time, a client can create its own replacement.
 _RESTORE_S: Final = 30.0
 _PASSED: Final = "Passed"
 _LOCAL: Final = "Local"
@@ -201,13 +201,13 @@ def _local_api_service(api_version: str) -> Unstructured:
 
 
 class ExtensionAuthentication(Controller):
-    """Keep the ConfigMap that tells extension servers how to authenticate their callers.
+    """Maintain the ConfigMap that tells extension servers how to authenticate their callers.
 
     Without TLS, pods cannot read the ConfigMap. Then it is written only if an APIService names a server.
 
     Args:
         front_proxy: returns the entries that describe the front proxy.
-        authorities: returns the authorities of client certificates as PEM. The result is empty without TLS.
+        authorities: returns the CA certificates that sign client certificates, as PEM. Empty without TLS.
     """
 
     name = "cluster-authentication-trust"

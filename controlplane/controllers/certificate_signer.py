@@ -1,6 +1,6 @@
 """Issue the certificates of approved CertificateSigningRequests for the signer ``kubernetes.io/kube-apiserver-client``.
 
-It issues only certificates of users outside the group ``system:masters``, so roles limit everybody who gets one.
+It issues only certificates of users outside the group ``system:masters``, so roles apply to every holder.
 Certificates of replicas, nodes and administrators come from ``qd certs``.
 """
 
@@ -32,7 +32,7 @@ _DAY_S: Final = 24 * 3600
 _VALIDITY_S_MIN: Final = 600
 _REQUEST_BYTES_MAX: Final = 64 * 1024
 #: Interval between two attempts to load the authority.
-_AGAIN_S: Final = 60.0
+_RETRY_S: Final = 60.0
 
 
 class CertificateSigner(Controller):
@@ -56,14 +56,14 @@ class CertificateSigner(Controller):
 
     async def reconcile(self, key: str) -> float | None:
         request = self._requests.get(key)
-        if request is None or not _waits(values := fields_of(request)):
+        if request is None or not _needs_signature(values := fields_of(request)):
             return None
         try:
             authority = self._authority()
         except ConfigError as error:
             text = f"the leading replica cannot sign: {error}. Put ca.key beside ca.crt, or run another signer"
             self.env.events.event(request, "Warning", "SignerUnavailable", text)
-            return _AGAIN_S
+            return _RETRY_S
         status = values["status"]
         try:
             status["certificate"] = base64.b64encode(self._issue(authority, request, values["spec"])).decode()
@@ -80,7 +80,7 @@ class CertificateSigner(Controller):
     def _issue(self, authority: Authority, request: Unstructured, spec: dict[str, Any]) -> bytes:
         """Return the certificate as PEM. Raises ValueError if the signer refuses the request."""
         now_ms, usages = self.env.clock.wall_ms(), set(spec.get("usages") or ())
-        # Kubernetes deletes such requests. An old approval must not become a certificate when a key appears.
+        # Kubernetes deletes such requests. Old approvals must not be signed when ca.key is added months later.
         if request.metadata.creationTimestamp.seconds + _DAY_S < now_ms // 1000:
             raise ValueError("the request is older than a day: create a new one")
         if "client auth" not in usages or not usages <= _USAGES:
@@ -93,7 +93,7 @@ class CertificateSigner(Controller):
         return authority.issue_to_user(pem, now_ms=now_ms, seconds=seconds)
 
 
-def _waits(values: dict[str, Any]) -> bool:
+def _needs_signature(values: dict[str, Any]) -> bool:
     """Whether a request is for this signer, is approved, and has no answer yet."""
     answers = {one.get("type") for one in conditions_of(values)} & {"Denied", "Failed"}
     return (

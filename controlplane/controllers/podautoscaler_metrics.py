@@ -80,7 +80,8 @@ class ExtensionMetrics:
 
 
 def _path(*segments: str, **selectors: LabelSelector) -> str:
-    """Build a path with its query. The control plane reads it with all permissions, so no name may lead elsewhere."""
+    """Build a path with its query. The control plane reads it with all permissions, so each name must stay one
+    segment."""
     for segment in segments:
         if segment in ("", ".", "..") or "/" in segment or "%" in segment:
             raise bad_request(f"{segment!r} is not a valid name: it must not be empty, '.' or '..', or contain / or %")

@@ -40,9 +40,9 @@ __all__ = ["Aggregator"]
 
 _log = logging.getLogger("quarterdeck.aggregator")
 
-#: The caller of the replica's own requests, as in Kubernetes.
+#: The user under whose name the replica sends its own requests, as in Kubernetes.
 _AGGREGATOR: Final = UserInfo("system:kube-aggregator", (ADMINS,))
-#: Maximum number of extension servers. Further APIServices, by name, are ignored.
+#: Maximum number of extension servers. They are sorted by API version, and those beyond the limit are ignored.
 _SERVERS_MAX: Final = 256
 #: Time limits for the headers of an answer to a client, and for a complete answer to the replica itself.
 _ANSWER_S: Final = 60.0
@@ -203,12 +203,12 @@ class Aggregator:
         return await self.read(server, path)
 
     def apis(self) -> list[ExtensionApi]:
-        """The APIs of all extension servers, as far as they are known now."""
+        """The APIs of all extension servers, with the resources that this replica has read so far."""
         return [ExtensionApi(one.server, one.resources, one.has_schema) for one in self._registered.values()]
 
     async def wait_for_new_servers(self) -> None:
-        """Wait briefly for the resources of servers that have just become available. Clients ask for them as soon as
-        they see the condition."""
+        """Wait briefly for the resources of servers that have just become available. Clients request discovery as
+        soon as they see the condition Available."""
         new = [one.was_read for one in self._registered.values() if not one.was_read.is_set()]
         await asyncio.gather(*(wait_event(event, self._clock, _FIRST_READ_S) for event in new))
 

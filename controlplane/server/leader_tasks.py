@@ -84,8 +84,9 @@ def leader_controllers(
         sessions: the sessions of all nodes.
         replica_grace_s: see LifecycleConfig.
         replicas, service_cidr, tls: describe the Service ``kubernetes``.
-        ca: the file of the certificate authority. If its key is beside it, approved certificate requests are signed.
-        more: further controllers.
+        ca: the path of the CA certificate. If the CA key is in the same directory, the leader signs approved
+            certificate requests.
+        more: additional controllers that run in the leading replica.
         indexes, choice: see ControllerManager.
     """
     lifecycle = LifecycleConfig(replica_grace_s=replica_grace_s)

@@ -1,6 +1,6 @@
 """The permissions that a user needs to act for a signer of certificates. This module does no I/O and reads no clock.
 
-They are verbs on the resource ``signers``, in addition to the permission to write the object.
+They are verbs on the resource ``signers``. The user also needs the permission to write the object.
 """
 
 from __future__ import annotations

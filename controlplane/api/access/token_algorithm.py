@@ -1,8 +1,8 @@
 """The leader chooses the algorithm of new service account tokens, so that every replica can verify them.
 
-It chooses RS256 when every replica has answered that it supports RS256, and takes the choice back when a replica of an
-earlier release appears. It never changes another value of the key, so an administrator can set HS256 before a
-downgrade.
+It chooses RS256 when every replica has answered that it supports RS256, and returns to HS256 when a replica of an
+earlier release appears. If the key in the store has any other value, the leader keeps it. So an administrator can set
+HS256 before a downgrade.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _ASK_AGAIN_S: Final = 1.0
 
 
 class TokenAlgorithm:
-    """Chooses the algorithm while this replica leads, and answers the leader's question otherwise.
+    """Chooses the algorithm while this replica leads. Otherwise it tells the leader that this replica supports RS256.
 
     Args:
         settling_s: how long all replicas must have answered without interruption. This matters if the group does not
@@ -47,17 +47,17 @@ class TokenAlgorithm:
 
     async def run(self, fence: api_pb2.Fence) -> None:
         """Keep the choice up to date until cancelled. The leader calls this; every write compares its fence."""
-        doubted_s = self._clock.monotonic()
+        failed_at_s = self._clock.monotonic()
         while True:
             status = self._group.status()
             others = [member.name for member in status.members if member.id != status.member_id]
             codes = set(await asyncio.gather(*map(self._ask, others)))
             if codes - {Code.OK}:
-                doubted_s = self._clock.monotonic()
+                failed_at_s = self._clock.monotonic()
             try:
                 if Code.UNIMPLEMENTED in codes:
                     await self._choose(fence, rs256=False)
-                elif codes <= {Code.OK} and self._clock.monotonic() - doubted_s >= self._settling_s:
+                elif codes <= {Code.OK} and self._clock.monotonic() - failed_at_s >= self._settling_s:
                     await self._choose(fence, rs256=True)
             except StatusError as error:  # the next round tries again
                 _log.debug("event=token_algorithm_unchanged reason=%s", error.message)
