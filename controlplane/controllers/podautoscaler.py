@@ -1,8 +1,9 @@
 """The HorizontalPodAutoscaler controller. Every 15 s it adapts the number of replicas to their metrics;
 ``podautoscaler_decide`` makes the decisions.
 
-It scales by the CPU time and memory that agents measure, and by the metrics of extension servers. It remembers its
-recent changes and recommendations only for one term, so a new leader does not scale down in its first five minutes.
+It scales by CPU time and memory, and by the metrics of extension servers. If an APIService serves ``metrics.k8s.io``,
+CPU time and memory come from its server, and otherwise from the agents. The controller remembers its recent changes and
+recommendations only for one term, so a new leader does not scale down in its first five minutes.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final
 
 from controlplane.api.encoding.unstructured import fields_of, set_fields
+from controlplane.api.errors import ApiError, NotFoundError
 from controlplane.api.rules.podautoscaler_rules import default_pod_autoscaler
 from controlplane.api.workloads import as_message
 from controlplane.client.kinds import info_of
@@ -23,6 +25,7 @@ from controlplane.controllers.indexes import BY_LABEL, label_key
 from controlplane.controllers.ownership import selector_of
 from controlplane.controllers.podautoscaler_decide import Condition, PodUsage, ScaleHistory, decide
 from controlplane.controllers.podautoscaler_metrics import ExtensionMetrics, ReadExtension
+from controlplane.controllers.podautoscaler_usage import read_pod_usage
 from controlplane.controllers.workload_objects import WorkloadObjects
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet, StatefulSet
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
@@ -53,6 +56,7 @@ class PodAutoscaler(Controller):
     def __init__(self, env: Environment, usage: Usage, read_extension: ReadExtension) -> None:
         super().__init__(env)
         self._metrics = ExtensionMetrics(read_extension, env.kinds)
+        self._read_extension = read_extension
         self._measuring = asyncio.Lock()
         self._autoscalers = WorkloadObjects(env, HorizontalPodAutoscaler, default_pod_autoscaler)
         self._pods = env.caches.of(Pod)
@@ -105,11 +109,10 @@ class PodAutoscaler(Controller):
     async def _scale(self, autoscaler: HorizontalPodAutoscaler, kind: Any, target: Any) -> None:
         now_s = self.env.clock.wall_ms() / 1000
         current = target.spec.replicas if target.spec.HasField("replicas") else 1
-        async with self._measuring:
-            await self._measure()
+        use = await self._usage_of(autoscaler, target)
         readings = await self._metrics.of(autoscaler, selector_of(target))
         history = self._history[autoscaler.metadata.uid]
-        made = decide(autoscaler, current, self._pods_of(target), self._use, history, now_s, readings)
+        made = decide(autoscaler, current, self._pods_of(target), use, history, now_s, readings)
         able = Condition("AbleToScale", True, "ReadyForNewScale", "recommended size matches current size")
         if made.replicas != current:
             await self._set_replicas(kind, target, made.replicas)
@@ -151,6 +154,21 @@ class PodAutoscaler(Controller):
         else:
             wanted.spec.replicas = replicas
         await self.env.client.update(wanted)
+
+    async def _usage_of(self, autoscaler: HorizontalPodAutoscaler, target: Any) -> Mapping[tuple[str, str], PodUsage]:
+        """Return the usage of the target's pods. It is empty if the autoscaler needs none, or its server fails."""
+        if not any(one.type in ("Resource", "ContainerResource") for one in autoscaler.spec.metrics):
+            return {}
+        try:
+            return await read_pod_usage(self._read_extension, target.metadata.namespace, selector_of(target))
+        except NotFoundError:
+            async with self._measuring:
+                await self._measure()
+            return self._use
+        except ApiError as error:
+            said = f"unable to fetch metrics from resource metrics API: {error.message}"
+            self.env.events.event(autoscaler, "Warning", "FailedGetResourceMetric", said)
+            return {}
 
     async def _measure(self) -> None:
         now = self.env.clock.monotonic()

@@ -224,3 +224,24 @@ async def test_a_deployment_scales_to_zero_and_back(site: Scaled, target: dict[s
     site.clock.advance(15)
     await site.live(0.2)
     assert await site.replicas() == 1
+
+
+POD_METRICS = "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods?labelSelector=app%3Dweb"
+MEMORY = {"name": "memory", "target": {"type": "AverageValue", "averageValue": "10Mi"}}
+
+
+async def test_metrics_server_replaces_the_figures_of_agents(site: Scaled) -> None:
+    await scale_by(site, "Resource", MEMORY, POD_METRICS, [])
+    used = {"containers": [{"name": "web", "usage": {"cpu": "5000n", "memory": "20480Ki"}}]}
+    used_at = {"timestamp": "2030-01-01T00:00:00Z", "window": "14.985s"}
+    pods = (await site.client.list(Pod)).items
+    site.documents[POD_METRICS] = {"items": [{"metadata": {"name": p.metadata.name}, **used, **used_at} for p in pods]}
+    site.clock.advance(15)
+    await site.live(0.2)
+    assert (await site.replicas(), site.questions) == (4, 0)
+
+
+async def test_a_malformed_answer_of_metrics_server_changes_nothing(site: Scaled) -> None:
+    await scale_by(site, "Resource", MEMORY, POD_METRICS, [{"metadata": {"name": "a"}}])
+    active = next(one for one in (await site.status())["conditions"] if one["type"] == "ScalingActive")
+    assert (await site.replicas(), active["reason"], site.questions) == (2, "FailedGetResourceMetric", 0)
