@@ -96,7 +96,7 @@ class NamespaceController(Controller):
         while True:
             page = await self.env.client.list(row.as_type, namespace=namespace, limit=_PAGE, token=token)
             for obj in page.items:
-                content.objects[row.resource] += 1
+                content.objects[row.qualified] += 1
                 content.finalizers.update(obj.metadata.finalizers)
                 await self._delete(row, obj)
             token = page.continue_token

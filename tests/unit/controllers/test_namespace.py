@@ -12,6 +12,7 @@ from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.controllers.namespace_decide import RemainingContent, report_content
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace, NamespaceStatus
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
+from tests.unit.api.extensions.test_conversion import definition, thing
 from tests.unit.controllers.test_on_real_api import Replica, replica
 
 
@@ -36,6 +37,17 @@ async def test_the_conditions_name_the_remaining_objects_and_their_finalizers() 
         await r.live(2)
         with pytest.raises(NotFoundError):
             await r.client.get(Namespace, "shop")
+
+
+async def test_the_conditions_name_a_custom_resource_without_its_version() -> None:
+    async with replica() as r:
+        await r.client.create(Namespace(metadata=ObjectMeta(name="shop")))
+        await r.cluster.apply(definition())
+        await r.kinds.refresh()
+        await r.cluster.apply(thing("a", {"namespace": "shop", "finalizers": ["example.com/x"]}, hostPort="h:1"))
+        await r.client.delete(Namespace, "shop")
+        await r.live(2)
+        assert (await problems(r))["NamespaceContentRemaining"] == "Objects remain: things.sea.example.com (1)"
 
 
 async def test_a_condition_reports_a_refused_deletion(monkeypatch: pytest.MonkeyPatch) -> None:
