@@ -13,7 +13,7 @@ would answer the other pod's probes.
 ``hosts`` selects the network on which the processes run:
 
 ==========  ==========================================================================================================
-loopback    all processes use 127.0.0.1
+loopback    all processes use 127.0.0.1, but node j has the address 127.17.N.j, which its pods can reach
 links       the same, but replicas reach each other, and agents reach the replicas, through a relay:
             replica i finds replica j at ``base+150+10i+j``, agent k replica j at ``base+250+10k+j``
 netns       each process has a network namespace (``hosts``), at 198.18.N.x, where N comes from the base; pods
@@ -399,5 +399,9 @@ def _host_for_pods(port_base: int, number: int) -> str:
 
 def _node(port_base: int, number: int, hosts: str, runtime: str) -> NodeSpec:
     first, host = port_base + 100 + 2 * number, _host(port_base, hosts, 20 + number)
-    own = _host_for_pods(port_base, number) if runtime == "cri" else host
+    own = host
+    if runtime == "cri":
+        own = _host_for_pods(port_base, number)
+    elif hosts != "netns":  # in a pod with its own network, 127.0.x.x is the pod itself
+        own = f"127.17.{_number(port_base)}.{number}"
     return NodeSpec(f"node-{number}", f"{own}:{first}", f"{host}:{first + 1}")

@@ -259,9 +259,9 @@ def test_a_cluster_that_is_down_leaves_the_network_to_who_has_it_now(tmp_path: P
     assert not two.hosts.present()
 
 
-@pytest.mark.parametrize(("runtime", "expected"), [("cri", True), ("process", False)])
-def test_an_agent_with_its_own_address_serves_its_metrics_there(tmp_path: Path, runtime: str, expected: bool) -> None:
+@pytest.mark.parametrize("runtime", ["cri", "process"])
+def test_an_agent_with_its_own_address_serves_its_metrics_there(tmp_path: Path, runtime: str) -> None:
     cluster = LocalCluster.create(
         tmp_path / ".quarterdeck", plan(replicas=1, nodes=1, port_base=21400, runtime=runtime)
     )
-    assert ("--metrics-on-node-address" in cluster.argv("node-1")) is expected
+    assert "--metrics-on-node-address" in cluster.argv("node-1")

@@ -119,3 +119,9 @@ def test_containers_can_reach_the_address_of_each_node() -> None:
     spec, _ = plan(replicas=1, nodes=1, port_base=7400, runtime="cri").with_node()
     assert [node.listen for node in spec.nodes] == ["241.25.128.1:7502", "241.25.128.2:7504"]
     assert [spec.dns_address(node) for node in spec.nodes] == ["241.25.128.1", "241.25.128.2"]
+
+
+def test_pods_with_their_own_network_can_reach_the_address_of_each_node() -> None:
+    """Regression: all nodes had 127.0.0.1, so metrics-server connected to itself instead of the agents."""
+    spec, _ = plan(replicas=1, nodes=1, port_base=7400).with_node()
+    assert [node.listen for node in spec.nodes] == ["127.17.25.1:7502", "127.17.25.2:7504"]
