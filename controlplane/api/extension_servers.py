@@ -9,9 +9,21 @@ from controlplane.api.encoding.unstructured import fields_of
 from controlplane.api.registry import BUILT_IN
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
-__all__ = ["API_SERVICES", "ExtensionServer", "availability_of", "extension_server_of"]
+__all__ = [
+    "API_SERVICES",
+    "AUTOMANAGED",
+    "SETTINGS",
+    "ExtensionServer",
+    "availability_of",
+    "extension_server_of",
+    "is_automanaged",
+]
 
 API_SERVICES: Final = next(kind for kind in BUILT_IN if kind.kind == "APIService")
+#: The label of APIServices that the control plane creates and deletes.
+AUTOMANAGED: Final = "kube-aggregator.kubernetes.io/automanaged"
+#: The namespace and name of the ConfigMap that tells extension servers how to authenticate their callers.
+SETTINGS: Final = ("kube-system", "extension-apiserver-authentication")
 #: The control plane needs these APIs itself, so no extension server can replace them.
 _BUILT_IN_VERSIONS: Final = frozenset(
     {*(kind.api_version for kind in BUILT_IN), "authentication.k8s.io/v1", "authorization.k8s.io/v1"}
@@ -75,6 +87,11 @@ def extension_server_of(api_service: Unstructured) -> ExtensionServer | None:
         )
     except (AttributeError, KeyError, TypeError, ValueError):
         return None
+
+
+def is_automanaged(api_service: Unstructured) -> bool:
+    """Whether the control plane owns an APIService. It stops owning one when a user adds a Service."""
+    return AUTOMANAGED in api_service.metadata.labels and extension_server_of(api_service) is None
 
 
 def availability_of(api_service: Unstructured) -> dict[str, Any]:

@@ -11,7 +11,15 @@ from controlplane.api.destinations import ready_endpoints
 from controlplane.api.encoding.jsonpb import time_text
 from controlplane.api.encoding.unstructured import fields_of, set_fields
 from controlplane.api.errors import ApiError
-from controlplane.api.extension_servers import API_SERVICES, ExtensionServer, availability_of, extension_server_of
+from controlplane.api.extension_servers import (
+    API_SERVICES,
+    AUTOMANAGED,
+    SETTINGS,
+    ExtensionServer,
+    availability_of,
+    extension_server_of,
+    is_automanaged,
+)
 from controlplane.api.registry import BUILT_IN
 from controlplane.client.interface import AlreadyExistsError, NotFoundError
 from controlplane.client.kinds import DEFINITIONS, KindInfo
@@ -34,13 +42,9 @@ _RESTORE_S: Final = 30.0
 _PASSED: Final = "Passed"
 _LOCAL: Final = "Local"
 _NO_ANSWER: Final = "FailedDiscoveryCheck"
-#: The label of APIServices that the control plane creates and deletes.
-_AUTOMANAGED: Final = "kube-aggregator.kubernetes.io/automanaged"
 _BUILT_IN_GROUPS: Final = frozenset(
     {*(kind.group for kind in BUILT_IN), "authentication.k8s.io", "authorization.k8s.io"}
 )
-_CONFIG_MAP: Final = "extension-apiserver-authentication"
-_NAMESPACE: Final = "kube-system"
 
 
 class ApiServiceAvailability(Controller):
@@ -179,7 +183,7 @@ class LocalApiServices(Controller):
         for stored in self._api_services.list():
             meta = stored.metadata
             is_unused = wanted.pop(meta.name, None) is None
-            if is_unused and _AUTOMANAGED in meta.labels and extension_server_of(stored) is None:
+            if is_unused and is_automanaged(stored):
                 await self.env.client.delete(API_SERVICE, meta.name, uid=meta.uid)
         # Create them concurrently, because each write waits for the disk.
         for outcome in await asyncio.gather(*map(self.env.client.create, wanted.values()), return_exceptions=True):
@@ -193,7 +197,7 @@ def _local_api_service(api_version: str) -> Unstructured:
     is_built_in = group in _BUILT_IN_GROUPS
     made = Unstructured(api_version=API_SERVICES.api_version, kind=API_SERVICES.kind)
     made.metadata.name = f"{version}.{group}"
-    made.metadata.labels[_AUTOMANAGED] = "onstart" if is_built_in else "true"
+    made.metadata.labels[AUTOMANAGED] = "onstart" if is_built_in else "true"
     of_group, of_version = (17_000 if group else 18_000, 15) if is_built_in else (1_000, 100)
     spec = {"version": version, "groupPriorityMinimum": of_group, "versionPriority": of_version}
     set_fields(made, {"spec": {"group": group, **spec} if group else spec})
@@ -234,9 +238,9 @@ class ExtensionAuthentication(Controller):
         wanted = ConfigMap(data=await self._front_proxy())
         if authorities:
             wanted.data["client-ca-file"] = authorities
-        wanted.metadata.name, wanted.metadata.namespace = _CONFIG_MAP, _NAMESPACE
+        wanted.metadata.namespace, wanted.metadata.name = namespace, name = SETTINGS
         try:  # poll, because a cache would hold all ConfigMaps of the cluster in the replica
-            stored = await self.env.client.get(ConfigMap, _CONFIG_MAP, namespace=_NAMESPACE)
+            stored = await self.env.client.get(ConfigMap, name, namespace=namespace)
         except NotFoundError:
             await self.env.client.create(wanted)
             return _CHECK_S

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from controlplane.api.encoding.unstructured import fields_of, set_fields
 from controlplane.api.errors import ApiError
+from controlplane.api.extension_servers import SETTINGS, is_automanaged
 from controlplane.api.kinds import BUILT_IN
 from controlplane.api.patches.codec import fields_from_dict
 from controlplane.api.registry import KINDS, Kind
@@ -196,7 +197,14 @@ def _id_of(kind: Kind, key: bytes) -> ObjectId:
 def is_derived(obj: Any) -> bool:
     """Whether a controller or an agent creates the object again by itself."""
     owned = any(reference.controller for reference in obj.metadata.ownerReferences)
-    return owned or _kind_name(obj) in _DERIVED_KINDS or _is_made_endpoints(obj)
+    return owned or _kind_name(obj) in _DERIVED_KINDS or _is_made_endpoints(obj) or _is_of_aggregator(obj)
+
+
+def _is_of_aggregator(obj: Any) -> bool:
+    """Whether the object is a local APIService, or the ConfigMap with the authorities that extension servers trust."""
+    if _kind_name(obj) == "APIService":
+        return is_automanaged(obj)
+    return _kind_name(obj) == "ConfigMap" and (obj.metadata.namespace, obj.metadata.name) == SETTINGS
 
 
 def _is_made_endpoints(obj: Any) -> bool:

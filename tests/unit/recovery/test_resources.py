@@ -30,6 +30,7 @@ from controlplane.recovery.resources import (
     contents_of,
     differences,
     is_derived,
+    object_of,
     put_back,
     without_server_fields,
 )
@@ -177,6 +178,21 @@ def test_what_controllers_and_agents_make_again_is_derived() -> None:
     assert [is_derived(obj) for obj in (pod("p", owned=True), Node(), Event(), pod("p", owned=False), team())] == [
         True, True, True, False, False,
     ]  # fmt: skip
+
+
+def test_local_api_services_and_the_settings_of_extension_servers_are_derived() -> None:
+    """Regression: after an import, extension servers trusted the authorities of the exported cluster for a while."""
+    api_service = {"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService"}
+    managed = {"name": "v1.a.org", "labels": {"kube-aggregator.kubernetes.io/automanaged": "true"}}
+    settings = {"name": "extension-apiserver-authentication", "namespace": "kube-system"}
+    server = {"service": {"namespace": "a", "name": "a"}, "version": "v1", "groupPriorityMinimum": 1}
+    manifests = [
+        {**api_service, "metadata": managed},
+        {"apiVersion": "v1", "kind": "ConfigMap", "metadata": settings},
+        {**api_service, "metadata": managed, "spec": {**server, "versionPriority": 1}},
+        {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {**settings, "namespace": "team"}},
+    ]
+    assert [is_derived(object_of(one)[1]) for one in manifests] == [True, True, False, False]
 
 
 def test_an_export_is_read_back_as_it_was(tmp_path: Path) -> None:
