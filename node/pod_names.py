@@ -243,10 +243,10 @@ class PodNames:
 
     def _reached(self, pod: Pod) -> str:
         """Return the address of the node's DNS server if the pod can connect to it. A pod with its own network cannot
-        use the host's loopback addresses in a container runtime."""
+        use the host's loopback addresses if it runs in a container runtime."""
         agent = self._agent()
-        if not self._on_usual_port() and not self._layout.pod_network(pod.metadata.uid).exists():
-            return ""  # only the networks of pods lead to the moved port
+        if not self._on_usual_port() and not self._reaches_moved_port(pod.metadata.uid, agent):
+            return ""
         if not self._own_network or pod.spec.hostNetwork or not agent.startswith("127."):
             return agent
         if not self._warned:
@@ -257,6 +257,15 @@ class PodNames:
                 agent,
             )
         return ""
+
+    def _reaches_moved_port(self, uid: str, agent: str) -> bool:
+        """Return whether a pod can use a DNS server whose port is moved. The pod needs its own network for that.
+
+        A pod that has started without this server never gets it, because the networks of earlier releases do not move
+        ports.
+        """
+        written = _read(self._layout.etc(uid) / _FOR_IMAGES)
+        return self._layout.pod_network(uid).exists() and (not written or agent in written.split())
 
     def _on_usual_port(self) -> str:
         """Return the address of the node's DNS server if it has port 53 on the host, and otherwise an empty text."""

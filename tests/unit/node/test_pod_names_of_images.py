@@ -95,9 +95,11 @@ def test_only_a_pod_with_its_own_network_asks_a_dns_server_on_a_moved_port(
     monkeypatch.setattr("controlplane.base.low_ports.first_allowed", lambda: 1024)
     shared = files(layout, etc, pod, "127.40.1.1", own_network=False)
     assert (shared["/etc/resolv.conf"].split()[1], "cart" in shared["/etc/hosts"]) == ("192.0.2.1", True)
+    (layout.etc("uid-a") / "resolv.conf.image").unlink()  # as for a new pod
     layout.pod_network("uid-a").touch()
     own = files(layout, etc, pod, "127.40.1.1", own_network=False)
     assert (own["/etc/resolv.conf"].split()[1], "cart" in own["/etc/hosts"]) == ("127.40.1.1", False)
+    assert files(layout, etc, pod, "127.40.1.1", own_network=False) == own
 
 
 def test_a_container_of_each_kind_has_its_own_resolvers_in_one_pod(
@@ -109,3 +111,14 @@ def test_a_container_of_each_kind_has_its_own_resolvers_in_one_pod(
     found = [names.make(pod, "127.128.0.2", [], has_image=has_image) for has_image in (False, True)]
     mounts = [next(mount for mount in made if mount.path.endswith("resolv.conf")) for made in found]
     assert [one.source.read_text().count("nameserver") for one in mounts] == [2, 1]
+
+
+def test_a_pod_of_an_agent_without_moved_ports_keeps_resolving_services(
+    layout: Layout, etc: Path, pod: Pod, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: after an upgrade, such pods lost the Services in /etc/hosts, but could not reach the DNS server."""
+    monkeypatch.setattr("controlplane.base.low_ports.first_allowed", lambda: 1024)
+    layout.pod_network("uid-a").touch()
+    before = files(layout, etc, pod, "", own_network=False)
+    assert "cart" in before["/etc/hosts"]
+    assert files(layout, etc, pod, "127.40.1.1", own_network=False) == before
