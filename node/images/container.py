@@ -25,10 +25,11 @@ _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _ID_MAX: Final = (1 << 32) - 2
 _DIGITS_MAX: Final = 10
 _FILE_BYTES_MAX: Final = 1 << 20
-#: Entry points are short. The limit keeps the search in them quick.
+#: Limits that keep the search quick: the size of an entry point, and the number of directories in ``PATH``.
 _SCRIPT_BYTES_MAX: Final = 64 << 10
+_PLACES_MAX: Final = 64
 _ASKS_FOR_USER: Final = re.compile(r"\bid -u\b|\$\{?E?UID\b|\bwhoami\b")
-#: A command that switches users. The group is the user, which may also be a variable.
+#: A command that switches users. The pattern captures the user's name, number or variable.
 _SWITCH: Final = re.compile(
     r"""(?:\b(?:gosu|su-exec|setuidgid|runuser -u) +|--(?:reuid|userspec)[= ])["']?([\w$][-\w{}]*)"""
 )
@@ -79,7 +80,7 @@ def switched_user(config: ContainerConfig, image: Image) -> str | None:
     image. ``config`` is a result of :func:`of_image`.
     """
     program = config.argv[0]
-    places = [""] if "/" in program else config.env["PATH"].split(":")
+    places = [""] if "/" in program else config.env["PATH"].split(":", _PLACES_MAX)[:_PLACES_MAX]
     paths = (os.path.join(config.working_dir, place, program) for place in places)
     script = next(filter(None, (_read(image.root, path, _SCRIPT_BYTES_MAX) for path in paths)), "")
     code = "\n".join(line for line in script.splitlines() if not line.lstrip().startswith("#"))

@@ -11,6 +11,7 @@ import pytest
 from controlplane.base import subordinate_ids
 from controlplane.base.subordinate_ids import SubordinateIds
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodSecurityContext, PodSpec
+from node.images.container import switched_user
 from node.images.store import Image
 from node.runtime.base import ContainerConfig
 from node.runtime.image_users import plan_container
@@ -110,3 +111,15 @@ def test_a_warning_gives_advice_if_the_user_of_the_entry_point_cannot_be_used(wi
     assert without_ids.plan(IF_ROOT.format('exec gosu redis "$0"'), runAsUser=0)[1] == (0, 0)
     problem = "Warning SingleUser Container main cannot switch users (install uidmap). If it does not start,"
     assert without_ids.events == [f"{problem} set securityContext.runAsUser", f"{problem} remove runAsUser: 0"]
+
+
+def test_the_search_for_the_entry_point_has_a_limit(without_ids: Agent) -> None:
+    """The search runs in the agent's event loop, and an image can have millions of directories in its PATH."""
+    root = without_ids.folder / "root"
+    (root / "bin/start").write_text(IF_ROOT.format('exec gosu redis "$0"'))
+
+    def user_after(directories: int) -> str | None:
+        config = ContainerConfig("main", 0, "a:1", ("start",), {"PATH": "/none:" * directories + "/bin"}, "/")
+        return switched_user(config, Image("sha256:1", root, {}))
+
+    assert (user_after(10), user_after(1_000)) == ("redis", None)
