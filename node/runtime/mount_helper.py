@@ -51,13 +51,13 @@ _CONTAINER = "QD_CONTAINER_ID"
 _PRIVATE_BYTES = "16m"
 #: SIGPIPE and SIGXFSZ. Python ignores these signals, and the program would inherit this.
 _IGNORED = (13, 25)
-#: The ID of each architecture in seccomp filters, and the numbers of its calls that change users, groups or owners.
+#: For each architecture: its ID in seccomp filters, and its system calls that change users, groups or owners.
 _SWITCHING_CALLS = {
     "x86_64": (0xC000003E, (92, 93, 94, 260, 105, 106, 113, 114, 116, 117, 119)),
     "aarch64": (0xC00000B7, (54, 55, 143, 144, 145, 146, 147, 149, 159)),
 }
 _SET_SECCOMP, _FILTER = 22, 2
-#: Instructions of a seccomp filter, and its results. The first result skips the call, which then returns 0.
+#: The instructions and results of a seccomp filter. With ``_SUCCEED``, the kernel skips a call and returns 0.
 _LOAD, _IF_EQUAL, _RETURN, _SUCCEED, _ALLOW = 0x20, 0x15, 0x06, 0x00050000, 0x7FFF0000
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -250,7 +250,7 @@ class _ImageRoot(_Root):
 
     def _make_devices(self, place: str) -> None:
         """Replace the host's /dev with a directory that has only the devices which every program may use."""
-        # The source's name shows the container of processes whose environment the agent may not read.
+        # The agent cannot read the environment of other users' processes, so it finds them by the name of this mount.
         name = f"{_CONTAINER}={os.environ.get(_CONTAINER, '')}"
         _mount(name, place, "tmpfs", _NOSUID | _NODEV, f"mode=755,size={_DEVICES_BYTES}")
         for name in (*_DEVICES, "ptmx", "pts"):
@@ -325,7 +325,8 @@ def _own_namespace(*, user: bool, hostname: str, ids: list[int]) -> None:
 
 
 def _join_network(path: str) -> None:
-    """Join a network namespace, and before that the user namespace to which it belongs."""
+    """Join the network namespace of a pod, and before that the user namespace to which it belongs. If the pod has an
+    IPC namespace for its sysctls, join that too."""
     network = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     if os.fstat(network).st_ino != os.stat("/proc/self/ns/net").st_ino:
         owner = fcntl.ioctl(network, _GET_USERNS)
@@ -333,6 +334,10 @@ def _join_network(path: str) -> None:
             _check(_libc.setns(owner, 0), "setns")
         os.close(owner)
         _check(_libc.setns(network, 0), "setns")
+        ipc = os.open(f"{os.path.dirname(path)}/ipc", os.O_RDONLY | os.O_CLOEXEC)
+        if os.fstat(ipc).st_ino != os.stat("/proc/self/ns/ipc").st_ino:
+            _check(_libc.setns(ipc, 0), "setns")
+        os.close(ipc)
     os.close(network)
 
 

@@ -24,6 +24,9 @@ ports refuse connections, as probes and Services expect.
 The variable ``QD_LOW_PORTS`` has the lowest port that the agent may open, and the number that is added to lower ports
 on the host. See ``controlplane.base.low_ports``.
 
+The variable ``QD_SYSCTLS`` has the pod's sysctls as a JSON object. If one of them configures IPC, the thread in the
+network namespace also gets an IPC namespace, which the containers join.
+
 The agent ends this process. If the agent has ended, this process ends after the last program in the namespace.
 """
 
@@ -34,7 +37,9 @@ import contextlib
 import ctypes
 import errno
 import fcntl
+import json
 import os
+import re
 import resource
 import signal
 import socket
@@ -46,7 +51,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-_NEWNET, _NEWUSER = 0x40000000, 0x10000000
+_NEWIPC, _NEWNET, _NEWUSER = 0x08000000, 0x40000000, 0x10000000
 #: The ioctl that opens the user namespace to which a namespace belongs.
 _GET_USERNS = 0xB701
 _TUNSETIFF, _TUN, _NO_PACKET_INFO = 0x400454CA, 0x0001, 0x1000
@@ -80,6 +85,8 @@ _CHECK_ADDRESS, _CHECK_S = "127.255.255.254", 10.0
 #: The kernel gives these ports to client sockets, so datagram sockets on them are no servers.
 _EPHEMERAL = range(32768, 61000)
 _FIRST_ALLOWED, _OFFSET = map(int, os.environ.get("QD_LOW_PORTS", "0 0").split())
+#: The sysctls that belong to a network namespace or to an IPC namespace. All others would change the whole machine.
+_OF_NAMESPACES = re.compile(r"(net|fs/mqueue)(/[-\w]+)+|kernel/(shm\w+|msg\w+|sem)")
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _Address = tuple[str, int]
@@ -168,6 +175,28 @@ def own_user_namespace() -> None:
     _check(_libc.unshare(_NEWUSER), "unshare")
     for name, text in (("setgroups", "deny"), ("uid_map", f"0 {uid} 1"), ("gid_map", f"0 {gid} 1")):
         Path("/proc/self", name).write_text(text)
+
+
+def sysctl_path(name: str) -> str:
+    """Return the file of a sysctl. Empty if a pod may not set this sysctl."""
+    path = name.replace(".", "/")
+    return f"/proc/sys/{path}" if _OF_NAMESPACES.fullmatch(path) else ""
+
+
+def _set_sysctls(sysctls: dict[str, str]) -> list[str]:
+    """Set a pod's sysctls, and return the problems. The calling thread must be in the pod's network namespace."""
+    if any(sysctl_path(name) and not name.startswith("net") for name in sysctls):
+        _check(_libc.unshare(_NEWIPC), "unshare")
+    problems = []
+    for name, value in sysctls.items():
+        if not (path := sysctl_path(name)):
+            problems.append(f"{name}: it applies to the whole machine")
+            continue
+        try:
+            Path(path).write_text(value)
+        except OSError as error:
+            problems.append(f"{name}: {error.strerror}")
+    return problems
 
 
 def _join(network: int, *, user: bool) -> None:
@@ -644,6 +673,8 @@ class _Network:
         if os.path.samefile("/proc/self/ns/net", f"/proc/self/task/{self.thread_id}/ns/net"):
             raise OSError(errno.EINVAL, "the pod has the host's network, which must not be changed")
         self.device = self._thread.submit(_make_device, address).result()
+        sysctls = {} if joined else json.loads(os.environ.get("QD_SYSCTLS", "{}"))
+        self.sysctl_problems = self._thread.submit(_set_sysctls, sysctls).result()
         self._sockets = self._thread.submit(socket.socket, socket.AF_NETLINK, socket.SOCK_RAW, _SOCK_DIAG).result()
 
     def _enter(self, joined: int) -> None:
@@ -710,6 +741,8 @@ async def _serve(network: _Network, status: int) -> None:
     await _check_route(network)
     network.ports()  # if the kernel cannot list ports, fail before the network is reported as ready
     say(str(network.thread_id))
+    if network.sysctl_problems:
+        say(f"ignored sysctls: {'; '.join(network.sysctl_problems)}")
     pause, idle_at, seen_at = _LOOK_S, loop.time(), loop.time()
     while True:
         changed = to_pod.follow(network.ports())

@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import errno
+import json
 import logging
 import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
@@ -97,7 +98,10 @@ class PodNetworks:
         self._networks: dict[str, _Network] = {}
         #: The address and kind of each network that this agent was asked to create.
         self._wanted: dict[str, tuple[str, str]] = {}
+        self._sysctls: dict[str, Mapping[str, str]] = {}
         self._tells: dict[str, Tell] = {}
+        #: The last problem of each network that had no container yet.
+        self._untold: dict[str, str] = {}
         self._locks: dict[str, asyncio.Lock] = {}
         self._repairs: set[asyncio.Task[None]] = set()
         self._closed = False
@@ -162,16 +166,21 @@ class PodNetworks:
         if network is None:
             return ""
         self._tells[uid] = tell
+        if uid in self._untold:
+            tell("Warning", "NetworkProblem", self._untold.pop(uid))
         return f"/proc/{network.identity.pid}/task/{network.thread_id}/ns/net"
 
-    async def make(self, uid: str, address: str, kind: str) -> None:
-        """Create the network of a pod, unless the pod already has a working network.
+    async def make(self, uid: str, address: str, kind: str, sysctls: Mapping[str, str] | None = None) -> None:
+        """Create the network of a pod, unless the pod already has a working network. ``sysctls`` also apply to the
+        pod's later networks.
 
         Raises:
             ContainerRuntimeError: the network cannot be created now.
         """
         async with self._locks.setdefault(uid, asyncio.Lock()):
             self._wanted[uid] = address, kind
+            if sysctls:
+                self._sysctls[uid] = sysctls
             network, program = self._networks.get(uid), self._find_program(uid)
             if network is not None:
                 if network.watched is not None or program:
@@ -204,7 +213,7 @@ class PodNetworks:
             network = self._networks.pop(uid, None)
             if network is not None:
                 await self._end(network)
-        for facts in (self._tells, self._wanted, self._locks):
+        for facts in (self._tells, self._untold, self._wanted, self._sysctls, self._locks):
             facts.pop(uid, None)
 
     async def close(self) -> None:
@@ -243,6 +252,7 @@ class PodNetworks:
             argv = [*as_root, sys.executable, "-IS", str(_HELPER), *arguments]
             moved = f"{low_ports.first_allowed()} {low_ports.OFFSET}"
             env = {procs.MARKER: f"network of {uid}", "QD_LOW_PORTS": moved, **python_environment()}
+            env["QD_SYSCTLS"] = json.dumps(self._sysctls.get(uid, {}))
             try:
                 pid = procs.spawn(argv, env=env, cwd="/", stdout=subprocess.DEVNULL, keep=(theirs, *joined))
             except OSError:
@@ -295,6 +305,8 @@ class PodNetworks:
         log.warning("event=pod-network pod=%s why=%r", uid, text)
         if uid in self._tells:
             self._tells[uid]("Warning", "NetworkProblem", text)
+        elif uid in self._wanted:
+            self._untold[uid] = text
 
     def _forget(self, network: _Network) -> None:
         """Stop watching a helper."""

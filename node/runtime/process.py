@@ -246,7 +246,8 @@ class ProcessRuntime:
             return  # an older agent has started the pod's containers in the host's network
         namespaces = await self._found_namespaces()
         if namespaces is not None and not await self._networks.check(namespaces.kind):
-            await self._networks.make(config.uid, config.ip, namespaces.kind)
+            sysctls = {one.name: one.value for one in config.pod.spec.securityContext.sysctls}
+            await self._networks.make(config.uid, config.ip, namespaces.kind, sysctls)
 
     async def remove_pod_sandbox(self, uid: str) -> None:
         alive = [run.record.name for run in self._runs.values() if run.record.pod_uid == uid and not run.ended.is_set()]

@@ -18,7 +18,7 @@ import pytest
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
-from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodSpec
+from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodSpec, Sysctl
 from node.images.store import ImageStore
 from node.layout import Layout, read_json
 from node.runtime import network_helper, pod_networks, procs
@@ -52,6 +52,8 @@ class Host:
         self.runtime = self.an_agent()
         #: Events of the pods.
         self.events: list[tuple[str, str, str]] = []
+        #: The sysctls of new pods.
+        self.sysctls: dict[str, str] = {}
         self._attempt = 0
 
     def an_agent(self) -> ProcessRuntime:
@@ -71,6 +73,7 @@ class Host:
         self._attempt += 1
         container = Container(name="main", image="own:1", command=["sh", "-c", script.format(port=self.port), ip])
         pod = Pod(spec=PodSpec(containers=[container], hostNetwork=host_network))
+        pod.spec.securityContext.sysctls.extend(Sysctl(name=name, value=value) for name, value in self.sysctls.items())
         await self.runtime.run_pod_sandbox(SandboxConfig(ip, "default", ip, ip, ip, pod=pod))
         config = ContainerConfig(
             "main",
@@ -495,3 +498,21 @@ async def test_a_connection_lasts_until_a_slow_reader_has_read_everything() -> N
             size -= len(data)
         await relay
     assert size == 0
+
+
+async def test_the_containers_and_commands_of_a_pod_share_its_sysctls(host: Host) -> None:
+    host.sysctls = {"net.ipv4.tcp_fin_timeout": "17", "kernel/shmmni": "1234", "net.ipv4.missing": "1"}
+    script = "cat /proc/sys/net/ipv4/tcp_fin_timeout; busybox readlink /proc/self/ns/ipc"
+    info = await host.run(FIRST, "sleep 300")
+    own_ipc = os.readlink(f"/proc/{info.pid}/ns/ipc")
+    assert own_ipc != os.readlink("/proc/self/ns/ipc")
+    done = await host.runtime.exec_sync(info.id, ["sh", "-c", script], 60)
+    assert done.output == await host.prints(FIRST, script) == f"17\n{own_ipc}\n"
+    await eventually(lambda: any("net.ipv4.missing: No such file" in message for *_, message in host.events))
+    if host.kind == "mount":  # in a user namespace, older kernels refuse this sysctl
+        assert await host.prints(FIRST, "cat /proc/sys/kernel/shmmni") == "1234\n"
+
+
+@pytest.mark.parametrize("name", ["vm.swappiness", "kernel.hostname", "net./../kernel/hostname", "net", "kernel.shm/x"])
+def test_sysctls_of_the_whole_machine_do_not_belong_to_a_pod(name: str) -> None:
+    assert network_helper.sysctl_path(name) == ""
