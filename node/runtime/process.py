@@ -512,7 +512,8 @@ class ProcessRuntime:
         run = self._run(container_id)
         if not run.record.pid and not run.ended.is_set():
             self._set_ended(run, UNKNOWN_EXIT_CODE, 0, "Error", "stopped before it was started")
-        if grace_s > 0 and self._signal(run, signal.Signals[run.record.stop_signal]):
+        stop_signal = signal.Signals.__members__.get(run.record.stop_signal, signal.SIGTERM)
+        if grace_s > 0 and self._signal(run, stop_signal):
             await wait_event(run.ended, self._clock, grace_s)
         while self._signal(run, signal.SIGKILL) and not await wait_event(run.ended, self._clock, _KILL_WAIT_S):
             log.warning("does not die pod=%s container=%s pid=%d", run.record.pod_uid, run.record.name, run.record.pid)
@@ -749,7 +750,8 @@ class ProcessRuntime:
         lines = record.falls_back_to_logs and exit_code != 0
         message = await why_ended(self._last_words(record), Path(record.log_path), lines=lines)
         if signum and not message:
-            message = f"killed by {signal.Signals(signum).name}"
+            name = next((one.name for one in signal.Signals if one == signum), f"signal {signum}")
+            message = f"killed by {name}"
         self._set_ended(run, exit_code, signum, "Completed" if exit_code == 0 else "Error", message)
 
     async def _helper_ended(self, pid: int, *, ours: bool) -> None:

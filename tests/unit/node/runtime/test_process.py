@@ -357,3 +357,17 @@ async def test_a_pods_room_is_removed_only_when_nothing_runs_in_it(
     await process_runtime.remove_pod_sandbox(UID)
     assert not layout.pod(UID).exists()
     assert process_runtime.list_containers() == []
+
+
+async def test_a_container_can_end_by_a_signal_without_a_name(process_runtime: ProcessRuntime) -> None:
+    """Regression: such a container was reported as running forever, and its pod could not be deleted."""
+    number = signal.SIGRTMIN + 3
+    info = await run(process_runtime, "sh", "-c", f"kill -{number} $$")
+    await eventually(lambda: process_runtime.status(info.id).state is ContainerState.EXITED)
+    assert process_runtime.status(info.id).message == f"killed by signal {number}"
+
+
+async def test_an_unknown_stop_signal_is_replaced_by_sigterm(process_runtime: ProcessRuntime) -> None:
+    info = await run(process_runtime, "sleep", "300", stop_signal="SIGRTMIN+3")
+    await process_runtime.stop_container(info.id, 60)
+    assert process_runtime.status(info.id).signal == signal.SIGTERM
