@@ -292,8 +292,10 @@ class NodePods:
         self.workers[uid].confirm()
 
     def _why_no_room(self, pod: Pod) -> tuple[str, str]:
-        """Return the reason and the message with which a new pod is rejected. They are empty if the pod fits. If the
-        pod's author has chosen the node, no scheduler has checked this."""
+        """Return the reason and the message with which a new pod is rejected. They are empty if the pod fits.
+
+        The node checks resources only if the pod's author has chosen the node. A scheduler has checked all other pods.
+        """
         running = [one.pod for one in self.workers.values() if one.phase not in _OVER and not one.observed.stopping]
         if port := taken_port(pod, running):
             return "NodePorts", f"Predicate NodePorts failed: host port {port} is used by another pod of the node"
@@ -327,8 +329,11 @@ class NodePods:
         self._keep(worker)
 
     def _keep(self, worker: PodWorker, *, with_status: bool = False) -> None:
-        """Save the object of a pod with its allocated size. The next agent needs the current status, too, if it must
-        finish a resize, or if it must not run the pod again because the node has ended it."""
+        """Save the object of a pod with its allocated size.
+
+        With ``with_status``, also save the current status, so that the next agent can finish a resize. The status is
+        always saved if the node has ended the pod, so that no agent runs the pod again.
+        """
         pod, status = worker.pod, worker.status()
         if with_status or (status.phase == "Failed" and status.reason and not is_static(pod)):
             pod = Pod(metadata=pod.metadata, spec=pod.spec, status=status)

@@ -20,7 +20,7 @@ from controlplane.pb.k8s.resource_pb2 import Quantity
 __all__ = ["ContainerSize", "Shortage", "find_shortage", "has_same_size", "with_size_of"]
 
 _RESIZABLE: Final = ("cpu", "memory")
-#: Billionths in the unit of each resource: thousandths of a processor, and bytes.
+#: ``amounts`` counts in billionths. These divisors convert CPU to thousandths of a processor, and memory to bytes.
 _UNITS: Final = {"cpu": 10**6, "memory": 10**9}
 
 
@@ -100,12 +100,12 @@ def find_shortage(
 
 
 def has_same_size(pod: Pod, other: Pod) -> bool:
-    """Return whether two states of a pod have the same resources."""
+    """Return whether two versions of a pod have the same resources."""
     return _sizes(pod) == _sizes(other)
 
 
 def with_size_of(pod: Pod, sized: Pod) -> Pod:
-    """Return a pod with the resources of ``sized``, which is another state of the same pod."""
+    """Return a pod with the resources of ``sized``, which is another version of the same pod."""
     if has_same_size(pod, sized):
         return pod
     changed = Pod()

@@ -13,11 +13,11 @@ from typing import Final
 
 __all__ = ["OFFSET", "first_allowed", "on_host"]
 
-#: The moved ports are above those that the kernel gives to clients.
+#: The number that is added to a moved port. The result is above the ports that the kernel gives to clients.
 OFFSET: Final = 61_000
 _LOW_PORTS: Final = 1_024
 _CAP_NET_BIND_SERVICE: Final = 1 << 10
-#: Loopback addresses outside of 127.0.0.0/16, which belongs to the host's own programs.
+#: The loopback addresses of pods and Services. 127.0.0.0/16 is left out, because the host's own programs use it.
 _OF_CLUSTER: Final = re.compile(r"127\.[1-9]\d*\.\d+\.\d+")
 
 

@@ -44,7 +44,7 @@ _PAUSE_S: Final = 1.0
 _WRITE_BYTES: Final = 1 << 20
 _LAYERS_MAX: Final = 500
 _CONFIG_BYTES_MAX: Final = 4 << 20
-#: Refusals that a login may change. Registries hide private images, and allow fewer pulls without a login.
+#: The HTTP statuses after which a login may help. Without one, registries hide private images and allow fewer pulls.
 _LOGIN_MAY_HELP: Final = (401, 403, 404, 429)
 
 P = ParamSpec("P")

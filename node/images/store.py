@@ -64,6 +64,7 @@ _ADVICE: Final = "Save the image there with `docker save`, or use `image: host` 
 #: Downloads and unpacking have their own threads, so that they do not delay other work of the agent.
 _THREADS: Final = 8
 
+#: The name of the file :attr:`Image.owners`.
 _OWNERS: Final = "owners"
 
 _Stamp = tuple[int, int, int]

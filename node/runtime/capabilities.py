@@ -1,7 +1,7 @@
 """Computes the Linux capabilities of a process that runs an image. The module has no side effects.
 
-A container that says nothing about privileges keeps all capabilities of its agent or its user namespace, because such
-programs have always had them.
+A container that sets neither ``privileged`` nor ``capabilities`` keeps all capabilities of its agent or of its user
+namespace, because existing pods may rely on them.
 """
 
 from __future__ import annotations

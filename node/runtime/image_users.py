@@ -47,7 +47,7 @@ def plan_container(
         if not (why := _why_single_user(config, image, user, earlier)):
             kind = "subordinate"
         elif user.uid == 0:
-            completed, user = _past_the_switch(config, image, completed, user, why)
+            completed, user = _start_as_switched_user(config, image, completed, user, why)
     if kind != "user" and (user.uid, user.gid, *user.further) != (0, 0):
         completed = dataclasses.replace(completed, run_as=(user.uid, user.gid, *user.further))
     context = config.container.securityContext
@@ -67,9 +67,9 @@ def plan_container(
 def _why_single_user(config: ContainerConfig, image: Image, user: ImageUser, earlier: Mapping[str, str]) -> str:
     """Return the reason why a container gets no subordinate IDs. Empty if it gets them.
 
-    A single user is better for containers that do not start as root: they own all files in their volumes, as if the
-    agent could apply ``fsGroup``. But init containers and earlier runs may have set owners in the volumes, so later
-    containers get the same kind of users.
+    A single user suits containers that do not start as root, because that user owns all files in the volumes. This
+    replaces ``fsGroup``, which the agent cannot apply. But init containers and earlier runs may have set owners in the
+    volumes, so a container gets the same kind of namespaces as they had.
     """
     pod = config.pod
     if why := subordinate_ids.find().why_none:
@@ -89,7 +89,7 @@ def _why_single_user(config: ContainerConfig, image: Image, user: ImageUser, ear
     return "it does not start as root" if user.uid else ""
 
 
-def _past_the_switch(
+def _start_as_switched_user(
     config: ContainerConfig, image: Image, completed: ContainerConfig, root: ImageUser, why: str
 ) -> tuple[ContainerConfig, ImageUser]:
     """Return the configuration and the user with which a container starts instead of root. Add an event if the entry

@@ -51,7 +51,7 @@ _CONTAINER = "QD_CONTAINER_ID"
 _PRIVATE_BYTES = "16m"
 #: SIGPIPE and SIGXFSZ. Python ignores these signals, and the program would inherit this.
 _IGNORED = (13, 25)
-#: For each architecture: its ID in seccomp filters, and its system calls that change users, groups or owners.
+#: Maps an architecture to its ID in seccomp filters, and to its system calls that change users, groups or owners.
 _SWITCHING_CALLS = {
     "x86_64": (0xC000003E, (92, 93, 94, 260, 105, 106, 113, 114, 116, 117, 119)),
     "aarch64": (0xC00000B7, (54, 55, 143, 144, 145, 146, 147, 149, 159)),

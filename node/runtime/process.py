@@ -314,7 +314,7 @@ class ProcessRuntime:
         return dataclasses.replace(config, mounts=[*config.mounts, mount])
 
     async def _with_image_volumes(self, uid: str, config: ContainerConfig) -> tuple[ContainerConfig, list[str]]:
-        """Return the configuration with the unpacked images as the sources of image volumes, and their digests."""
+        """Unpack the images of image volumes. Return a configuration that mounts them, and their digests."""
         mounts, digests = list(config.mounts), []
         for index, mount in enumerate(config.mounts):
             if mount.image is None:

@@ -164,6 +164,8 @@ def _why_ignored(path: str) -> str:
         return "acted on only in containers with an image, not with `image: host`"
     if name == "medium":
         return "acted on only by nodes whose agent runs as root"
+    if name == "sysctls":
+        return "acted on only in pods that have their own network, not with `image: host`"
     if name in NEEDS_IMAGES:
         return "acted on only by nodes that run containers of images (--runtime cri)"
     return "kept, but not acted on by this control plane"
