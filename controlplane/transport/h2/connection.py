@@ -624,10 +624,13 @@ class Connection(StreamConnection):
                 for stream in list(self.streams.values()):
                     if stream.send_window + more > WINDOW_MAX:
                         raise H2Error(ErrorCode.FLOW_CONTROL_ERROR, "window overflow by SETTINGS")
-                    stream.widen(more)
+                    stream.send_window += more
             elif key == Setting.MAX_FRAME_SIZE:
                 self.peer_frame_bytes_max = min(value, _PUMP_BYTES)
+        # gRPC's clients accept data for a larger window only after this acknowledgement.
         self._control(frames.frame(FrameKind.SETTINGS, ACK, 0))
+        for stream in list(self.streams.values()):
+            stream.widen(0)
 
     def _check_not_idle(self, stream_id: int, what: str) -> None:
         if stream_id > self._last_stream_id or not stream_id & 1:

@@ -402,7 +402,7 @@ class Stream:
         return self.send_window > 0
 
     def widen(self, more: int) -> None:
-        """Extend the send window by ``more`` bytes. A negative value reduces it (RFC 9113, section 6.9.2)."""
+        """Extend the send window by ``more`` bytes, and send the waiting data that the window allows."""
         self.send_window += more
         self._want_pump()
 

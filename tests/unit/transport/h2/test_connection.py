@@ -156,6 +156,18 @@ async def test_a_window_of_zero_stalls_a_response_until_it_opens() -> None:
         assert (await client.until(HEADERS, 1))[0] & frames.END_STREAM
 
 
+async def test_a_larger_window_is_acknowledged_before_it_is_used() -> None:
+    """Regression: gRPC's clients ended long streams with "frame of size 576 overflows local window of 0"."""
+    async with running() as rig:
+        client = await rig.connect(hello=False)
+        client.hello({Setting.INITIAL_WINDOW_SIZE: 0})
+        client.send(call(1, b"0123456789"))
+        await client.until(HEADERS, 1)
+        client.send(frames.settings({Setting.INITIAL_WINDOW_SIZE: 100}))
+        assert (await client.frame())[:2] == (FrameKind.SETTINGS, frames.ACK)
+        assert (await client.until(FrameKind.DATA, 1))[1] == message(b"0123456789")
+
+
 async def test_a_response_in_pieces_is_one_message_and_keeps_to_the_windows() -> None:
     async with running() as rig:
         client = await rig.connect(hello=False)
