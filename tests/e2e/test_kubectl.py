@@ -75,9 +75,8 @@ def test_a_deployment_is_applied_changed_and_deleted(kubectl: Kubectl) -> None:
     wait_until(lambda: len(kubectl(*pods).splitlines()) == 2, PATIENCE_S)
     assert "serves on" in kubectl("logs", "deployment/web", "--tail=1")
     assert "Controlled By:  ReplicaSet/web-" in kubectl("describe", "pods", "-l", "app=web")
-    assert kubectl("delete", "-f", str(WEB)).splitlines() == [
-        'deployment.apps "web" deleted', 'service "web" deleted',
-    ]  # fmt: skip
+    deleted = kubectl("delete", "-f", str(WEB)).replace(" from default namespace", "")  # since kubectl 1.34
+    assert deleted.splitlines() == ['deployment.apps "web" deleted', 'service "web" deleted']
 
 
 def test_objects_are_made_labelled_and_refused_as_in_kubernetes(kubectl: Kubectl) -> None:
@@ -86,7 +85,7 @@ def test_objects_are_made_labelled_and_refused_as_in_kubernetes(kubectl: Kubectl
     assert kubectl("get", "cm", "-l", "team=blue", "-o", "name") == "configmap/settings"
     again = kubectl.run("create", "configmap", "settings")
     assert (again.returncode, 'configmaps "settings" already exists' in again.stderr) == (1, True)
-    assert kubectl("delete", "configmap", "settings") == 'configmap "settings" deleted'
+    assert kubectl("delete", "configmap", "settings").startswith('configmap "settings" deleted')
     missing = kubectl.run("get", "configmap", "settings")
     assert missing.stderr.strip() == 'Error from server (NotFound): configmaps "settings" not found'
 
