@@ -1,7 +1,8 @@
 """Calls from replicas to node agents. Any replica can call any agent on behalf of a client.
 
-There is one channel for each agent address, opened at the first call. The address comes from the Node object, where the
-agent writes it: the InternalIP, and ``status.daemonEndpoints.kubeletEndpoint``.
+There is one channel for each agent address, opened at the first call, and again after the replica's certificate was
+renewed. The address comes from the Node object, where the agent writes it: the InternalIP, and
+``status.daemonEndpoints.kubeletEndpoint``.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from controlplane.api.errors import ApiError, NotFoundError, UnavailableError, b
 from controlplane.base.errors import Code
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentStub
-from controlplane.transport.channel import ChannelOptions, Credentials, new_channel
+from controlplane.transport.channel import ChannelOptions, Credentials, credentials_now, new_channel
 
 __all__ = ["Agents", "agent_address"]
 
@@ -59,7 +60,7 @@ class Agents:
 
     def __init__(self, credentials: Credentials | None = None) -> None:
         self._credentials = credentials
-        self._lines: dict[tuple[str, str], _Line] = {}
+        self._lines: dict[tuple[str, str, grpc.ChannelCredentials | None], _Line] = {}
 
     async def ask(self, node: Node, method: str, request: Any, *, timeout_s: float) -> Any:
         """Call a method with a single answer. Raises the same errors as :meth:`stream`."""
@@ -96,15 +97,19 @@ class Agents:
         address, name = agent_address(node), node.metadata.name
         if not address:
             raise UnavailableError(Code.UNAVAILABLE, f"node {name} does not say where its agent listens")
-        line = self._lines.pop((address, name), None)
+        # A channel keeps its first certificate, and agents refuse that once it has expired or was revoked.
+        credentials = credentials_now(self._credentials)
+        line = self._lines.pop((address, name, credentials), None)
+        unused = []
         if line is None:
             idle = [key for key, other in self._lines.items() if not other.calls]
-            for key in idle[: max(0, len(self._lines) + 1 - _CHANNELS_MAX)]:
-                await self._lines.pop(key).channel.close()
-            line = _Line(new_channel(address, _OPTIONS, credentials=self._credentials, server_name=name))
-        self._lines[address, name] = line  # moves the channel to the end, as the most recently used one
+            unused = [self._lines.pop(key) for key in idle[: max(0, len(self._lines) + 1 - _CHANNELS_MAX)]]
+            line = _Line(new_channel(address, _OPTIONS, credentials=credentials, server_name=name))
+        self._lines[address, name, credentials] = line  # moves the channel to the end, as the most recently used one
         line.calls += 1
         try:
+            for other in unused:
+                await other.channel.close()
             yield cast(Any, AgentStub(line.channel))
         finally:
             line.calls -= 1

@@ -15,16 +15,19 @@ import grpc
 import pytest
 from aiohttp import web
 
+from controlplane.api.nodes import agents
 from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.identity import ADMINS, USERS, Identity, member, node, user
+from controlplane.base.pki import read_certificate
 from controlplane.client import reviews
+from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.api_pb2 import UsageRequest
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentStub
 from controlplane.rest.server import KubernetesApi
 from controlplane.server.backend import certificate_behind
 from controlplane.transport.channel import ChannelOptions, new_channel
-from controlplane.transport.tls import Reloader, client_context
+from controlplane.transport.tls import Reloader, caller_of, client_context
 from node import https
 from node.resource_metrics import MachineTotals, resource_metrics
 from node.server import AgentServer
@@ -166,6 +169,29 @@ async def test_grpc_calls_on_the_same_port_need_a_certificate(rig: Rig) -> None:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await AgentStub(channel).Usage(UsageRequest(node="n1"))
     assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED
+
+
+async def test_a_replica_calls_agents_with_its_renewed_certificate(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An agent closes the connection when the old certificate expires or is revoked, and refuses it from then on."""
+    presented = []
+
+    def note_caller(context: Any) -> Identity | None:
+        presented.append(read_certificate(context.auth_context()["x509_pem_cert"][0]).serial)
+        return caller_of(context)
+
+    monkeypatch.setattr("node.server.caller_of", note_caller)
+    monkeypatch.setattr(agents, "_OPTIONS", PATIENT)
+    monkeypatch.setattr("tests.fakes.pki.NAMES", ("n1",))
+    await rig.start_agent()
+    n1 = Node(metadata={"name": "n1"}, status={"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]})
+    n1.status.daemonEndpoints.kubeletEndpoint.Port = rig.port
+    replica = rig.tls(member("r1"))
+    calls, old = agents.Agents(replica), replica.certificate.serial
+    rig.stack.push_async_callback(calls.close)
+    await calls.ask(n1, "Usage", UsageRequest(), timeout_s=600)
+    renewed = read_certificate(rig.gate.pki.files(member("r1")).cert.read_bytes()).serial
+    await calls.ask(n1, "Usage", UsageRequest(), timeout_s=600)
+    assert presented == [old, renewed]
 
 
 def samples(*containers: ContainerTotals) -> list[str]:
