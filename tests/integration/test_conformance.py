@@ -40,7 +40,8 @@ def run_pytest(*options: str, **environment: str) -> str:
     """Run pytest on the conformance tests, and return its output."""
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "tests/conformance", "-q", "--color=no", *options],
-        cwd=REPOSITORY, env=os.environ | environment, capture_output=True, text=True, check=False,
+        cwd=REPOSITORY, env=os.environ | environment | {"PYTEST_ADDOPTS": ""}, capture_output=True, text=True,
+        check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
