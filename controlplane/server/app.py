@@ -644,12 +644,16 @@ class App:
 
     async def _bootstrap(self) -> bool:
         """Create the objects that every cluster has. Return False after a pause if the store refuses at the moment.
-        Then the caller must start again."""
+        Then the caller must start again.
+
+        Other refusals come from what users have stored or deleted, so they must not stop the leader. The next bootstrap
+        creates the missing objects."""
         try:
             await self.api.bootstrap()
         except StatusError as error:
             if error.code not in WAITED_OUT:
-                raise
+                log.error("event=bootstrap-incomplete reason=%s", error.message)
+                return True
             log.warning("event=bootstrap-failed reason=%s", error.message)
             await self._clock.sleep(_BOOTSTRAP_RETRY_S)
             return False
