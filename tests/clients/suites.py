@@ -45,8 +45,8 @@ class Suite:
 
 
 _QUORUM: Final = "stops servers that it finds by name; chaos does that here"
-#: After each test, aetcd deletes all keys and then expects none. But the control plane writes its own keys again.
-_KEYS_LEFT: Final = re.compile("failed on teardown with .*assert 'kvs' not in ")
+#: After each test, aetcd and etcd3 delete all keys and then expect none. But the control plane writes its own again.
+_KEYS_LEFT: Final = re.compile("failed on teardown with .*(assert 'kvs' not in |RetryError.* raised AssertionError)")
 _ALL_KEYS: Final = "deletes and then counts all keys, while the control plane writes its own again"
 
 SUITES: Final = (
@@ -59,7 +59,10 @@ SUITES: Final = (
             # The client's generated code is from 2019. Only protobuf's Python implementation can still load it.
             "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python",
         },
-        {"test_get_key_serializable": _QUORUM, "test_get_prefix_serializable": _QUORUM, "test_get_all": _ALL_KEYS},
+        {
+            **dict.fromkeys(("test_get_key_serializable", "test_get_prefix_serializable"), _QUORUM),
+            **dict.fromkeys(("test_get_all", "test_get_response", "test_all_not_found_error"), _ALL_KEYS),
+        },
     ),
     Suite(
         "aetcd",
