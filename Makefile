@@ -32,7 +32,7 @@ SOURCES := controlplane node chaos quarterdeck tests deploy
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-native check fix lint types layers gen gen-check sim clients conformance kubernetes transcripts bench dr-drill picture lock dist lowest pythons
+.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-long test-native check fix lint types layers gen gen-check sim clients conformance kubernetes transcripts bench dr-drill picture lock dist lowest pythons
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -100,13 +100,16 @@ soak: setup ## Random faults for HOURS hours, a verdict every few minutes
 TWO_WORKERS := -n 2 --dist loadgroup --no-loadscope-reorder
 
 test: setup-dev ## The quick tests: units, 20 simulated seeds, and one cluster; about 5 minutes
-	@$(BIN)/python -m pytest -m "not slow" $(TWO_WORKERS)
+	@$(BIN)/python -m pytest -m "not slow and not long" $(TWO_WORKERS)
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(if $(call said,SEEDS,yes),$(SEEDS),20)
 
 test-all: setup-dev ## All other tests that CI runs, about 25 minutes
-	@$(BIN)/python -m pytest -m slow $(TWO_WORKERS)
+	@$(BIN)/python -m pytest -m "slow and not long" $(TWO_WORKERS)
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(SEEDS)
 	@$(MAKE) --no-print-directory test-native clients lowest pythons
+
+test-long: setup-dev ## Tests that CI has no time for: whole fleets, and Kubernetes' own programs (root)
+	@$(BIN)/python -m pytest -m long
 
 test-native: export PYTHONPATH := $(abspath $(COMPILED)):$(CURDIR)
 # Or the sources in this folder would come first.
