@@ -21,7 +21,7 @@ import os
 import shutil
 import socket
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final
+from typing import BinaryIO, Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
@@ -162,23 +162,40 @@ class NftablesProxy(ServiceProxy):
 
     async def _nft(self, text: str) -> bool:
         """Run ``nft`` with these commands. Return whether the kernel has applied them."""
-        pipe, nowhere = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
         try:
-            process = await asyncio.create_subprocess_exec(*self._command, stdin=pipe, stdout=nowhere, stderr=pipe)
+            refusal = await _run(self._command, text)
         except OSError as error:
-            log.warning("event=nft-refused reason=%s", error)
-            return False
+            refusal = str(error)
+        if refusal is not None:
+            log.warning("event=nft-refused reason=%s", refusal)
+        return refusal is None
+
+
+async def _run(command: Sequence[str], text: str) -> str | None:
+    """Run a program with this input. Return its error message if it fails.
+
+    Input and output are files in memory. With pipes, asyncio can wait for ever if the call is cancelled.
+    """
+    with _memory_file() as given, _memory_file() as errors:
+        given.write(text.encode())
+        given.seek(0)
+        process = await asyncio.create_subprocess_exec(
+            *command, stdin=given, stdout=asyncio.subprocess.DEVNULL, stderr=errors
+        )
         try:
             async with asyncio.timeout(_TIMEOUT_S):
-                _, said = await process.communicate(text.encode())
+                await process.wait()
         except TimeoutError:
-            said = b"took too long"
+            return "took too long"
         finally:
             # The process must end before this call returns. Otherwise it could create a table again that is being
             # removed.
             if process.returncode is None:
                 process.kill()
                 await process.wait()
-        if process.returncode != 0:
-            log.warning("event=nft-refused reason=%s", said.decode(errors="replace").strip()[:500])
-        return process.returncode == 0
+        errors.seek(0)
+        return errors.read(500).decode(errors="replace").strip() if process.returncode else None
+
+
+def _memory_file() -> BinaryIO:
+    return os.fdopen(os.memfd_create("nft"), "w+b")

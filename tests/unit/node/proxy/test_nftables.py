@@ -12,6 +12,7 @@ import os
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -449,6 +450,19 @@ async def test_a_program_that_cannot_be_run_is_tried_again(kernel: Kernel) -> No
     kernel.install()
     await kernel.until_made()
     await proxy.stop()
+
+
+@pytest.mark.parametrize("turns", range(12))
+async def test_the_proxy_stops_at_any_moment_of_the_start_of_nft(kernel: Kernel, turns: int) -> None:
+    """Regression: asyncio waited for ever for the pipes of a process whose start was cancelled."""
+    kernel.install()
+    syncing = asyncio.create_task(kernel.proxy().sync(set()))
+    for _ in range(turns):
+        await asyncio.sleep(0)
+        time.sleep(0.005)  # noqa: ASYNC251 - the program starts its child, while the loop stands still
+    syncing.cancel()
+    done, _ = await asyncio.wait([syncing], timeout=30)
+    assert done
 
 
 async def test_a_table_that_somebody_removed_comes_back_without_a_change(kernel: Kernel) -> None:
