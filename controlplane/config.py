@@ -165,6 +165,8 @@ class ReplicaConfig:
                 flags += [f"--{name.replace('_', '-')}", str(value)]
         if not self.scheduler:
             flags.append("--no-scheduler")
+        if self.accept_tokens:
+            flags.append("--accept-tokens")
         if self.encryption_provider_config is not None:
             flags += ["--encryption-provider-config", str(self.encryption_provider_config)]
         if self.audit is not None:

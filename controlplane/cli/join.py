@@ -17,7 +17,7 @@ from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.newcomer import join as ask_to_join
 from controlplane.machine.newcomer import verify_machine
 from controlplane.machine.running import MachineProcesses
-from controlplane.machine.settings import MachineSettings, own_name
+from controlplane.machine.settings import MachineSettings, own_name, split_options
 from controlplane.machine.tokens import JoinToken
 from controlplane.machine.unit import check_unit, install
 
@@ -71,7 +71,8 @@ async def _join(
 ) -> MachineSettings:
     met = await verify_machine(where, token, SystemClock())
     roles = {} if only is None else {"replica": not only, "node": only}
-    machine = MachineSettings(**{"name": own_name(), "address": met.own_address, **words, **roles})
+    own, _ = split_options(words)  # one configuration file may serve all machines, and the cluster's settings win
+    machine = MachineSettings(**{"name": own_name(), "address": met.own_address, **own, **roles})
     machine.validate()
     machine = await ask_to_join(met, token, machine, folder, rand=SystemRand())
     err.print(f"{met.entrance} accepted this machine as {machine.name}")

@@ -17,6 +17,9 @@ from controlplane.base.rand import SystemRand
 from controlplane.cli.common import coroutine, err, fail
 from controlplane.machine import life
 from controlplane.machine.cluster import ClusterClient
+from controlplane.machine.cluster_settings import PROXY_MODES
+from controlplane.machine.founding import choose_settings, found
+from controlplane.machine.requirements import HostFacts
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import MAKE_ROOM, SIGNALS, MachineProcesses, MachineRemovedError, begin_anew
 from controlplane.machine.settings import (
@@ -49,7 +52,7 @@ T = TypeVar("T")
 #: The allowed keys of the configuration file and their types. The key ``node`` corresponds to the option ``--no-node``.
 _KEYS: Final[dict[str, type]] = {
     "name": str, "address": str, "port": int, "data-dir": str, "node": bool, "leave-pods": bool, "cluster-cidr": str,
-    "service-cidr": str, "replica-arg": tuple, "node-arg": tuple,
+    "service-cidr": str, "proxy-mode": str, "accept-tokens": bool, "replica-arg": tuple, "node-arg": tuple,
 }  # fmt: skip
 _FILE = click.Path(path_type=Path, dir_okay=False)
 
@@ -126,7 +129,17 @@ async def until_stopped(work: Coroutine[Any, Any, T], *, anew: Callable[[], None
 @machine_options
 @click.option("--no-node", "node", flag_value=False, type=bool, default=None, help="Run only a replica, without pods.")
 @click.option("--cluster-cidr", help="Address range for pods of a new cluster. Default for root: 240.42.0.0/16.")
-@click.option("--service-cidr", help="Address range for Services of a new cluster.")
+@click.option("--service-cidr", help="Address range for Services of a new cluster. With nftables: 10.43.0.0/16.")
+@click.option(
+    "--proxy-mode",
+    type=click.Choice(PROXY_MODES),
+    help="How a new cluster serves Services. Default for root: nftables.",
+)
+@click.option(
+    "--accept-tokens/--no-accept-tokens",
+    default=None,
+    help="Whether pods of a new cluster can use the API. Default: yes.",
+)
 @coroutine
 async def server(config: Path | None, installs: bool, **options: Any) -> None:
     """Run this machine. The first start creates a new cluster, unless the machine has joined one with `qd join`.
@@ -140,9 +153,8 @@ async def server(config: Path | None, installs: bool, **options: Any) -> None:
     with MachineProcesses(folder, say=err.print) as running:
         machine = MachineSettings.load(folder)
         if machine is None:
-            machine = life.found(
-                MachineSettings(**{"name": own_name(), "address": own_address(), **words}), folder, rand=SystemRand()
-            )
+            machine = choose_settings({"name": own_name(), "address": own_address(), **words}, HostFacts.inspect())
+            machine = found(machine, folder, rand=SystemRand())
         else:
             machine = machine.changed(words)
             machine.save(folder)

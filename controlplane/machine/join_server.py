@@ -9,6 +9,9 @@ Request             Allowed for                 Answer
                     their certificate
 ==================  ==========================  ==============================================================
 
+A machine asks twice to join. The first answer contains only the cluster's settings. The machine checks that it can
+follow them, and repeats them in its second request. So a machine that is refused changes nothing in the cluster.
+
 The data comes from the cluster's own API (``cluster``): tokens, members and nodes. A new replica is added as a learner,
 and the leader promotes it when it has caught up. A new replica also gets the authority's key, because it must be able
 to admit other machines. A new node gets a certificate and its private key. Both are created here, because a machine
@@ -66,11 +69,13 @@ class RefusedError(QuarterdeckError):
 
 @dataclass(frozen=True, slots=True)
 class JoinRequest:
-    """The request of a new machine. ``word`` is what the machine's ports answer while it joins."""
+    """The request of a new machine. ``word`` is what the machine's ports answer while it joins. ``follows``
+    contains the settings that the machine has checked. It is None if the machine's release does not check them."""
 
     machine: MachineSettings
     token: JoinToken
     word: str
+    follows: object = None
 
     @classmethod
     def read(cls, raw: Any) -> Self:
@@ -88,7 +93,7 @@ class JoinRequest:
             raise RefusedError(f"invalid request; `qd join` must be of the same release: {error!r}", 400) from error
         if not machine.serving or not 0 < len(word) <= _WORD_CHARS_MAX:
             raise RefusedError("invalid request: `qd join` must ask for a role", 400)
-        return cls(machine, token, word)
+        return cls(machine, token, word, raw.get("follows"))
 
     @property
     def role(self) -> str:
@@ -166,6 +171,8 @@ class JoinServer:
         try:
             await self._check_token(newcomer)
             await self._check_name(machine)
+            if not self._follows_settings(newcomer):
+                return {"settings": self._settings()}
             await self._check_reached(newcomer, request.remote or "")
             if not await self._cluster.claim(machine.name, machine.peer):
                 raise _taken(machine.name)
@@ -179,13 +186,28 @@ class JoinServer:
                 "ca": self._ca.read_text(),
                 "revoked": self._own.files.revoked.read_text() if self._own.files.revoked.is_file() else "",
                 "cluster_token": self._machine.cluster_token,
-                "cluster_cidr": self._machine.cluster_cidr,
-                "service_cidr": self._machine.service_cidr,
+                **self._settings(),
                 "endpoints": await self._endpoints(),
                 **granted,
             }
         finally:
             self._asking -= 1
+
+    def _settings(self) -> dict[str, Any]:
+        own = self._machine
+        return {"cluster_cidr": own.cluster_cidr, "service_cidr": own.service_cidr, "cluster": own.cluster.encode()}
+
+    def _follows_settings(self, newcomer: JoinRequest) -> bool:
+        """Whether the new machine has checked the cluster's settings. Raises RefusedError if its release cannot."""
+        if newcomer.follows is not None:
+            return newcomer.follows == self._settings()
+        # A replica of such a release still gets the shared flags of replicas, as ``cluster_flags``.
+        if newcomer.machine.node and (flags := self._machine.cluster.agent_flags()):
+            raise RefusedError(
+                f"the agents of this cluster need {' '.join(flags)}, which this release of `qd join` does not set: "
+                "install the release that the cluster runs"
+            )
+        return True
 
     async def _check_token(self, newcomer: JoinRequest) -> None:
         if newcomer.token.authority != authority_digest(self._ca.read_bytes()):

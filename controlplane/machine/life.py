@@ -14,18 +14,17 @@ from controlplane.base import identity
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import QuarterdeckError, StatusError
 from controlplane.base.options import split_address
-from controlplane.base.rand import Rand, SystemRand
+from controlplane.base.rand import SystemRand
 from controlplane.local.kubeconfig import kubeconfig_of, save
-from controlplane.local.pki import ADMIN, Pki
+from controlplane.local.pki import ADMIN
 from controlplane.machine.cluster import ClusterClient, JoinableCluster
 from controlplane.machine.join_server import JoinServer
 from controlplane.machine.newcomer import renew
-from controlplane.machine.routes import default_pods
-from controlplane.machine.running import MachineProcesses, certificate, check_ports
+from controlplane.machine.running import MachineProcesses, certificate
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.transport.tls import Reloader
 
-__all__ = ["found", "live", "votes"]
+__all__ = ["live", "votes"]
 
 log = logging.getLogger("quarterdeck.machine")
 
@@ -35,22 +34,6 @@ Serving = Callable[[MachineSettings, ClusterClient | None], Awaitable[None]]
 _FRESH_S: Final = 60.0
 _LEFT_S_MIN: Final = 30 * 86_400.0
 _POLL_S: Final = 0.2
-
-
-def found(machine: MachineSettings, folder: Path, *, rand: Rand) -> MachineSettings:
-    """Create the settings of a new cluster that consists of this machine: its certificate authority, its token and its
-    pod range. Raises ConfigError."""
-    machine = replace(
-        machine,
-        cluster_token=rand.token(8).hex(),
-        cluster_cidr=machine.cluster_cidr or default_pods(machine.address),
-    )
-    machine.validate()
-    check_ports(machine)
-    if not pki_of(folder).exists:  # otherwise an earlier start was interrupted
-        Pki.create(pki_of(folder).folder)
-    machine.save(folder)
-    return machine
 
 
 async def live(running: MachineProcesses, machine: MachineSettings, *, serving: Serving) -> None:

@@ -27,6 +27,8 @@ from controlplane.base.identity import IdentityKind
 from controlplane.base.options import split_address
 from controlplane.base.pki import KeyPair, write_private, write_public
 from controlplane.base.rand import Rand
+from controlplane.machine.cluster_settings import ClusterSettings
+from controlplane.machine.requirements import HostFacts, check_machine
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import check_ports
 from controlplane.machine.settings import PORT, MachineSettings, pki_of
@@ -92,28 +94,38 @@ async def verify_machine(address: str, token: JoinToken, clock: Clock) -> Truste
 
 
 async def join(
-    met: TrustedMachine, token: JoinToken, machine: MachineSettings, folder: Path, *, rand: Rand
+    met: TrustedMachine,
+    token: JoinToken,
+    machine: MachineSettings,
+    folder: Path,
+    *,
+    rand: Rand,
+    host: HostFacts | None = None,
 ) -> MachineSettings:
     """Join the cluster. When this returns, the machine's certificates are in the folder. Return the machine's complete
     settings.
 
     Raises:
         JoinError: the cluster refuses, or cannot reach this machine.
-        ConfigError: a port is in use, or the folder cannot be written.
+        ConfigError: this machine cannot follow the cluster's settings, a port is in use, or the folder cannot be
+            written.
     """
     word = rand.token(16).hex()
     request = {
         "name": machine.name, "address": machine.address, "port": machine.port, "replica": machine.replica,
-        "node": machine.node, "token": str(token), "word": word,
+        "node": machine.node, "token": str(token), "word": word, "follows": {},
     }  # fmt: skip
     async with _answering(machine, word.encode()):
-        answer = await _ask(met.entrance, _of_authority(met.authorities), "POST /v1/join", request)
+        ask = partial(_ask, met.entrance, _of_authority(met.authorities), "POST /v1/join")
+        answer = await ask(request)
+        if "settings" in answer:  # an older release admits the machine at once
+            check_machine(_with_settings(machine, answer["settings"]), host or HostFacts.inspect())
+            answer = await ask({**request, "follows": answer["settings"]})
     pki = pki_of(folder)
     try:
         joined = replace(
-            machine, cluster_token=answer["cluster_token"], cluster_cidr=answer["cluster_cidr"],
-            service_cidr=answer["service_cidr"], endpoints=tuple(answer["endpoints"]),
-            cluster_flags=tuple(answer.get("cluster_flags", ())),
+            _with_settings(machine, answer), cluster_token=answer["cluster_token"],
+            endpoints=tuple(answer["endpoints"]), cluster_flags=tuple(answer.get("cluster_flags", ())),
         )  # fmt: skip
         write_public(pki.ca, answer["ca"].encode())
         if answer["revoked"]:
@@ -127,6 +139,13 @@ async def join(
         raise JoinError(f"{met.entrance} runs another release: {error!r}; upgrade the older machine") from error
     joined.save(folder)
     return joined
+
+
+def _with_settings(machine: MachineSettings, settings: Mapping[str, Any]) -> MachineSettings:
+    shared = ClusterSettings.decode(settings.get("cluster", {}))
+    return replace(
+        machine, cluster_cidr=settings["cluster_cidr"], service_cidr=settings["service_cidr"], cluster=shared
+    )
 
 
 async def renew(entrances: Sequence[str], files: TlsFiles, *, certificate: bool) -> list[str]:

@@ -91,7 +91,7 @@ def replica_argv(machine: MachineSettings, folder: Path, tls: TlsFiles) -> list[
         *(["--initial-cluster-state", "existing", "--join", ",".join(machine.endpoints)] if machine.endpoints else []),
         "--cluster-token", machine.cluster_token,
         *(machine.cluster_flags or ("--cluster-cidr", machine.cluster_cidr, "--service-cidr", machine.service_cidr)),
-        *_tls(tls), *machine.replica_args,
+        *machine.cluster.replica_flags(), *_tls(tls), *machine.replica_args,
     ]  # fmt: skip
 
 
@@ -101,7 +101,8 @@ def agent_argv(machine: MachineSettings, folder: Path, tls: TlsFiles) -> list[st
         sys.executable, "-m", "node", "--name", machine.name, "--endpoints", ",".join(machine.replicas),
         "--state-dir", str(folder / "node"), "--listen", machine.agent, "--metrics-listen", machine.agent_http,
         *([] if is_loopback(machine.cluster_cidr) else ["--pod-routes"]),
-        *(["--leave-pods"] if machine.leave_pods else []), *_tls(tls), *machine.node_args,
+        *(["--leave-pods"] if machine.leave_pods else []), *machine.cluster.agent_flags(), *_tls(tls),
+        *machine.node_args,
     ]  # fmt: skip
 
 

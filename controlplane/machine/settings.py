@@ -4,6 +4,7 @@ Layout::
 
     /var/lib/quarterdeck/     0700; without root: $XDG_DATA_HOME/quarterdeck, or ~/.local/share/quarterdeck
       machine.json            the settings; written when the machine founds or joins a cluster
+      cluster-settings.json   the settings that all machines share (``cluster_settings``)
       pki/                    certificates, in the layout of ``qd certs``; ``ca.key`` only if there is a replica
       replica/  node/         log and snapshots of the replica; state of the agent
       run/  log/              records and output of the two processes
@@ -23,8 +24,8 @@ import json
 import os
 import re
 import socket
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -35,13 +36,25 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.pki import write_private
 from controlplane.config import DEFAULTS
 from controlplane.local.pki import FOLDER, Pki
+from controlplane.machine.cluster_settings import ClusterSettings
 from controlplane.transport.tls import TlsFiles
 
-__all__ = ["PORT", "MachineSettings", "default_folder", "own_address", "own_name", "read_file"]
+__all__ = [
+    "PORT",
+    "MachineSettings",
+    "default_folder",
+    "flag_value",
+    "own_address",
+    "own_name",
+    "read_file",
+    "split_options",
+]
 
 PORT: Final = 7409
 _PORTS: Final = 6
 _FORMAT: Final = 1
+#: A file of its own, because older releases refuse a ``machine.json`` with unknown keys.
+_SHARED_FILE: Final = "cluster-settings.json"
 _NAME: Final = re.compile(r"[a-z0-9]([-a-z0-9]{0,45}[a-z0-9])?")
 #: Names that every replica has in its certificate.
 _EVERYBODY: Final = ("localhost", "kubernetes")
@@ -67,6 +80,7 @@ class MachineSettings:
         leave_pods: whether the agent leaves its pods running when it stops.
         replica_args, node_args: additional arguments for the command lines of the two processes.
         started: whether the replica has ever had data in its folder.
+        cluster: the other settings of the cluster, also fixed when it was founded.
     """
 
     name: str
@@ -83,6 +97,7 @@ class MachineSettings:
     replica_args: tuple[str, ...] = ()
     node_args: tuple[str, ...] = ()
     started: bool = False
+    cluster: ClusterSettings = field(default_factory=ClusterSettings)
 
     def at(self, offset: int) -> str:
         """Return ``host:port`` of one of the machine's ports."""
@@ -165,7 +180,9 @@ class MachineSettings:
 
     def save(self, folder: Path) -> None:
         """Save the settings in the folder. Raises ConfigError if the file cannot be written."""
-        write_private(folder / "machine.json", json.dumps({"version": _FORMAT, **asdict(self)}, indent=1).encode())
+        own = {key: value for key, value in asdict(self).items() if key != "cluster"}
+        write_private(folder / _SHARED_FILE, json.dumps(self.cluster.encode(), indent=1).encode())
+        write_private(folder / "machine.json", json.dumps({"version": _FORMAT, **own}, indent=1).encode())
 
     @classmethod
     def load(cls, folder: Path) -> Self | None:
@@ -183,7 +200,8 @@ class MachineSettings:
                     "use the newer program"
                 )
             values: dict[str, Any] = {key: tuple(v) if isinstance(v, list) else v for key, v in raw.items()}
-            return cls(**values)
+            path = folder / _SHARED_FILE
+            return cls(**values, cluster=ClusterSettings.decode(json.loads(path.read_bytes()) if path.exists() else {}))
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -194,16 +212,34 @@ class MachineSettings:
     def changed(self, words: Mapping[str, Any]) -> Self:
         """Return the settings with new values from the command line or the configuration file. Raises ConfigError if a
         setting cannot change."""
-        changed = {key: value for key, value in words.items() if value != getattr(self, key)}
-        for key in ("name", "cluster_cidr", "service_cidr"):
-            if key in changed:
+        own, shared = split_options(words)
+        fixed = {key: getattr(self, key) for key in ("name", "cluster_cidr", "service_cidr")} | asdict(self.cluster)
+        for key, value in (own | shared).items():
+            if fixed.get(key, value) != value:
                 raise ConfigError(
-                    f"{key.replace('_', '-')} was set to {getattr(self, key)} when this machine started or joined "
-                    f"its cluster, and cannot be changed to {changed[key]}"
+                    f"{key.replace('_', '-')} was set to {fixed[key]} when this machine started or joined "
+                    f"its cluster, and cannot be changed to {value}"
                 )
-        after = replace(self, **changed)
+        after = replace(self, **own)
         after.validate()
         return after
+
+
+def split_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Split options into the fields of :class:`MachineSettings` and the fields of ``ClusterSettings``."""
+    names = {one.name for one in fields(ClusterSettings)}
+    shared = {key: value for key, value in options.items() if key in names}
+    return {key: value for key, value in options.items() if key not in names}, shared
+
+
+def flag_value(arguments: Sequence[str], flag: str) -> str | None:
+    """Return the last value of a flag in a command line, written as ``FLAG=VALUE`` or as two arguments."""
+    found = None
+    for argument, following in zip(arguments, [*arguments[1:], None], strict=False):
+        name, equals, value = argument.partition("=")
+        if name == flag:
+            found = value if equals else following
+    return found
 
 
 def _is_host(text: str) -> bool:

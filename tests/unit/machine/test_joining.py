@@ -9,7 +9,9 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
+from ipaddress import IPv4Network
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -20,10 +22,13 @@ from controlplane.base.identity import IdentityKind
 from controlplane.base.pki import Authority
 from controlplane.base.rand import SeededRand
 from controlplane.local.pki import Pki
+from controlplane.machine import newcomer
 from controlplane.machine.cluster import JoinedReplica
+from controlplane.machine.cluster_settings import ClusterSettings
 from controlplane.machine.join_server import JoinServer, obstacle
 from controlplane.machine.life import votes
 from controlplane.machine.newcomer import JoinError, join, renew, verify_machine
+from controlplane.machine.requirements import HostFacts
 from controlplane.machine.settings import PORT, MachineSettings, has_authority_key, pki_of
 from controlplane.machine.tokens import NODE, REPLICA, JoinToken, StoredToken, authority_digest
 from controlplane.transport.tls import TlsFiles, identity_of
@@ -31,6 +36,8 @@ from controlplane.transport.tls import TlsFiles, identity_of
 #: Loopback addresses that no other test process uses.
 _OURS = f"{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
 FIRST, SECOND, THIRD = f"127.71.{_OURS}", f"127.72.{_OURS}", f"127.73.{_OURS}"
+ROOT = HostFacts(root=True)
+SHARED = ClusterSettings(proxy_mode="nftables", accept_tokens=True)
 
 
 class Cluster:
@@ -99,15 +106,18 @@ def token(first: Path) -> JoinToken:
 
 @pytest.fixture
 async def entrance(first: Path, cluster: Cluster) -> AsyncIterator[JoinServer]:
-    machine = MachineSettings("m1", FIRST, cluster_token="t", cluster_cidr="240.42.0.0/16")
+    machine = MachineSettings(
+        "m1", FIRST, cluster_token="t", cluster_cidr="240.42.0.0/16", service_cidr="10.43.0.0/16", cluster=SHARED
+    )
     made = JoinServer(first, machine, cluster, clock=SystemClock())
     await made.start()
     yield made
     await made.stop()
 
 
-async def joined(token: JoinToken, folder: Path, machine: MachineSettings) -> MachineSettings:
-    return await join(await verify_machine(FIRST, token, SystemClock()), token, machine, folder, rand=SeededRand(1))
+async def joined(token: JoinToken, folder: Path, machine: MachineSettings, host: HostFacts = ROOT) -> MachineSettings:
+    met = await verify_machine(FIRST, token, SystemClock())
+    return await join(met, token, machine, folder, rand=SeededRand(1), host=host)
 
 
 @pytest.mark.usefixtures("entrance")
@@ -117,6 +127,7 @@ async def test_a_replica_gets_the_authority_the_settings_and_a_place(
     made = await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
     assert cluster.added == [f"{SECOND}:{PORT + 3}"]
     assert (made.cluster_token, made.cluster_cidr) == ("t", "240.42.0.0/16")
+    assert (made.service_cidr, made.cluster) == ("10.43.0.0/16", SHARED)
     assert made.cluster_flags == ("--heartbeat-ms", "50")
     assert made.endpoints == (f"{FIRST}:{PORT + 1}",)
     assert MachineSettings.load(tmp_path / "m2") == made
@@ -133,6 +144,7 @@ async def test_a_node_gets_a_certificate_and_never_the_authoritys_key(
     cluster.allows = (NODE,)
     made = await joined(token, tmp_path / "n1", MachineSettings("n1", SECOND, replica=False))
     assert cluster.added == []
+    assert made.cluster == SHARED
     assert not has_authority_key(tmp_path / "n1")
     files = pki_of(tmp_path / "n1").files(identity.node("n1"))
     before = files.cert.read_bytes()
@@ -144,6 +156,39 @@ async def test_a_node_gets_a_certificate_and_never_the_authoritys_key(
     await renew(["127.0.0.1:1", f"{FIRST}:{PORT}"], files, certificate=True)
     assert files.cert.read_bytes() != before
     assert identity_of(files.cert.read_bytes()) == identity.node("n1")
+
+
+@pytest.mark.parametrize(
+    ("host", "said"),
+    [
+        (HostFacts(root=False), "only root can configure"),
+        (HostFacts(root=True, no_nftables="nft is missing"), "with nftables, but nft is missing"),
+        (HostFacts(root=True, networks=[IPv4Network("10.0.0.0/8")]), "overlaps this machine's network 10.0.0.0/8"),
+    ],
+)
+@pytest.mark.usefixtures("entrance")
+async def test_a_machine_that_cannot_follow_the_settings_is_refused_and_changes_nothing(
+    cluster: Cluster, token: JoinToken, tmp_path: Path, host: HostFacts, said: str
+) -> None:
+    with pytest.raises(ConfigError, match=said):
+        await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND), host)
+    assert (cluster.added, cluster.claimed, (tmp_path / "m2").exists()) == ([], {}, False)
+    await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND, node=False), host)
+
+
+@pytest.mark.usefixtures("entrance")
+async def test_a_release_that_ignores_the_settings_joins_only_without_a_node(
+    token: JoinToken, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask = newcomer._ask
+
+    async def as_older_release(entrance: str, context: ssl.SSLContext, what: str, request: dict[str, Any]) -> Any:
+        return await ask(entrance, context, what, {key: value for key, value in request.items() if key != "follows"})
+
+    monkeypatch.setattr(newcomer, "_ask", as_older_release)
+    with pytest.raises(JoinError, match="need --proxy-mode nftables"):
+        await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
+    await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND, node=False))
 
 
 @pytest.mark.usefixtures("entrance")

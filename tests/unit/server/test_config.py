@@ -76,7 +76,7 @@ def test_a_replica_that_joins_is_told_every_setting_of_the_cluster(tmp_path: Pat
     ours = replace(
         GOOD, heartbeat_ms=30, quota_backend_bytes=8 << 20, max_request_bytes=3 << 20, snapshot_entries=500,
         backup=backup, encryption_provider_config=tmp_path / "encryption.yaml",
-        audit=AuditConfig(tmp_path / "policy.yaml", "-", log_maxage=7),
+        audit=AuditConfig(tmp_path / "policy.yaml", "-", log_maxage=7), accept_tokens=True,
     )  # fmt: skip
     seen: dict[str, ReplicaConfig] = {}
     with pytest.MonkeyPatch.context() as patch:

@@ -1,0 +1,55 @@
+"""Creates a new cluster: chooses its settings, and creates its certificate authority."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from controlplane.base.rand import Rand
+from controlplane.config import DEFAULTS
+from controlplane.local.pki import Pki
+from controlplane.machine.cluster_settings import NFTABLES, USERSPACE, ClusterSettings
+from controlplane.machine.requirements import HostFacts, check_machine
+from controlplane.machine.routes import default_pods, is_loopback
+from controlplane.machine.running import check_ports
+from controlplane.machine.settings import MachineSettings, flag_value, pki_of, split_options
+
+__all__ = ["choose_settings", "found"]
+
+#: The Service ranges for nftables, in order of preference. No network uses the last one.
+_SERVICE_RANGES: Final = ("10.43.0.0/16", "172.30.0.0/16", "240.43.0.0/16")
+
+
+def choose_settings(options: Mapping[str, Any], host: HostFacts) -> MachineSettings:
+    """Return the settings of a new cluster's first machine: the user's options, and the best defaults for the others.
+
+    Raises:
+        ConfigError: an option is invalid, or this machine cannot follow it.
+    """
+    own, shared = split_options(options)
+    machine = MachineSettings(**own)
+    machine.validate()
+    pods = flag_value(machine.replica_args, "--cluster-cidr") or machine.cluster_cidr or default_pods(machine.address)
+    services = flag_value(machine.replica_args, "--service-cidr") or own.get("service_cidr", "")
+    # A cluster on loopback addresses is confined to this machine, and does not need the machine's firewall.
+    kernel = not host.no_nftables and not is_loopback(pods) and not is_loopback(services)
+    mode = flag_value(machine.node_args, "--proxy-mode") or (NFTABLES if kernel else USERSPACE)
+    cluster = ClusterSettings.decode({"proxy_mode": mode, "accept_tokens": True, **shared})
+    if not services and cluster.proxy_mode == NFTABLES:
+        services = next((one for one in _SERVICE_RANGES if not host.overlap(one)), _SERVICE_RANGES[0])
+    machine = replace(machine, cluster_cidr=pods, service_cidr=services or DEFAULTS["service_cidr"], cluster=cluster)
+    check_machine(machine, host)
+    return machine
+
+
+def found(machine: MachineSettings, folder: Path, *, rand: Rand) -> MachineSettings:
+    """Save the settings and the certificate authority of a new cluster that consists of this machine. Raises
+    ConfigError."""
+    machine = replace(machine, cluster_token=rand.token(8).hex())
+    check_ports(machine)
+    if not pki_of(folder).exists:  # otherwise an earlier start was interrupted
+        Pki.create(pki_of(folder).folder)
+    machine.save(folder)
+    return machine

@@ -1,0 +1,95 @@
+"""Checks whether this machine can follow the settings of a cluster, before it creates or joins one."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import subprocess
+from collections.abc import Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Network
+from typing import Final, Self
+
+import psutil
+
+from controlplane.base.errors import ConfigError
+from controlplane.machine.cluster_settings import NFTABLES
+from controlplane.machine.routes import is_loopback
+from controlplane.machine.settings import MachineSettings, flag_value
+
+__all__ = ["HostFacts", "check_machine"]
+
+_NFT_S: Final = 30.0
+#: Rules that the kernel accepts only if it can translate addresses. They are checked, and never loaded.
+_PROBE: Final = "table ip quarterdeck_probe { chain out { type nat hook output priority -100; }; }"
+
+
+@dataclass(frozen=True, slots=True)
+class HostFacts:
+    """The properties of a machine that decide which settings it can follow.
+
+    Attributes:
+        root: whether this program runs as root.
+        no_nftables: why nftables cannot be used. Empty if it can.
+        networks: the networks of the machine's interfaces, without loopback.
+    """
+
+    root: bool
+    no_nftables: str = ""
+    networks: Sequence[IPv4Network] = ()
+
+    @classmethod
+    def inspect(cls) -> Self:
+        """Return the properties of this machine. Nothing is changed."""
+        networks = [
+            IPv4Network(f"{one.address}/{one.netmask}", strict=False)
+            for device, addresses in psutil.net_if_addrs().items()
+            for one in addresses
+            if device != "lo" and one.family == socket.AF_INET and one.netmask
+        ]
+        return cls(os.geteuid() == 0, _why_no_nftables(), networks)
+
+    def overlap(self, cidr: str) -> IPv4Network | None:
+        """Return a network of this machine that overlaps the range. Raises ConfigError if the range is invalid."""
+        try:
+            wanted = IPv4Network(cidr)
+        except ValueError as error:
+            raise ConfigError(f"range {cidr!r}: {error}; must be an IPv4 network such as 10.43.0.0/16") from error
+        return next((network for network in self.networks if network.overlaps(wanted)), None)
+
+
+def check_machine(machine: MachineSettings, host: HostFacts) -> None:
+    """Raise ConfigError if the machine cannot follow its cluster's settings. The message says why."""
+    if not machine.node:
+        return
+    if not host.root and not is_loopback(machine.cluster_cidr):
+        raise ConfigError(
+            f"pods of this cluster have addresses in {machine.cluster_cidr}, which only root can configure: run this "
+            "as root, or add --no-node"
+        )
+    if machine.cluster.proxy_mode != NFTABLES:
+        return
+    if host.no_nftables:
+        raise ConfigError(f"this cluster serves Services with nftables, but {host.no_nftables}")
+    if (mode := flag_value(machine.node_args, "--proxy-mode")) not in (None, NFTABLES):
+        raise ConfigError(f"this cluster serves Services with nftables: remove --proxy-mode={mode} from --node-arg")
+    if network := host.overlap(machine.service_cidr):
+        raise ConfigError(
+            f"the cluster's Services have addresses in {machine.service_cidr}, which overlaps this machine's network "
+            f"{network}: move that network, or create the cluster with another --service-cidr"
+        )
+
+
+def _why_no_nftables() -> str:
+    if os.geteuid() != 0:
+        return "only root can use nftables: run this as root"
+    if shutil.which("nft") is None:
+        return "the program nft is missing: install the package nftables"
+    command = ["nft", "--check", _PROBE]
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=_NFT_S)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return f"nft does not run here: {error}"
+    said = done.stderr.strip().partition("\n")[0]
+    return f"this machine's kernel refuses its rules: {said}" if done.returncode else ""

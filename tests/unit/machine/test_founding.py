@@ -1,0 +1,86 @@
+"""The first machine chooses the settings of a new cluster, and existing clusters keep theirs."""
+
+from __future__ import annotations
+
+import json
+from ipaddress import IPv4Network
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controlplane.base.errors import ConfigError
+from controlplane.machine.cluster_settings import ClusterSettings
+from controlplane.machine.founding import choose_settings
+from controlplane.machine.requirements import HostFacts
+from controlplane.machine.running import agent_argv, replica_argv
+from controlplane.machine.settings import MachineSettings
+from controlplane.transport.tls import TlsFiles
+
+ROOT = HostFacts(root=True)
+FILES = TlsFiles(Path("ca"), Path("crt"), Path("key"))
+
+
+def chosen(host: HostFacts = ROOT, **options: Any) -> MachineSettings:
+    return choose_settings({"name": "m1", "address": "192.0.2.1", "cluster_cidr": "240.42.0.0/16", **options}, host)
+
+
+def test_root_gets_nftables_a_service_range_and_tokens() -> None:
+    machine = chosen()
+    assert "--proxy-mode nftables" in " ".join(agent_argv(machine, Path("/d"), FILES))
+    assert "--service-cidr 10.43.0.0/16 --accept-tokens" in " ".join(replica_argv(machine, Path("/d"), FILES))
+
+
+def test_the_service_range_avoids_the_machines_networks() -> None:
+    host = HostFacts(root=True, networks=[IPv4Network("10.43.7.0/24")])
+    assert chosen(host).service_cidr == "172.30.0.0/16"
+    with pytest.raises(ConfigError, match=r"overlaps this machine's network 10\.43\.7\.0/24"):
+        chosen(host, service_cidr="10.43.0.0/16")
+
+
+@pytest.mark.parametrize(
+    ("host", "options"),
+    [
+        (HostFacts(root=True, no_nftables="nft is missing"), {}),
+        (ROOT, {"cluster_cidr": "127.128.0.0/16"}),
+        (ROOT, {"service_cidr": "127.96.0.0/16"}),
+        (ROOT, {"proxy_mode": "userspace"}),
+        (ROOT, {"node_args": ("--proxy-mode", "userspace")}),
+    ],
+)
+def test_without_nftables_services_stay_on_loopback(host: HostFacts, options: dict[str, Any]) -> None:
+    machine = chosen(host, **options)
+    assert (machine.cluster.proxy_mode, machine.service_cidr) == ("userspace", "127.96.0.0/16")
+    assert machine.cluster.accept_tokens
+
+
+def test_a_range_in_the_replicas_flags_becomes_the_clusters() -> None:
+    assert chosen(replica_args=("--service-cidr=10.96.0.0/16",)).service_cidr == "10.96.0.0/16"
+
+
+def test_nftables_is_refused_where_it_does_not_work() -> None:
+    with pytest.raises(ConfigError, match="but nft is missing"):
+        chosen(HostFacts(root=True, no_nftables="nft is missing"), proxy_mode="nftables")
+
+
+def test_the_settings_are_saved_and_cannot_change(tmp_path: Path) -> None:
+    machine = chosen()
+    machine.save(tmp_path)
+    assert MachineSettings.load(tmp_path) == machine
+    assert "cluster" not in json.loads((tmp_path / "machine.json").read_text()), "older releases refuse unknown keys"
+    assert machine.changed({"proxy_mode": "nftables"}) == machine
+    with pytest.raises(ConfigError, match="proxy-mode was set to nftables"):
+        machine.changed({"proxy_mode": "userspace"})
+
+
+def test_a_machine_of_an_older_release_keeps_its_flags(tmp_path: Path) -> None:
+    (tmp_path / "machine.json").write_text('{"version": 1, "name": "m1", "address": "192.0.2.1"}')
+    machine = MachineSettings.load(tmp_path)
+    assert machine is not None
+    assert machine.cluster.agent_flags() == machine.cluster.replica_flags() == []
+
+
+@pytest.mark.parametrize("raw", [{"newer": True}, {"proxy_mode": "ipvs"}, {"accept_tokens": "yes"}])
+def test_a_setting_of_a_newer_release_is_refused(raw: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match="this release does not know"):
+        ClusterSettings.decode(raw)
