@@ -154,7 +154,7 @@ async def _run_thread(call: _Call[T]) -> T:
 def is_cooperative() -> bool:
     """Whether other tasks can run during the current function, because it is part of a :func:`call_cooperatively` with
     a large object."""
-    return hasattr(_here, "call")
+    return _here.call is not None
 
 
 def let_others_run() -> None:
@@ -162,13 +162,17 @@ def let_others_run() -> None:
 
     Never call this while you hold a lock. The loop may need the same lock, and would wait forever.
     """
-    call: _Call[Any] | None = getattr(_here, "call", None)
+    call = _here.call
     if call is not None:
         call.pause()
 
 
-#: In the thread of a call, its attribute ``call`` is that call.
-_here: Final = threading.local()
+class _ThreadState(threading.local):
+    #: The call that this thread runs, if any.
+    call: _Call[Any] | None = None
+
+
+_here: Final = _ThreadState()
 
 
 class _UnwantedError(BaseException):

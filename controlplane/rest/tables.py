@@ -40,6 +40,7 @@ def as_listed(obj: Any) -> tuple[bytes, int]:
 
 #: The protobuf tag of each item in a PartialObjectMetadataList.
 _ITEM: Final = b"\x12"
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 #: JSON text in parts. A number is a time in seconds since 1970, and is replaced by the age.
 _Text = tuple[bytes | float, ...]
 
@@ -231,7 +232,7 @@ def _version(revision: int) -> dict[str, str]:
 
 
 def _json(values: Any) -> bytes:
-    return json.dumps(values, separators=(",", ":")).encode()
+    return _ENCODER.encode(values).encode()
 
 
 def _closed(head: Mapping[str, Any], name: str, texts: Sequence[bytes]) -> bytes:

@@ -7,6 +7,7 @@ certificate of the API and the pod's namespace from ``/var/run/secrets/kubernete
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cache
 from typing import Any, Final
 
 from controlplane.api.encoding.unstructured import fields_of
@@ -18,7 +19,7 @@ from controlplane.api.stored.objects import ObjectStore, Stored
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
-from controlplane.pb.k8s.core_v1_pb2 import LocalObjectReference, Pod, Volume
+from controlplane.pb.k8s.core_v1_pb2 import LocalObjectReference, Pod, VolumeSource
 
 __all__ = ["ROOT_CERTIFICATES", "PodAccounts", "without_token_volumes"]
 
@@ -90,25 +91,26 @@ class PodAccounts:
 
 
 def _mount_token(pod: Pod, rand: Rand, *, tls: bool) -> None:
-    volume = _token_volume("".join(_letter(rand) for _ in range(5)), tls=tls)
+    name = TOKEN_VOLUME + "".join(_letter(rand) for _ in range(5))
     # A pod has the volume already if it is admitted again after a mutation.
     present = next((one.name for one in pod.spec.volumes if one.name.startswith(TOKEN_VOLUME)), None)
     added = False
     for container in (*pod.spec.initContainers, *pod.spec.containers):
         if all(mount.mountPath != _PLACE for mount in container.volumeMounts):
-            container.volumeMounts.add(name=present or volume.name, mountPath=_PLACE, readOnly=True)
+            container.volumeMounts.add(name=present or name, mountPath=_PLACE, readOnly=True)
             added = True
     if added and present is None:
-        pod.spec.volumes.append(volume)
+        pod.spec.volumes.add(name=name, volumeSource=_token_source(tls=tls))
 
 
 def _letter(rand: Rand) -> str:
     return _SUFFIX_ALPHABET[rand.randint(0, len(_SUFFIX_ALPHABET) - 1)]
 
 
-def _token_volume(suffix: str, *, tls: bool) -> Volume:
-    volume = Volume(name=TOKEN_VOLUME + suffix)
-    projected = volume.volumeSource.projected
+@cache
+def _token_source(*, tls: bool) -> VolumeSource:
+    source = VolumeSource()
+    projected = source.projected
     projected.defaultMode = 0o644
     token = projected.sources.add().serviceAccountToken
     token.expirationSeconds, token.path = _TOKEN_S, "token"
@@ -119,7 +121,7 @@ def _token_volume(suffix: str, *, tls: bool) -> Volume:
         authority.optional = True
     namespace = projected.sources.add().downwardAPI.items.add(path="namespace")
     namespace.fieldRef.apiVersion, namespace.fieldRef.fieldPath = "v1", "metadata.namespace"
-    return volume
+    return source
 
 
 def without_token_volumes(pods: Iterable[Pod]) -> list[Pod]:

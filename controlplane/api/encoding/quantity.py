@@ -56,7 +56,11 @@ def canonical(text: str) -> str:
     Raises:
         QuantityError: the text is not a quantity.
     """
-    nano, family = _parse(text)
+    return _canonical(*_parse(text))
+
+
+@lru_cache(4_096)
+def _canonical(nano: int, family: str) -> str:
     if nano == 0:
         return "0"
     if family == "binary" and nano % _NANO == 0 and abs(nano) >= 1024 * _NANO:

@@ -445,7 +445,7 @@ def default_container(container: Container) -> None:
     for probe in probes_of(container).values():
         _default_probe(probe)
     for variable in container.env:
-        if variable.valueFrom.HasField("fieldRef"):
+        if variable.HasField("valueFrom") and variable.valueFrom.HasField("fieldRef"):
             variable.valueFrom.fieldRef.apiVersion = variable.valueFrom.fieldRef.apiVersion or "v1"
 
 

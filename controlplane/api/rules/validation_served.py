@@ -115,6 +115,8 @@ def _check_sysctls(context: PodSecurityContext, path: str, faults: FieldErrors) 
 
 def validate_pod_resources(spec: PodSpec, path: str, faults: FieldErrors) -> None:
     """Validate pod-level requests and limits, also against those of the containers."""
+    if not spec.HasField("resources"):
+        return
     limits, requests = amounts(spec.resources.limits), amounts(spec.resources.requests)
     for part, found in (("limits", limits), ("requests", requests)):
         for name in found:
@@ -202,7 +204,8 @@ def _of_projection(path: str, source: VolumeProjection) -> Iterator[tuple[str, s
             if not of.localObjectReference.name:
                 yield f"{path}.{name}.name", "must be set"
             yield from _of_items(f"{path}.{name}", of.items)
-    yield from _of_fields(f"{path}.downwardAPI", source.downwardAPI.items)
+    if source.HasField("downwardAPI"):
+        yield from _of_fields(f"{path}.downwardAPI", source.downwardAPI.items)
     if source.HasField("serviceAccountToken"):
         token = source.serviceAccountToken
         yield from _of_path(f"{path}.serviceAccountToken", token.path)
@@ -303,6 +306,8 @@ def unserved(container: Container) -> Iterator[tuple[str, str]]:
         if source.HasField("secretRef") and not source.secretRef.localObjectReference.name:
             yield f"envFrom[{index}].secretRef.name", "must be set"
     for index, variable in enumerate(container.env):
+        if not variable.HasField("valueFrom"):
+            continue
         origin = variable.valueFrom
         if origin.HasField("secretKeyRef") and not origin.secretKeyRef.key:
             yield f"env[{index}].valueFrom.secretKeyRef.key", "must be set"

@@ -12,7 +12,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Container, PodSpec, Service
 
 __all__ = ["warnings_of"]
 
-_BYTES: Final = ("memory", "ephemeral-storage")
+_BYTES: Final = ("ephemeral-storage", "memory")
 #: The path to the pod spec of a workload. Each kind has a part of it.
 _TO_PODS: Final = ("spec", "jobTemplate", "spec", "template", "spec")
 
@@ -47,8 +47,9 @@ def _of_container(container: Container, path: str) -> Iterator[str]:
             yield f"{path}.env[{index}]: {hidden}"
         names.add(variable.name)
     for part in ("requests", "limits"):
-        for resource, quantity in sorted(getattr(container.resources, part).items()):
-            if resource in _BYTES and _has_fraction(quantity.string):
+        quantities = getattr(container.resources, part)
+        for resource in _BYTES:
+            if (quantity := quantities.get(resource)) is not None and _has_fraction(quantity.string):
                 yield (
                     f"{path}.resources.{part}[{resource}]: {quantity.string} is a fraction of a byte, since m is a "
                     "thousandth; M and Mi are millions"
