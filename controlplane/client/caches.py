@@ -21,6 +21,11 @@ class Cache(Protocol[CachedT]):
     """The read interface of an informer: the objects of one kind, with a short delay. Callers must not modify the
     objects, because they are shared."""
 
+    @property
+    def resource_version(self) -> int:
+        """The revision that the cache shows, or 0 before its first list."""
+        ...
+
     def get(self, name: str, namespace: str = "") -> CachedT | None: ...
 
     def list(self) -> Sequence[CachedT]: ...

@@ -83,6 +83,14 @@ class GrpcClient(TypedClient):
         )
         return await self._remote.get(request)
 
+    async def secret_for_ingress(self, namespace: str, name: str, *, ingress: str) -> api_pb2.Unstructured:
+        """Get a Secret with a certificate of an Ingress, for a node that serves the Ingress. The read needs no quorum,
+        so the result may be outdated."""
+        request = api_pb2.GetRequest(
+            resource="secrets", namespace=namespace, name=name, for_ingress=ingress, serializable=True
+        )
+        return (await self._remote.get(request)).unstructured
+
     async def create_token(self, request: api_pb2.CreateTokenRequest) -> api_pb2.CreateTokenResponse:
         """Create a service account token for a pod."""
         return await self._remote.create_token(request)

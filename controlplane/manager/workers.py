@@ -21,6 +21,7 @@ from controlplane.client.interface import ApiClient
 from controlplane.cloud.leader import CloudOfLeader
 from controlplane.cloud.provider import load_provider
 from controlplane.controllers.bundle import all_controllers
+from controlplane.controllers.load_balancer import NodeLoadBalancer
 from controlplane.controllers.manager import ControllerManager
 from controlplane.controllers.podautoscaler import PodAutoscaler, Usage
 from controlplane.controllers.podautoscaler_metrics import ReadExtension
@@ -78,8 +79,10 @@ class Workers:
         clock: Clock,
         rand: Rand,
     ) -> None:
+        balances = not cloud[0] and (choice or ControllerChoice()).includes("service-lb")
         factories = (
             *all_controllers(),
+            lambda env: NodeLoadBalancer(env, for_services=balances),
             lambda env: RootCertificates(env, authorities),
             lambda env: PodAutoscaler(env, usage, read_extension),
             lambda env: VolumeController(env, agents, cluster_id),

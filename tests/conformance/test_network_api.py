@@ -45,7 +45,7 @@ def test_slices_api(api, at):
 def test_ingress_api(api, at):
     """[sig-network] Ingress API should support creating Ingress API operations"""
     is_discovered(api, "networking.k8s.io", "v1", "ingresses", "ingresses/status")
-    spec = {"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}}
+    spec = {"ingressClassName": "example", "defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}}
     bodies = [labelled(at.ns, f"i-{i}", spec=spec) for i in range(3)]
     crud_works(at, "ingresses", bodies, lambda i: i["spec"].update(rules=[{"host": "a.example.com"}]), f"of={at.ns}")
     at.create("ingresses", bodies[0])

@@ -19,7 +19,7 @@ from controlplane.base.rand import Rand
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
-__all__ = ["DEFAULT_CLASS", "ClaimClasses", "grows", "make_local_class", "newest_default"]
+__all__ = ["DEFAULT_CLASS", "ClaimClasses", "grows", "make_local_class", "make_once", "newest_default"]
 
 #: Annotation that marks a StorageClass as the default.
 DEFAULT_CLASS: Final = "storageclass.kubernetes.io/is-default-class"
@@ -82,9 +82,6 @@ def _asked(claim: Unstructured) -> int:
 
 async def make_local_class(store: ObjectStore, classes: Kind, *, now_s: int, rand: Rand) -> None:
     """Create the default StorageClass ``local``, once in the life of a cluster. The leader calls this."""
-    with kv_errors():
-        if (await store.kv.range(etcd.RangeRequest(key=_MADE_KEY, keys_only=True))).kvs:
-            return
     made = Unstructured(api_version=classes.api_version, kind=classes.kind)
     made.metadata.name = "local"
     made.metadata.annotations[DEFAULT_CLASS] = "true"
@@ -94,6 +91,16 @@ async def make_local_class(store: ObjectStore, classes: Kind, *, now_s: int, ran
         "allowVolumeExpansion": True,
     }
     set_fields(made, fields)
+    await make_once(store, classes, made, _MADE_KEY, now_s=now_s, rand=rand)
+
+
+async def make_once(
+    store: ObjectStore, classes: Kind, made: Unstructured, mark: bytes, *, now_s: int, rand: Rand
+) -> None:
+    """Create a class together with the key ``mark``, unless that key exists. So a deleted class stays deleted."""
+    with kv_errors():
+        if (await store.kv.range(etcd.RangeRequest(key=mark, keys_only=True))).kvs:
+            return
     lifecycle.prepare_create(classes, made, now_s=now_s, rand=rand)
     classes.check(made)
     key = storage.storage_key(classes, "", made.metadata.name)
@@ -105,6 +112,6 @@ async def make_local_class(store: ObjectStore, classes: Kind, *, now_s: int, ran
     except UnreadableError:
         there = True
     if there:
-        await store.commit({_MADE_KEY: 0}, [put_op(_MADE_KEY, b"1")])
+        await store.commit({mark: 0}, [put_op(mark, b"1")])
     else:
-        await store.commit({_MADE_KEY: 0, key: 0}, [put_op(key, value), put_op(_MADE_KEY, b"1")])
+        await store.commit({mark: 0, key: 0}, [put_op(key, value), put_op(mark, b"1")])

@@ -1,21 +1,23 @@
-"""The default IngressClass for new Ingresses that do not specify a class."""
+"""The default IngressClass for new Ingresses that do not specify a class, and the class of new clusters."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.admission.claims import newest_default
+from controlplane.api.admission.claims import make_once, newest_default
 from controlplane.api.encoding.unstructured import fields_of, set_fields
+from controlplane.api.ingresses import CONTROLLER, DEFAULT_CLASS, OLD_CLASS
 from controlplane.api.registry import Kind
-from controlplane.api.stored.objects import ObjectStore
+from controlplane.api.stored import storage
+from controlplane.api.stored.objects import ObjectStore, kv_errors
+from controlplane.base.rand import Rand
+from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["IngressClasses"]
 
-#: Annotation that marks an IngressClass as the default.
-_DEFAULT_CLASS: Final = "ingressclass.kubernetes.io/is-default-class"
-#: Annotation that specified the class of an Ingress before IngressClasses existed.
-_OLD_CLASS: Final = "kubernetes.io/ingress.class"
+#: This key exists once the class ``quarterdeck`` was created.
+_MADE_KEY: Final = b"/quarterdeck/ingress-class"
 
 
 class IngressClasses:
@@ -25,13 +27,32 @@ class IngressClasses:
         self._store = store
         self._classes = classes
 
+    async def make_built_in(self, ingresses: Kind, *, now_s: int, rand: Rand) -> None:
+        """Create the class ``quarterdeck``, once in the life of a cluster. The leader calls this.
+
+        The class is the default only if there are no Ingresses and classes yet. Otherwise an upgrade would open ports
+        and take Ingresses from another controller.
+        """
+        made = Unstructured(api_version=self._classes.api_version, kind=self._classes.kind)
+        made.metadata.name = "quarterdeck"
+        if not (await self._has_objects(self._classes) or await self._has_objects(ingresses)):
+            made.metadata.annotations[DEFAULT_CLASS] = "true"
+        set_fields(made, {"spec": {"controller": CONTROLLER}})
+        await make_once(self._store, self._classes, made, _MADE_KEY, now_s=now_s, rand=rand)
+
+    async def _has_objects(self, kind: Kind) -> bool:
+        start = storage.prefix_of(kind, "")
+        request = etcd.RangeRequest(key=start, range_end=storage.prefix_end(start), keys_only=True, limit=1)
+        with kv_errors():
+            return bool((await self._store.kv.range(request)).kvs)
+
     async def complete(self, ingress: Unstructured) -> None:
         """Set the default class, if there is one, in a new Ingress that does not specify a class."""
         fields = fields_of(ingress)
         spec = fields.get("spec") or {}
         if not isinstance(spec, dict) or spec.get("ingressClassName") is not None:
             return
-        if _OLD_CLASS in ingress.metadata.annotations:
+        if OLD_CLASS in ingress.metadata.annotations:
             return
-        if default := await newest_default(self._store, self._classes, _DEFAULT_CLASS):
+        if default := await newest_default(self._store, self._classes, DEFAULT_CLASS):
             set_fields(ingress, {**fields, "spec": {**spec, "ingressClassName": default}})

@@ -8,6 +8,7 @@ from controlplane.api.columns import some_of
 from controlplane.api.kind import Kind
 from controlplane.api.rules import plain_defaults
 from controlplane.api.stored_columns import AGE, Values, at, field, listed, selector, text
+from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressClass
 
 __all__ = ["KINDS"]
 
@@ -41,7 +42,7 @@ KINDS: Final = (
     ),
     Kind(
         "networking.k8s.io/v1", "Ingress", "ingresses", ("ing",), with_status=True, prefix="ingress",
-        acted_on=False,
+        model=Ingress, rules_read_json=True,
         readers="view", writers="edit",
         columns=(
             field("Class", "spec", "ingressClassName", absent="<none>"),
@@ -54,7 +55,7 @@ KINDS: Final = (
     Kind(
         "networking.k8s.io/v1", "IngressClass", "ingressclasses", (), False,
         fill=plain_defaults.ingress_class,
-        acted_on=False,
+        model=IngressClass, rules_read_json=True,
         columns=(field("Controller", "spec", "controller"), text("Parameters", _parameters), AGE),
     ),
     Kind(

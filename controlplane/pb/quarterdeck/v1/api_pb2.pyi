@@ -220,6 +220,7 @@ class GetRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     SERIALIZABLE_FIELD_NUMBER: _builtins.int
     FOR_POD_FIELD_NUMBER: _builtins.int
+    FOR_INGRESS_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
     """Plural resource name: pods, nodes, deployments, ..."""
     namespace: _builtins.str
@@ -228,6 +229,8 @@ class GetRequest(_message.Message):
     """Serve from this replica's applied state without a quorum round."""
     for_pod: _builtins.str
     """Set by agents that read a Secret or ConfigMap: the pod, in the same namespace and on their node, whose spec names it."""
+    for_ingress: _builtins.str
+    """Set by agents that read the certificate of an Ingress: the Ingress, in the same namespace, that names the Secret."""
     def __init__(
         self,
         *,
@@ -236,10 +239,11 @@ class GetRequest(_message.Message):
         name: _builtins.str = ...,
         serializable: _builtins.bool = ...,
         for_pod: _builtins.str = ...,
+        for_ingress: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_pod", b"for_pod", "name", b"name", "namespace", b"namespace", "resource", b"resource", "serializable", b"serializable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_ingress", b"for_ingress", "for_pod", b"for_pod", "name", b"name", "namespace", b"namespace", "resource", b"resource", "serializable", b"serializable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

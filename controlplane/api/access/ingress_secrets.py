@@ -1,0 +1,34 @@
+"""Authorization of nodes that read the certificates of Ingresses."""
+
+from __future__ import annotations
+
+from controlplane.api.calls import ResourceCalls
+from controlplane.api.errors import NotFoundError
+from controlplane.api.ingresses import built_in_classes, class_of, serves_ingresses, tls_secrets_of
+from controlplane.pb.quarterdeck.v1.api_pb2 import GetRequest, ListRequest
+
+__all__ = ["why_not_for_ingress"]
+
+
+async def why_not_for_ingress(node: str, request: GetRequest, calls: ResourceCalls) -> str:
+    """Return why a node may not read an object for the Ingress ``request.for_ingress``, or an empty string if it may.
+
+    The object must be a Secret in ``spec.tls`` of an Ingress of a built-in class, and the node must serve Ingresses.
+    """
+    if request.resource != "secrets":
+        return "a node reads only Secrets for an Ingress"
+    local = request.serializable
+    named = GetRequest(resource="ingresses", namespace=request.namespace, name=request.for_ingress, serializable=local)
+    try:
+        ingress = (await calls.get(named)).unstructured
+        reader = (await calls.get(GetRequest(resource="nodes", name=node, serializable=local))).node
+    except NotFoundError as error:
+        return str(error)
+    if not serves_ingresses(reader):
+        return "the node serves no Ingresses"
+    if request.name not in tls_secrets_of(ingress):
+        return "the Ingress does not name that secret"
+    classes = await calls.list(ListRequest(resource="ingressclasses", serializable=local))
+    if class_of(ingress) not in built_in_classes(one.unstructured for one in classes.items):
+        return "another controller serves the Ingress"
+    return ""
