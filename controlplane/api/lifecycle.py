@@ -27,6 +27,7 @@ from controlplane.base.rand import Rand
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
+    "NODE_LEASE_NAMESPACE",
     "POD_PARTS",
     "PROTECTED_NAMESPACES",
     "begin_deletion",
@@ -45,8 +46,9 @@ __all__ = [
 
 #: The subresources that change a part of a pod's spec, with the functions that compute the pod's next state.
 POD_PARTS: Final = {EPHEMERAL_CONTAINERS: with_ephemeral_containers, RESIZE: with_new_size}
+NODE_LEASE_NAMESPACE: Final = "kube-node-lease"
 #: Namespaces that cannot be deleted.
-PROTECTED_NAMESPACES: Final = ("default", "kube-system")
+PROTECTED_NAMESPACES: Final = ("default", "kube-system", "kube-public", NODE_LEASE_NAMESPACE)
 _FOREGROUND: Final = "foregroundDeletion"
 _ORPHAN: Final = "orphan"
 _POLICY_FINALIZERS: Final = {"": None, "Background": None, "Foreground": _FOREGROUND, "Orphan": _ORPHAN}

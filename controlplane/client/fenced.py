@@ -6,8 +6,8 @@ writes with an outdated fence.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, TypeVar
 
 from controlplane.base.errors import QuarterdeckError
 from controlplane.client.interface import ApiClient, FencedError, ListResult, ObjT
@@ -19,6 +19,8 @@ __all__ = ["LEADER_KEY", "MANAGER_KEY", "FencedClient", "NotLeadingError"]
 LEADER_KEY: Final = b"/quarterdeck/leader"
 #: The key that appoints a manager. Its mod revision is a part of the fence for that manager's writes.
 MANAGER_KEY: Final = b"/quarterdeck/manager"
+
+ResultT = TypeVar("ResultT")
 
 
 class NotLeadingError(QuarterdeckError):
@@ -83,6 +85,15 @@ class FencedClient:
             limit=limit,
             continue_token=token,
         )
+
+    async def write(self, send: Callable[[api_pb2.Fence], Awaitable[ResultT]]) -> ResultT:
+        """Call ``send`` with the fence. This is for writes that the resource API does not have."""
+        fence = self._held()
+        try:
+            return await send(fence)
+        except FencedError:
+            self._fenced_off(fence)
+            raise
 
     async def create(self, obj: ObjT) -> ObjT:
         """Create an object. Raises AlreadyExistsError, InvalidError."""

@@ -1,4 +1,5 @@
-"""The node lifecycle controller. It writes the health of nodes into Node objects, and deletes the pods of dead nodes.
+"""The lifecycle controller for nodes with an agent. It writes their health into Node objects, and deletes the pods of
+dead nodes.
 
 ``nodelifecycle_decide`` makes the decisions from the session table of the leader. Writes go through the fenced client,
 so a deposed leader that does not know it yet cannot evict pods. Unlike other controllers, this one runs periodically,
@@ -13,6 +14,7 @@ from collections import Counter
 from collections.abc import Awaitable, Iterable, Sequence
 from typing import Final
 
+from controlplane.api.nodes.node_leases import NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.base.rate import TokenBucket
@@ -28,6 +30,7 @@ from controlplane.controllers.nodelifecycle_decide import (
     MarkNode,
     NodeHealth,
     decide,
+    has_agent,
     judge,
     marked,
     pods_to_evict,
@@ -65,9 +68,16 @@ _EVENTS: Final = {
 class NodeLifecycle(Controller):
     name = "nodelifecycle"
 
-    def __init__(self, env: Environment, table: SessionTable, config: LifecycleConfig | None = None) -> None:
+    def __init__(
+        self,
+        env: Environment,
+        table: SessionTable,
+        config: LifecycleConfig | None = None,
+        leases: NodeLeases | None = None,
+    ) -> None:
         super().__init__(env)
         self._table = table
+        self._leases = leases
         self._config = config or LifecycleConfig()
         self._nodes = env.caches.of(Node)
         self._pods = env.caches.of(Pod)
@@ -118,10 +128,9 @@ class NodeLifecycle(Controller):
                 "event=stalled: this process was stalled, so missed heartbeats of all nodes are counted from now"
             )
             self._table.arm(now_s)
-        for node in nodes:
-            self._table.expect(node.metadata.name, now_s)
+        with_agent, renewals = self._divide(nodes, now_s)
         parts = decide(
-            nodes,
+            with_agent,
             self._table.contact,
             now_s,
             self._config,
@@ -129,6 +138,7 @@ class NodeLifecycle(Controller):
             revision=self._revision,
             moved=self._moved,
             is_upgrade=self._table.is_upgrade(now_s),
+            renewals=renewals,
         )
         decision = await run_cooperatively(parts, self.env.clock)
         if decision.cut_off:
@@ -139,6 +149,20 @@ class NodeLifecycle(Controller):
         await self._remove_orphans(now_s)
         self._next_beat_s = self.env.clock.monotonic() + beat_s
         return beat_s
+
+    def _divide(self, nodes: Sequence[Node], now_s: float) -> tuple[list[Node], list[float]]:
+        """The nodes with an agent, and the last renewals of the other nodes' Leases (see ``decide``)."""
+        with_agent: list[Node] = []
+        renewals: list[float] = []
+        for node in nodes:
+            name = node.metadata.name
+            lease = self._leases.of(name) if self._leases is not None else None
+            if has_agent(node, self._table.contact(name), lease, now_s):
+                self._table.expect(name, now_s)
+                with_agent.append(node)
+            elif lease is not None and lease.renewed_after_s is not None and node_is_ready(node):
+                renewals.append(lease.renewed_after_s)
+        return with_agent, renewals
 
     # -- writes ----------------------------------------------------------------------------------------------------
 

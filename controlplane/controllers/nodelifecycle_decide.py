@@ -1,5 +1,7 @@
 """Decide which nodes are alive, suspect or dead, and when to replace their pods. All functions are pure.
 
+These rules are for nodes with an agent (``has_agent``); ``kubelet_lifecycle_decide`` has the rules for all others.
+
 All times are in seconds of the leader's own monotonic clock.
 
 A node is *heard* when a replica receives a message from its agent. A node becomes **Suspect** when its session broke
@@ -18,6 +20,7 @@ node are replaced only if **other nodes are heard at the same time**:
   silent, the control plane is the likely cause.
 * At least 45 % of the nodes must have been heard since that node fell silent. Otherwise many nodes may have been
   disconnected together, because their silence is not detected at the same moment.
+* Nodes without an agent are witnesses too, when they renew their Leases.
 * After most nodes were down, silent nodes get another 5 s to return (``return_grace_s``).
 
 A node that has not been heard since the cluster was restored from a snapshot gets 10 minutes (``restore_grace_s``),
@@ -42,6 +45,7 @@ from enum import Enum
 from typing import Final
 
 from controlplane.api.lifecycle import has_ordinal
+from controlplane.api.nodes.node_leases import SeenLease
 from controlplane.api.nodes.session_table import NodeContact
 from controlplane.base.cooperative import Parts
 from controlplane.base.limits import RESTORE_REVISIONS
@@ -50,6 +54,7 @@ from controlplane.client.tolerations import tolerated_s
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, Pod, Taint
 
 __all__ = [
+    "LEASE_GRACE_S",
     "NOT_READY_TAINT",
     "SUSPECT_TAINT",
     "UNREACHABLE_TAINT",
@@ -62,6 +67,8 @@ __all__ = [
     "NodeHealth",
     "NodeVerdict",
     "decide",
+    "has_agent",
+    "is_heard",
     "judge",
     "marked",
     "pods_to_evict",
@@ -74,7 +81,11 @@ UNREACHABLE_TAINT: Final = ("node.kubernetes.io/unreachable", "NoExecute")
 _NO_NEW_PODS: Final = ("node.kubernetes.io/not-ready", "NoSchedule")
 NOT_READY_TAINT: Final = ("node.kubernetes.io/not-ready", "NoExecute")
 _NOT_READY: Final = {_NO_NEW_PODS, NOT_READY_TAINT}
-_OURS: Final = {SUSPECT_TAINT, UNREACHABLE_TAINT} | _NOT_READY
+#: kube-controller-manager adds this taint. It is removed here, because that program may be gone when the node returns.
+_NO_PODS_WHILE_UNREACHABLE: Final = (UNREACHABLE_TAINT[0], "NoSchedule")
+_OURS: Final = {SUSPECT_TAINT, UNREACHABLE_TAINT, _NO_PODS_WHILE_UNREACHABLE} | _NOT_READY
+#: How long a node is alive after another program has renewed its Lease, as in Kubernetes.
+LEASE_GRACE_S: Final = 50.0
 #: The reason in the conditions of a node that has not been heard since a restore. It tells this to the next leader.
 _AWAITED: Final = "NotHeardSinceRestore"
 
@@ -213,6 +224,22 @@ def judge(contact: NodeContact | None, now_s: float, config: LifecycleConfig) ->
     return NodeVerdict(NodeHealth.UNSURE)
 
 
+def is_heard(contact: NodeContact | None, now_s: float, config: LifecycleConfig) -> bool:
+    """Whether the node's agent sends heartbeats."""
+    return judge(contact, now_s, config).health in _HEARD
+
+
+def has_agent(node: Node, contact: NodeContact | None, lease: SeenLease | None, now_s: float) -> bool:
+    """Whether the session of an agent decides if this node is alive. Otherwise its Lease decides."""
+    if contact is not None and contact.open:
+        return True
+    if lease is not None and lease.renewed_s is not None:
+        return lease.is_ours and now_s - lease.renewed_s > LEASE_GRACE_S
+    if (lease is not None and lease.is_ours) or (contact is not None and contact.last_seen_s is not None):
+        return True
+    return any(c.reason == "SessionOpen" or c.type == SUSPECT_CONDITION for c in node.status.conditions)
+
+
 def _source_is_silent(contact: NodeContact, now_s: float, config: LifecycleConfig) -> bool:
     return contact.source_heard_s is not None and now_s - contact.source_heard_s > config.replica_stale_s
 
@@ -274,6 +301,7 @@ def decide(
     revision: int = 0,
     moved: bool = True,
     is_upgrade: bool = False,
+    renewals: Sequence[float] = (),
 ) -> Parts[LifecycleDecision]:
     """Decide what to do about all nodes. The evidence for all nodes is read at one moment; then this yields for each
     node, so that other tasks can run.
@@ -284,6 +312,7 @@ def decide(
         moved: whether agents may lack the new addresses of the replicas, if there was a restore.
         is_upgrade: whether a replica of an earlier release may lead next. Such a leader would immediately evict all
             pods from a node with the ``not-ready:NoExecute`` taint, instead of waiting until their toleration expires.
+        renewals: for each ready node without an agent, a time after which it has renewed its Lease.
     """
     cases = []
     for node in nodes:
@@ -293,19 +322,23 @@ def decide(
     open_cases = [case for case in cases if not case.given_up and not case.drained]
     most = config.down_fraction * len(open_cases)
     down = sum(1 for case in open_cases if case.verdict.health in (NodeHealth.SUSPECT, NodeHealth.DEAD))
-    cut_off = down > most
-    brake = cut_off or (cut_off_s is not None and now_s - cut_off_s < config.return_grace_s)
     silent_s = max(
         (case.verdict.suspect_s for case in open_cases if case.verdict.health is NodeHealth.DEAD), default=0.0
     )
-    witnessed = sum(1 for case in open_cases if not case.heard_since(silent_s)) <= most
+    unheard = sum(1 for case in open_cases if not case.heard_since(silent_s))
+    # Leases are renewed rarely, so they only add evidence: the agents alone can still be enough witnesses.
+    most_of_all = most + config.down_fraction * len(renewals)
+    confirmed = max(down, unheard) + sum(1 for renewed_s in renewals if renewed_s < silent_s) <= most_of_all
+    witnessed = unheard <= most or (confirmed and bool(renewals))
+    cut_off = down > most and not confirmed
+    brake = cut_off or (cut_off_s is not None and now_s - cut_off_s < config.return_grace_s)
     unable = sum(1 for case in open_cases if case.verdict.health is NodeHealth.NOT_READY)
     intents: list[Intent] = []
     for case in cases:
         yield
         awaited = moved and now_s < case.awaited_until(config.restore_grace_s)
         if case.verdict.health is NodeHealth.NOT_READY:
-            may_evict = down + unable <= most and not is_upgrade
+            may_evict = down + unable <= most_of_all and not is_upgrade
         else:
             may_evict = case.given_up or case.drained or (witnessed and not brake and not awaited)
         intents.extend(_intents(case, may_evict=may_evict, awaited=awaited))
@@ -391,9 +424,12 @@ def _wanted(node: Node, health: NodeHealth, *, evict: bool) -> tuple[dict[str, t
             statuses[SUSPECT_CONDITION] = ("False", "SessionOpen")
         return statuses, set() if alive else _NOT_READY if evict else {_NO_NEW_PODS}
     suspected = {SUSPECT_CONDITION: ("True", "NoContact")}
+    present = _our_taints(node)
+    taints = {SUSPECT_TAINT} | (present & {_NO_PODS_WHILE_UNREACHABLE})
     if health is NodeHealth.SUSPECT:
-        return suspected, {SUSPECT_TAINT} | (_our_taints(node) & _NOT_READY)
-    taints = {SUSPECT_TAINT, UNREACHABLE_TAINT} if evict else {SUSPECT_TAINT}
+        return suspected, taints | (present & _NOT_READY)
+    if evict:
+        taints.add(UNREACHABLE_TAINT)
     return suspected | {"Ready": ("Unknown", "NodeStatusUnknown")}, taints
 
 

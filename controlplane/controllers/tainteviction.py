@@ -1,12 +1,15 @@
 """The taint eviction controller. It deletes pods from a node with a ``NoExecute`` taint when they do not tolerate the
 taint, or no longer do.
 
-The node lifecycle controller deletes the pods of silent nodes, because no agent there can stop them.
+The node lifecycle controller deletes the pods of silent agents, because no agent there can stop them.
 ``tolerationSeconds`` is measured with the monotonic clock of this process, from the moment when it first saw the pod
 together with the taint. A new leader starts counting again.
 
 Pods stay for 300 s on a node that is not ready but whose agent is heard, because new pods get a toleration for that
 time. Pods from earlier releases have no such toleration, but are treated in the same way.
+
+Pods also stay for 300 s on a node whose kubelet is unreachable, as in Kubernetes. The default toleration of 0 s for
+that taint is meant for agents.
 """
 
 from __future__ import annotations
@@ -15,10 +18,11 @@ import asyncio
 import logging
 import math
 from collections.abc import Iterable
+from itertools import pairwise
 from typing import Final
 
 from controlplane.client.interface import ConflictError, NotFoundError
-from controlplane.client.objects import pod_is_finished
+from controlplane.client.objects import node_is_suspect, pod_is_finished
 from controlplane.client.tolerations import TaintKey, tolerated_s, tolerates
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_NODE
@@ -106,12 +110,21 @@ class TaintEviction(Controller):
 def _stays_s(pod: Pod, taint: TaintKey) -> float:
     if (taint[0], taint[2]) == NOT_READY_TAINT and not tolerates(pod.spec.tolerations, taint):
         return _NOT_READY_S
+    if (taint[0], taint[2]) == UNREACHABLE_TAINT and _has_default_tolerations(pod):
+        return _NOT_READY_S
     return tolerated_s(pod.spec.tolerations, taint)
 
 
+def _has_default_tolerations(pod: Pod) -> bool:
+    """Whether the pod has the pair of tolerations that the API adds if a pod has no own ones for failed nodes."""
+    limits = [(t.key, t.tolerationSeconds if t.HasField("tolerationSeconds") else None) for t in pod.spec.tolerations]
+    return ((NOT_READY_TAINT[0], _NOT_READY_S), (UNREACHABLE_TAINT[0], 0)) in pairwise(limits)
+
+
 def _driving(node: Node | None) -> list[TaintKey]:
-    """The taints that evict pods, except the taint that the node lifecycle controller sets and handles itself."""
+    """The taints that evict pods, except that of a silent agent, which the node lifecycle controller handles."""
     if node is None:
         return []
     taints = [(taint.key, taint.value, taint.effect) for taint in node.spec.taints]
-    return [t for t in taints if t[2] == "NoExecute" and (t[0], t[2]) != UNREACHABLE_TAINT]
+    handled = UNREACHABLE_TAINT if node_is_suspect(node) else None
+    return [t for t in taints if t[2] == "NoExecute" and (t[0], t[2]) != handled]

@@ -361,6 +361,8 @@ class App:
             self.client,
             self.informers,
             events=self.recorder,
+            kv=self.kv,
+            cluster_cidr=self._config.cluster_cidr,
             sessions=self.sessions.table,
             replica_grace_s=self.backend.isolation_ms / 1000 + _MOVING_S,
             replicas=later.ApiReplicas(self.group, lambda: self._stopping),

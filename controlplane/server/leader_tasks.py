@@ -17,6 +17,8 @@ from pathlib import Path
 
 from controlplane.api.admission.webhook_calls import WebhookCalls
 from controlplane.api.extensions import admission_policy, custom_rules
+from controlplane.api.nodes.node_leases import NodeLeases
+from controlplane.api.nodes.podcidr import PodCIDRs
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.clock import Clock
 from controlplane.base.controller_choice import ControllerChoice
@@ -28,7 +30,10 @@ from controlplane.client.interface import ApiClient
 from controlplane.controllers.api_service import ApiServiceController
 from controlplane.controllers.certificate_signer import CertificateSigner
 from controlplane.controllers.indexes import add_leader_indexes
+from controlplane.controllers.kubelet_lifecycle import KubeletLifecycle
 from controlplane.controllers.manager import ControllerFactory, ControllerManager
+from controlplane.controllers.node_ipam import NodeIpam
+from controlplane.controllers.node_leases import LeaseRenewal
 from controlplane.controllers.nodelifecycle import NodeLifecycle
 from controlplane.controllers.nodelifecycle_decide import LifecycleConfig
 from controlplane.etcd import database, gateway
@@ -39,6 +44,7 @@ from controlplane.server.api_replicas import ApiReplicas, service_ports
 from controlplane.server.appointment import Appointer
 from controlplane.server.forwarding import Forwarding
 from controlplane.server.manager_process import ManagerProcess
+from controlplane.store.kv import KVStore
 
 __all__ = [
     "LATER",
@@ -64,6 +70,8 @@ def leader_controllers(
     caches: Caches,
     *,
     events: EventSink,
+    kv: KVStore,
+    cluster_cidr: str,
     sessions: SessionTable,
     replica_grace_s: float,
     replicas: ApiReplicas,
@@ -81,6 +89,7 @@ def leader_controllers(
 
     Args:
         client, caches, events: the API, the shared informers (the caller runs them) and the event recorder.
+        kv, cluster_cidr: the store, for the Leases and address ranges of nodes, and the range of all pods.
         sessions: the sessions of all nodes.
         replica_grace_s: see LifecycleConfig.
         replicas, service_cidr, tls: describe the Service ``kubernetes``.
@@ -90,6 +99,7 @@ def leader_controllers(
         indexes, choice: see ControllerManager.
     """
     lifecycle = LifecycleConfig(replica_grace_s=replica_grace_s)
+    leases = NodeLeases(kv, clock, rand)
     ports = service_ports()
     if ca is not None:
         more = (*more, partial(CertificateSigner, authority=partial(Authority.load, ca, ca.with_suffix(".key"))))
@@ -97,7 +107,10 @@ def leader_controllers(
         client,
         caches,
         (
-            lambda env: NodeLifecycle(env, sessions, lifecycle),
+            lambda env: NodeLifecycle(env, sessions, lifecycle, leases),
+            lambda env: KubeletLifecycle(env, sessions, leases),
+            lambda env: LeaseRenewal(env, sessions, leases, lifecycle),
+            lambda env: NodeIpam(env, PodCIDRs(kv, cluster_cidr)),
             lambda env: ApiServiceController(env, replicas.find, service_cidr=service_cidr, ports=ports, tls=tls),
             *more,
         ),

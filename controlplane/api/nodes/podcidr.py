@@ -53,6 +53,20 @@ class PodCIDRs:
             if taken is not None:
                 return taken
 
+    async def reserve(self, node: str, cidr: str, exists: NodeExists) -> None:
+        """Claim a range that the node got elsewhere, for example before a migration, so that no other node gets it.
+
+        Raises:
+            StatusError: the store could not be reached. It is safe to call again.
+        """
+        if not _is_range(cidr) or not ipaddress.IPv4Network(cidr).subnet_of(self._network):
+            return
+        found = (await self._kv.range(rpc_pb2.RangeRequest(key=(PODCIDR_PREFIX + cidr).encode()))).kvs
+        if not found:
+            await self._take(cidr, node, mod_revision=0)
+        elif not await exists(found[0].value.decode(errors="replace")):
+            await self._take(cidr, node, mod_revision=found[0].mod_revision)
+
     async def _take_over(self, node: str, held: dict[str, kv_pb2.KeyValue], exists: NodeExists) -> str | None:
         for cidr, entry in held.items():
             if not await exists(entry.value.decode(errors="replace")):

@@ -303,7 +303,7 @@ async def test_a_selector_never_changes(cluster: Cluster) -> None:
 
 async def test_bootstrap_is_idempotent_and_gives_the_standing_namespaces(cluster: Cluster) -> None:
     await cluster.api.bootstrap()
-    assert await cluster.names("namespaces") == ["default", "kube-system"]
+    assert await cluster.names("namespaces") == ["default", "kube-node-lease", "kube-public", "kube-system"]
     made: Namespace = await cluster.get("namespaces", "default", "")
     assert made.status.phase == "Active"
     assert made.metadata.labels["kubernetes.io/metadata.name"] == "default"

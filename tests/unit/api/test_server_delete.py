@@ -183,7 +183,7 @@ async def test_a_namespace_terminates_until_its_controller_has_emptied_it(cluste
     await cluster.delete("configmaps", "c", namespace="team")
     del held.spec.finalizers[:]
     await cluster.update(held)
-    assert await cluster.names("namespaces") == ["default", "kube-system"]
+    assert await cluster.names("namespaces") == ["default", "kube-node-lease", "kube-public", "kube-system"]
 
 
 async def test_the_standing_namespaces_stay(cluster: Cluster) -> None:

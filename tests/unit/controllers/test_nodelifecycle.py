@@ -419,6 +419,7 @@ async def test_a_restore_into_the_running_cluster_moves_no_replica_and_needs_no_
         await s.pass_time(1.0, *agents)
         gone = Node()
         gone.metadata.name = "gone"  # a node of the snapshot that no longer exists
+        gone.status.conditions.add(type="Ready", status="True", reason="SessionOpen")
         await s.rig.client.create(gone)
         await s.rig.bound_pod("a", "gone")
         await restored(s)  # the leader stays the same

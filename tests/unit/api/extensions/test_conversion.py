@@ -408,7 +408,7 @@ async def test_controllers_delete_objects_of_old_versions_without_the_webhook() 
         await cluster.delete("configmaps", "owner")
         await cluster.delete("namespaces", "team", namespace="")
         await until_only(r, f"things._stored.{GROUP}", ["d"])
-        await until_only(r, "namespaces", ["default", "kube-system"])
+        await until_only(r, "namespaces", ["default", "kube-node-lease", "kube-public", "kube-system"])
         await cluster.delete(DEFINITIONS, f"things.{GROUP}", namespace="")
         await until_only(r, DEFINITIONS, [])
         assert things.calls == []

@@ -1,0 +1,66 @@
+"""Give a pod address range to every Node that registers itself. Agents get their range when they open a session."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from controlplane.api.nodes.podcidr import PodCIDRs
+from controlplane.client.interface import ApiError, NotFoundError
+from controlplane.controllers.base import Controller, Environment
+from controlplane.pb.k8s.core_v1_pb2 import Node
+
+__all__ = ["NodeIpam"]
+
+#: The annotation of KWOK's nodes. They would use up the ranges of real nodes, and KWOK has its own range for pods.
+_SIMULATED: Final = "kwok.x-k8s.io/node"
+#: When all ranges are in use, no node asks again for this time.
+_EXHAUSTED_S: Final = 30.0
+
+
+class NodeIpam(Controller):
+    """The keys are node names."""
+
+    name = "nodeipam"
+
+    def __init__(self, env: Environment, cidrs: PodCIDRs) -> None:
+        super().__init__(env)
+        self._cidrs = cidrs
+        self._nodes = env.caches.of(Node)
+        self._exhausted_until_s = 0.0
+        self._nodes.on_change(self._node_changed)
+
+    def keys(self) -> Iterable[str]:
+        """Nodes that have a range come first, so that their ranges are reserved before others are assigned."""
+        return [node.metadata.name for node in sorted(self._nodes.list(), key=lambda node: not node.spec.podCIDR)]
+
+    def _node_changed(self, old: Node | None, new: Node | None) -> None:
+        if new is not None and (old is None or old.spec.podCIDR != new.spec.podCIDR):
+            self.enqueue(new.metadata.name)
+
+    async def reconcile(self, key: str) -> float | None:
+        node = self._nodes.get(key)
+        if node is None or _SIMULATED in node.metadata.annotations:
+            return None
+        if node.spec.podCIDR:
+            await self._cidrs.reserve(key, node.spec.podCIDR, self._exists)
+            return None
+        now_s = self.env.clock.monotonic()
+        if now_s < self._exhausted_until_s:
+            return _EXHAUSTED_S
+        try:
+            cidr = await self._cidrs.claim(key, self._exists)
+        except ApiError as error:
+            if error.reason != "NoPodCIDR":
+                raise
+            self._exhausted_until_s = now_s + _EXHAUSTED_S
+            self.env.events.event(node, "Warning", "CIDRNotAvailable", error.message)
+            return _EXHAUSTED_S
+        await self.env.client.patch(Node, key, {"spec": {"podCIDR": cidr, "podCIDRs": [cidr]}})
+        return None
+
+    async def _exists(self, name: str) -> bool:
+        try:
+            return (self._nodes.get(name) or await self.env.client.get(Node, name)) is not None
+        except NotFoundError:
+            return False
