@@ -36,6 +36,7 @@ KUBERNETES_NAMES: Final = {
     "replicationcontroller": "replicationcontroller-controller",
     "resourcequota": "resourcequota-controller",
     "root-ca-cert-publisher": "root-ca-certificate-publisher-controller",
+    "service-lb": "service-lb-controller",
     "serviceaccount": "serviceaccount-controller",
     "serviceaccount-token": "serviceaccount-token-controller",
     "statefulset": "statefulset-controller",
