@@ -26,6 +26,7 @@ from typing import Any, ClassVar, Final
 
 from controlplane.api.encoding.config_file import read_settings_file
 from controlplane.base.errors import ConfigError
+from controlplane.base.programs import run_program
 from controlplane.cloud.provider import (
     CloudError,
     CloudProvider,
@@ -151,18 +152,9 @@ class _Agents:
     async def _run(self, *command: str) -> None:
         assert self._file is not None  # without a file there is no group
         environment = {**os.environ, "QD_FOLDER": str(self._file.parent)}
-        pipe = asyncio.subprocess.PIPE
-        process = await asyncio.create_subprocess_exec(
-            *self._qd, "local", *command, env=environment, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
-        )
-        try:
-            _, said = await process.communicate()
-        finally:
-            if process.returncode is None:
-                process.kill()
-                await process.wait()
-        if process.returncode != 0:
-            raise CloudError(f"qd local {command[0]}: {said.decode(errors='replace').strip()[-500:]}")
+        code, errors = await run_program([*self._qd, "local", *command], env=environment)
+        if code != 0:
+            raise CloudError(f"qd local {command[0]}: {errors[-500:]}")
 
 
 def _holds(network: ipaddress.IPv4Network, address: str) -> bool:
