@@ -17,6 +17,7 @@ from controlplane.base.process import LEVELS, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.base.signals import STOP_S, on_signals
 from controlplane.client.tls import TlsFiles
+from controlplane.network.kernel import CNI_FOLDER
 from node.agent import Agent
 from node.config import PROXY_MODES, RUNTIMES, AgentConfig, parse_capacity, parse_labels, parse_taint
 from node.pressure import parse_soft_thresholds, parse_thresholds
@@ -83,6 +84,21 @@ async def _serve(config: AgentConfig) -> None:
     "--pod-routes",
     is_flag=True,
     help="Add a local route for the pod range, so that other machines reach the pods. Needs root.",
+)
+@click.option(
+    "--pod-network",
+    default="",
+    metavar="CIDR",
+    help="The replicas' --cluster-cidr. Connect the pods of all machines, across subnets through VXLAN. Needs root.",
+)
+@click.option("--always-tunnel", is_flag=True, help="With --pod-network, also use VXLAN within the subnet.")
+@click.option(
+    "--cni-conf-dir",
+    "cni_folder",
+    default=str(CNI_FOLDER),
+    show_default=True,
+    type=click.Path(path_type=Path),
+    help="Directory for the CNI network of --pod-network, with --runtime cri.",
 )
 @click.option(
     "--runtime",
@@ -196,6 +212,9 @@ def main(
     api_listen: str,
     mounts: bool,
     pod_routes: bool,
+    pod_network: str,
+    always_tunnel: bool,
+    cni_folder: Path,
     runtime: str,
     images: Path | None,
     registries: Path | None,
@@ -241,6 +260,9 @@ def main(
             api_listen=api_listen,
             mounts=mounts,
             pod_routes=pod_routes,
+            pod_network=pod_network,
+            always_tunnel=always_tunnel,
+            cni_folder=cni_folder,
             runtime=runtime,
             images=images,
             registries=registries,

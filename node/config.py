@@ -12,6 +12,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.base.process import LEVELS
 from controlplane.client.tls import TlsFiles
+from controlplane.network.kernel import CNI_FOLDER
 from node.pressure import Threshold
 from node.quantity import parse_quantity
 from node.runtime.cri.client import has_socket_form
@@ -60,6 +61,10 @@ class AgentConfig:
         pod_routes: assign the node's pod range to this host, so that other hosts on its network can connect to the
             pods. This needs root and the program ``ip``. Otherwise the host must already have these addresses, as it
             has 127.x.
+        pod_network: the range of all pods of the cluster. If it is set, the agent connects its pods to those of other
+            machines, and adds a route for Services; see ``controlplane.network``. This needs root.
+        always_tunnel: for ``pod_network``, also use the tunnel to machines in the same subnet.
+        cni_folder: for ``pod_network`` and ``cri``, the directory in which the runtime looks for its CNI network.
         runtime: ``process``: the agent runs containers as processes; ``cri``: containerd or CRI-O runs them.
         images: for ``process``, a directory of image archives. It may be created later. None: there are no archives.
         registries: for ``process``, the file with mirrors, credentials and certificates of registries. None: use the
@@ -99,6 +104,9 @@ class AgentConfig:
     api_listen: str = ""
     mounts: bool = True
     pod_routes: bool = False
+    pod_network: str = ""
+    always_tunnel: bool = False
+    cni_folder: Path = CNI_FOLDER
     runtime: str = "process"
     images: Path | None = None
     registries: Path | None = None
@@ -170,7 +178,26 @@ class AgentConfig:
             raise ConfigError(f"--log-level {self.log_level!r}: want one of {', '.join(LEVELS)}")
         if self.manifests is not None and not self.manifests.is_dir():
             raise ConfigError(f"--pod-manifest-path {self.manifests}: want a directory that exists")
+        self._check_pod_network()
         self._check_state_dir()
+
+    def _check_pod_network(self) -> None:
+        if not self.pod_network:
+            return
+        try:
+            usable = not ipaddress.IPv4Network(self.pod_network).is_loopback
+        except ValueError:
+            usable = False
+        if not usable:
+            raise ConfigError(
+                f"--pod-network {self.pod_network!r}: want the replicas' --cluster-cidr, a range outside 127.0.0.0/8"
+            )
+        if self.host_ip.startswith("127."):
+            raise ConfigError(
+                f"--pod-network needs --listen with an address that other machines reach, not {self.listen}"
+            )
+        if os.geteuid() != 0:
+            raise ConfigError("--pod-network needs root")
 
     def _check_state_dir(self) -> None:
         path = self.state_dir

@@ -3,15 +3,23 @@
 The kernel then answers ARP requests for each address of the range, so all hosts in the same network segment can connect
 to the pods. Processes can bind each address without further configuration. On Linux, 127.x has this property by
 default. This module provides it for other ranges. It needs root (CAP_NET_ADMIN) and the program ``ip``.
+
+The routes to the pods of other machines are in ``controlplane.network``.
 """
 
 from __future__ import annotations
 
 import subprocess
 
+from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
+from controlplane.base.rand import Rand
+from controlplane.client.interface import ApiClient
+from controlplane.network.follower import PodNetwork
+from controlplane.network.kernel import STATE_FOLDER, MachineNetwork
+from node.config import AgentConfig
 
-__all__ = ["make_local"]
+__all__ = ["make_local", "pod_network_of"]
 
 _TIMEOUT_S = 5.0
 
@@ -29,3 +37,20 @@ def make_local(cidr: str) -> None:
         raise ConfigError(f"--pod-routes: {' '.join(command)}: {error}; it needs iproute2") from error
     if done.returncode != 0:
         raise ConfigError(f"--pod-routes: {' '.join(command)}: {done.stderr.strip()}; it needs root")
+
+
+def pod_network_of(config: AgentConfig, client: ApiClient, *, clock: Clock, rand: Rand) -> PodNetwork | None:
+    """Return the pod network of an agent with ``--pod-network``. Raises ConfigError."""
+    if not config.pod_network:
+        return None
+    return PodNetwork(
+        client,
+        MachineNetwork(config.state_dir / STATE_FOLDER, cni_folder=config.cni_folder),
+        config.host_ip,
+        config.pod_network,
+        clock=clock,
+        rand=rand,
+        always_tunnel=config.always_tunnel,
+        containers=config.runtime == "cri",
+        kernel_proxy=config.proxy and config.proxy_mode == "nftables",
+    )

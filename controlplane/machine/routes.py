@@ -1,8 +1,8 @@
-"""The route to pods on other machines. All pod addresses are in one range on the network that the machines share.
+"""The pod network of a machine: its default range, the agent's flags, its problems, and its removal.
 
-Each agent makes its part of the range local to its machine (``--pod-routes``), and the kernel answers for these
-addresses. So every machine needs only one route, which never changes. This requires root, the program ``ip``, and
-machines on one network segment, because routers do not know the range.
+The agent keeps the routes to the other nodes (``controlplane.network``). On a machine without a node, the machine's
+command does so, because the replica calls webhooks in pods. One further route covers the whole range of pods. It keeps
+their packets away from the default gateway, and reaches pods in the same subnet before the Nodes are known.
 
 Without root, pods get loopback addresses, which only their own machine can reach.
 """
@@ -13,18 +13,38 @@ import ipaddress
 import os
 import socket
 import subprocess
+from collections.abc import Callable
+from pathlib import Path
 from typing import Final
 
 import psutil
 
+from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import ConfigError
+from controlplane.base.rand import SystemRand
+from controlplane.client.grpc_client import GrpcClient
+from controlplane.machine.settings import MachineSettings, pki_of
+from controlplane.network.follower import PodNetwork
+from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
+from controlplane.network.plan import proxy_table
+from controlplane.transport.tls import Reloader
 
-__all__ = ["LOOPBACK_PODS", "default_pods", "is_loopback", "route_pods"]
+__all__ = [
+    "LOOPBACK_PODS",
+    "check_tunnel",
+    "default_pods",
+    "is_loopback",
+    "network_flags",
+    "remove_network",
+    "route_pods",
+    "watch_network",
+]
 
 #: No network uses addresses of 240.0.0.0/4, but Linux accepts them. So the range cannot conflict with other addresses.
 _PODS: Final = "240.42.0.0/16"
 LOOPBACK_PODS: Final = "127.128.0.0/16"
 _TIMEOUT_S: Final = 5.0
+_LOOK_S: Final = 1.0
 
 
 def is_loopback(address: str) -> bool:
@@ -39,6 +59,73 @@ def is_loopback(address: str) -> bool:
 def default_pods(address: str) -> str:
     """Return the default pod range of a cluster that is founded at this address."""
     return LOOPBACK_PODS if os.geteuid() != 0 or is_loopback(address) else _PODS
+
+
+def network_flags(machine: MachineSettings) -> list[str]:
+    """Return the flags with which the machine's agent connects its pods to those of other machines."""
+    if is_loopback(machine.cluster_cidr):
+        return []
+    return ["--pod-routes"] if is_loopback(machine.address) else ["--pod-network", machine.cluster_cidr]
+
+
+def check_tunnel(folder: Path, address: str, other: str) -> str:
+    """Return a warning if this machine needs a tunnel to the machine at ``other``, but cannot create one. Otherwise
+    return an empty text. Blocks."""
+    if os.geteuid() != 0 or is_loopback(address):
+        return ""
+    network = _network_of(folder)
+    try:
+        if ipaddress.IPv4Address(socket.gethostbyname(other)) not in network.uplink(address).address.network:
+            network.check_tunnel()
+    except (NetworkError, OSError) as error:
+        return f"pods cannot reach other subnets, because this machine cannot create a VXLAN tunnel: {error}"
+    return ""
+
+
+async def watch_network(folder: Path, machine: MachineSettings, say: Callable[[str], None], clock: Clock) -> None:
+    """Print the problems of the pod network until cancelled. On a machine without a node, also keep its routes."""
+    network = _network_of(folder)
+    if machine.node or os.geteuid() != 0 or "--pod-network" not in network_flags(machine):
+        await _print_problems(network, say, clock)
+        return
+    rand, admin = SystemRand(), Reloader(pki_of(folder).admin, clock=clock)
+    async with GrpcClient(machine.replicas, field_manager="qd", credentials=admin, clock=clock, rand=rand) as client:
+        routes = PodNetwork(
+            client, network, machine.address, machine.cluster_cidr, clock=clock, rand=rand, is_node=False
+        )
+        await run_until_first(routes.run(), admin.run(), _print_problems(network, say, clock))
+
+
+async def _print_problems(network: MachineNetwork, say: Callable[[str], None], clock: Clock) -> None:
+    said = ""
+    while True:
+        await clock.sleep(_LOOK_S)
+        if (problem := network.recorded_problem()) != said:
+            said = problem
+            say(f"pod network: {problem or 'the problem has ended'}")
+
+
+def remove_network(folder: Path, machine: MachineSettings) -> None:
+    """Remove the machine's routes, network interfaces, nftables tables and CNI network, and restore
+    ``net.ipv4.ip_forward``. Call this after its agent and pods have ended, and before its folder is deleted. Safe to
+    repeat. Does nothing without root.
+
+    Raises:
+        ConfigError: a setting could not be removed.
+    """
+    if os.geteuid() != 0:
+        return
+    network = _network_of(folder)
+    try:
+        network.remove_tables([proxy_table(machine.name)])
+        if not is_loopback(machine.cluster_cidr):
+            network.remove(ipaddress.IPv4Network(machine.cluster_cidr))
+    except OSError as error:
+        raise ConfigError(f"cannot remove {error.filename}: {error.strerror}") from error
+
+
+def _network_of(folder: Path) -> MachineNetwork:
+    return MachineNetwork(folder / "node" / STATE_FOLDER)
 
 
 def route_pods(cidr: str, address: str, *, needed: bool) -> None:

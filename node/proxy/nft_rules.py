@@ -24,6 +24,7 @@ import ipaddress
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
+from controlplane.network.plan import proxy_table as table_name
 from node.proxy.table import Frontend, ServicePort, is_ipv4
 
 __all__ = ["Change", "change", "full_table", "hairpin_rule", "look", "remove_table", "table_name"]
@@ -36,15 +37,12 @@ _MARK: Final = "0x4000"
 #: The maximum number of clients that an endpoint keeps with session affinity.
 _CLIENTS_MAX: Final = 65_536
 _KEY: Final = "type ipv4_addr . inet_proto . inet_service"
+#: The mark is cleared, because a tunnel copies it to its own packet, which must keep its source address.
+_MASQUERADE: Final = f"    meta mark and {_MARK} == {_MARK} meta mark set meta mark xor {_MARK} masquerade\n"
 _REFUSE: Final = """\
     ip daddr . meta l4proto . th dport @refused meta l4proto tcp reject with tcp reset
     ip daddr . meta l4proto . th dport @refused reject
 """
-
-
-def table_name(node: str) -> str:
-    """Return the name of an agent's table. Each agent on a machine has its own table."""
-    return "quarterdeck_" + "".join(c if c.isascii() and c.isalnum() else "_" for c in node)
 
 
 def remove_table(table: str) -> str:
@@ -87,7 +85,7 @@ def full_table(table: str, ports: Mapping[Frontend, ServicePort], pods: str) -> 
             "srcnat",
             # Connections within this machine need no other source address, and the loopback interface may have no
             # address for it.
-            f'    oifname "lo" accept\n{own}    meta mark and {_MARK} == {_MARK} masquerade\n',
+            f'    oifname "lo" accept\n{_MASQUERADE}{own}',
         ),
         ("input", "filter", "filter", _REFUSE),
         ("forward", "filter", "filter", _REFUSE),

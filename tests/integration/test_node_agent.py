@@ -376,6 +376,9 @@ class _Silent:
     def not_ready(self) -> str:
         return ""
 
+    def network_problem(self) -> str:
+        return ""
+
 
 async def test_an_agent_on_one_of_several_machines_says_what_its_pods_need_to_be_reached(
     tmp_path: Path, replica: FakeReplica, caplog: pytest.LogCaptureFixture

@@ -41,6 +41,10 @@ _RESTRICTED: Final = ".node-restriction.kubernetes.io"
 _NAME: Final = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
 #: Number of attempts to update a Node that others keep changing.
 _ROUNDS_MAX: Final = 10
+#: Kubernetes' NetworkUnavailable would keep new pods away. That is wrong here, because one node behind a firewall makes
+#: all other nodes report a problem.
+_NETWORK_CONDITION: Final = "PodNetworkDegraded"
+_PROBLEM_CHARS_MAX: Final = 1024
 
 
 class NodeRegistration:
@@ -71,7 +75,7 @@ class NodeRegistration:
                     stored = await self._create(name, hello.node)
                 else:
                     stored = await self._update(stored, hello.node)
-                return await self._update_status(stored, hello.node)
+                return await self._update_status(stored, hello)
             except (ConflictError, AlreadyExistsError, NotFoundError):
                 continue  # the Node has changed since it was read, so read it again
             except UnreadableError as error:
@@ -114,7 +118,8 @@ class NodeRegistration:
             return stored
         return (await self._api.update(api_pb2.UpdateRequest(object=api_pb2.Object(node=wanted)))).node
 
-    async def _update_status(self, stored: core_v1_pb2.Node, said: core_v1_pb2.Node) -> core_v1_pb2.Node:
+    async def _update_status(self, stored: core_v1_pb2.Node, hello: node_pb2.Hello) -> core_v1_pb2.Node:
+        said = hello.node
         wanted = core_v1_pb2.Node()
         wanted.CopyFrom(stored)
         status = wanted.status
@@ -130,6 +135,7 @@ class NodeRegistration:
         if not any(condition.type == "Ready" for condition in status.conditions):
             _add_ready(status, self._clock.wall_ms())
         set_pressure_conditions(status, pressures_of(said), self._clock.wall_ms())
+        _set_network_condition(status, hello.network_problem[:_PROBLEM_CHARS_MAX], self._clock.wall_ms())
         if same(wanted, stored):
             return stored
         return (await self._api.update_status(api_pb2.UpdateRequest(object=api_pb2.Object(node=wanted)))).node
@@ -155,6 +161,21 @@ def _give_range(node: core_v1_pb2.Node, cidr: str) -> None:
     node.spec.podCIDR = cidr
     del node.spec.podCIDRs[:]
     node.spec.podCIDRs.append(cidr)
+
+
+def _set_network_condition(status: core_v1_pb2.NodeStatus, problem: str, wall_ms: int) -> None:
+    """Show the problem of the node's pod network. A node that never had a problem has no such condition."""
+    condition = next((one for one in status.conditions if one.type == _NETWORK_CONDITION), None)
+    if condition is None:
+        if not problem:
+            return
+        condition = status.conditions.add(type=_NETWORK_CONDITION)
+    value = "True" if problem else "False"
+    if condition.status != value:
+        condition.lastHeartbeatTime.seconds = condition.lastTransitionTime.seconds = wall_ms // 1000
+    condition.status = value
+    condition.reason = "PodsUnreachable" if problem else "NoProblemFound"
+    condition.message = problem or "the agent has found no problem in the pod network"
 
 
 def _add_ready(status: core_v1_pb2.NodeStatus, wall_ms: int) -> None:

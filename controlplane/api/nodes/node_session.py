@@ -152,6 +152,7 @@ class NodeSession:
                 case "heartbeat":
                     self._heartbeat = message.heartbeat.sequence
                     self._note_pressures(message.heartbeat.pressures)
+                    self._note_network_problem(message.heartbeat.network_problem)
                     self._note_not_ready(message.heartbeat.not_ready[:_NOT_READY_CHARS_MAX])
                     self._to_send.set()
                 case "statuses":
@@ -171,6 +172,11 @@ class NodeSession:
         if [one.type for one in said.conditions] != list(pressures):
             said.ClearField("conditions")
             said.conditions.extend(NodeCondition(type=one) for one in pressures)
+            self._pressed.set()
+
+    def _note_network_problem(self, problem: str) -> None:
+        if self._hello.network_problem != problem:
+            self._hello.network_problem = problem
             self._pressed.set()
 
     def _note_not_ready(self, why: str) -> None:

@@ -160,6 +160,7 @@ class Hello(_message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     PROJECTED_VOLUMES_FIELD_NUMBER: _builtins.int
     NOT_READY_FIELD_NUMBER: _builtins.int
+    NETWORK_PROBLEM_FIELD_NUMBER: _builtins.int
     node_name: _builtins.str
     boot_id: _builtins.str
     """Random per agent process start; 16 hex digits."""
@@ -167,6 +168,8 @@ class Hello(_message.Message):
     projected_volumes: _builtins.bool
     """It serves projected volumes. Pods are told to other agents without those that creation adds."""
     not_ready: _builtins.str
+    """As in Heartbeat."""
+    network_problem: _builtins.str
     """As in Heartbeat."""
     @_builtins.property
     def node(self) -> _core_v1_pb2.Node:
@@ -189,10 +192,11 @@ class Hello(_message.Message):
         protocol_version: _builtins.int = ...,
         projected_volumes: _builtins.bool = ...,
         not_ready: _builtins.str = ...,
+        network_problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "node", b"node", "node_name", b"node_name", "not_ready", b"not_ready", "projected_volumes", b"projected_volumes", "protocol_version", b"protocol_version", "running_pod_uids", b"running_pod_uids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "network_problem", b"network_problem", "node", b"node", "node_name", b"node_name", "not_ready", b"not_ready", "projected_volumes", b"projected_volumes", "protocol_version", b"protocol_version", "running_pod_uids", b"running_pod_uids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -205,9 +209,12 @@ class Heartbeat(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     PRESSURES_FIELD_NUMBER: _builtins.int
     NOT_READY_FIELD_NUMBER: _builtins.int
+    NETWORK_PROBLEM_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     not_ready: _builtins.str
     """Why the node can run no pods now, as its Ready condition will say it; empty: it can."""
+    network_problem: _builtins.str
+    """Why pods of this node and of other nodes cannot reach each other; empty: they can."""
     @_builtins.property
     def pressures(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What the node is short of: types of its conditions that are true now, such as MemoryPressure."""
@@ -218,10 +225,11 @@ class Heartbeat(_message.Message):
         sequence: _builtins.int = ...,
         pressures: _abc.Iterable[_builtins.str] | None = ...,
         not_ready: _builtins.str = ...,
+        network_problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["not_ready", b"not_ready", "pressures", b"pressures", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["network_problem", b"network_problem", "not_ready", b"not_ready", "pressures", b"pressures", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,214 @@
+"""Keeps the network of this machine up to date with the cluster's Nodes, and checks that the other nodes are reachable.
+
+Nothing changes before the Nodes are known. So the settings of an earlier process stay in use while the control plane is
+unavailable. Settings that another program has removed are restored within half a minute.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from typing import Final
+
+from controlplane.base.clock import Clock, run_until_first, wait_event
+from controlplane.base.rand import Rand
+from controlplane.client import api_service
+from controlplane.client.informer import Informer
+from controlplane.client.interface import ApiClient
+from controlplane.client.objects import node_serves
+from controlplane.network.kernel import MachineNetwork, NetworkError
+from controlplane.network.plan import ADDRESS_ANNOTATION, TUNNEL_PORT, NetworkPlan, Peer, Uplink, peers_of
+from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
+
+__all__ = ["PodNetwork", "answers"]
+
+log = logging.getLogger("quarterdeck.network")
+
+#: Tests whether a node answers: (source address, its address).
+Probe = Callable[[IPv4Address, IPv4Address], Awaitable[bool]]
+
+_REPAIR_S: Final = 30.0
+_RETRY_S: Final = 5.0
+_PROBE_S: Final = 3.5
+_PROBES_AT_ONCE: Final = 64
+#: A new node needs a moment for its own routes, so a single failed probe is not reported.
+_FAILURES_MIN: Final = 2
+_NAMES_MAX: Final = 5
+
+
+async def answers(source: IPv4Address, target: IPv4Address) -> bool:
+    """Return whether packets get to an address and back. A refused connection is an answer. The kernel sends it, so the
+    result does not depend on the other node's agent."""
+    try:
+        with socket.socket() as sock:
+            sock.setblocking(False)
+            sock.bind((str(source), 0))
+            async with asyncio.timeout(_PROBE_S):
+                await asyncio.get_running_loop().sock_connect(sock, (str(target), TUNNEL_PORT))
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return True
+
+
+class PodNetwork:
+    """Connects this machine to the pods of all nodes. The constructor raises NetworkError if the address is not local.
+
+    Args:
+        host: the address or host name at which the other machines reach this one.
+        cluster: the range of all pods.
+        is_node: the machine runs pods. Then nothing changes before :meth:`assign` is called.
+        always_tunnel: also use the tunnel within the subnet, because the network drops packets with addresses of pods.
+        containers, kernel_proxy: see :class:`NetworkPlan`.
+    """
+
+    def __init__(
+        self,
+        client: ApiClient,
+        machine: MachineNetwork,
+        host: str,
+        cluster: str,
+        *,
+        clock: Clock,
+        rand: Rand,
+        is_node: bool = True,
+        always_tunnel: bool = False,
+        containers: bool = False,
+        kernel_proxy: bool = False,
+        probe: Probe = answers,
+    ) -> None:
+        self._machine = machine
+        self._host = host
+        self._clock = clock
+        self._always_tunnel = always_tunnel
+        self._probe = probe
+        self._nodes = Informer(client, Node, clock=clock, rand=rand)
+        of_api = f"kubernetes.io/service-name={api_service.NAME}"
+        self._replicas = Informer(
+            client, EndpointSlice, namespace=api_service.NAMESPACE, label_selector=of_api, clock=clock, rand=rand
+        )
+        self._plan = NetworkPlan(self._uplink(), IPv4Network(cluster), containers=containers, kernel_proxy=kernel_proxy)
+        self._assigned = asyncio.Event()
+        if not is_node:
+            self._assigned.set()
+        self._changed = asyncio.Event()
+        self._applied = asyncio.Event()
+        self._setup_problems: Sequence[str] = ()
+        #: The number of consecutive failed probes of each peer.
+        self._failures: dict[Peer, int] = {}
+        #: Describes why pods of this machine and of others cannot reach each other. Empty if they can.
+        self.problem = ""
+
+    @property
+    def annotations(self) -> dict[str, str]:
+        """The annotations that this machine's Node needs."""
+        return {ADDRESS_ANNOTATION: str(self._plan.uplink.address)}
+
+    def assign(self, pods: str, services: str) -> None:
+        """Set the range of this node's pods, and the range of Services. Raises ValueError."""
+        self._update(replace(self._plan, pods=IPv4Network(pods), services=IPv4Network(services) if services else None))
+        self._assigned.set()
+
+    async def run(self) -> None:
+        """Run until cancelled. The settings stay in the kernel afterwards."""
+        self._machine.record_problem("")
+        await run_until_first(self._nodes.run(), self._replicas.run(), self._keep_settings(), self._keep_probing())
+
+    def _uplink(self) -> Uplink:
+        found = self._machine.uplink(self._host)
+        return replace(found, address=IPv4Interface(found.address.ip)) if self._always_tunnel else found
+
+    def _update(self, plan: NetworkPlan) -> None:
+        if plan != self._plan:
+            self._plan = plan
+            self._changed.set()
+
+    def _find_peers(self) -> None:
+        plan = self._plan
+        replicas = [ip for one in self._replicas.list() for endpoint in one.endpoints for ip in endpoint.addresses[:1]]
+        self._update(replace(plan, peers=peers_of(plan.uplink.address, plan.cluster, self._nodes.list(), replicas)))
+
+    def _node_changed(self, old: Node | None, new: Node | None) -> None:
+        if old is None or new is None or _network_facts(old) != _network_facts(new):
+            self._changed.set()
+
+    async def _keep_settings(self) -> None:
+        await self._nodes.wait_synced()
+        await self._replicas.wait_synced()
+        await self._assigned.wait()
+        self._nodes.on_change(self._node_changed)
+        self._replicas.on_change(lambda _old, _new: self._changed.set())
+        while True:
+            try:
+                uplink = await asyncio.to_thread(self._uplink)  # its MTU or its name may have changed
+                self._update(replace(self._plan, uplink=uplink))
+                self._find_peers()
+                self._changed.clear()
+                self._setup_problems = await asyncio.to_thread(self._machine.apply, self._plan)
+            except NetworkError as error:
+                self._changed.clear()
+                self._setup_problems = [str(error)]
+            except Exception as error:  # unexpected output of a program must not stop the agent
+                log.exception("event=network-sync-failed")
+                self._changed.clear()
+                self._setup_problems = [f"the network settings could not be applied: {error!r}"]
+            self._applied.set()
+            self._describe()
+            await wait_event(self._changed, self._clock, _RETRY_S if self._setup_problems else _REPAIR_S)
+
+    async def _keep_probing(self) -> None:
+        while True:
+            await self._applied.wait()
+            self._applied.clear()
+            own = self._plan.pods.network_address if self._plan.pods is not None else self._plan.uplink.address.ip
+            targets = [(one, one.pods.network_address) for one in self._ready_peers() if one.has_tunnel and one.pods]
+            failed = []
+            for start in range(0, len(targets), _PROBES_AT_ONCE):
+                batch = targets[start : start + _PROBES_AT_ONCE]
+                results = await asyncio.gather(*(self._probe(own, address) for _, address in batch))
+                failed += [peer for (peer, _), answered in zip(batch, results, strict=True) if not answered]
+            self._failures = {peer: self._failures.get(peer, 0) + 1 for peer in failed}
+            self._describe()
+            if failed:
+                await self._clock.sleep(_RETRY_S)
+                self._applied.set()
+
+    def _ready_peers(self) -> list[Peer]:
+        """Return the peers that are Ready nodes. A machine that is down is no problem of the network."""
+        return [one for one in self._plan.peers if (node := self._nodes.get(one.name)) and node_serves(node)]
+
+    def _describe(self) -> None:
+        peers = self._ready_peers()
+        silent = [one for one in peers if self._failures.get(one, 0) >= _FAILURES_MIN and not self._setup_problems]
+        problems = list(self._setup_problems)
+        for some, advice in (
+            (
+                [one for one in silent if not one.direct],
+                f"the tunnel gets no answer. Allow UDP port {TUNNEL_PORT} between the machines, in both directions",
+            ),
+            (
+                [one for one in silent if one.direct],
+                f"the network or a firewall drops packets with addresses in {self._plan.cluster}. Allow them, or start "
+                "the agents with --always-tunnel",
+            ),
+            (
+                [one for one in peers if not one.direct and not one.has_tunnel],
+                "a node in another subnet needs a tunnel. Upgrade its agent, or start it with --pod-network",
+            ),
+        ):
+            if some:
+                names = ", ".join(one.name for one in some[:_NAMES_MAX]) + (" and more" * (len(some) > _NAMES_MAX))
+                problems.append(f"the pods of {names} are unreachable: {advice}")
+        if (problem := "; ".join(problems)) != self.problem:
+            self.problem = problem
+            log.log(logging.WARNING if problem else logging.INFO, "event=pod-network problem=%r", problem)
+            self._machine.record_problem(problem)
+
+
+def _network_facts(node: Node) -> tuple[object, ...]:
+    published = node.metadata.annotations.get(ADDRESS_ANNOTATION)
+    return node.spec.podCIDR, published, list(node.status.addresses), node_serves(node)

@@ -1,0 +1,266 @@
+"""Applies a network plan to this machine, and removes it again. This needs root and the programs ``ip``, ``bridge`` and
+``nft``. All functions block.
+
+The kernel keeps the settings when the process ends, so traffic continues while an agent restarts. Applying a plan
+changes only what differs. Routes and rules carry their own protocol number, by which the next process finds them.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import socket
+import subprocess
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from ipaddress import IPv4Interface, IPv4Network
+from pathlib import Path
+from typing import Any, Final
+
+from controlplane.base.errors import ConfigError
+from controlplane.network.plan import (
+    BRIDGE,
+    FILTER_TABLE,
+    ROUTING_TABLE,
+    TUNNEL,
+    TUNNEL_PORT,
+    NetworkPlan,
+    Peer,
+    Route,
+    Uplink,
+    cni_config,
+    filter_rules,
+    mac_of,
+    routes_of,
+)
+
+__all__ = ["CNI_FOLDER", "STATE_FOLDER", "MachineNetwork", "NetworkError"]
+
+log = logging.getLogger("quarterdeck.network")
+
+#: The name of the folder of :class:`MachineNetwork` within the state directory of an agent.
+STATE_FOLDER: Final = "network"
+CNI_FOLDER: Final = Path("/etc/cni/net.d")
+#: Runtimes use the first file in alphabetical order. The files of Calico, Cilium and flannel come before this one.
+_CNI_FILE: Final = "10-quarterdeck.conflist"
+#: No routing daemon has registered this number.
+_PROTOCOL: Final = "113"
+_VXLAN_ID: Final = 7409
+_FORWARDING: Final = "/proc/sys/net/ipv4/ip_forward"
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+_TIMEOUT_S: Final = 20.0
+_ERROR_CHARS_MAX: Final = 300
+
+
+class NetworkError(ConfigError):
+    """A setting of the network could not be read or changed. The message contains the command and its error."""
+
+
+class MachineNetwork:
+    """The network settings of this machine.
+
+    Args:
+        folder: for the records that :meth:`remove` needs, and for the addresses of containers.
+        cni_folder: the folder in which the container runtime looks for its network.
+        enter: a prefix for commands. Tests use it to configure another network namespace.
+    """
+
+    def __init__(self, folder: Path, *, cni_folder: Path = CNI_FOLDER, enter: Sequence[str] = ()) -> None:
+        self._folder = folder.absolute()
+        self._cni_file = cni_folder.absolute() / _CNI_FILE
+        self._enter = enter
+        #: Contains the boot id if forwarding was off in that boot until this class turned it on.
+        self._forwarding_record = self._folder / "enabled-forwarding"
+        #: A link to the CNI file that this class has written.
+        self._cni_record = self._folder / "cni"
+        self._problem_record = self._folder / "problem"
+
+    def uplink(self, host: str) -> Uplink:
+        """Return the interface that has this address or host name. Raises NetworkError."""
+        try:
+            addresses = {info[4][0] for info in socket.getaddrinfo(host, None, socket.AF_INET)}
+        except OSError as error:
+            raise NetworkError(f"{host} has no IPv4 address, which the pod network needs: {error.strerror}") from error
+        for link in self._list("ip", "-4", "address"):
+            for one in link.get("addr_info", ()):
+                if one.get("local") in addresses:
+                    return Uplink(link["ifname"], IPv4Interface((one["local"], one["prefixlen"])), link["mtu"])
+        raise NetworkError(f"no network interface of this machine has the address {host}")
+
+    def apply(self, plan: NetworkPlan) -> list[str]:
+        """Apply as much of the plan as possible. Return a message for each part that does not work."""
+        problems = []
+        tunneled = plan.tunneled
+        if hidden := plan.hidden_by_services:
+            problems.append(
+                f"the Service range {plan.services} contains {hidden[0]}, the address of a machine, so it gets no "
+                "route; create the cluster with another --service-cidr"
+            )
+            plan = replace(plan, services=None)
+        try:
+            self._run("nft", "-f", "-", text=filter_rules(plan))
+        except NetworkError as error:
+            if tunneled or plan.containers:
+                problems.append(f"the tunnel to other subnets and the masquerading of pods need nftables: {error}")
+            tunneled = []  # without its filter, the tunnel would accept packets from everywhere
+        try:
+            self._set_tunnel(plan, tunneled)
+        except NetworkError as error:
+            problems.append(f"pods in other subnets are unreachable, because the VXLAN tunnel does not work: {error}")
+            tunneled = []
+        try:
+            if plan.pods is not None:
+                self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+                self._enable_forwarding()
+            if plan.pods is not None and plan.containers:
+                self._write_cni(cni_config(plan.pods, plan.uplink.pod_mtu, self._folder / "addresses"))
+        except (NetworkError, OSError) as error:
+            problems.append(f"packets of pods cannot be forwarded: {error}")
+        try:
+            self._set_routes(routes_of(plan, tunneled))
+            self._set_rule(plan.cluster if tunneled else None)
+        except NetworkError as error:
+            problems.append(f"routes are missing: {error}")
+        return problems
+
+    def check_tunnel(self) -> None:
+        """Check that this machine can create a tunnel, in a network namespace that ends at once. Raises
+        NetworkError."""
+        self._run("nft", "list", "tables")
+        self._run("unshare", "--net", "ip", "link", "add", TUNNEL, "type", "vxlan", "id", "1", "dstport", "1")
+
+    def remove(self, cluster: IPv4Network) -> None:
+        """Remove all settings, and the routes that ``ip route`` has added within the range of pods. Restore the earlier
+        value of ``net.ipv4.ip_forward``. Safe to repeat. Raises NetworkError, OSError."""
+        for device in (TUNNEL, BRIDGE):
+            if self._link(device) is not None:
+                self._run("ip", "link", "delete", device)
+        self._set_routes([])
+        self._set_rule(None)
+        self._run("ip", "-4", "route", "flush", "table", "all", "root", str(cluster), "proto", "boot")
+        self.remove_tables([FILTER_TABLE])
+        if self._forwarding_record.exists():
+            if self._forwarding_record.read_text() == _BOOT_ID.read_text():
+                self._run("tee", _FORWARDING, text="0")
+            self._forwarding_record.unlink()
+        if self._cni_record.is_symlink():
+            self._cni_record.readlink().unlink(missing_ok=True)
+            self._cni_record.unlink()
+
+    def remove_tables(self, tables: Iterable[str]) -> None:
+        """Remove these nftables tables if they exist. Raises NetworkError."""
+        try:
+            present = self._run("nft", "list", "tables", "ip").split()
+        except NetworkError:  # without nftables there are no tables
+            return
+        for table in set(tables).intersection(present):
+            self._run("nft", "delete", "table", "ip", table)
+
+    def record_problem(self, problem: str) -> None:
+        """Save the current problem of the network for another process of this machine; empty: there is none."""
+        try:
+            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            self._problem_record.with_suffix(".new").write_text(problem)
+            self._problem_record.with_suffix(".new").replace(self._problem_record)
+        except OSError as error:
+            log.warning("event=pod-network-problem-not-saved reason=%s", error)
+
+    def recorded_problem(self) -> str:
+        """Return the text of the last :meth:`record_problem`."""
+        return self._problem_record.read_text() if self._problem_record.is_file() else ""
+
+    # -- the parts ---------------------------------------------------------------------------------------------------
+
+    def _set_tunnel(self, plan: NetworkPlan, peers: Sequence[Peer]) -> None:
+        """Create the tunnel to these peers. Without peers, the machine has no tunnel, and its UDP port is closed."""
+        own, link = plan.uplink.address.ip, self._link(TUNNEL)
+        if link is not None and (not peers or link["address"] != mac_of(own)):
+            self._run("ip", "link", "delete", TUNNEL)
+            link = None
+        if not peers:
+            return
+        if link is None:
+            vxlan = f"type vxlan id {_VXLAN_ID} local {own} dstport {TUNNEL_PORT} nolearning"
+            self._run("ip", "link", "add", TUNNEL, "address", mac_of(own), *vxlan.split())
+        commands = [f"link set {TUNNEL} mtu {plan.uplink.pod_mtu} up"]
+        if plan.pods is not None:
+            commands.append(f"address replace {plan.pods.network_address}/32 dev {TUNNEL}")
+        wanted = {str(peer.address): mac_of(peer.address) for peer in peers}
+        neighbors = {
+            one["dst"] for one in self._list("ip", "-4", "neighbor", "show", "dev", TUNNEL, "nud", "permanent")
+        }
+        commands += [f"neighbor delete {ip} dev {TUNNEL}" for ip in neighbors - wanted.keys()]
+        commands += [f"neighbor replace {ip} lladdr {wanted[ip]} dev {TUNNEL}" for ip in wanted.keys() - neighbors]
+        self._batch("ip", commands)
+        entries = {one["dst"]: one["mac"] for one in self._list("bridge", "fdb", "show", "dev", TUNNEL) if "dst" in one}
+        commands = [f"fdb delete {mac} dev {TUNNEL}" for ip, mac in entries.items() if wanted.get(ip) != mac]
+        commands += [f"fdb replace {mac} dev {TUNNEL} dst {ip}" for ip, mac in wanted.items() if entries.get(ip) != mac]
+        self._batch("bridge", commands)
+
+    def _set_routes(self, routes: Sequence[Route]) -> None:
+        listed = self._list("ip", "-4", "route", "show", "table", "all", "proto", _PROTOCOL)
+        present = {(one.get("table", "main"), IPv4Network(one["dst"])) for one in listed}
+        commands = [
+            f"route replace {_route_key(one.table, one.destination)} {one.target} proto {_PROTOCOL}" for one in routes
+        ]
+        stale = present - {(one.table, one.destination) for one in routes}
+        self._batch("ip", [*commands, *(f"route delete {_route_key(*key)} proto {_PROTOCOL}" for key in stale)])
+
+    def _set_rule(self, source: IPv4Network | None) -> None:
+        """Let packets from this range use the routing table of the tunnel; None: no packets."""
+        rules = [one for one in self._list("ip", "-4", "rule") if one.get("table") == ROUTING_TABLE]
+        present = {IPv4Network((one["src"], one["srclen"])) for one in rules if "srclen" in one}
+        wanted = {source} if source is not None else set()
+        rule = f"lookup {ROUTING_TABLE} priority {ROUTING_TABLE} protocol {_PROTOCOL}"
+        commands = [f"rule add from {one} {rule}" for one in wanted - present]
+        self._batch("ip", [*commands, *(f"rule delete from {one} {rule}" for one in present - wanted)])
+
+    def _enable_forwarding(self) -> None:
+        """Containers need forwarding, and so do connections from other hosts to node ports."""
+        if self._run("cat", _FORWARDING).strip() == "0":
+            self._forwarding_record.write_text(_BOOT_ID.read_text())
+            self._run("tee", _FORWARDING, text="1")
+
+    def _write_cni(self, text: str) -> None:
+        if not self._cni_record.is_symlink() or self._cni_record.readlink() != self._cni_file:
+            self._cni_record.unlink(missing_ok=True)
+            self._cni_record.symlink_to(self._cni_file)
+        if self._cni_file.is_file() and self._cni_file.read_bytes() == text.encode():
+            return
+        self._cni_file.parent.mkdir(parents=True, exist_ok=True)
+        unfinished = self._cni_file.with_suffix(".new")  # the runtime must not read a part of the file
+        unfinished.write_text(text)
+        unfinished.replace(self._cni_file)
+
+    # -- commands ----------------------------------------------------------------------------------------------------
+
+    def _link(self, device: str) -> dict[str, Any] | None:
+        return next((one for one in self._list("ip", "link") if one.get("ifname") == device), None)
+
+    def _list(self, program: str, *words: str) -> list[dict[str, Any]]:
+        return list(json.loads(self._run(program, "-json", *words).strip() or "[]"))
+
+    def _batch(self, program: str, commands: Sequence[str]) -> None:
+        """Run all commands, even if some fail."""
+        if commands:
+            self._run(program, "-force", "-batch", "-", text="".join(f"{command}\n" for command in commands))
+
+    def _run(self, *command: str, text: str = "") -> str:
+        try:
+            done = subprocess.run(
+                [*self._enter, *command], input=text, capture_output=True, text=True, check=False, timeout=_TIMEOUT_S,
+                env={**os.environ, "LC_ALL": "C"},
+            )  # fmt: skip
+        except FileNotFoundError as error:
+            package = {"nft": "nftables", "unshare": "util-linux"}.get(command[0], "iproute2")
+            raise NetworkError(f"the program {command[0]} is missing; install the package {package}") from error
+        except (OSError, subprocess.TimeoutExpired) as error:
+            raise NetworkError(f"{' '.join(command)}: {error}") from error
+        if done.returncode != 0:
+            raise NetworkError(f"{' '.join(command)}: {' '.join(done.stderr.split())[:_ERROR_CHARS_MAX]}")
+        return done.stdout
+
+
+def _route_key(table: str, destination: IPv4Network) -> str:
+    return f"{'local' if table == 'local' else 'unicast'} {destination} table {table}"

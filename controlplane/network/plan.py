@@ -1,0 +1,256 @@
+"""Computes the network settings of one machine from the Nodes of its cluster. The module has no side effects.
+
+Each node has a range of pod addresses. If two machines share a subnet, each is the gateway to its pods. Routers do not
+know the pod ranges, so between subnets, every packet from or to a pod passes a VXLAN tunnel. That includes packets from
+a pod to a machine's own address, which use a separate routing table. So both directions of a connection take the same
+path, and pass strict reverse-path filters. Packets between the machines' own addresses never enter the tunnel.
+
+The first address of a node's range (x.x.x.0) belongs to the node. It is the source of masqueraded connections in the
+tunnel, and the target of other nodes' probes.
+
+All values from objects are parsed and formatted again, so no text from users is passed to ``ip`` or ``nft``.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from pathlib import Path
+from typing import Final
+
+from controlplane.pb.k8s.core_v1_pb2 import Node
+
+__all__ = [
+    "ADDRESS_ANNOTATION",
+    "BRIDGE",
+    "FILTER_TABLE",
+    "ROUTING_TABLE",
+    "TUNNEL",
+    "TUNNEL_PORT",
+    "NetworkPlan",
+    "Peer",
+    "Route",
+    "Uplink",
+    "cni_config",
+    "filter_rules",
+    "mac_of",
+    "peers_of",
+    "proxy_table",
+    "routes_of",
+]
+
+#: An agent that has a tunnel publishes its address and subnet in this annotation of its Node, such as ``10.0.0.1/24``.
+ADDRESS_ANNOTATION: Final = "quarterdeck.dev/pod-network-address"
+TUNNEL: Final = "qd-tunnel"
+BRIDGE: Final = "qd-pods"
+TUNNEL_PORT: Final = 7409
+#: The routing table for packets from pods to machines in other subnets.
+ROUTING_TABLE: Final = "7409"
+#: The nftables table. The names of the Service proxies' tables contain no hyphen.
+FILTER_TABLE: Final = "quarterdeck-network"
+#: The headers that the tunnel adds to each packet: IP, UDP, VXLAN and Ethernet.
+_TUNNEL_BYTES: Final = 50
+
+
+@dataclass(frozen=True, slots=True)
+class Uplink:
+    """The network interface that has this machine's address."""
+
+    device: str
+    address: IPv4Interface
+    mtu: int
+
+    @property
+    def pod_mtu(self) -> int:
+        """The size of the largest packet that fits into the tunnel."""
+        return self.mtu - _TUNNEL_BYTES
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """Another machine of the cluster.
+
+    Attributes:
+        pods: its pod range; None: it has only a replica.
+        direct: the machines share a subnet.
+        has_tunnel: false for agents of earlier releases and for kubelets.
+    """
+
+    name: str
+    address: IPv4Address
+    pods: IPv4Network | None
+    direct: bool
+    has_tunnel: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkPlan:
+    """The network of this machine.
+
+    Attributes:
+        cluster: the range of all pods.
+        pods, services: the range of this node's pods, and the range of Services; None: the machine is no node.
+        containers: a container runtime connects the pods to a bridge. Otherwise pods bind addresses of this machine.
+        kernel_proxy: nftables rules forward the connections to Services, so no process listens at their addresses.
+    """
+
+    uplink: Uplink
+    cluster: IPv4Network
+    peers: tuple[Peer, ...] = ()
+    pods: IPv4Network | None = None
+    services: IPv4Network | None = None
+    containers: bool = False
+    kernel_proxy: bool = False
+
+    @property
+    def tunneled(self) -> list[Peer]:
+        """The peers that are reached through the tunnel."""
+        return [peer for peer in self.peers if not peer.direct and peer.has_tunnel]
+
+    @property
+    def machines(self) -> list[IPv4Address]:
+        """The addresses of all machines, including this one."""
+        return sorted({self.uplink.address.ip, *(peer.address for peer in self.peers)})
+
+    @property
+    def hidden_by_services(self) -> list[IPv4Address]:
+        """The addresses of machines that a route for the Service range would make unreachable."""
+        return [one for one in self.machines if self.services is not None and one in self.services]
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """A route, in the words of ``ip route``. A table has one route for each destination."""
+
+    table: str
+    destination: IPv4Network
+    target: str
+
+
+def peers_of(
+    own: IPv4Interface, cluster: IPv4Network, nodes: Iterable[Node], replicas: Iterable[str]
+) -> tuple[Peer, ...]:
+    """Return the other machines. ``replicas`` are the addresses of the replicas, whose machines need not be nodes.
+
+    A Node is ignored unless it has a usable address, and its own range within the cluster's range. So a wrong Node
+    cannot attract other traffic.
+    """
+    peers: list[Peer] = []
+    ranges: set[IPv4Network] = set()
+    for node in sorted(nodes, key=lambda one: (one.metadata.creationTimestamp.seconds, one.metadata.name)):
+        published = node.metadata.annotations.get(ADDRESS_ANNOTATION, "")
+        internal = next((one.address for one in node.status.addresses if one.type == "InternalIP"), "")
+        theirs, pods = _address(published or internal, cluster), _pod_range(node.spec.podCIDR, cluster)
+        if theirs is None or pods is None or pods in ranges:
+            continue
+        ranges.add(pods)
+        # Both machines must make the same choice, even if their subnet masks differ.
+        direct = theirs.ip in own.network and (not published or own.ip in theirs.network)
+        peers.append(Peer(node.metadata.name, theirs.ip, pods, direct, has_tunnel=bool(published)))
+    known = {peer.address for peer in peers}
+    for text in sorted(set(replicas)):
+        if (theirs := _address(text, cluster)) is not None and theirs.ip not in known:
+            peers.append(Peer(str(theirs.ip), theirs.ip, None, direct=theirs.ip in own.network))
+    return tuple(peer for peer in peers if peer.address != own.ip)
+
+
+def _address(text: str, cluster: IPv4Network) -> IPv4Interface | None:
+    try:
+        found = IPv4Interface(text)
+    except ValueError:
+        return None
+    ip = found.ip
+    return None if ip.is_loopback or ip.is_multicast or ip.is_unspecified or ip in cluster else found
+
+
+def _pod_range(text: str, cluster: IPv4Network) -> IPv4Network | None:
+    try:
+        found = IPv4Network(text)
+    except ValueError:
+        return None
+    return found if found.subnet_of(cluster) else None
+
+
+def proxy_table(node: str) -> str:
+    """Return the name of the nftables table of an agent's Service proxy. Each agent on a machine has its own table."""
+    return "quarterdeck_" + "".join(c if c.isascii() and c.isalnum() else "_" for c in node)
+
+
+def mac_of(address: IPv4Address) -> str:
+    """Return the MAC address of a machine's tunnel. It follows from the machine's address, so that no machine has to
+    publish it, and it is the same after a reboot."""
+    return (b"\x02\x71" + address.packed).hex(":")
+
+
+def routes_of(plan: NetworkPlan, tunneled: Sequence[Peer]) -> list[Route]:
+    """Return the routes of the machine. ``tunneled`` is empty if the tunnel could not be created."""
+    own = plan.uplink.address.ip
+    routes = []
+    if plan.pods is not None:
+        local = IPv4Network(plan.pods.network_address) if plan.containers else plan.pods
+        routes.append(Route("local", local, "dev lo"))
+    if plan.services is not None:
+        # Clients on this machine get its address as their source, so pods on other machines can answer them. This also
+        # holds for a Service range in 127.0.0.0/8.
+        routes.append(Route("local", plan.services, f"dev lo src {own}"))
+    for peer in plan.peers:
+        if peer.direct and peer.pods is not None:
+            routes.append(Route("main", peer.pods, f"via {peer.address} dev {plan.uplink.device} src {own}"))
+    for peer in tunneled:
+        routes.append(Route(ROUTING_TABLE, IPv4Network(peer.address), f"dev {TUNNEL}"))
+        if peer.pods is not None:
+            routes.append(Route("main", peer.pods, f"via {peer.address} dev {TUNNEL} onlink src {own}"))
+    return routes
+
+
+def filter_rules(plan: NetworkPlan) -> str:
+    """Return the commands for ``nft -f`` that replace the machine's table in one transaction.
+
+    - Only machines of the cluster may send packets into the tunnel. Containers may not, although their packets get the
+      address of their machine.
+    - Connections from pods to addresses outside the cluster get the address of the machine.
+    - A Service address is local, but it does not lead to programs of this machine that listen on all addresses.
+    """
+    machines = ", ".join(map(str, plan.machines))
+    refuse = ""
+    if plan.kernel_proxy and plan.services is not None:
+        new = f"ip daddr {plan.services} ct state new"
+        refuse = f"    {new} meta l4proto tcp reject with tcp reset\n    {new} reject\n"
+    return f"""\
+add table ip {FILTER_TABLE}
+delete table ip {FILTER_TABLE}
+table ip {FILTER_TABLE} {{
+  set machines {{
+    type ipv4_addr
+    elements = {{ {machines} }}
+  }}
+  chain input {{
+    type filter hook input priority filter
+    udp dport {TUNNEL_PORT} ip saddr != @machines drop
+{refuse}  }}
+  chain forward {{
+    type filter hook forward priority filter
+    udp dport {TUNNEL_PORT} ip daddr @machines drop
+  }}
+  chain postrouting {{
+    type nat hook postrouting priority srcnat
+    oifname {{ "lo", "{TUNNEL}" }} accept
+    ip saddr {plan.cluster} ip daddr != {plan.cluster} ip daddr != 224.0.0.0/4 masquerade fully-random
+  }}
+}}
+"""
+
+
+def cni_config(pods: IPv4Network, mtu: int, addresses: Path) -> str:
+    """Return the CNI network of a node's containers. The runtime records their addresses in the folder
+    ``addresses``."""
+    ipam = {
+        "type": "host-local",
+        "dataDir": str(addresses),
+        "ranges": [[{"subnet": str(pods)}]],
+        "routes": [{"dst": "0.0.0.0/0"}],
+    }
+    bridge = {"type": "bridge", "bridge": BRIDGE, "isGateway": True, "hairpinMode": True, "mtu": mtu, "ipam": ipam}
+    return json.dumps({"cniVersion": "0.4.0", "name": "quarterdeck", "plugins": [bridge]}, indent=2)
