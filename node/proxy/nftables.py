@@ -32,6 +32,7 @@ from node.proxy.follower import Reporter, ServiceProxy
 from node.proxy.table import Frontend, ProxyLocation, ServicePort
 from node.proxy.tcp import TcpFrontend
 from node.proxy.userspace import DRAIN_S
+from node.taken_ports import is_taken
 
 __all__ = ["NftablesProxy", "missing"]
 
@@ -82,12 +83,14 @@ class NftablesProxy(ServiceProxy):
         #: The pod range with which the table in the kernel was created; None: this agent has created no table.
         self._made_for: str | None = None
         self._there: dict[Frontend, ServicePort] = {}
+        #: The frontends that yield to programs of this machine, and whether a program uses each of them.
+        self._yielding: dict[Frontend, bool] = {}
 
     async def sync(self, frontends: set[Frontend]) -> bool:
         """Apply all changes in one transaction."""
         changes: list[nft_rules.Change] = []
-        for frontend in sorted(frontends):
-            old, new = self._there.get(frontend), self._table.get(frontend)
+        for frontend in sorted(frontends | self._yielding.keys()):
+            old, new = self._there.get(frontend), self._unless_taken(frontend)
             if await self._relay(frontend, new):
                 new = None
             if old != new:
@@ -97,7 +100,7 @@ class NftablesProxy(ServiceProxy):
             else:
                 self._there[frontend] = new
         pods = self._pods()
-        text = nft_rules.change(self.table, changes) if frontends else nft_rules.look(self.table)
+        text = nft_rules.change(self.table, changes) if frontends or changes else nft_rules.look(self.table)
         if self._made_for != pods or (text and not await self._nft(text)):
             # If the table cannot be created now, the next call creates it.
             self._made_for = None
@@ -110,7 +113,18 @@ class NftablesProxy(ServiceProxy):
         await self._forget_streams(changes)
         for protocol in ("TCP", "UDP", "SCTP"):
             metrics.FRONTENDS.labels(protocol).set(sum(one.protocol == protocol for one in self._there))
-        return True
+        return not any(self._yielding.values())
+
+    def _unless_taken(self, frontend: Frontend) -> ServicePort | None:
+        """Return the port of a frontend, or None if it yields to a program. This is checked at every sync."""
+        port, was_taken = self._table.get(frontend), self._yielding.pop(frontend, False)
+        if port is None or not port.yields or frontend in self._relays:
+            return port
+        taken = self._yielding[frontend] = is_taken(frontend.ip, frontend.port, frontend.protocol)
+        if taken and not was_taken and (service := self._services.get(port.service, port.namespace)) is not None:
+            address = f"{frontend.ip}:{frontend.port}/{frontend.protocol}"
+            self._report(service, "ListenFailed", f"cannot listen on {address}: another program uses the address")
+        return None if taken else port
 
     async def stop(self, *, leave: bool = False) -> None:
         """Stop the proxy. Connections that this process forwards end even if ``leave`` is true."""

@@ -24,6 +24,7 @@ from typing import Final
 
 from controlplane.base.options import split_address
 from controlplane.client.api_service import NAME, NAMESPACE, api_address
+from controlplane.client.load_balancers import is_on_nodes
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 
@@ -70,6 +71,7 @@ class ServicePort:
         local: only endpoints of this node may be used.
         ending: for UDP, the (ip, port) pairs of endpoints that are terminating, but still serving. They keep their
             streams.
+        yields: the frontend is a load balancer at this node's address, which leaves the port to a program that uses it.
     """
 
     namespace: str
@@ -82,6 +84,7 @@ class ServicePort:
     external: bool = False
     local: bool = False
     ending: frozenset[tuple[str, int]] = frozenset()
+    yields: bool = False
 
     @property
     def takes_part(self) -> bool:
@@ -170,6 +173,8 @@ def _ports_of(service: Service, slices: list[EndpointSlice], place: ProxyLocatio
     internal = place.node != "" and spec.internalTrafficPolicy == "Local"
     external = place.node != "" and spec.externalTrafficPolicy == "Local"
     balancers = [one.ip for one in service.status.loadBalancer.ingress if one.ip and one.ipMode != "Proxy"]
+    if on_nodes := is_on_nodes(service):  # only the node with an address knows whether the port is free there
+        balancers = [ip for ip in balancers if ip == place.ip]
     found: dict[Frontend, ServicePort] = {}
     for port in spec.ports:
         protocol = port.protocol or "TCP"
@@ -189,7 +194,8 @@ def _ports_of(service: Service, slices: list[EndpointSlice], place: ProxyLocatio
         for ip in spec.externalIPs:
             found[Frontend(ip, port.port, protocol)] = outside
         for ip in balancers if spec.type == "LoadBalancer" else ():
-            found[Frontend(ip, port.port, protocol)] = replace(outside, sources=tuple(spec.loadBalancerSourceRanges))
+            sources = tuple(spec.loadBalancerSourceRanges)
+            found[Frontend(ip, port.port, protocol)] = replace(outside, sources=sources, yields=on_nodes)
         found[Frontend(spec.clusterIP, port.port, protocol)] = replace(inside, local=internal)
         if place.api and (meta.namespace, meta.name) == (NAMESPACE, NAME) and api_address(service) is not None:
             found[Frontend(*split_address(place.api), protocol)] = inside
