@@ -21,9 +21,10 @@ import os
 import shutil
 import socket
 from collections.abc import Callable, Iterable, Sequence
-from typing import BinaryIO, Final
+from typing import Final
 
 from controlplane.base.clock import Clock
+from controlplane.base.programs import run_program
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ApiClient
 from node.proxy import conntrack, metrics, nft_rules
@@ -177,39 +178,13 @@ class NftablesProxy(ServiceProxy):
     async def _nft(self, text: str) -> bool:
         """Run ``nft`` with these commands. Return whether the kernel has applied them."""
         try:
-            refusal = await _run(self._command, text)
-        except OSError as error:
-            refusal = str(error)
-        if refusal is not None:
-            log.warning("event=nft-refused reason=%s", refusal)
-        return refusal is None
-
-
-async def _run(command: Sequence[str], text: str) -> str | None:
-    """Run a program with this input. Return its error message if it fails.
-
-    Input and output are files in memory. With pipes, asyncio can wait for ever if the call is cancelled.
-    """
-    with _memory_file() as given, _memory_file() as errors:
-        given.write(text.encode())
-        given.seek(0)
-        process = await asyncio.create_subprocess_exec(
-            *command, stdin=given, stdout=asyncio.subprocess.DEVNULL, stderr=errors
-        )
-        try:
+            # A cancelled call waits for the end of nft, which could otherwise create a table that is being removed.
             async with asyncio.timeout(_TIMEOUT_S):
-                await process.wait()
+                code, reason = await run_program(self._command, stdin=text.encode())
         except TimeoutError:
-            return "took too long"
-        finally:
-            # The process must end before this call returns. Otherwise it could create a table again that is being
-            # removed.
-            if process.returncode is None:
-                process.kill()
-                await process.wait()
-        errors.seek(0)
-        return errors.read(500).decode(errors="replace").strip() if process.returncode else None
-
-
-def _memory_file() -> BinaryIO:
-    return os.fdopen(os.memfd_create("nft"), "w+b")
+            code, reason = 1, "took too long"
+        except OSError as error:
+            code, reason = 1, str(error)
+        if code != 0:
+            log.warning("event=nft-refused reason=%s", reason[:500])
+        return code == 0
