@@ -39,6 +39,13 @@ _PROBES_AT_ONCE: Final = 64
 #: A new node needs a moment for its own routes, so a single failed probe is not reported.
 _FAILURES_MIN: Final = 2
 _NAMES_MAX: Final = 5
+_BLOCKED_TUNNEL: Final = (
+    f"the tunnel gets no answer. Allow UDP port {TUNNEL_PORT} between the machines, in both directions"
+)
+_BLOCKED_ROUTE: Final = (
+    "the network or a firewall drops packets with addresses of pods. Allow them, or give the agents --always-tunnel"
+)
+_NO_TUNNEL: Final = "a node in another subnet needs a tunnel. Upgrade its agent, or give it --pod-network"
 
 
 async def answers(source: IPv4Address, target: IPv4Address) -> bool:
@@ -186,19 +193,9 @@ class PodNetwork:
         silent = [one for one in peers if self._failures.get(one, 0) >= _FAILURES_MIN and not self._setup_problems]
         problems = list(self._setup_problems)
         for some, advice in (
-            (
-                [one for one in silent if not one.direct],
-                f"the tunnel gets no answer. Allow UDP port {TUNNEL_PORT} between the machines, in both directions",
-            ),
-            (
-                [one for one in silent if one.direct],
-                f"the network or a firewall drops packets with addresses in {self._plan.cluster}. Allow them, or start "
-                "the agents with --always-tunnel",
-            ),
-            (
-                [one for one in peers if not one.direct and not one.has_tunnel],
-                "a node in another subnet needs a tunnel. Upgrade its agent, or start it with --pod-network",
-            ),
+            ([one for one in silent if not one.direct], _BLOCKED_TUNNEL),
+            ([one for one in silent if one.direct], _BLOCKED_ROUTE),
+            ([one for one in peers if not one.direct and not one.has_tunnel], _NO_TUNNEL),
         ):
             if some:
                 names = ", ".join(one.name for one in some[:_NAMES_MAX]) + (" and more" * (len(some) > _NAMES_MAX))

@@ -214,7 +214,7 @@ class MachineNetwork:
         wanted = {source} if source is not None else set()
         rule = f"lookup {ROUTING_TABLE} priority {ROUTING_TABLE} protocol {_PROTOCOL}"
         commands = [f"rule add from {one} {rule}" for one in wanted - present]
-        self._batch("ip", [*commands, *(f"rule delete from {one} {rule}" for one in present - wanted)])
+        self._batch("ip", [*commands, *(f"rule del from {one} {rule}" for one in present - wanted)])
 
     def _enable_forwarding(self) -> None:
         """Containers need forwarding, and so do connections from other hosts to node ports."""

@@ -150,9 +150,8 @@ def peers_of(
         direct = theirs.ip in own.network and (not published or own.ip in theirs.network)
         peers.append(Peer(node.metadata.name, theirs.ip, pods, direct, has_tunnel=bool(published)))
     known = {peer.address for peer in peers}
-    for text in sorted(set(replicas)):
-        if (theirs := _address(text, cluster)) is not None and theirs.ip not in known:
-            peers.append(Peer(str(theirs.ip), theirs.ip, None, direct=theirs.ip in own.network))
+    others = {found.ip for text in replicas if (found := _address(text, cluster)) is not None} - known
+    peers += [Peer(str(ip), ip, None, direct=ip in own.network) for ip in sorted(others)]
     return tuple(peer for peer in peers if peer.address != own.ip)
 
 
@@ -195,9 +194,11 @@ def routes_of(plan: NetworkPlan, tunneled: Sequence[Peer]) -> list[Route]:
         # Clients on this machine get its address as their source, so pods on other machines can answer them. This also
         # holds for a Service range in 127.0.0.0/8.
         routes.append(Route("local", plan.services, f"dev lo src {own}"))
-    for peer in plan.peers:
-        if peer.direct and peer.pods is not None:
-            routes.append(Route("main", peer.pods, f"via {peer.address} dev {plan.uplink.device} src {own}"))
+    routes += [
+        Route("main", peer.pods, f"via {peer.address} dev {plan.uplink.device} src {own}")
+        for peer in plan.peers
+        if peer.direct and peer.pods is not None
+    ]
     for peer in tunneled:
         routes.append(Route(ROUTING_TABLE, IPv4Network(peer.address), f"dev {TUNNEL}"))
         if peer.pods is not None:
