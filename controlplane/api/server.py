@@ -139,6 +139,8 @@ class ApiServer:
                     await api.create(api_pb2.CreateRequest(object=wrapped))
         await make_default_roles(api, self._store, now_s=self._now_s(), rand=self._rand)
         await make_local_class(self._store, self._storage_classes, now_s=self._now_s(), rand=self._rand)
+        ingresses = self.served_kinds.of_resource("ingresses")
+        await self._ingress_classes.make_built_in(ingresses, now_s=self._now_s(), rand=self._rand)
         await self._addresses.reserve_stored_ports()
 
     # -- reads ----------------------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import chain
 from typing import Any, Final
 
+from controlplane.api.access.ingress_secrets import why_not_for_ingress
 from controlplane.api.access.node_certificates import is_certificate_request, why_not_requested
 from controlplane.api.calls import ResourceCalls
 from controlplane.api.encoding.unstructured import fields_of
@@ -34,7 +35,8 @@ _ONE_BY_ONE: Final = frozenset(
     {"configmaps", "persistentvolumeclaims", "persistentvolumes", "secrets", "serviceaccounts", _CERTIFICATE_REQUESTS}
 )
 _READS: Final = _ONE_BY_ONE | {
-    "clustertrustbundles", "endpointslices", "events", "nodes", "runtimeclasses", "services",
+    "clustertrustbundles", "endpointslices", "events", "ingressclasses", "ingresses", "nodes", "runtimeclasses",
+    "services",
 }  # fmt: skip
 #: A read of these resources must name the pod that needs the object.
 _FOR_POD: Final = _ONE_BY_ONE - {"configmaps"}
@@ -66,7 +68,7 @@ def check_node_request(caller: Identity | None, method: str, request: Any) -> No
             deny(caller, method, f"a node does not read {request.resource[:64]!r}")
         if request.resource in _ONE_BY_ONE and method != "GET":
             deny(caller, method, f"a node reads the {request.resource} that its pods name, one by one")
-        if request.resource in _FOR_POD and not request.for_pod:
+        if request.resource in _FOR_POD and not (request.for_pod or request.for_ingress):
             deny(caller, method, f"a node reads a {request.resource.removesuffix('s')} for a pod, which it must name")
 
 
@@ -113,6 +115,10 @@ async def check_pod_of_node(caller: Identity | None, method: str, request: Any, 
         return
     if hasattr(request, "object") and is_certificate_request(request.object):
         if why := await why_not_requested(caller.name, request.object.unstructured, calls):
+            deny(caller, method, why)
+        return
+    if getattr(request, "for_ingress", ""):
+        if why := await why_not_for_ingress(caller.name, request, calls):
             deny(caller, method, why)
         return
     resource = getattr(request, "resource", "")
