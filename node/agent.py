@@ -49,7 +49,7 @@ from node.node_object import node_object, resources_of, why_not_ready
 from node.persistent_volumes import PersistentVolumes
 from node.pod_certificates import PodCertificates
 from node.pod_names import PodNames, host_resolver
-from node.pod_routes import make_local
+from node.pod_routes import make_local, pod_network_of
 from node.pod_scope import WorkerDeps
 from node.pod_sources import ApiSources
 from node.podips import PodIPs, RuntimeIPs
@@ -180,6 +180,7 @@ class Agent:
         self._node_http = self._http
         if config.metrics_on_node_address:
             self._node_http = ObservabilityServer(f"{config.host_ip}:0", {"session": self._session_check})
+        self._network = pod_network_of(config, self._client, clock=clock, rand=rand)
         self._proxy: ServiceProxy | None = None
         self._dns: DnsServer | None = None
         if config.proxy:
@@ -218,6 +219,7 @@ class Agent:
     def hello(self) -> Hello:
         node = node_object(self._config, self.runtime, agent_port=self._server.port, pressures=self.pressures())
         node.metadata.annotations["quarterdeck.dev/http-port"] = str(self._node_http.port)
+        node.metadata.annotations.update(self._network.annotations if self._network is not None else {})
         return Hello(
             node_name=self._config.name,
             boot_id=self._boot_id,
@@ -226,6 +228,7 @@ class Agent:
             protocol_version=PROTOCOL_VERSION,
             projected_volumes=True,
             not_ready=self.not_ready(),
+            network_problem=self.network_problem(),
         )
 
     def welcomed(self, welcome: Welcome) -> None:
@@ -235,6 +238,8 @@ class Agent:
             try:
                 self._ips.set_cidr(welcome.pod_cidr)
                 self._route_pods()
+                if self._network is not None:
+                    self._network.assign(welcome.pod_cidr, welcome.service_cidr)
                 if self._proxy is not None:
                     self._proxy.look_again()
                 self._warn_of_unreachable_pods()
@@ -250,6 +255,9 @@ class Agent:
 
     def not_ready(self) -> str:
         return why_not_ready(self.runtime.trouble, shutting_down=self._stop.is_set() and not self._leave_pods)
+
+    def network_problem(self) -> str:
+        return self._network.problem if self._network is not None else ""
 
     # -- running --------------------------------------------------------------------------------------------------
 
@@ -326,6 +334,7 @@ class Agent:
                 self._keep_static(),
                 self._events.run(),
                 self._keep_certificate(),
+                *([self._network.run()] if self._network is not None else []),
                 self._stop_asked(),
             )
             await self._end_pods(session)
@@ -443,7 +452,7 @@ class Agent:
     def _route_pods(self) -> None:
         """Route the pod range to this host. This is called before pods are adopted, and whenever a replica sends the
         range. Raises ConfigError."""
-        if self._config.pod_routes and self._ips.cidr:
+        if (self._config.pod_routes or (self._network is not None and not self._images)) and self._ips.cidr:
             make_local(self._ips.cidr)
 
     def _warn_of_unreachable_pods(self) -> None:
