@@ -28,6 +28,7 @@ from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
+from controlplane.client.ingresses import PROXY_ANNOTATION
 from controlplane.client.interface import ApiError
 from controlplane.client.tls import Reloader
 from controlplane.pb.k8s.core_v1_pb2 import Service
@@ -43,6 +44,7 @@ from node.host_ports import HostPorts
 from node.image_server import ImageServer
 from node.images.peers import PeersOfCluster
 from node.images.store import ImageStore
+from node.ingress.process import IngressProcess, server_argv
 from node.layout import Layout
 from node.memory_volumes import can_mount_memory
 from node.node_object import node_object, resources_of, why_not_ready
@@ -183,6 +185,7 @@ class Agent:
         self._network = pod_network_of(config, self._client, clock=clock, rand=rand)
         self._proxy: ServiceProxy | None = None
         self._dns: DnsServer | None = None
+        self._ingress = IngressProcess(self._client, config.host_ip, server_argv(config), clock=clock, rand=rand)
         if config.proxy:
             self._proxy = proxy = self._make_proxy(rand)
             self._dns = DnsServer(
@@ -219,6 +222,7 @@ class Agent:
     def hello(self) -> Hello:
         node = node_object(self._config, self.runtime, agent_port=self._server.port, pressures=self.pressures())
         node.metadata.annotations["quarterdeck.dev/http-port"] = str(self._node_http.port)
+        node.metadata.annotations[PROXY_ANNOTATION] = "true" if self._config.proxy else "false"
         node.metadata.annotations.update(self._network.annotations if self._network is not None else {})
         return Hello(
             node_name=self._config.name,
@@ -333,6 +337,7 @@ class Agent:
                 self._evictions.run(),
                 self._keep_static(),
                 self._events.run(),
+                self._ingress.run() if self._config.proxy else self._stop_asked(),
                 self._keep_certificate(),
                 *([self._network.run()] if self._network is not None else []),
                 self._stop_asked(),
@@ -408,6 +413,7 @@ class Agent:
         ]
         if self._image_server is not None:
             await self._image_server.stop()
+        await self._ingress.stop(leave=self._leave_pods)
         await self._host_ports.stop()
         if self._dns is not None:
             await self._dns.stop()

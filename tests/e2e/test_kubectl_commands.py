@@ -115,7 +115,7 @@ Namespace: harbour
 key: 5 bytes
 $ kubectl get ingress web
 NAME CLASS HOSTS ADDRESS PORTS AGE
-web <none> a.example 80 …
+web quarterdeck a.example …
 $ kubectl get priorityclass high -o 'jsonpath={.value}'
 0
 $ kubectl get configmap missing

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from controlplane.pb.etcd.rpc_pb2 import PutRequest
+from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster
 
@@ -79,8 +79,21 @@ async def ingress(cluster: Cluster, name: str, **fields: Any) -> Any:
     return stored["spec"].get("ingressClassName")
 
 
+async def test_the_built_in_class_is_no_default_in_a_cluster_that_had_ingresses_before() -> None:
+    cluster = await Cluster().start()
+    await cluster.delete("ingressclasses", "quarterdeck", namespace="")
+    await cluster.kv.delete_range(DeleteRangeRequest(key=b"/quarterdeck/ingress-class"))
+    await ingress(cluster, "a")
+    await cluster.api.bootstrap()
+    assert await cluster.exists("ingressclasses", "quarterdeck", namespace="")
+    assert await ingress(cluster, "b") is None
+
+
 async def test_an_ingress_that_names_no_class_gets_the_newest_default() -> None:
     cluster = await Cluster().start()
+    assert await ingress(cluster, "first") == "quarterdeck"
+    await cluster.delete("ingressclasses", "quarterdeck", namespace="")
+    await cluster.api.bootstrap()
     assert await ingress(cluster, "a") is None
     for name in ("old", "new"):
         marked = {"ingressclass.kubernetes.io/is-default-class": "true"}

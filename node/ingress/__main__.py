@@ -1,0 +1,89 @@
+"""``python -m node.ingress``: the process that serves the Ingresses of a node. Its agent starts it."""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import click
+import uvloop
+
+from controlplane.base.clock import SystemClock, run_until_first
+from controlplane.base.process import LEVELS, setup_logging
+from controlplane.base.rand import SystemRand
+from controlplane.base.signals import STOP_S, on_signals
+from controlplane.client.endpoints import parse_endpoints
+from controlplane.client.events import EventRecorder
+from controlplane.client.grpc_client import GrpcClient
+from controlplane.client.tls import Reloader, TlsFiles
+from node.ingress.process import LINGER
+from node.ingress.server import IngressServer
+
+__all__ = ["main"]
+
+#: How long the process outlives an agent that leaves its pods running.
+_LINGER_S: Final = 30.0
+#: If memory runs out, the kernel ends this process before the agent and the replica.
+_OOM_SCORE_ADJUSTMENT: Final = "500"
+
+
+async def _serve(name: str, address: str, endpoints: list[str], files: TlsFiles | None) -> None:
+    clock, rand, loop = SystemClock(), SystemRand(), asyncio.get_running_loop()
+    tls = Reloader(files, clock=clock) if files is not None else None
+    stop, lingers, orphaned = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    on_signals({signal.SIGTERM: stop.set, signal.SIGINT: stop.set}, limit_s=STOP_S)
+    signal.signal(LINGER, lambda _number, _frame: lingers.set())  # this runs before the end of the input is noticed
+    loop.add_reader(sys.stdin, orphaned.set)
+
+    async def end_with_agent() -> None:
+        await orphaned.wait()
+        loop.remove_reader(sys.stdin)
+        await clock.sleep(_LINGER_S if lingers.is_set() else 0.0)
+
+    async with GrpcClient(endpoints, field_manager=f"node/{name}", credentials=tls, clock=clock, rand=rand) as client:
+        events = EventRecorder(client, "ingress", host=name, clock=clock, rand=rand)
+        server = IngressServer(
+            client,
+            address,
+            lambda one: client.secret_for_ingress(one.namespace, one.name, ingress=one.ingress.metadata.name),
+            events,
+            clock=clock,
+            rand=rand,
+        )
+        renewal = [tls.run()] if tls is not None else []
+        await run_until_first(server.run(), events.run(), end_with_agent(), stop.wait(), *renewal)
+
+
+@click.command(context_settings={"help_option_names": ["-h", "--help"]})
+@click.option("--name", required=True, help="The node's name.")
+@click.option("--address", required=True, help="The node's IP address.")
+@click.option("--endpoints", required=True, help="HOST:PORT of every replica, separated by commas.")
+@click.option("--tls-ca", type=click.Path(path_type=Path), help="Certificate authority (PEM); turns TLS on.")
+@click.option("--tls-cert", type=click.Path(path_type=Path), help="The node's certificate.")
+@click.option("--tls-key", type=click.Path(path_type=Path), help="Private key of --tls-cert.")
+@click.option("--log-level", default="info", show_default=True, type=click.Choice(LEVELS))
+def main(
+    name: str,
+    address: str,
+    endpoints: str,
+    tls_ca: Path | None,
+    tls_cert: Path | None,
+    tls_key: Path | None,
+    log_level: str,
+) -> None:
+    """Serve the Ingresses of a node, until the standard input is closed."""
+    setup_logging(log_level)
+    files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    with suppress(OSError):  # the score is higher already, or /proc is read-only
+        Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE_ADJUSTMENT)
+    uvloop.run(_serve(name, address, parse_endpoints(endpoints), TlsFiles.of(tls_ca, tls_cert, tls_key)))
+
+
+if __name__ == "__main__":
+    main()

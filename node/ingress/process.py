@@ -1,0 +1,106 @@
+"""Starts and stops the process that serves Ingresses. This part runs in the agent."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from typing import Final
+
+from controlplane.base.clock import Clock, run_until_first, wait_event
+from controlplane.base.rand import Rand
+from controlplane.client.interface import ApiClient
+from node.config import AgentConfig
+from node.ingress.watch import IngressWatch
+
+__all__ = ["LINGER", "IngressProcess", "server_argv"]
+
+log = logging.getLogger("quarterdeck.ingress")
+
+#: At this signal, the server outlives its agent for a short time, until the server of the next agent listens.
+LINGER: Final = signal.SIGUSR1
+#: The shortest time between two checks. It limits the rate of restarts, and the work for many changes.
+_PAUSE_S: Final = 0.5
+#: The interval at which a running server is checked.
+_CHECK_S: Final = 2.0
+#: The time for the server to end before it is killed, and the interval at which this is checked.
+_STOP_S: Final = 5.0
+_STOP_STEP_S: Final = 0.05
+
+
+def server_argv(config: AgentConfig) -> list[str]:
+    """Return the command line of the server of an agent."""
+    tls = config.tls
+    return [
+        sys.executable, "-m", "node.ingress", "--name", config.name, "--address", config.host_ip,
+        "--endpoints", ",".join(config.endpoints), "--log-level", config.log_level,
+        *(["--tls-ca", str(tls.ca), "--tls-cert", str(tls.cert), "--tls-key", str(tls.key)] if tls else []),
+    ]  # fmt: skip
+
+
+class IngressProcess:
+    """Runs ``argv`` while the node with the address ``ip`` has Ingresses, and restarts it if it ends.
+
+    The process ends when its standard input is closed, which also happens if the agent is killed.
+    """
+
+    def __init__(self, client: ApiClient, ip: str, argv: Sequence[str], *, clock: Clock, rand: Rand) -> None:
+        self._argv = argv
+        self._clock = clock
+        self._changed = asyncio.Event()
+        self._watch = IngressWatch(client, ip, self._changed.set, clock=clock, rand=rand)
+        self._process: subprocess.Popen[bytes] | None = None
+
+    @property
+    def pid(self) -> int | None:
+        """The ID of the last started process. None if it has been stopped."""
+        return self._process.pid if self._process is not None else None
+
+    async def run(self) -> None:
+        """Follow the Ingresses until cancelled. Call :meth:`stop` afterwards."""
+        while True:
+            try:
+                await run_until_first(self._watch.run(), self._follow())
+            except Exception:  # neither an Ingress nor a lack of memory for the process may stop the agent
+                log.exception("event=ingress-process-failed")
+            await self._clock.sleep(_CHECK_S)
+
+    async def stop(self, *, leave: bool = False) -> None:
+        """End the process. If ``leave`` is true, it serves until the next agent has started another one."""
+        process = self._process
+        if process is None:
+            return
+        assert process.stdin is not None
+        if leave:
+            process.send_signal(LINGER)
+        process.stdin.close()
+        deadline_s = self._clock.monotonic() + _STOP_S
+        while not leave and process.poll() is None:
+            if self._clock.monotonic() >= deadline_s:
+                process.kill()
+            await self._clock.sleep(_STOP_STEP_S)
+        self._process = None
+
+    async def _follow(self) -> None:
+        while True:
+            self._changed.clear()
+            if self._process is not None and (code := self._process.poll()) is not None:
+                log.warning("event=ingress-process-ended code=%d", code)
+                await self.stop()
+            if not self._watch.served():
+                await self.stop()
+            elif self._process is None:
+                self._start()
+            await self._clock.sleep(_PAUSE_S)
+            if self._process is None:
+                await self._changed.wait()
+            else:
+                await wait_event(self._changed, self._clock, _CHECK_S)
+
+    def _start(self) -> None:
+        # With its own session, the process does not get the Ctrl-C that is meant for the agent.
+        self._process = subprocess.Popen(self._argv, stdin=subprocess.PIPE, start_new_session=True)
+        log.info("event=ingress-process-started pid=%d", self._process.pid)

@@ -1,0 +1,207 @@
+"""The HTTP server for the Ingresses of one node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections import Counter
+from typing import Final
+
+from aiohttp import web
+
+from controlplane.base.clock import Clock, run_until_first, wait_event
+from controlplane.base.http_forwarding import READ_BYTES
+from controlplane.base.listener import Listener
+from controlplane.base.low_ports import on_host
+from controlplane.base.rand import Rand
+from controlplane.client.caches import EventSink
+from controlplane.client.ingresses import HTTP_PORT, HTTPS_PORT, as_ingress
+from controlplane.client.interface import ApiClient
+from controlplane.pb.k8s.networking_v1_pb2 import Ingress
+from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from node.ingress.backends import IngressBackends, NoBackendError
+from node.ingress.certificates import IngressCertificates, ReadSecret
+from node.ingress.forward import HEADER_BYTES_MAX, IngressForwarder, path_of
+from node.ingress.routes import IngressRoutes
+from node.ingress.watch import IngressWatch
+from node.proxy.tcp import BACKLOG, bound_socket
+
+__all__ = ["IngressServer"]
+
+log = logging.getLogger("quarterdeck.ingress")
+#: aiohttp logs a traceback for each malformed request, with which any client could fill the disk.
+_protocol_log = logging.getLogger("quarterdeck.ingress.protocol")
+_protocol_log.addFilter(lambda _record: log.isEnabledFor(logging.DEBUG))
+
+#: The maximum number of connections, and of those from one address. Further connections are closed.
+CONNECTIONS_MAX = 4096
+CONNECTIONS_OF_CLIENT_MAX = 1024
+#: The time for a client to send the headers of its first or next request.
+_HEADERS_S: Final = 60.0
+_HEADERS_MAX: Final = 100
+#: The time for current requests to end when the server stops.
+_DRAIN_S: Final = 1.5
+#: The interval of attempts to open a port that is in use.
+_RETRY_S: Final = 5.0
+#: The shortest time between two updates of the routes.
+_GATHER_S: Final = 0.1
+
+
+class IngressServer:
+    """Serves the Ingresses of the node with the address ``ip``. Its ports are open only while there are any.
+
+    Args:
+        read_secret: reads a Secret with a certificate from the API.
+        ports: the ports for HTTP and for HTTPS.
+    """
+
+    def __init__(
+        self,
+        client: ApiClient,
+        ip: str,
+        read_secret: ReadSecret,
+        events: EventSink,
+        *,
+        clock: Clock,
+        rand: Rand,
+        ports: tuple[int, int] = (HTTP_PORT, HTTPS_PORT),
+    ) -> None:
+        self._ip = ip
+        self._ports = dict(zip(("http", "https"), ports, strict=True))
+        self._events = events
+        self._clock = clock
+        self._changed = asyncio.Event()
+        self._watch = IngressWatch(client, ip, self._changed.set, clock=clock, rand=rand)
+        self._backends = IngressBackends(client, clock=clock, rand=rand)
+        self._certificates = IngressCertificates(read_secret, events, clock)
+        self._forwarder = IngressForwarder(clock)
+        self._http = _LimitedServer(self)
+        self._routes = IngressRoutes()
+        #: The served Ingresses by their UID and resource version.
+        self._ingresses: dict[tuple[str, str], Ingress] = {}
+        self._listeners: dict[str, Listener] = {}
+        #: The open ports by their scheme.
+        self.listening: dict[str, int] = {}
+
+    async def run(self) -> None:
+        """Serve until cancelled. Then current requests get a moment to end."""
+        try:
+            await run_until_first(self._watch.run(), self._backends.run(), self._certificates.run(), self._follow())
+        finally:
+            await self._close_ports()
+            self._http.pre_shutdown()
+            await self._http.shutdown(_DRAIN_S)
+            await self._forwarder.close()
+
+    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Answer a request of a client. Errors name no objects, because anyone can read them; Events do."""
+        route = self._routes.find(request.headers.get("Host", ""), path_of(request))
+        if route is None:
+            raise web.HTTPNotFound(text="no Ingress has a rule for this host and path\n")
+        try:
+            balancer = self._backends.balancer(route.ingress.metadata.namespace, route.backend)
+        except NoBackendError as error:
+            self._events.event(route.ingress, "Warning", "NoBackend", str(error))
+            raise web.HTTPServiceUnavailable(text="the backend has no ready endpoints\n") from None
+        return await self._forwarder.forward(request, balancer)
+
+    async def _follow(self) -> None:
+        # The server of the previous agent may still listen. Share its clients only when they can be served correctly.
+        await self._watch.wait_synced()
+        await self._backends.wait_synced()
+        while True:
+            self._changed.clear()
+            self._update_routes()
+            if not self._ingresses:
+                await self._close_ports()
+            elif missing := sorted(self._ports.keys() - self._listeners.keys()):
+                await wait_event(self._certificates.loaded, self._clock, _RETRY_S)
+                for scheme in missing:
+                    self._open_port(scheme)
+            await self._clock.sleep(_GATHER_S)
+            await wait_event(self._changed, self._clock, _RETRY_S)
+
+    def _update_routes(self) -> None:
+        served = {(one.metadata.uid, one.metadata.resourceVersion): one for one in self._watch.served()}
+        if served.keys() != self._ingresses.keys():
+            known = self._ingresses
+            self._ingresses = {key: known[key] if key in known else self._read(one) for key, one in served.items()}
+            self._routes = IngressRoutes(self._ingresses.values())
+            self._certificates.follow(self._routes)
+
+    def _read(self, obj: Unstructured) -> Ingress:
+        try:
+            return as_ingress(obj)
+        except ValueError as error:
+            without_rules = Ingress(metadata=obj.metadata)
+            self._events.event(without_rules, "Warning", "BadIngress", f"the Ingress is not served: {error}")
+            return without_rules
+
+    def _open_port(self, scheme: str) -> None:
+        port = self._ports[scheme]
+        try:
+            listening = _listen(self._ip, port)
+        except OSError as error:
+            self._tell_all("ListenFailed", f"cannot listen on {self._ip}:{port}: {error.strerror or error}")
+            return
+        context = self._certificates.context if scheme == "https" else None
+        self._listeners[scheme] = Listener(f"ingress-{scheme}", self._http, context, handshakes_max=CONNECTIONS_MAX)
+        self._listeners[scheme].start([listening])
+        self.listening[scheme] = listening.getsockname()[1]
+        log.info("event=listening address=%s:%d scheme=%s", self._ip, self.listening[scheme], scheme)
+        if (moved := on_host(self._ip, port)[1]) != port:
+            self._tell_all("PortMoved", f"port {port} needs root, so clients connect to {self._ip}:{moved}")
+
+    async def _close_ports(self) -> None:
+        self.listening.clear()
+        while self._listeners:
+            await self._listeners.popitem()[1].stop()
+
+    def _tell_all(self, reason: str, message: str) -> None:
+        for ingress in self._ingresses.values():
+            self._events.event(ingress, "Warning", reason, message)
+
+
+def _listen(ip: str, port: int) -> socket.socket:
+    """Open a port that the servers of other agents of this machine can share. Raises OSError."""
+    listening = bound_socket(socket.SOCK_STREAM, ip, port, shared=True)
+    try:
+        listening.listen(BACKLOG)
+    except OSError:
+        listening.close()
+        raise
+    return listening
+
+
+class _LimitedServer(web.Server):
+    """aiohttp's server, with limits on its connections."""
+
+    def __init__(self, server: IngressServer) -> None:
+        super().__init__(
+            server.answer,
+            handler_cancellation=True,
+            auto_decompress=False,
+            access_log=None,
+            logger=_protocol_log,
+            keepalive_timeout=_HEADERS_S,
+            max_field_size=HEADER_BYTES_MAX,
+            max_headers=_HEADERS_MAX,
+            read_bufsize=READ_BYTES,
+        )
+        self._clients: dict[web.RequestHandler, str] = {}
+        self._of_client = Counter[str]()
+
+    def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
+        super().connection_made(handler, transport)
+        client = self._clients[handler] = (transport.get_extra_info("peername") or ("",))[0]
+        self._of_client[client] += 1
+        if len(self._clients) > CONNECTIONS_MAX or self._of_client[client] > CONNECTIONS_OF_CLIENT_MAX:
+            transport.abort()
+
+    def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
+        super().connection_lost(handler, exc)
+        client = self._clients.pop(handler, "")
+        self._of_client[client] -= 1
+        if self._of_client[client] <= 0:
+            del self._of_client[client]

@@ -1,0 +1,53 @@
+"""The agent runs the server only while its node has Ingresses, and survives the server's failures."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+
+import psutil
+import pytest
+
+from controlplane.client.ingresses import INGRESSES
+from node.ingress.process import IngressProcess
+from tests.unit.api.support import Cluster
+from tests.unit.node.ingress.support import IP, Api, backend
+
+
+@asynccontextmanager
+async def running(argv: Sequence[str]) -> AsyncIterator[tuple[Api, IngressProcess]]:
+    api = Api(await Cluster().start())
+    process = IngressProcess(api.client, IP, argv, clock=api.clock, rand=api.rand)
+    task = asyncio.create_task(process.run())
+    try:
+        yield api, process
+        assert not task.done()
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+        await api.until(asyncio.create_task(process.stop()).done)
+
+
+async def test_the_server_runs_only_for_ingresses_of_this_node_and_is_restarted() -> None:
+    async with running(["cat"]) as (api, process):
+        await api.put_ingress("elsewhere", "10.0.0.9", defaultBackend=backend("web"))
+        await api.put_ingress("foreign", ingressClassName="nginx", defaultBackend=backend("web"))
+        await api.pass_time(1, 1, 1)
+        assert process.pid is None
+        await api.put_ingress("shop", defaultBackend=backend("web"))
+        await api.until(lambda: process.pid)
+        os.kill(first := process.pid, signal.SIGKILL)
+        await api.until(lambda: process.pid not in (None, first))
+        second = psutil.Process(process.pid)
+        await api.client.delete(INGRESSES, "shop", namespace="default")
+        await api.until(lambda: process.pid is None)
+        assert not second.is_running()
+
+
+async def test_a_server_that_cannot_start_does_not_stop_the_agent(caplog: pytest.LogCaptureFixture) -> None:
+    async with running(["/no/such/program"]) as (api, _):
+        await api.put_ingress("shop", defaultBackend=backend("web"))
+        await api.until(lambda: caplog.text.count("event=ingress-process-failed") > 1)
