@@ -7,6 +7,8 @@ address, and running pods can still use it.
 
 The server needs port 53, because ``resolv.conf`` supports no other port. If the agent may not use this port, there is
 no DNS server, and pods use the host's resolvers.
+
+During an upgrade, the UDP socket stays open, and the next agent answers the queries that have arrived meanwhile.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from typing import Final
 from controlplane.base.low_ports import on_host
 from node import dns_message as dns
 from node.cluster_names import DOMAIN, TTL_S, ClusterNames, zone
+from node.socket_handover import leave_socket, take_socket
 
 __all__ = ["PORT", "DnsServer", "Upstream", "address_for"]
 
@@ -40,7 +43,9 @@ _QUERIES_MAX: Final = 512
 _CONNECTIONS_MAX: Final = 64
 _IDLE_S: Final = 10.0
 #: The longest time that a query waits for the list of Services after a start.
-_SYNC_S: Final = 2.0
+_SYNC_S: Final = 4.0
+#: The time for the last answers before the next agent takes over.
+_LAST_ANSWERS_S: Final = 0.2
 #: Time limit for each of the host's resolvers. Programs wait for 5 s by default.
 _UPSTREAM_S: Final = 1.5
 _UPSTREAMS_MAX: Final = 3
@@ -63,6 +68,7 @@ class DnsServer:
     Args:
         synced: returns when the Services are known.
         upstreams: returns the host's current resolvers.
+        handover: the path at which agents pass the UDP socket on; None: they do not.
     """
 
     def __init__(
@@ -73,7 +79,9 @@ class DnsServer:
         *,
         synced: Callable[[], Awaitable[None]],
         upstreams: Callable[[], Sequence[Upstream]],
+        handover: Path | None = None,
     ) -> None:
+        self._handover = handover
         self._names = names
         self._synced = synced
         self._upstreams = upstreams
@@ -96,9 +104,11 @@ class DnsServer:
         again later."""
         if self._udp is not None:
             return
-        udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+        taken = await self._take_over()
+        udp = taken or socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         try:
-            udp.bind(self._place)
+            if taken is None:
+                udp.bind(self._place)
             self._tcp = await asyncio.start_server(self._serve, *self._place)
         except OSError as error:
             udp.close()
@@ -121,9 +131,27 @@ class DnsServer:
                 "Port 53 needs root, or net.ipv4.ip_unprivileged_port_start=53"
             )
 
-    async def stop(self) -> None:
+    async def _take_over(self) -> socket.socket | None:
+        """Return the UDP socket of the previous agent, if it has left one with the right address."""
+        if self._handover is None or not self._handover.exists():
+            return None
+        taken = await asyncio.to_thread(take_socket, self._handover)
+        if taken is not None and taken.getsockname() != self._place:
+            taken.close()
+            return None
+        return taken
+
+    async def stop(self, *, hand_over: bool = False) -> None:
+        """Stop answering. If ``hand_over`` is true, another agent follows at once, and gets the UDP socket."""
         if self._udp is not None:
             asyncio.get_running_loop().remove_reader(self._udp)
+            if hand_over and self._handover is not None:
+                try:
+                    leave_socket(self._udp, self._handover)
+                except OSError as error:
+                    log.warning("event=dns-not-handed-over why=%s", error)
+                if self._tasks:
+                    await asyncio.wait(self._tasks, timeout=_LAST_ANSWERS_S)
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -12,7 +12,7 @@ from typing import cast
 import pytest
 
 from node import dns_message as dns
-from node import dns_server
+from node import dns_server, socket_handover
 from node.cluster_names import ClusterNames
 from node.dns_server import DnsServer, Upstream, address_for
 from tests.unit.node.proxy.test_relay import free_port
@@ -108,6 +108,44 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
 async def test_a_service_is_found_by_name(node: Node) -> None:
     assert await node.ask(WEB) == (dns.NO_ERROR, [bytes([127, 96, 0, 1])])
     assert await node.ask(("gone", *WEB[1:])) == (dns.NO_SUCH_NAME, [])
+
+
+@pytest.mark.slow
+async def test_the_next_agent_answers_a_query_that_arrived_between_the_two(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: pods could not resolve Services while their machine was upgraded."""
+    monkeypatch.setattr(socket_handover, "_HOLD_S", 120)
+    monkeypatch.setattr(socket_handover, "_TAKE_S", 120.0)
+    folder = tmp_path / ("long" * 30)
+    folder.mkdir()
+    node = Node()
+    old, new = (
+        DnsServer(
+            ClusterNames(node.known), *node.place, synced=node._wait_synced, upstreams=list, handover=folder / "s"
+        )
+        for _ in range(2)
+    )
+    await old.start()
+    await old.stop(hand_over=True)
+    asked = asyncio.create_task(node.ask(WEB))
+    await asyncio.sleep(0)  # the query is sent
+    await new.start()
+    try:
+        assert await asked == (dns.NO_ERROR, [bytes([127, 96, 0, 1])])
+    finally:
+        await new.stop()
+
+
+async def test_an_agent_starts_after_the_holder_of_the_socket_has_ended(tmp_path: Path) -> None:
+    (tmp_path / "s").touch()
+    node = Node()
+    node.server = DnsServer(
+        ClusterNames(node.known), *node.place, synced=node._wait_synced, upstreams=list, handover=tmp_path / "s"
+    )
+    await node.server.start()
+    assert node.server.address == IP
+    await node.stop()
 
 
 async def test_a_long_answer_comes_by_tcp_and_a_connection_takes_several_questions(node: Node) -> None:
