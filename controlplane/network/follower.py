@@ -99,6 +99,7 @@ class PodNetwork:
             client, EndpointSlice, namespace=api_service.NAMESPACE, label_selector=of_api, clock=clock, rand=rand
         )
         self._plan = NetworkPlan(self._uplink(), IPv4Network(cluster), containers=containers, kernel_proxy=kernel_proxy)
+        self._is_node = is_node
         self._assigned = asyncio.Event()
         if not is_node:
             self._assigned.set()
@@ -137,7 +138,10 @@ class PodNetwork:
     def _find_peers(self) -> None:
         plan = self._plan
         replicas = [ip for one in self._replicas.list() for endpoint in one.endpoints for ip in endpoint.addresses[:1]]
-        self._update(replace(plan, peers=peers_of(plan.uplink.address, plan.cluster, self._nodes.list(), replicas)))
+        own = plan.uplink.address
+        peers = peers_of(own, plan.cluster, self._nodes.list(), replicas if self._is_node else [*replicas, str(own.ip)])
+        spare = next((peer.pods for peer in peers if peer.address == own.ip and not peer.is_node), None)
+        self._update(replace(plan, peers=peers, pods=plan.pods if self._is_node else spare))
 
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
         if old is None or new is None or _network_facts(old) != _network_facts(new):
@@ -155,7 +159,9 @@ class PodNetwork:
                 self._update(replace(self._plan, uplink=uplink))
                 self._find_peers()
                 self._changed.clear()
-                self._setup_problems = await asyncio.to_thread(self._machine.apply, self._plan)
+                # Without a range, a node on this machine has the same address, and its agent keeps the settings.
+                if self._plan.pods is not None:
+                    self._setup_problems = await asyncio.to_thread(self._machine.apply, self._plan)
             except NetworkError as error:
                 self._changed.clear()
                 self._setup_problems = [str(error)]
@@ -171,13 +177,15 @@ class PodNetwork:
         while True:
             await self._applied.wait()
             self._applied.clear()
-            own = self._plan.pods.network_address if self._plan.pods is not None else self._plan.uplink.address.ip
-            targets = [(one, one.pods.network_address) for one in self._ready_peers() if one.has_tunnel and one.pods]
+            pods, peers = self._plan.pods, [one for one in self._ready_peers() if one.has_tunnel]
+            if pods is None:
+                continue
             failed = []
-            for start in range(0, len(targets), _PROBES_AT_ONCE):
-                batch = targets[start : start + _PROBES_AT_ONCE]
-                results = await asyncio.gather(*(self._probe(own, address) for _, address in batch))
-                failed += [peer for (peer, _), answered in zip(batch, results, strict=True) if not answered]
+            for start in range(0, len(peers), _PROBES_AT_ONCE):
+                batch = peers[start : start + _PROBES_AT_ONCE]
+                probes = (self._probe(pods.network_address, one.pods.network_address) for one in batch)
+                results = await asyncio.gather(*probes)
+                failed += [peer for peer, answered in zip(batch, results, strict=True) if not answered]
             self._failures = {peer: self._failures.get(peer, 0) + 1 for peer in failed}
             self._describe()
             if failed:
@@ -185,8 +193,9 @@ class PodNetwork:
                 self._applied.set()
 
     def _ready_peers(self) -> list[Peer]:
-        """Return the peers that are Ready nodes. A machine that is down is no problem of the network."""
-        return [one for one in self._plan.peers if (node := self._nodes.get(one.name)) and node_serves(node)]
+        """Return the Ready nodes of other machines. A machine that is down is no problem of the network."""
+        others = [one for one in self._plan.peers if one.address != self._plan.uplink.address.ip]
+        return [one for one in others if (node := self._nodes.get(one.name)) and node_serves(node)]
 
     def _describe(self) -> None:
         peers = self._ready_peers()

@@ -2,7 +2,7 @@
 ``nft``. All functions block.
 
 The kernel keeps the settings when the process ends, so traffic continues while an agent restarts. Applying a plan
-changes only what differs. Routes and rules carry their own protocol number, by which the next process finds them.
+changes only what differs. Routes carry their own protocol number, by which the next process finds them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from controlplane.base.errors import ConfigError
 from controlplane.network.plan import (
     BRIDGE,
     FILTER_TABLE,
-    ROUTING_TABLE,
     TUNNEL,
     TUNNEL_PORT,
     NetworkPlan,
@@ -110,7 +109,7 @@ class MachineNetwork:
             problems.append(f"pods in other subnets are unreachable, because the VXLAN tunnel does not work: {error}")
             tunneled = []
         try:
-            if plan.pods is not None:
+            if plan.services is not None or plan.containers:
                 self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
                 self._enable_forwarding()
             if plan.pods is not None and plan.containers:
@@ -119,7 +118,6 @@ class MachineNetwork:
             problems.append(f"packets of pods cannot be forwarded: {error}")
         try:
             self._set_routes(routes_of(plan, tunneled))
-            self._set_rule(plan.cluster if tunneled else None)
         except NetworkError as error:
             problems.append(f"routes are missing: {error}")
         return problems
@@ -137,7 +135,6 @@ class MachineNetwork:
             if self._link(device) is not None:
                 self._run("ip", "link", "delete", device)
         self._set_routes([])
-        self._set_rule(None)
         self._run("ip", "-4", "route", "flush", "table", "all", "root", str(cluster), "proto", "boot")
         self.remove_tables([FILTER_TABLE])
         if self._forwarding_record.exists():
@@ -186,6 +183,11 @@ class MachineNetwork:
         commands = [f"link set {TUNNEL} mtu {plan.uplink.pod_mtu} up"]
         if plan.pods is not None:
             commands.append(f"address replace {plan.pods.network_address}/32 dev {TUNNEL}")
+            ours = {plan.pods, *(peer.pods for peer in plan.peers if peer.address == own)}
+            shown = self._list("ip", "-4", "address", "show", "dev", TUNNEL)
+            present = {one["local"] for device in shown for one in device["addr_info"]}
+            stale = present - {str(pods.network_address) for pods in ours}
+            commands += [f"address delete {ip}/32 dev {TUNNEL}" for ip in stale]
         wanted = {str(peer.address): mac_of(peer.address) for peer in peers}
         neighbors = {
             one["dst"] for one in self._list("ip", "-4", "neighbor", "show", "dev", TUNNEL, "nud", "permanent")
@@ -206,15 +208,6 @@ class MachineNetwork:
         ]
         stale = present - {(one.table, one.destination) for one in routes}
         self._batch("ip", [*commands, *(f"route delete {_route_key(*key)} proto {_PROTOCOL}" for key in stale)])
-
-    def _set_rule(self, source: IPv4Network | None) -> None:
-        """Let packets from this range use the routing table of the tunnel; None: no packets."""
-        rules = [one for one in self._list("ip", "-4", "rule") if one.get("table") == ROUTING_TABLE]
-        present = {IPv4Network((one["src"], one["srclen"])) for one in rules if "srclen" in one}
-        wanted = {source} if source is not None else set()
-        rule = f"lookup {ROUTING_TABLE} priority {ROUTING_TABLE} protocol {_PROTOCOL}"
-        commands = [f"rule add from {one} {rule}" for one in wanted - present]
-        self._batch("ip", [*commands, *(f"rule del from {one} {rule}" for one in present - wanted)])
 
     def _enable_forwarding(self) -> None:
         """Containers need forwarding, and so do connections from other hosts to node ports."""

@@ -1,12 +1,12 @@
 """Computes the network settings of one machine from the Nodes of its cluster. The module has no side effects.
 
 Each node has a range of pod addresses. If two machines share a subnet, each is the gateway to its pods. Routers do not
-know the pod ranges, so between subnets, every packet from or to a pod passes a VXLAN tunnel. That includes packets from
-a pod to a machine's own address, which use a separate routing table. So both directions of a connection take the same
-path, and pass strict reverse-path filters. Packets between the machines' own addresses never enter the tunnel.
+know the pod ranges, so packets to pods in other subnets pass a VXLAN tunnel.
 
-The first address of a node's range (x.x.x.0) belongs to the node. It is the source of masqueraded connections in the
-tunnel, and the target of other nodes' probes.
+Both directions of a connection take the same path, as strict reverse-path filters and stateful firewalls require. For
+that, both addresses of a packet in the tunnel are in the range of pods, and no packet to another address has a source
+in that range. The first address of a node's range (x.x.x.0) belongs to the node, which uses it as its source in the
+tunnel. A machine with only a replica gets an address from the first /24 of the cluster's range, which no node gets.
 
 All values from objects are parsed and formatted again, so no text from users is passed to ``ip`` or ``nft``.
 """
@@ -26,7 +26,6 @@ __all__ = [
     "ADDRESS_ANNOTATION",
     "BRIDGE",
     "FILTER_TABLE",
-    "ROUTING_TABLE",
     "TUNNEL",
     "TUNNEL_PORT",
     "NetworkPlan",
@@ -46,12 +45,12 @@ ADDRESS_ANNOTATION: Final = "quarterdeck.dev/pod-network-address"
 TUNNEL: Final = "qd-tunnel"
 BRIDGE: Final = "qd-pods"
 TUNNEL_PORT: Final = 7409
-#: The routing table for packets from pods to machines in other subnets.
-ROUTING_TABLE: Final = "7409"
 #: The nftables table. The names of the Service proxies' tables contain no hyphen.
 FILTER_TABLE: Final = "quarterdeck-network"
 #: The headers that the tunnel adds to each packet: IP, UDP, VXLAN and Ethernet.
 _TUNNEL_BYTES: Final = 50
+#: The prefix length of a node's range.
+_NODE_BITS: Final = 24
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,19 +69,23 @@ class Uplink:
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """Another machine of the cluster.
+    """A machine of the cluster.
 
     Attributes:
-        pods: its pod range; None: it has only a replica.
-        direct: the machines share a subnet.
+        pods: the range that is routed to it. It is a single address if the machine has only a replica.
+        direct: it shares a subnet with this machine.
         has_tunnel: false for agents of earlier releases and for kubelets.
     """
 
     name: str
     address: IPv4Address
-    pods: IPv4Network | None
+    pods: IPv4Network
     direct: bool
     has_tunnel: bool = True
+
+    @property
+    def is_node(self) -> bool:
+        return self.pods.num_addresses > 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +94,9 @@ class NetworkPlan:
 
     Attributes:
         cluster: the range of all pods.
-        pods, services: the range of this node's pods, and the range of Services; None: the machine is no node.
+        peers: all machines, including this one. Several nodes may share this machine's address.
+        pods: the range that is routed to this machine; None: it is not known yet.
+        services: the range of Services; None: the machine is no node.
         containers: a container runtime connects the pods to a bridge. Otherwise pods bind addresses of this machine.
         kernel_proxy: nftables rules forward the connections to Services, so no process listens at their addresses.
     """
@@ -132,7 +137,7 @@ class Route:
 def peers_of(
     own: IPv4Interface, cluster: IPv4Network, nodes: Iterable[Node], replicas: Iterable[str]
 ) -> tuple[Peer, ...]:
-    """Return the other machines. ``replicas`` are the addresses of the replicas, whose machines need not be nodes.
+    """Return the machines. ``replicas`` are the addresses of the replicas, whose machines need not be nodes.
 
     A Node is ignored unless it has a usable address, and its own range within the cluster's range. So a wrong Node
     cannot attract other traffic.
@@ -151,8 +156,14 @@ def peers_of(
         peers.append(Peer(node.metadata.name, theirs.ip, pods, direct, has_tunnel=bool(published)))
     known = {peer.address for peer in peers}
     others = {found.ip for text in replicas if (found := _address(text, cluster)) is not None} - known
-    peers += [Peer(str(ip), ip, None, direct=ip in own.network) for ip in sorted(others)]
-    return tuple(peer for peer in peers if peer.address != own.ip)
+    spare = list(IPv4Network((cluster.network_address, _NODE_BITS)).hosts()) if cluster.prefixlen < _NODE_BITS else []
+    for ip in sorted(others)[: len(spare)]:
+        # The choice depends on the other replicas only after a collision, so it rarely changes.
+        chosen = spare[int(ip) % len(spare) :] + spare
+        pods = next(one for one in map(IPv4Network, chosen) if one not in ranges)
+        ranges.add(pods)
+        peers.append(Peer(str(ip), ip, pods, direct=ip in own.network))
+    return tuple(peers)
 
 
 def _address(text: str, cluster: IPv4Network) -> IPv4Interface | None:
@@ -169,7 +180,7 @@ def _pod_range(text: str, cluster: IPv4Network) -> IPv4Network | None:
         found = IPv4Network(text)
     except ValueError:
         return None
-    return found if found.subnet_of(cluster) else None
+    return found if found.subnet_of(cluster) and found.num_addresses > 1 else None
 
 
 def proxy_table(node: str) -> str:
@@ -190,19 +201,17 @@ def routes_of(plan: NetworkPlan, tunneled: Sequence[Peer]) -> list[Route]:
     if plan.pods is not None:
         local = IPv4Network(plan.pods.network_address) if plan.containers else plan.pods
         routes.append(Route("local", local, "dev lo"))
+        target = f"dev {TUNNEL} onlink src {plan.pods.network_address}"
+        routes += [Route("main", peer.pods, f"via {peer.address} {target}") for peer in tunneled]
     if plan.services is not None:
         # Clients on this machine get its address as their source, so pods on other machines can answer them. This also
         # holds for a Service range in 127.0.0.0/8.
         routes.append(Route("local", plan.services, f"dev lo src {own}"))
-    routes += [
-        Route("main", peer.pods, f"via {peer.address} dev {plan.uplink.device} src {own}")
-        for peer in plan.peers
-        if peer.direct and peer.pods is not None
-    ]
-    for peer in tunneled:
-        routes.append(Route(ROUTING_TABLE, IPv4Network(peer.address), f"dev {TUNNEL}"))
-        if peer.pods is not None:
-            routes.append(Route("main", peer.pods, f"via {peer.address} dev {TUNNEL} onlink src {own}"))
+    for peer in plan.peers:
+        if peer.address != own and peer.direct:
+            routes.append(Route("main", peer.pods, f"via {peer.address} dev {plan.uplink.device} src {own}"))
+        elif peer.address == own and peer.is_node and peer.pods != plan.pods and not plan.containers:
+            routes.append(Route("local", peer.pods, "dev lo"))
     return routes
 
 
@@ -211,7 +220,8 @@ def filter_rules(plan: NetworkPlan) -> str:
 
     - Only machines of the cluster may send packets into the tunnel. Containers may not, although their packets get the
       address of their machine.
-    - Connections from pods to addresses outside the cluster get the address of the machine.
+    - Connections from pods to addresses outside the cluster get the address of the machine. Other connections into
+      the tunnel get the tunnel's address.
     - A Service address is local, but it does not lead to programs of this machine that listen on all addresses.
     """
     machines = ", ".join(map(str, plan.machines))
@@ -237,7 +247,8 @@ table ip {FILTER_TABLE} {{
   }}
   chain postrouting {{
     type nat hook postrouting priority srcnat
-    oifname {{ "lo", "{TUNNEL}" }} accept
+    oifname "lo" accept
+    oifname "{TUNNEL}" ip saddr != {plan.cluster} masquerade fully-random
     ip saddr {plan.cluster} ip daddr != {plan.cluster} ip daddr != 224.0.0.0/4 masquerade fully-random
   }}
 }}
