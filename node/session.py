@@ -101,6 +101,10 @@ class SessionHandler(Protocol):
         """Return the reason why the node cannot run pods now, for its Ready condition. Empty if it can."""
         ...
 
+    def network_problem(self) -> str:
+        """Return the reason why pods of this node and of other nodes cannot reach each other. Empty if they can."""
+        ...
+
 
 class AgentSession:
     """Keeps one session open, with any replica that answers.
@@ -312,6 +316,7 @@ class _OpenSession:
                 # The write has a time limit, because a paused replica could block it, and this loop must continue.
                 pressures = self._session._handler.pressures()
                 beat = Heartbeat(sequence=self._sequence, pressures=pressures, not_ready=not_ready)
+                beat.network_problem = self._session._handler.network_problem()
                 await _within(
                     clock, SILENCE_MAX_S, self._write(AgentMessage(heartbeat=beat)), "the heartbeat could not be sent"
                 )

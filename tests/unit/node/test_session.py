@@ -74,7 +74,7 @@ async def test_a_goodbye_waits_for_a_replica_that_takes_it() -> None:
 
 async def test_a_goodbye_reaches_a_replica_that_reads_it_late() -> None:
     clock, stream = VirtualClock(), Stream()
-    agent = SimpleNamespace(pressures=tuple, not_ready=str)
+    agent = SimpleNamespace(pressures=tuple, not_ready=str, network_problem=str)
     session = AgentSession(["r1:1"], cast(Any, agent), clock=clock, rand=SeededRand(1))
     running = asyncio.create_task(_OpenSession(session, cast(Any, stream), 0.5).run())
     await clock.settle()
@@ -91,7 +91,7 @@ async def test_a_goodbye_reaches_a_replica_that_reads_it_late() -> None:
 
 async def test_a_node_that_becomes_unable_to_run_pods_says_so_before_its_next_heartbeat_is_due() -> None:
     clock, stream = VirtualClock(), Stream()
-    agent = SimpleNamespace(pressures=tuple, not_ready=str)
+    agent = SimpleNamespace(pressures=tuple, not_ready=str, network_problem=str)
     session = AgentSession(["r1:1"], cast(Any, agent), clock=clock, rand=SeededRand(1))
     running = asyncio.create_task(_OpenSession(session, cast(Any, stream), 10.0).run())
     await clock.run_for(0.5)
