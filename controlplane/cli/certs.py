@@ -4,20 +4,27 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+import os
 from pathlib import Path
 
 import click
 
 from controlplane.base import identity
 from controlplane.base.clock import SystemClock
-from controlplane.base.errors import ConfigError
+from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.pki import CA_DAYS, LEAF_DAYS, Certificate
 from controlplane.cli.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.cli.options import output_option
 from controlplane.cli.tables import table
+from controlplane.client import EtcdClient
+from controlplane.client.members_client import MembersClient
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.kubeconfig import kubeconfig_of, save, servers_of, shared_address
 from controlplane.local.pki import FOLDER, IssuedCertificate, Pki
+from controlplane.machine.api_address import load_address
+from controlplane.machine.cluster import JoinedReplica
+from controlplane.machine.contexts import contexts_of
+from controlplane.machine.settings import default_folder
 
 __all__ = ["certs"]
 
@@ -39,16 +46,21 @@ _names = click.option(
 @click.option(
     "--pki",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Folder of the certificates. Default: that of the local cluster here, or ./pki.",
+    help="Folder of the certificates. Default: that of the local cluster here, ./pki, or that of this machine.",
 )
 @click.pass_context
 def certs(context: click.Context, pki: Path | None) -> None:
     """Make, renew and show the certificates of members, nodes and users. Running processes load renewed certificates
     within seconds, without a restart."""
-    if pki is None:
-        cluster = settings_of(context).folder or find_folder()
-        pki = cluster / FOLDER if cluster is not None else Path(FOLDER)
-    context.meta[__name__] = Pki(pki)
+    context.meta[__name__] = Pki(pki or _default_pki(settings_of(context)))
+
+
+def _default_pki(settings: CliSettings) -> Path:
+    if (cluster := settings.folder or find_folder()) is not None:
+        return cluster / FOLDER
+    if not Path(FOLDER).exists() and os.access(default_folder() / "machine.json", os.R_OK):
+        return default_folder() / FOLDER
+    return Path(FOLDER)
 
 
 def _pki(context: click.Context) -> Pki:
@@ -120,7 +132,7 @@ async def node(context: click.Context, name: str, addresses: tuple[str, ...], da
 @click.option(
     "--kubeconfig",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Also write a kubeconfig, with the addresses of --endpoints or of the local cluster.",
+    help="Also write a kubeconfig, with the addresses of --endpoints or of the cluster here.",
 )
 @click.option(
     "--embed-certs/--no-embed-certs",
@@ -156,10 +168,34 @@ async def _servers(settings: CliSettings) -> dict[str, dict[str, str]]:
     none here."""
     endpoints = settings.resolve_endpoints()
     folder = settings.folder or find_folder()
-    if not settings.endpoints and folder is not None:
+    given = {endpoint: {"server": f"https://{endpoint}"} for endpoint in endpoints}
+    if settings.endpoints:
+        return given
+    if folder is not None and LocalCluster.exists(folder):
         cluster = LocalCluster.open(folder)
         return servers_of(cluster, await shared_address(cluster, timeout_s=_SHARED_S))
-    return {endpoint: {"server": f"https://{endpoint}"} for endpoint in endpoints}
+    try:
+        return await _servers_of_machines(settings)
+    except StatusError as error:
+        err.print(f"the cluster does not answer ({error.message}), so the file has the last known replicas")
+        return given
+
+
+async def _servers_of_machines(settings: CliSettings) -> dict[str, dict[str, str]]:
+    endpoints, credentials = settings.resolve_endpoints(), settings.credentials()
+    async with (
+        MembersClient(endpoints, credentials=credentials) as members,
+        EtcdClient(endpoints, credentials=credentials) as store,
+    ):
+        replicas, address = list(map(JoinedReplica.of, await members.members())), await load_address(store)
+    servers = contexts_of(sorted(replicas, key=lambda one: (one.client != endpoints[0], one.name)), address)
+    if not address and len(servers) > 1:
+        first, second, *_ = servers
+        err.print(
+            f"kubectl uses one machine at a time. If {first} is lost, run `kubectl config use-context {second}`. "
+            "For a file that needs no such step, first run: qd api-address FREE-ADDRESS"
+        )
+    return servers
 
 
 @certs.command()
@@ -218,7 +254,10 @@ async def show(context: click.Context, output: str) -> None:
     """List the certificates and their expiry. Exit code 1 if one has expired or none exists."""
     found = _pki(context).all()
     if not found:
-        err.print(f"no certificates in {_pki(context).folder}; make them with: qd certs init")
+        err.print(
+            f"no certificates in {_pki(context).folder}. Those of `qd server` are in /var/lib/quarterdeck: run this as "
+            "root, or use `qd --folder DIR certs` for another --data-dir. Only for a new cluster: qd certs init"
+        )
         context.exit(1)
     if output == "json":
         click.echo(json.dumps([_as_dict(issued) for issued in found], indent=2))

@@ -111,7 +111,8 @@ def _leaderless(replicas: Sequence[ReplicaAnswer], heard: Mapping[str, operator_
     if len(voters) - len(absent) < needed:
         yield (
             f"no majority: {len(voters) - len(absent)} of {len(voters)} members answer, but writes need {needed}. "
-            f"Start {_and(absent)} again, with their data directories. Only if a majority is lost for good: stop "
+            f"Start {_and(absent)} again, with their data directories. If they run at new addresses, see "
+            "`qd join --help`. Only if a majority is lost for good: stop "
             "the other replicas; `qd recover --data-dir DIR` then shows what can be recovered"
         )
     else:

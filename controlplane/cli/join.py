@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import click
 
+from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.base.pki import split_certificates
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import EXIT_INTERRUPTED, coroutine, err, fail
 from controlplane.cli.server import greet, log_what_matters, machine_options, read_machine_settings, run, until_stopped
 from controlplane.machine import life
 from controlplane.machine.cluster import ClusterClient
+from controlplane.machine.discovery import locate, save_moved
+from controlplane.machine.newcomer import JoinError, ask_replicas, entrance_at, verify_machine
 from controlplane.machine.newcomer import join as ask_to_join
-from controlplane.machine.newcomer import verify_machine
+from controlplane.machine.removed import MachineRemovedError, is_removed
 from controlplane.machine.running import MachineProcesses
-from controlplane.machine.settings import MachineSettings, own_name, split_options
-from controlplane.machine.tokens import JoinToken
+from controlplane.machine.settings import MachineSettings, own_name, pki_of, split_options
+from controlplane.machine.tokens import JoinToken, authority_digest
 from controlplane.machine.unit import check_unit, install
 
-__all__ = ["join", "survives"]
+__all__ = ["continue_as", "join", "survives"]
 
 
 @click.command()
@@ -37,7 +42,8 @@ async def join(
 ) -> None:
     """Join the cluster of the machine at ADDRESS, and run a replica and a node here.
 
-    If this machine has already joined, only run it, as `qd server` does.
+    If this machine has already joined, only run it, as `qd server` does. Then it needs no token, and ADDRESS
+    tells it where its cluster has moved.
     """
     folder, words = read_machine_settings(config, options)
     if installs:
@@ -47,8 +53,8 @@ async def join(
     with MachineProcesses(folder, say=err.print) as running:
         machine = MachineSettings.load(folder)
         if machine is not None:
+            machine = await continue_as(machine.changed(words), folder, where, shown)
             err.print(f"this machine is already {machine.name} of a cluster, and continues as such; its data: {folder}")
-            machine = machine.changed(words)
             machine.save(folder)
             if not installs:
                 await run(running, machine, greet)
@@ -64,6 +70,45 @@ async def join(
                 await run(running, machine, _greet_newcomer)
     if installs:
         install(folder, err.print)
+
+
+async def continue_as(
+    machine: MachineSettings, folder: Path, where: str | None, token: JoinToken | None
+) -> MachineSettings:
+    """Check that a machine belongs to the cluster that the command names, and add ``where`` to the replicas it knows.
+
+    Raises:
+        JoinError: the token or the address belongs to another cluster.
+        MachineRemovedError: the cluster has removed this machine.
+    """
+    if is_removed(folder):
+        raise MachineRemovedError.of(folder)
+    advice = (
+        f"This machine is {machine.name} of its own cluster, with its data in {folder}. To join the other cluster, "
+        "first delete that with `qd uninstall`. To stay in its own, run `qd server`"
+    )
+    trusted = split_certificates(pki_of(folder).ca.read_bytes())
+    # While an authority is replaced, the new one stands before the older ones.
+    digests = {authority_digest(b"".join(trusted[first:])) for first in range(len(trusted))}
+    if token is not None and token.authority not in digests:
+        raise JoinError(f"the token belongs to another cluster. {advice}")
+    if where is None:
+        return machine
+    try:
+        other, digest = await locate(entrance_at(where), folder)
+    except JoinError as error:
+        if token is None:
+            raise
+        err.print(f"{error}\ncontinuing with the replicas that this machine knows")
+        return machine
+    if digest not in ("", machine.cluster_digest):  # the cluster was restored there, and has kept its authority
+        if machine.replica:
+            raise JoinError(f"the cluster at {where} was restored from a snapshot, so it needs new replicas. {advice}")
+        files = pki_of(folder).files(identity.node(machine.name))
+        answer = await ask_replicas([other.entrance], files, "/v1/renew", {})
+        return replace(machine, cluster_token=answer["cluster_token"], endpoints=tuple(answer["endpoints"]))
+    is_known = other.name == machine.name or other.client in machine.endpoints
+    return machine if is_known else save_moved(machine, folder, {other.name: other})
 
 
 async def _join(

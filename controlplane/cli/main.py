@@ -27,6 +27,8 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "join": ("controlplane.cli.join", "join", "Add this machine to a running cluster"),
     "token": ("controlplane.cli.token", "token", "Make, list and revoke tokens for joining machines"),
     "upgrade": ("controlplane.cli.upgrade", "upgrade", "Upgrade this machine to the installed release"),
+    "uninstall": ("controlplane.cli.uninstall", "uninstall", "Remove this machine and all its data"),
+    "api-address": ("controlplane.cli.api_address", "api_address", "Give the API an address that survives machines"),
     "get": ("controlplane.cli.get", "get", "Show objects, as a table, YAML or JSON"),
     "describe": ("controlplane.cli.describe", "describe", "Show one object in full, with its events"),
     "apply": ("controlplane.cli.write", "apply", "Create or update objects from manifests"),

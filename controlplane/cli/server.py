@@ -12,19 +12,24 @@ from typing import Any, Final, TypeVar
 
 import click
 
+from controlplane.base.clock import SystemClock
+from controlplane.base.errors import ConfigError
 from controlplane.base.process import setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import coroutine, err, fail
+from controlplane.cli.snapshot.source import Source, snapshot_file
 from controlplane.machine import life
+from controlplane.machine.backups import BACKUP_KEY, KEYS_FILE, ClusterKeys, backup_flags
 from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.cluster_settings import PROXY_MODES
-from controlplane.machine.founding import choose_settings, found
-from controlplane.machine.requirements import HostFacts
+from controlplane.machine.founding import choose_settings, found, restore
+from controlplane.machine.requirements import HostFacts, check_machine
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import MAKE_ROOM, SIGNALS, MachineProcesses, MachineRemovedError, begin_anew
 from controlplane.machine.settings import (
     PORT,
     MachineSettings,
+    backups_of,
     default_folder,
     own_address,
     own_name,
@@ -33,6 +38,7 @@ from controlplane.machine.settings import (
 )
 from controlplane.machine.tokens import NODE, REPLICA
 from controlplane.machine.unit import EXIT_REMOVED, check_unit, install, speaks_to_journal
+from controlplane.transport.tls import Reloader
 
 __all__ = [
     "greet",
@@ -133,38 +139,95 @@ async def until_stopped(work: Coroutine[Any, Any, T], *, anew: Callable[[], None
 @click.option(
     "--proxy-mode",
     type=click.Choice(PROXY_MODES),
-    help="How a new cluster serves Services. Default for root: nftables.",
+    help="How Services are served. Default for a new cluster of root: nftables.",
 )
 @click.option(
     "--accept-tokens/--no-accept-tokens",
     default=None,
-    help="Whether pods of a new cluster can use the API. Default: yes.",
+    help="Whether pods can use the API. Default for a new cluster: yes.",
 )
+@click.option("--restore", "source", metavar="PLACE", help="Create the cluster from these backups, or from a snapshot.")
+@click.option("--key-file", type=_FILE, help="With --restore: the secret key of encrypted backups.")
+@click.option("--cluster-keys", type=_FILE, help=f"With --restore: the file {KEYS_FILE}, if it is not in PLACE.")
+@click.option("--new-authority", is_flag=True, help="With --restore: refuse all certificates of the old cluster.")
 @coroutine
-async def server(config: Path | None, installs: bool, **options: Any) -> None:
+async def server(
+    config: Path | None,
+    installs: bool,
+    source: str | None,
+    key_file: Path | None,
+    cluster_keys: Path | None,
+    new_authority: bool,
+    **options: Any,
+) -> None:
     """Run this machine. The first start creates a new cluster, unless the machine has joined one with `qd join`.
 
     The command prints how other machines join. Ctrl-C stops the pods, the agent and the replica.
     """
     folder, words = read_machine_settings(config, options)
+    if source is None and (key_file or cluster_keys or new_authority):
+        raise ConfigError("--key-file, --cluster-keys and --new-authority need --restore")
     if installs:
         check_unit(folder)
     log_what_matters()
     with MachineProcesses(folder, say=err.print) as running:
         machine = MachineSettings.load(folder)
-        if machine is None:
-            machine = choose_settings({"name": own_name(), "address": own_address(), **words}, HostFacts.inspect())
-            machine = found(machine, folder, rand=SystemRand())
-        else:
-            machine = machine.changed(words)
+        new = {"name": own_name(), "address": own_address(), **words}
+        if machine is not None and source is not None:
+            raise ConfigError(
+                f"{folder} contains the machine {machine.name} already. To start it, leave out --restore. To replace "
+                "the state of its running cluster, use `qd snapshot restore`"
+            )
+        if machine is not None:
+            before, machine = machine, machine.changed(words)
+            if machine.cluster != before.cluster:
+                check_machine(machine, HostFacts.inspect())
             machine.save(folder)
+        elif source is not None:
+            machine = await _restore(Source(source, key_file=key_file), cluster_keys, new, folder, new_authority)
+        else:
+            machine = found(choose_settings(new, HostFacts.inspect()), folder, rand=SystemRand())
         founded = machine.replica and not machine.started and not machine.endpoints
         greeting = partial(_greet_founder, folder=folder) if founded else greet
         if not installs:
             await run(running, machine, greeting)
     if installs:
-        install(folder, err.print)
+        await _install(machine, folder, founded=founded)
+
+
+async def _restore(
+    source: Source, keys_file: Path | None, options: dict[str, Any], folder: Path, new_authority: bool
+) -> MachineSettings:
+    beside = (Path(source.url) / name for name in (KEYS_FILE, f"{KEYS_FILE}.age"))
+    keys_file = keys_file or next(filter(Path.is_file, beside), None)
+    if keys_file is not None:
+        keys = ClusterKeys.read(keys_file, source.key_file)
+    elif {"cluster_cidr", "service_cidr"} <= options.keys():
+        keys = ClusterKeys({}, {})
+    else:
+        raise ConfigError(
+            f"{source.url} has no {KEYS_FILE}: give that file of the old cluster's backups with --cluster-keys. If it "
+            "is lost, give the old cluster's --cluster-cidr and --service-cidr"
+        )
+    if new_authority:
+        keys = ClusterKeys(keys.options, {})
+    machine = choose_settings({**keys.options, **options}, HostFacts.inspect())
+    async with snapshot_file(source) as snapshot:
+        machine = restore(machine, folder, snapshot, keys, rand=SystemRand())
+    kept = "its certificates stay valid" if "ca.key" in keys.files else "machines and users need new certificates"
+    err.print(f"restored the cluster from {source.url}; {kept}")
+    return machine
+
+
+async def _install(machine: MachineSettings, folder: Path, *, founded: bool) -> None:
+    if not install(folder, err.print) or not founded:
         err.print("to add other machines, run: qd token create")
+        return
+    cluster = ClusterClient(machine.client, Reloader(pki_of(folder).admin), clock=SystemClock(), rand=SystemRand())
+    try:
+        await _introduce(machine, cluster, folder)
+    finally:
+        await cluster.close()
 
 
 async def greet(machine: MachineSettings, _cluster: ClusterClient | None) -> None:
@@ -177,7 +240,17 @@ async def greet(machine: MachineSettings, _cluster: ClusterClient | None) -> Non
 async def _greet_founder(machine: MachineSettings, cluster: ClusterClient | None, *, folder: Path) -> None:
     assert cluster is not None
     await greet(machine, cluster)
+    await _introduce(machine, cluster, folder)
+
+
+async def _introduce(machine: MachineSettings, cluster: ClusterClient, folder: Path) -> None:
+    """Print how to use a new cluster, and how other machines join it."""
     err.print(f"for kubectl: export KUBECONFIG={folder / 'kubeconfig'}")
+    if backup_flags(machine, folder):
+        err.print(
+            f"snapshots are saved twice a day in {backups_of(folder)}. Keep a copy of "
+            f"{pki_of(folder).folder / BACKUP_KEY} elsewhere: it opens the snapshots on machines without a replica"
+        )
     if speaks_to_journal():
         return  # other users can read the journal, so do not print tokens there
     err.print(join_introduction(machine))

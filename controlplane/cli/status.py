@@ -117,6 +117,9 @@ async def gather(settings: CliSettings) -> ClusterStatus:
     heard_of |= await _ask_all(more, credentials)
     answers = {endpoint: found.status for endpoint, found in heard_of.items()}
     local = _local(settings, endpoints)
+    if members and local is None and not settings.endpoints:
+        # The saved addresses of a machine may include replicas that were removed or have moved since.
+        answers = {endpoint: answer for endpoint, answer in answers.items() if answer or endpoint in members}
     replicas = sorted((_row(e, a, members.get(e), local) for e, a in answers.items()), key=lambda r: _natural(r.name))
     heard = [answer for answer in answers.values() if answer]
     leader, term = leader_of(heard, len(replicas))

@@ -2,6 +2,6 @@
 machine to it.
 
 The settings and data of a machine are in one folder (``settings``). Its replica and its agent are separate processes
-(``running``). A new machine shows a token (``tokens``) to a machine that has a replica (``entrance``), and receives
-what it needs to start (``newcomer``). ``life`` combines these parts.
+(``running``). A new machine shows a token (``tokens``) to a machine that has a replica (``join_server``), and receives
+what it needs to start (``newcomer``). ``life`` combines these parts, and ``upkeep`` has the periodic work.
 """

@@ -3,7 +3,7 @@ certificate."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 from urllib.parse import urlsplit
@@ -13,8 +13,10 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand
 from controlplane.client import EtcdClient, GrpcClient, NotFoundError, OperatorClient
 from controlplane.client.members_client import MembersClient
-from controlplane.machine.names import claim
+from controlplane.machine.api_address import load_address
+from controlplane.machine.names import claim, release
 from controlplane.machine.tokens import JoinToken, JoinTokens, StoredToken
+from controlplane.pb.etcd import rpc_pb2
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.transport.tls import Reloader
 
@@ -33,6 +35,11 @@ class JoinedReplica:
     peer: str
     client: str
     votes: bool = True
+
+    @classmethod
+    def of(cls, member: rpc_pb2.Member) -> JoinedReplica:
+        """Convert a member of the etcd API."""
+        return cls(member.name, _address(member.peerURLs), _address(member.clientURLs), votes=not member.isLearner)
 
 
 class JoinableCluster(Protocol):
@@ -81,10 +88,7 @@ class ClusterClient:
         return await self.tokens.check(token)
 
     async def replicas(self) -> Sequence[JoinedReplica]:
-        return [
-            JoinedReplica(one.name, _address(one.peerURLs), _address(one.clientURLs), votes=not one.isLearner)
-            for one in await self._members.members()
-        ]
+        return [JoinedReplica.of(one) for one in await self._members.members()]
 
     async def has_node(self, name: str) -> bool:
         try:
@@ -114,6 +118,23 @@ class ClusterClient:
     async def flags(self) -> Sequence[str]:
         async with OperatorClient(self._endpoint, credentials=self._admin) as replica:
             return list((await replica.status()).join_flags)
+
+    async def release_names(self, members: Collection[str]) -> None:
+        """End the reservations of these members' names, and of the names of nodes."""
+
+        async def is_known(name: str) -> bool:
+            return name in members or await self.has_node(name)
+
+        await release(self._etcd, is_known)
+
+    async def api_address(self) -> str:
+        """Return the address of ``qd api-address``, or an empty string."""
+        return await load_address(self._etcd)
+
+    async def leads(self, name: str) -> bool:
+        """Whether the replica with this name is the leader."""
+        leader = await self._members.leader()
+        return any(one.name == name and leader == one.ID for one in await self._members.members())
 
     async def close(self) -> None:
         """Close all connections."""

@@ -1,4 +1,4 @@
-"""Creates a new cluster: chooses its settings, and creates its certificate authority."""
+"""Creates a new cluster, empty or from a snapshot: chooses its settings, and creates its certificate authority."""
 
 from __future__ import annotations
 
@@ -7,16 +7,20 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from controlplane.base.errors import ConfigError
+from controlplane.base.pki import write_private, write_public
 from controlplane.base.rand import Rand
 from controlplane.config import DEFAULTS
-from controlplane.local.pki import Pki
+from controlplane.local.pki import ADMIN, Pki
+from controlplane.machine.backups import ClusterKeys
 from controlplane.machine.cluster_settings import NFTABLES, USERSPACE, ClusterSettings
 from controlplane.machine.requirements import HostFacts, check_machine
 from controlplane.machine.routes import default_pods, is_loopback
 from controlplane.machine.running import check_ports
 from controlplane.machine.settings import MachineSettings, flag_value, pki_of, split_options
+from controlplane.raft.config import MemberConfig
 
-__all__ = ["choose_settings", "found"]
+__all__ = ["choose_settings", "found", "restore"]
 
 #: The Service ranges for nftables, in order of preference. No network uses the last one.
 _SERVICE_RANGES: Final = ("10.43.0.0/16", "172.30.0.0/16", "240.43.0.0/16")
@@ -51,5 +55,35 @@ def found(machine: MachineSettings, folder: Path, *, rand: Rand) -> MachineSetti
     check_ports(machine)
     if not pki_of(folder).exists:  # otherwise an earlier start was interrupted
         Pki.create(pki_of(folder).folder)
+    machine.save(folder)
+    return machine
+
+
+def restore(
+    machine: MachineSettings, folder: Path, snapshot: Path, keys: ClusterKeys, *, rand: Rand
+) -> MachineSettings:
+    """Create a cluster that consists of this machine, with the state of a snapshot. It keeps the old certificate
+    authority if ``keys`` has its key. Replicas of the old cluster cannot take part, because the token is new.
+
+    Raises:
+        ConfigError, CorruptStateError: the snapshot or a setting is invalid. The folder is unchanged then.
+    """
+    from controlplane.recovery.restore import restore_member  # a slow import that other starts do not need
+
+    machine = replace(machine, cluster_token=rand.token(8).hex())
+    for name in ("cluster_cidr", "service_cidr"):
+        if keys.options.get(name) not in (None, getattr(machine, name)):
+            option = name.replace("_", "-")
+            raise ConfigError(f"the snapshot's objects have addresses in {keys.options[name]}: leave out --{option}")
+    check_ports(machine)
+    me = MemberConfig(machine.name, machine.peer, machine.client, machine.http)
+    restore_member(snapshot, folder / "replica", name=machine.name, members=(me,), cluster_token=machine.cluster_token)
+    pki = pki_of(folder)
+    if "ca.key" in keys.files:
+        for name, text in keys.files.items():
+            (write_private if name.endswith(".key") else write_public)(pki.folder / name, text.encode())
+        pki.issue(ADMIN)
+    elif not pki.exists:
+        Pki.create(pki.folder)
     machine.save(folder)
     return machine

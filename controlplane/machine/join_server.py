@@ -1,13 +1,14 @@
 """The join server: the HTTPS port at which machines ask to join. Every machine with a replica has one.
 
-==================  ==========================  ==============================================================
-Request             Allowed for                 Answer
-==================  ==========================  ==============================================================
-``GET /v1/ca``      everybody                   the certificate authorities, and this machine's time
-``POST /v1/join``   holders of a token          what the new machine needs to start, if its ports can be reached
-``POST /v1/renew``  replicas and nodes, with    a new certificate, and the current replicas
-                    their certificate
-==================  ==========================  ==============================================================
+===================  ==========================  =============================================================
+Request              Allowed for                 Answer
+===================  ==========================  =============================================================
+``GET /v1/ca``       everybody                   the certificate authorities, and this machine's time
+``POST /v1/join``    holders of a token          what the new machine needs to start, if it can be reached
+``POST /v1/renew``   replicas and nodes, with    a new certificate, and the current replicas
+                     their certificate
+``POST /v1/backup``  the same                    the encrypted copy of the backups (``backups``)
+===================  ==========================  =============================================================
 
 A machine asks twice to join. The first answer contains only the cluster's settings. The machine checks that it can
 follow them, and repeats them in its second request. So a machine that is refused changes nothing in the cluster.
@@ -27,7 +28,7 @@ import os
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -40,6 +41,7 @@ from controlplane.base.http import ObservabilityServer
 from controlplane.base.identity import IdentityKind
 from controlplane.base.options import split_address
 from controlplane.base.pki import Authority, read_certificate
+from controlplane.machine.backups import read_outbox, without_default_backups
 from controlplane.machine.cluster import JoinableCluster
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import served_names
@@ -117,6 +119,7 @@ class JoinServer:
             web.get("/v1/ca", self._tell(self._authorities)),
             web.post("/v1/join", self._tell(self._join)),
             web.post("/v1/renew", self._tell(self._renew)),
+            web.post("/v1/backup", self._tell(self._backup)),
         )
         self._server = ObservabilityServer(
             machine.entrance, ready={}, routes=routes, tls=tls, body_bytes_max=_BODY_BYTES_MAX
@@ -158,7 +161,7 @@ class JoinServer:
         return handle
 
     async def _authorities(self, _request: web.Request) -> Mapping[str, Any]:
-        return {"now_ms": self._clock.wall_ms(), "ca": self._ca.read_text()}
+        return {"now_ms": self._clock.wall_ms(), "ca": self._ca.read_text(), "cluster": self._machine.cluster_digest}
 
     # -- joining -----------------------------------------------------------------------------------------------------
 
@@ -176,6 +179,7 @@ class JoinServer:
             await self._check_reached(newcomer, request.remote or "")
             if not await self._cluster.claim(machine.name, machine.peer):
                 raise _taken(machine.name)
+            await self._check_name(machine)  # another machine may have started, and ended its reservation meanwhile
             if machine.replica:
                 granted = await self._as_replica(machine)
             else:
@@ -269,7 +273,7 @@ class JoinServer:
                 await self._add(machine.peer)
         return {
             "ca_key": self._ca.with_suffix(".key").read_text(),
-            "cluster_flags": list(await self._cluster.flags()),
+            "cluster_flags": without_default_backups(await self._cluster.flags(), self._folder),
         }
 
     async def _add(self, peer: str) -> None:
@@ -306,12 +310,34 @@ class JoinServer:
         )
 
     async def _renew(self, request: web.Request) -> Mapping[str, Any]:
-        assert request.transport is not None
-        shown = request.transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        if shown is None or (who := identity_of(shown)).kind is IdentityKind.USER:
-            raise RefusedError("the caller needs the certificate of a replica or node", 401)
-        renewed = self._signed(who, read_certificate(shown).names) if (await _body(request)).get("certificate") else {}
-        return {"endpoints": await self._endpoints(), **renewed}
+        shown, body = _machine_certificate(request), await _body(request)
+        names = list(read_certificate(shown).names)
+        if address := body.get("address"):
+            if address != request.remote:  # otherwise a node could pose as another machine
+                raise RefusedError(
+                    f"the request for {address!r:.80} came from {request.remote}: use that address with --address, or "
+                    "join again"
+                )
+            who = identity_of(shown)
+            names = served_names(replace(self._machine, name=who.name, address=address), who)
+        renewed = self._signed(identity_of(shown), names) if body.get("certificate") else {}
+        return {"endpoints": await self._endpoints(), "cluster_token": self._machine.cluster_token, **renewed}
+
+    async def _backup(self, request: web.Request) -> Mapping[str, Any]:
+        _machine_certificate(request)
+        try:
+            return await asyncio.to_thread(read_outbox, self._folder, await _body(request))
+        except (ValueError, OSError) as error:
+            raise RefusedError(f"cannot read the copy of the backups: {error}", 404) from error
+
+
+def _machine_certificate(request: web.Request) -> bytes:
+    """Return the caller's certificate. Raises RefusedError unless it belongs to a replica or a node."""
+    assert request.transport is not None
+    shown: bytes | None = request.transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+    if shown is None or identity_of(shown).kind is IdentityKind.USER:
+        raise RefusedError("the caller needs the certificate of a replica or node", 401)
+    return shown
 
 
 def _taken(name: str) -> RefusedError:

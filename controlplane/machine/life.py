@@ -1,39 +1,37 @@
-"""Runs a machine from the start of its command to its end: its processes, the join server, and the renewal of
-certificates."""
+"""Runs a machine from the start of its command to its end: its processes, the join server, and the periodic work."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from pathlib import Path
+from functools import partial
 from typing import Final
 
 from controlplane.base import identity
-from controlplane.base.clock import Clock, SystemClock
-from controlplane.base.errors import QuarterdeckError, StatusError
-from controlplane.base.options import split_address
+from controlplane.base.clock import Clock, SystemClock, run_until_first
+from controlplane.base.errors import StatusError
+from controlplane.base.pki import read_certificate
 from controlplane.base.rand import SystemRand
-from controlplane.local.kubeconfig import kubeconfig_of, save
-from controlplane.local.pki import ADMIN
+from controlplane.machine.api_address import AddressHolder, follow_leader
 from controlplane.machine.cluster import ClusterClient, JoinableCluster
+from controlplane.machine.discovery import answering, find_replicas, forget_moved, load_moved, save_moved
 from controlplane.machine.join_server import JoinServer
-from controlplane.machine.newcomer import renew
-from controlplane.machine.running import MachineProcesses, certificate
-from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
+from controlplane.machine.newcomer import JoinError, renew
+from controlplane.machine.running import MachineProcesses, check_ports
+from controlplane.machine.settings import MachineSettings, pki_of
+from controlplane.machine.upkeep import NodeUpkeep, ReplicaUpkeep, entrances_of
 from controlplane.transport.tls import Reloader
 
 __all__ = ["live", "votes"]
 
-log = logging.getLogger("quarterdeck.machine")
-
 #: Called when a machine serves.
 Serving = Callable[[MachineSettings, ClusterClient | None], Awaitable[None]]
 
-_FRESH_S: Final = 60.0
-_LEFT_S_MIN: Final = 30 * 86_400.0
 _POLL_S: Final = 0.2
+_SEARCH_S: Final = 2.0
+#: How long the agent waits for a replica that does not serve. A removed replica has been told within this time.
+_AGENT_WAITS_S: Final = 15.0
 
 
 async def live(running: MachineProcesses, machine: MachineSettings, *, serving: Serving) -> None:
@@ -45,8 +43,12 @@ async def live(running: MachineProcesses, machine: MachineSettings, *, serving: 
     Raises:
         ConfigError, ProcessError: a process does not start, or ended soon after its start.
     """
-    running.start(machine)
-    parts = {asyncio.create_task(running.watch()), asyncio.create_task(_serve(running, machine, serving))}
+    clock = SystemClock()
+    if not machine.replica:
+        machine = await certify_address(running, machine, clock)
+    running.start(machine, moved=load_moved(running.folder).values())
+    serve = _serve_replica if machine.replica else _serve_node
+    parts = {asyncio.create_task(running.watch()), asyncio.create_task(serve(running, machine, serving, clock))}
     try:
         ended, _ = await asyncio.wait(parts, return_when=asyncio.FIRST_COMPLETED)
         for part in ended:
@@ -57,29 +59,85 @@ async def live(running: MachineProcesses, machine: MachineSettings, *, serving: 
         await asyncio.gather(*parts, return_exceptions=True)
 
 
-async def _serve(running: MachineProcesses, machine: MachineSettings, serving: Serving) -> None:
-    clock = SystemClock()
-    if not machine.replica:
-        await serving(machine, None)
-        await _keep_fresh(machine, running.folder, None, clock)
-        return
-    await running.ready(machine)
-    running.start_agent(machine)
-    if not machine.started:
-        machine = replace(machine, started=True)
-        machine.save(running.folder)
-    admin = pki_of(running.folder).admin
-    servers = {machine.name: {"server": f"https://{machine.client}"}}
-    save(running.folder / "kubeconfig", kubeconfig_of("admin", admin, servers, current=machine.name))
-    cluster = ClusterClient(machine.client, Reloader(admin), clock=clock, rand=SystemRand())
-    entrance = JoinServer(running.folder, machine, cluster, clock=clock)
+async def _serve_node(running: MachineProcesses, machine: MachineSettings, serving: Serving, clock: Clock) -> None:
+    await serving(machine, None)
+    await NodeUpkeep(running, machine).run(clock)
+
+
+async def _serve_replica(running: MachineProcesses, machine: MachineSettings, serving: Serving, clock: Clock) -> None:
+    folder = running.folder
+    cluster = ClusterClient(machine.client, Reloader(pki_of(folder).admin), clock=clock, rand=SystemRand())
+    entrance = JoinServer(folder, machine, cluster, clock=clock)
+    holder = AddressHolder(machine, folder)
     try:
-        await entrance.start()
-        await serving(machine, cluster)
-        await _keep_fresh(machine, running.folder, cluster, clock)
+        await entrance.start()  # before the replica serves, because other machines may be searching for it
+        async with answering(machine):
+            await run_until_first(running.ready(machine), search_peers(running, machine, clock))
+            forget_moved(folder)
+            machine = replace(MachineSettings.load(folder) or machine, started=True)
+            machine.save(folder)
+            running.start_agent(machine)
+            upkeep = ReplicaUpkeep(running, machine, cluster)
+            upkeep.write_kubeconfig([], "")
+            await run_until_first(
+                upkeep.run(clock),
+                follow_leader(holder, cluster.api_address, partial(cluster.leads, machine.name), clock),
+                _and_stay(partial(serving, machine, cluster)),
+            )
     finally:
         await entrance.stop()
         await cluster.close()
+        holder.release()
+
+
+async def _and_stay(step: Callable[[], Awaitable[None]]) -> None:
+    """Run a step, then wait until cancelled."""
+    await step()
+    await asyncio.Event().wait()
+
+
+async def search_peers(running: MachineProcesses, machine: MachineSettings, clock: Clock) -> None:
+    """Search for replicas at new addresses while this machine's replica does not serve, and restart it with those
+    addresses. After some time, start the agent even so, because pods run without a quorum. Runs until cancelled."""
+    began_s = clock.monotonic()
+    while True:
+        await clock.sleep(_SEARCH_S)
+        if not machine.started:
+            continue  # a new replica was given the current addresses
+        found = await find_replicas(machine, running.folder, clock)
+        if moved := {name: one for name, one in found.items() if one.client not in machine.endpoints}:
+            running.say(f"found at new addresses: {', '.join(f'{n} at {one.address}' for n, one in moved.items())}")
+            machine = save_moved(machine, running.folder, found)
+            running.restart_replica(machine, load_moved(running.folder).values())
+        if clock.monotonic() - began_s >= _AGENT_WAITS_S and not running.has_agent():
+            running.say(
+                "the replica does not serve yet; see `qd status`. If the other machines have new addresses in another "
+                "network, stop this command, and run `qd join ADDRESS` with one of them"
+            )
+            began_s = float("inf")
+            running.start_agent(machine)
+
+
+async def certify_address(running: MachineProcesses, machine: MachineSettings, clock: Clock) -> MachineSettings:
+    """If a machine without a replica has a new address, get a certificate for it. Wait until a replica has issued one.
+    Return the settings with the replicas' current addresses."""
+    files = pki_of(running.folder).files(identity.node(machine.name))
+    if machine.address in read_certificate(files.cert.read_bytes()).names:
+        return machine
+    if not running.has_agent():
+        check_ports(machine)
+    said = ""
+    while True:
+        machine = save_moved(machine, running.folder, await find_replicas(machine, running.folder, clock))
+        try:
+            await renew(entrances_of(machine), files, certificate=True, address=machine.address)
+        except JoinError as error:
+            if str(error) != said:
+                said = str(error)
+                running.say(f"waiting for a certificate for {machine.address}: {said}")
+        else:
+            return machine
+        await clock.sleep(_SEARCH_S)
 
 
 async def votes(machine: MachineSettings, cluster: JoinableCluster, clock: Clock) -> int:
@@ -94,47 +152,3 @@ async def votes(machine: MachineSettings, cluster: JoinableCluster, clock: Clock
         if machine.name in voters:
             return len(voters)
         await clock.sleep(_POLL_S)
-
-
-async def _keep_fresh(machine: MachineSettings, folder: Path, cluster: JoinableCluster | None, clock: Clock) -> None:
-    """Renew certificates in time, and save the addresses of the current replicas for the next start. Runs until
-    cancelled."""
-    while True:
-        await clock.sleep(_FRESH_S)
-        try:
-            endpoints = await _renewed(machine, folder)
-            if cluster is not None:
-                endpoints = [one.client for one in await cluster.replicas() if one.client]
-            others = tuple(one for one in endpoints if one != machine.client)
-            if others != machine.endpoints:
-                changed = replace(machine, endpoints=others)
-                changed.save(folder)
-                machine = changed
-        except QuarterdeckError as error:  # repeated long before a certificate expires
-            log.warning("event=not_renewed reason=%r", str(error))
-
-
-async def _renewed(machine: MachineSettings, folder: Path) -> list[str]:
-    """Renew this machine's certificates. Return the current replicas if another machine had to be asked, otherwise an
-    empty list."""
-    pki = pki_of(folder)
-    who = [identity.member(machine.name)] if machine.replica else []
-    who += [identity.node(machine.name)] if machine.node else []
-    if has_authority_key(folder):
-        pki.ensure(ADMIN, ())
-        for one in who:
-            certificate(folder, machine, one)
-        return []
-    endpoints: list[str] = []
-    for files in map(pki.files, who):
-        ends_soon = pki.left_s(files.cert) < _LEFT_S_MIN
-        if ends_soon or not machine.replica:
-            others = [_entrance_of(endpoint) for endpoint in machine.endpoints]
-            endpoints = await renew(others, files, certificate=ends_soon)
-    return endpoints
-
-
-def _entrance_of(client: str) -> str:
-    """Return the join server's address. A machine's ports are consecutive."""
-    host, port = split_address(client)
-    return f"{host}:{port - 1}"

@@ -35,7 +35,7 @@ from controlplane.machine.settings import PORT, MachineSettings, pki_of
 from controlplane.machine.tokens import JoinToken, authorities_of, authority_digest
 from controlplane.transport.tls import TlsFiles, client_context, identity_of
 
-__all__ = ["JoinError", "TrustedMachine", "join", "renew", "verify_machine"]
+__all__ = ["JoinError", "TrustedMachine", "ask_replicas", "entrance_at", "identify", "join", "renew", "verify_machine"]
 
 _CONNECT_S: Final = 5.0
 #: A membership change may have to wait for an earlier one.
@@ -65,7 +65,7 @@ async def verify_machine(address: str, token: JoinToken, clock: Clock) -> Truste
     Raises:
         JoinError: no machine answers, it belongs to another cluster, or the clocks differ.
     """
-    entrance = address if _has_port(address) else f"{address}:{PORT}"
+    entrance = entrance_at(address)
     # This answer is not trusted, so the server's certificate is not verified.
     anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     anybody.check_hostname = False
@@ -148,27 +148,50 @@ def _with_settings(machine: MachineSettings, settings: Mapping[str, Any]) -> Mac
     )
 
 
-async def renew(entrances: Sequence[str], files: TlsFiles, *, certificate: bool) -> list[str]:
+async def renew(entrances: Sequence[str], files: TlsFiles, *, certificate: bool, address: str = "") -> list[str]:
     """Ask other machines for the client ports of the current replicas. If requested, also renew this machine's
-    certificate, and save it in its files.
+    certificate, and save it in its files. ``address`` replaces the address in the certificate.
 
     Raises:
         JoinError: none of these machines answered the request.
     """
-    failure = JoinError("no other machine is known")
+    answer = await ask_replicas(entrances, files, "/v1/renew", {"certificate": certificate, "address": address})
+    try:
+        if certificate:
+            _save(answer, files)
+        return [str(one) for one in answer["endpoints"]]
+    except (KeyError, TypeError, AttributeError) as error:
+        raise JoinError(f"the replicas run another release: {error!r}") from error
+
+
+async def ask_replicas(entrances: Sequence[str], files: TlsFiles, path: str, request: Mapping[str, Any]) -> Any:
+    """Send a request with this machine's certificate to one join server after another, and return the first answer.
+
+    Raises:
+        JoinError: the error of the first machine, if none answered.
+    """
+    failures = []
     for entrance in entrances:
         context = client_context(files)
         context.check_hostname = False  # any machine with a replica's certificate is accepted
         try:
-            answer = await _ask(entrance, context, "POST /v1/renew", {"certificate": certificate})
-            if certificate:
-                _save(answer, files)
-            return [str(one) for one in answer["endpoints"]]
+            return await _ask(entrance, context, f"POST {path}", request)
         except JoinError as error:
-            failure = error
-        except (KeyError, TypeError, AttributeError) as error:
-            failure = JoinError(f"{entrance} runs another release: {error!r}")
-    raise failure
+            failures.append(error)
+    raise failures[0] if failures else JoinError("no other machine is known")
+
+
+async def identify(entrance: str, authorities: str) -> tuple[str, str]:
+    """Return the name in the certificate of the replica at a join server, and its ``cluster_digest``. Raises JoinError
+    if no replica of these authorities answers."""
+    async with _connected(entrance, _of_authority(authorities)) as (reader, writer):
+        name = _replica_name(entrance, writer)
+        return name, str((await _call(entrance, reader, writer, "GET /v1/ca")).get("cluster", ""))
+
+
+def entrance_at(address: str) -> str:
+    """Return ``host:port`` of a join server, from an address whose port is optional."""
+    return address if _has_port(address) else f"{address}:{PORT}"
 
 
 def _save(answer: Mapping[str, Any], files: TlsFiles) -> None:
@@ -186,10 +209,15 @@ def _of_authority(authorities: str) -> ssl.SSLContext:
 async def _ask(entrance: str, context: ssl.SSLContext, what: str, request: Mapping[str, Any]) -> Any:
     """Send a request to a machine with a replica's certificate, and to no other. Raises JoinError."""
     async with _connected(entrance, context) as (reader, writer):
-        shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        if identity_of(shown).kind is not IdentityKind.MEMBER:
-            raise JoinError(f"{entrance} has no replica: use the address of a machine with a replica")
+        _replica_name(entrance, writer)
         return await _call(entrance, reader, writer, what, request)
+
+
+def _replica_name(entrance: str, writer: asyncio.StreamWriter) -> str:
+    who = identity_of(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
+    if who.kind is not IdentityKind.MEMBER:
+        raise JoinError(f"{entrance} has no replica: use the address of a machine with a replica")
+    return who.name
 
 
 @asynccontextmanager

@@ -18,7 +18,7 @@ import os
 import shutil
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self
@@ -35,6 +35,8 @@ from controlplane.local.cluster import EVERY_NAME
 from controlplane.local.processes import ProcessError, Processes
 from controlplane.local.programs import environment
 from controlplane.local.spec import api_names
+from controlplane.machine.backups import backup_flags
+from controlplane.machine.removed import MachineRemovedError, delete_keys, is_removed
 from controlplane.machine.routes import is_loopback, route_pods
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.machine.unit import is_shutting_down
@@ -79,17 +81,17 @@ _LOG_BYTES_MAX: Final = 64 * 1024 * 1024
 _READY_POLL_S: Final = 0.1
 
 
-class MachineRemovedError(ProcessError):
-    """The cluster has removed this machine, so restarting it does not help."""
-
-
-def replica_argv(machine: MachineSettings, folder: Path, tls: TlsFiles) -> list[str]:
-    """Return the command line of the machine's replica."""
+def replica_argv(
+    machine: MachineSettings, folder: Path, tls: TlsFiles, moved: Iterable[MachineSettings] = ()
+) -> list[str]:
+    """Return the command line of the machine's replica. ``moved`` are other replicas that it must look for at new
+    addresses."""
+    members = ",".join(f"{one.name}={one.peer}@{one.client}@{one.http}" for one in (machine, *moved))
     return [
         sys.executable, "-m", "controlplane", "--name", machine.name, "--data-dir", str(folder / "replica"),
-        "--initial-cluster", f"{machine.name}={machine.peer}@{machine.client}@{machine.http}",
+        "--initial-cluster", members,
         *(["--initial-cluster-state", "existing", "--join", ",".join(machine.endpoints)] if machine.endpoints else []),
-        "--cluster-token", machine.cluster_token,
+        "--cluster-token", machine.cluster_token, *backup_flags(machine, folder),
         *(machine.cluster_flags or ("--cluster-cidr", machine.cluster_cidr, "--service-cidr", machine.service_cidr)),
         *machine.cluster.replica_flags(), *_tls(tls), *machine.replica_args,
     ]  # fmt: skip
@@ -139,7 +141,7 @@ class MachineProcesses:
     def __init__(self, folder: Path, *, say: Callable[[str], None], clock: Clock | None = None) -> None:
         self.folder = folder
         self.processes = processes_of(folder)
-        self._say = say
+        self.say = say
         self._clock = clock or SystemClock()
         self._lock = -1
         #: The command line and the last start time of each started process, by name.
@@ -148,6 +150,7 @@ class MachineProcesses:
         #: Names of processes that have served, or that ran for some time after a start.
         self._lived: set[str] = set()
         self._machine: MachineSettings | None = None
+        self._removed = False
 
     def __enter__(self) -> Self:
         try:
@@ -167,16 +170,24 @@ class MachineProcesses:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         failed = kind is not None and issubclass(kind, QuarterdeckError) and not issubclass(kind, MachineRemovedError)
-        self.stop(started_only=failed)
-        os.close(self._lock)
+        try:
+            self.stop(started_only=failed)
+            if self._removed:
+                delete_keys(self.folder)
+        finally:
+            os.close(self._lock)
 
-    def start(self, machine: MachineSettings) -> None:
+    def start(self, machine: MachineSettings, moved: Iterable[MachineSettings] = ()) -> None:
         """Start the machine's processes with valid certificates, and replace those of an earlier command. If an agent
-        of an earlier command still runs, it is replaced later, by :meth:`start_agent`.
+        of an earlier command still runs, it is replaced later, by :meth:`start_agent`. The agent also starts later if
+        the replica has run before, because a machine that was removed meanwhile must not register its node again.
 
         Raises:
             ConfigError: a setting, the route to the pods or a certificate is invalid.
+            MachineRemovedError: the cluster has removed this machine.
         """
+        if is_removed(self.folder):
+            raise MachineRemovedError.of(self.folder)
         if machine.replica and machine.started and not (self.folder / REPLICA / "wal").is_dir():
             raise ConfigError(
                 f"the data of this machine's replica is missing from {self.folder / REPLICA}. Without it, the "
@@ -184,18 +195,35 @@ class MachineProcesses:
                 f"{machine.name}`. Then remove {self.folder} here, and join again"
             )
         self._machine = machine
-        replica_left = self.processes.pid(REPLICA)
-        self.processes.stop([REPLICA])
-        _reap(replica_left)
-        agent_left = self.processes.pid(AGENT) is not None
+        self._stop_replica()
+        agent_left = self.has_agent()
         check_ports(machine, agent=machine.node and not agent_left)
         route_pods(machine.cluster_cidr, machine.address, needed=machine.node)
         if machine.replica:
-            tls = certificate(self.folder, machine, identity.member(machine.name))
-            self._start(REPLICA, replica_argv(machine, self.folder, tls))
-        if not agent_left or not machine.replica:
+            self.restart_replica(machine, moved)
+        if not machine.replica or not (agent_left or machine.started):
             self.start_agent(machine)
         self.processes.enlist(COMMAND, os.getpid(), sys.argv)
+
+    def restart_replica(self, machine: MachineSettings, moved: Iterable[MachineSettings]) -> None:
+        """Start the replica, in place of a running one. Raises ConfigError if its certificate is invalid."""
+        self._stop_replica()
+        tls = certificate(self.folder, machine, identity.member(machine.name))
+        self._start(REPLICA, replica_argv(machine, self.folder, tls, moved))
+
+    def _stop_replica(self) -> None:
+        left = self.processes.pid(REPLICA)
+        self.processes.stop([REPLICA])
+        _reap(left)
+
+    def has_agent(self) -> bool:
+        """Whether an agent of this command or of an earlier one is running."""
+        return self.processes.pid(AGENT) is not None
+
+    def restart_agent(self, machine: MachineSettings) -> None:
+        """Replace the agent with one that has these settings, and adopts the pods. Raises like :meth:`start_agent`."""
+        self._commands.pop(AGENT, None)
+        self.start_agent(machine)
 
     def start_agent(self, machine: MachineSettings) -> None:
         """Start the agent if this has not been done yet. It replaces an agent of an earlier command and adopts its
@@ -246,18 +274,17 @@ class MachineProcesses:
                     self._check_lived(name)
                     if self._age_s(name) < _SOON_S:
                         continue
-                    self._say(f"the {name} has ended and is being restarted; its log: {self.processes.log_path(name)}")
+                    self.say(f"the {name} has ended and is being restarted; its log: {self.processes.log_path(name)}")
                     try:
                         self._start(name, argv)
                     except ConfigError as error:  # the disk is full, or there are too many processes
-                        self._say(str(error))
+                        self.say(str(error))
             await self._clock.sleep(_LOOK_S)
 
     def _check_lived(self, name: str) -> None:
         if name == REPLICA and _REMOVED in self.processes.log_tail(name):
-            raise MachineRemovedError(
-                f"this machine was removed from the cluster; to join again, first remove {self.folder}"
-            )
+            self._removed = True
+            raise MachineRemovedError.of(self.folder)
         if self._age_s(name) >= _SOON_S:
             self._lived.add(name)
         elif name not in self._lived:
@@ -304,14 +331,16 @@ class MachineProcesses:
         names = self._commands if started_only or not self._commands else (AGENT, REPLICA)
         machine = self._machine
         agent_stop_s = machine.agent_stop_s if machine is not None else _AGENT_LEAVE_S
-        # If the whole machine shuts down, no later agent will adopt remaining pods, so stop them.
-        end_pods = machine is not None and machine.leave_pods and AGENT in names and is_shutting_down()
+        # If the machine shuts down or was removed, no later agent will adopt remaining pods, so stop them.
+        end_pods = (
+            machine is not None and machine.leave_pods and AGENT in names and (self._removed or is_shutting_down())
+        )
         for name, timeout_s, signum in (
             (AGENT, agent_stop_s, signal.SIGPWR if end_pods else signal.SIGTERM),
             (REPLICA, _REPLICA_STOP_S, signal.SIGTERM),
         ):
             if name in names and self.processes.stop([name], timeout_s=timeout_s, signum=signum):
-                self._say(f"the {name} did not stop within {timeout_s:g} s and was killed")
+                self.say(f"the {name} did not stop within {timeout_s:g} s and was killed")
 
 
 def _reap(pid: int | None) -> None:

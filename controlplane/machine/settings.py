@@ -7,6 +7,7 @@ Layout::
       cluster-settings.json   the settings that all machines share (``cluster_settings``)
       pki/                    certificates, in the layout of ``qd certs``; ``ca.key`` only if there is a replica
       replica/  node/         log and snapshots of the replica; state of the agent
+      backups/  outbox/       snapshots and keys; their encrypted copy for other machines (``backups``)
       run/  log/              records and output of the two processes
       lock                    held by the command that manages the processes
 
@@ -19,6 +20,7 @@ A machine uses six consecutive ports: join server, clients, HTTP, peers, the age
 from __future__ import annotations
 
 import argparse
+import hashlib
 import ipaddress
 import json
 import os
@@ -42,6 +44,7 @@ from controlplane.transport.tls import TlsFiles
 __all__ = [
     "PORT",
     "MachineSettings",
+    "backups_of",
     "default_folder",
     "flag_value",
     "own_address",
@@ -80,7 +83,7 @@ class MachineSettings:
         leave_pods: whether the agent leaves its pods running when it stops.
         replica_args, node_args: additional arguments for the command lines of the two processes.
         started: whether the replica has ever had data in its folder.
-        cluster: the other settings of the cluster, also fixed when it was founded.
+        cluster: the other settings of the cluster. To change one, the user gives it on every machine.
     """
 
     name: str
@@ -129,6 +132,11 @@ class MachineSettings:
     @property
     def agent_http(self) -> str:
         return self.at(5)
+
+    @property
+    def cluster_digest(self) -> str:
+        """A public name of the cluster. A cluster that is restored on new machines gets another one."""
+        return hashlib.sha256(self.cluster_token.encode()).hexdigest()[:16]
 
     @property
     def serving(self) -> tuple[str, ...]:
@@ -213,14 +221,16 @@ class MachineSettings:
         """Return the settings with new values from the command line or the configuration file. Raises ConfigError if a
         setting cannot change."""
         own, shared = split_options(words)
-        fixed = {key: getattr(self, key) for key in ("name", "cluster_cidr", "service_cidr")} | asdict(self.cluster)
-        for key, value in (own | shared).items():
-            if fixed.get(key, value) != value:
+        for key in ("name", "cluster_cidr", "service_cidr"):
+            if own.get(key, getattr(self, key)) != getattr(self, key):
                 raise ConfigError(
-                    f"{key.replace('_', '-')} was set to {fixed[key]} when this machine started or joined "
-                    f"its cluster, and cannot be changed to {value}"
+                    f"{key.replace('_', '-')} was set to {getattr(self, key)} when this machine started or joined "
+                    f"its cluster, and cannot be changed to {own[key]}"
                 )
-        after = replace(self, **own)
+        cluster = ClusterSettings.decode(self.cluster.encode() | shared)
+        withdrawn = set(self.cluster.replica_flags()) - set(cluster.replica_flags())
+        flags = tuple(flag for flag in self.cluster_flags if flag not in withdrawn)
+        after = replace(self, cluster=cluster, cluster_flags=flags, **own)
         after.validate()
         return after
 
@@ -258,6 +268,11 @@ def _is_host(text: str) -> bool:
 def pki_of(folder: Path) -> Pki:
     """Return the certificates of the machine in that folder."""
     return Pki(folder / FOLDER)
+
+
+def backups_of(folder: Path) -> Path:
+    """Return the default place of the backups of the machine in that folder."""
+    return folder / "backups"
 
 
 def has_authority_key(folder: Path) -> bool:

@@ -23,6 +23,7 @@ __all__ = [
     "check_unit",
     "install",
     "is_shutting_down",
+    "remove_unit",
     "renew",
     "speaks_to_journal",
     "unit_text",
@@ -115,8 +116,9 @@ def check_unit(folder: Path, *, units: Path = _UNITS) -> None:
         )
 
 
-def install(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS, booted: Path = _BOOTED) -> None:
-    """Write the unit and start it, if systemd runs on this machine. Return when the machine serves.
+def install(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS, booted: Path = _BOOTED) -> bool:
+    """Write the unit and start it, if systemd runs on this machine. Wait for the machine, and return whether it
+    serves.
 
     Raises:
         ConfigError: the unit cannot be written, or does not start.
@@ -136,11 +138,38 @@ def install(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS, b
             "systemd does not run here. On a machine with systemd, run: "
             + " && ".join(" ".join(command) for command in commands)
         )
-        return
+        return False
     for command in commands:
         _run(command)
         say(f"done: {' '.join(command)}")
-    _wait(machine, say)
+    return _wait(machine, say)
+
+
+def remove_unit(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS, booted: Path = _BOOTED) -> None:
+    """Stop the machine's service, and remove its unit. The unit of another machine or program is left unchanged.
+
+    Raises:
+        ConfigError: systemd refuses, or the unit cannot be removed.
+    """
+    path = units / NAME
+    try:
+        check_unit(folder, units=units)
+    except ConfigError:
+        return
+    if not path.exists():
+        return
+    if booted.is_dir():
+        _run(["systemctl", "disable", NAME])
+        _run(["systemctl", "stop", NAME], timeout_s=None)  # the unit has its own limit, which depends on the pods
+        _said("systemctl", "reset-failed", NAME)
+    try:
+        (units / "multi-user.target.wants" / NAME).unlink(missing_ok=True)
+        path.unlink()
+    except OSError as error:
+        raise ConfigError(f"cannot remove {path}: {error.strerror}; run this as root") from error
+    if booted.is_dir():
+        _run(["systemctl", "daemon-reload"])
+    say(f"removed: {path}")
 
 
 def renew(folder: Path, machine: MachineSettings, say: Callable[[str], None], *, units: Path = _UNITS) -> None:
@@ -173,9 +202,9 @@ def _write(folder: Path, machine: MachineSettings, path: Path) -> None:
         raise ConfigError(f"cannot write {path}: {error.strerror}; this needs root and systemd") from error
 
 
-def _run(command: list[str]) -> None:
+def _run(command: list[str], timeout_s: float | None = _TIMEOUT_S) -> None:
     try:
-        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=_TIMEOUT_S)
+        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=timeout_s)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ConfigError(f"{' '.join(command)}: {error}") from error
     if done.returncode != 0:
@@ -189,8 +218,9 @@ def _program() -> Path:
     return own.absolute() if own.name == "qd" else Path(sys.executable).with_name("qd")
 
 
-def _wait(machine: MachineSettings, say: Callable[[str], None]) -> None:
-    """Wait until the machine serves, or until the time limit. Raises ConfigError if the service does not start."""
+def _wait(machine: MachineSettings, say: Callable[[str], None]) -> bool:
+    """Wait until the machine serves. Return False at the time limit. Raises ConfigError if the service does not
+    start."""
     deadline_s = time.monotonic() + _SERVES_S
     parts = [machine.http] * machine.replica + [machine.agent_http] * machine.node
     while not all(map(_is_ready, parts)):
@@ -204,9 +234,10 @@ def _wait(machine: MachineSettings, say: Callable[[str], None]) -> None:
             )
         if time.monotonic() > deadline_s:
             say("the machine does not serve yet: see `qd status` and journalctl -u quarterdeck")
-            return
+            return False
         time.sleep(_POLL_S)
     say(f"machine {machine.name} is running at {machine.address}; to stop it: systemctl stop quarterdeck")
+    return True
 
 
 def _is_ready(address: str) -> bool:

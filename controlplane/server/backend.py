@@ -197,7 +197,7 @@ class EmbeddedBackend:
         self._rand = rand
         self.store = Store(cluster_id=cluster_id)
         self._noted = None
-        if config.backup is not None:
+        if config.backup is not None and config.backup.interval_ms:  # snapshots alone need no work for each write
             from controlplane.recovery.archiver import RecordingStore
 
             self._noted = RecordingStore(self.store, clock)
@@ -347,12 +347,13 @@ class EmbeddedBackend:
     def _prepare_backups(self) -> Backups | None:
         """Raises ConfigError if the location or the keys are invalid."""
         config = self._config
-        if config.backup is None or self._noted is None:
+        if config.backup is None:
             return None
         from controlplane.recovery.backups import Backups
 
+        note = self._noted.note if self._noted is not None else lambda _index: None
         return Backups(
-            config.backup, self.raft, self._noted.note, self.kv, cluster_id=self._cluster_id, name=config.name,
+            config.backup, self.raft, note, self.kv, cluster_id=self._cluster_id, name=config.name,
             data_dir=config.data_dir, clock=self._clock, rand=self._rand,
         )  # fmt: skip
 

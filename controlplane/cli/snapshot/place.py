@@ -3,6 +3,7 @@ keys."""
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -13,6 +14,7 @@ import click
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import CliSettings, err, find_folder
 from controlplane.local.cluster import LocalCluster
+from controlplane.machine.settings import backups_of, default_folder
 from controlplane.recovery.encryption import parse_recipient, read_identities, read_recipients
 from controlplane.recovery.object_store import is_url, open_objects
 from controlplane.recovery.point_in_time import choose_cluster
@@ -32,13 +34,15 @@ CLUSTER_OPTION = click.option(
 
 
 def local_place(settings: CliSettings) -> str:
-    """Return the location of the local cluster's backups.
+    """Return the location of the backups of the local cluster, or of this machine.
 
     Raises:
         ConfigError: there is no local cluster here.
     """
     folder = settings.folder or find_folder()
     if folder is None or not LocalCluster.exists(folder):
+        if os.access((machine := folder or default_folder()) / "machine.json", os.R_OK):
+            return str(backups_of(machine))
         raise ConfigError("there is no local cluster here: give a folder or URL of backups")
     return LocalCluster.open(folder).archive_location or str(folder / "snapshots")
 

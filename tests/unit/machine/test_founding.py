@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
@@ -63,14 +64,19 @@ def test_nftables_is_refused_where_it_does_not_work() -> None:
         chosen(HostFacts(root=True, no_nftables="nft is missing"), proxy_mode="nftables")
 
 
-def test_the_settings_are_saved_and_cannot_change(tmp_path: Path) -> None:
+def test_the_settings_are_saved(tmp_path: Path) -> None:
     machine = chosen()
     machine.save(tmp_path)
     assert MachineSettings.load(tmp_path) == machine
     assert "cluster" not in json.loads((tmp_path / "machine.json").read_text()), "older releases refuse unknown keys"
     assert machine.changed({"proxy_mode": "nftables"}) == machine
-    with pytest.raises(ConfigError, match="proxy-mode was set to nftables"):
-        machine.changed({"proxy_mode": "userspace"})
+
+
+def test_an_existing_machine_can_be_given_other_settings() -> None:
+    machine = MachineSettings("m1", "192.0.2.1").changed({"proxy_mode": "nftables", "accept_tokens": True})
+    assert machine.cluster == ClusterSettings("nftables", accept_tokens=True)
+    joined = replace(machine, cluster_flags=("--no-scheduler", "--accept-tokens"))
+    assert "--accept-tokens" not in replica_argv(joined.changed({"accept_tokens": False}), Path("/d"), FILES)
 
 
 def test_a_machine_of_an_older_release_keeps_its_flags(tmp_path: Path) -> None:

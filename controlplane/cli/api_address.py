@@ -1,0 +1,97 @@
+"""``qd api-address`` shows and sets the address of the API that survives the loss of a machine."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import click
+
+from controlplane.base.clock import SystemClock
+from controlplane.base.errors import ConfigError
+from controlplane.base.options import split_address
+from controlplane.cli.common import coroutine, err, fail, settings_of
+from controlplane.client import EtcdClient
+from controlplane.machine.api_address import device_for, is_movable, load_address, store_address
+from controlplane.machine.settings import MachineSettings
+from controlplane.transport.tls import Reloader
+
+__all__ = ["api_address"]
+
+#: Longer than the kernel tries to resolve an address with ARP.
+_CONNECT_S: Final = 5.0
+_SERVED_S: Final = 60.0
+_POLL_S: Final = 0.5
+
+
+@click.command("api-address")
+@click.argument("host", required=False)
+@click.option("--remove", is_flag=True, help="Stop using the address.")
+@click.pass_context
+@coroutine
+async def api_address(context: click.Context, host: str | None, remove: bool) -> None:
+    """Show or set the address that `qd certs issue user --kubeconfig` gives to kubectl.
+
+    HOST is a free IPv4 address in the replicas' network, which moves to the machine that leads. Or it is a name that
+    you point at all replicas, or at a load balancer.
+    """
+    if host and remove:
+        raise ConfigError("give either HOST or --remove")
+    settings = settings_of(context)
+    endpoints, credentials = settings.resolve_endpoints(), settings.credentials()
+    async with EtcdClient(endpoints, credentials=credentials) as client:
+        before = await load_address(client)
+        if remove:
+            await store_address(client, "")
+            return
+        if host is None:
+            if not before:
+                fail("the cluster has no address of its own; set one with: qd api-address HOST")
+            click.echo(before)
+            return
+        if credentials is None:
+            raise ConfigError("this cluster has no certificates, so it is no cluster of `qd server`")
+        port = split_address(endpoints[0])[1]
+        chosen = MachineSettings("api", host, port - 1)
+        chosen.validate()
+        if is_movable(chosen.client) and chosen.client != before:
+            await _check_free(host, port)
+        await store_address(client, chosen.client)
+        if is_movable(chosen.client) and not await _is_served(host, port, credentials):
+            await store_address(client, before)
+            fail(
+                f"no machine took {host}, so nothing was changed. The leader's `qd server` must run as root, with nft, "
+                "in that network; its output has the reason (event=api_address_not_moved)"
+            )
+    err.print(f"new kubeconfigs use {chosen.client}: qd certs issue user NAME --kubeconfig FILE")
+
+
+async def _check_free(host: str, port: int) -> None:
+    """Raise ConfigError if the address is in another network, or if a host answers there."""
+    device_for(host)
+    try:
+        async with asyncio.timeout(_CONNECT_S):
+            _, writer = await asyncio.open_connection(host, port)
+        writer.close()
+    except ConnectionRefusedError:
+        pass  # only a host that has the address can refuse
+    except OSError:
+        return
+    raise ConfigError(f"{host} is in use: choose an address that no host has, and that DHCP does not assign")
+
+
+async def _is_served(host: str, port: int, credentials: Reloader) -> bool:
+    clock = SystemClock()
+    deadline_s = clock.monotonic() + _SERVED_S
+    while clock.monotonic() < deadline_s:
+        try:
+            async with asyncio.timeout(_CONNECT_S):
+                _, writer = await asyncio.open_connection(
+                    host, port, ssl=credentials.client, server_hostname="kubernetes"
+                )
+        except OSError:
+            await clock.sleep(_POLL_S)
+        else:
+            writer.close()
+            return True
+    return False

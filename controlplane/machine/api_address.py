@@ -1,0 +1,188 @@
+"""One address for the API that stays valid when a machine is lost, because kubectl knows only one server at a time.
+
+The address is stored in the cluster. A host name is only written into kubeconfigs. An IPv4 address also moves: the
+machine of the leading replica adds it to its interface, announces it with ARP, and forwards its port to the replica.
+The kernel removes the address after some seconds unless it is renewed, so a killed command does not keep it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import socket
+import struct
+import subprocess
+from collections.abc import Awaitable, Callable
+from ipaddress import IPv4Address, IPv4Network
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+import psutil
+
+from controlplane.base.clock import Clock
+from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.options import split_address
+from controlplane.base.pki import write_private
+from controlplane.client.etcd_client import Outcome
+from controlplane.machine.settings import MachineSettings
+from controlplane.machine.tokens import done
+from controlplane.pb.etcd import rpc_pb2
+
+__all__ = ["AddressHolder", "device_for", "follow_leader", "is_movable", "load_address", "store_address"]
+
+log = logging.getLogger("quarterdeck.machine")
+
+KEY: Final = b"/quarterdeck/api-address"
+_TABLE: Final = "quarterdeck_api"
+#: The file in the machine's folder that names the address while this machine holds it.
+_HELD: Final = "api-address"
+_LIFETIME_S: Final = 8
+_POLL_S: Final = 1.0
+_UNUSED_POLL_S: Final = 3.0
+_ANSWER_S: Final = 3.0
+_COMMAND_S: Final = 10.0
+_ETHERTYPE_ARP: Final = 0x0806
+
+
+class AddressKeys(Protocol):
+    """The methods of an etcd client that this module needs."""
+
+    async def put(self, key: bytes, value: bytes) -> Outcome[Any]: ...
+    async def get_prefix(self, prefix: bytes) -> rpc_pb2.RangeResponse: ...
+
+
+async def load_address(client: AddressKeys) -> str:
+    """Return the cluster's address as ``host:port``, or an empty string. A cluster that was restored on other machines
+    has none, because the original cluster may still use it. Raises ApiError."""
+    answer = await client.get_prefix(KEY)
+    try:
+        stored = json.loads(answer.kvs[0].value) if answer.kvs else {}
+        return str(stored["address"]) if stored.get("cluster_id") == answer.header.cluster_id else ""
+    except (ValueError, KeyError, AttributeError, RecursionError):
+        log.warning("event=api_address_damaged key=%s", KEY.decode())
+        return ""
+
+
+async def store_address(client: AddressKeys, address: str) -> None:
+    """Set the cluster's address. An empty one removes it. Raises ApiError."""
+    cluster_id = (await client.get_prefix(KEY)).header.cluster_id
+    done(await client.put(KEY, json.dumps({"address": address, "cluster_id": cluster_id}).encode()))
+
+
+def is_movable(address: str) -> bool:
+    """Whether ``host:port`` has an IPv4 address, which the machines hold themselves."""
+    try:
+        IPv4Address(address.rpartition(":")[0])
+    except ValueError:
+        return False
+    return True
+
+
+def device_for(host: str) -> str:
+    """Return the interface in whose network an IPv4 address is free for a host. Raises ConfigError if there is none."""
+    wanted = IPv4Address(host)
+    for device, addresses in psutil.net_if_addrs().items():
+        for one in addresses:
+            if one.family == socket.AF_INET and one.netmask and not wanted.is_loopback:
+                network = IPv4Network(f"{one.address}/{one.netmask}", strict=False)
+                if network.network_address < wanted < network.broadcast_address:
+                    return device
+    raise ConfigError(f"{host} is in no network of this machine: choose a free address in the replicas' network")
+
+
+class AddressHolder:
+    """Adds the address to this machine, and removes it. The methods run programs, and raise ConfigError."""
+
+    def __init__(self, machine: MachineSettings, folder: Path) -> None:
+        self._machine = machine
+        self._record = folder / _HELD
+        self._held = ""
+
+    def hold(self, address: str) -> None:
+        """Hold the address for the next few seconds."""
+        if os.geteuid() != 0:
+            raise ConfigError(f"only root can add the address {address}")
+        host, port = split_address(address)
+        device = device_for(host)
+        if address != self._held:
+            self.release()
+            if any(one.address == host for found in psutil.net_if_addrs().values() for one in found):
+                raise ConfigError(f"{host} is an address of this machine already: choose a free one")
+            write_private(self._record, f"{host} {device}".encode())
+            _run("nft", "-f", "-", text=self._rules(host, port))
+            self._held = address
+        lifetime = str(_LIFETIME_S)
+        _run("ip", "address", "replace", f"{host}/32", "dev", device, "valid_lft", lifetime, "preferred_lft", lifetime)
+        _announce(host, device)
+
+    def release(self) -> None:
+        """Remove the address and its rules, also those of an earlier command. Safe to repeat."""
+        self._held = ""
+        if not self._record.exists():
+            return
+        host, device = self._record.read_text().split()
+        if any(one.address == host for one in psutil.net_if_addrs().get(device, ())):
+            _run("ip", "address", "flush", "dev", device, "to", f"{host}/32")
+        _run("nft", "-f", "-", text=f"add table ip {_TABLE}\ndelete table ip {_TABLE}\n")
+        self._record.unlink()
+
+    def _rules(self, host: str, port: int) -> str:
+        replica = f"{socket.gethostbyname(self._machine.address)}:{split_address(self._machine.client)[1]}"
+        rule = f"ip daddr {host} tcp dport {port} dnat to {replica}"
+        chains = "".join(
+            f"chain {hook} {{ type nat hook {hook} priority -100; {rule}; }}\n" for hook in ("prerouting", "output")
+        )
+        return f"table ip {_TABLE} {{\n{chains}}}\n"
+
+
+class Holder(Protocol):
+    """See :class:`AddressHolder`."""
+
+    def hold(self, address: str) -> None: ...
+    def release(self) -> None: ...
+
+
+async def follow_leader(
+    holder: Holder, address: Callable[[], Awaitable[str]], leads: Callable[[], Awaitable[bool]], clock: Clock
+) -> None:
+    """Hold the cluster's address while this machine's replica leads. Runs until cancelled, and leaves the last release
+    to the caller."""
+    said = ""
+    while True:
+        wanted, leading = "", False
+        try:
+            async with asyncio.timeout(_ANSWER_S):
+                wanted = await address()
+                leading = is_movable(wanted) and await leads()
+        except (QuarterdeckError, TimeoutError) as error:  # without a quorum, another machine may lead
+            log.info("event=leader_unknown reason=%r", str(error))
+        try:
+            if leading:
+                holder.hold(wanted)
+            else:
+                holder.release()
+            said = ""
+        except (ConfigError, OSError) as error:
+            if str(error) != said:
+                log.warning("event=api_address_not_moved reason=%r", said := str(error))
+        await clock.sleep(_POLL_S if is_movable(wanted) else _UNUSED_POLL_S)
+
+
+def _announce(host: str, device: str) -> None:
+    """Send an ARP announcement (RFC 5227), so that neighbours update the hardware address in their caches."""
+    with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as link:
+        link.bind((device, 0))
+        hardware, address = link.getsockname()[4], IPv4Address(host).packed
+        packet = struct.pack("!HHBBH6s4s6s4s", 1, 0x0800, 6, 4, 1, hardware, address, b"", address)
+        link.sendto(packet, (device, _ETHERTYPE_ARP, 0, 0, b"\xff" * 6))
+
+
+def _run(*command: str, text: str = "") -> None:
+    try:
+        ended = subprocess.run(command, input=text, capture_output=True, text=True, check=False, timeout=_COMMAND_S)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise ConfigError(f"{' '.join(command)}: {error}; install iproute2 and nftables") from error
+    if ended.returncode != 0:
+        raise ConfigError(f"{' '.join(command)}: {ended.stderr.strip()}")

@@ -1,0 +1,213 @@
+"""The default backups of a machine, in its folder ``backups``.
+
+Each replica saves snapshots there, so a cluster with several replicas has them on several machines. A snapshot alone
+does not restore a cluster, so the folder also has the cluster's settings and keys, in ``cluster-keys.json``.
+
+If the cluster has only one replica, its machine keeps an encrypted copy in ``outbox``, and the other machines fetch
+that. They must not read Secrets or the authority's key, so they never get the key of the copy, ``pki/backup.key``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import io
+import json
+import os
+import re
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Final, Self
+
+from controlplane.base.errors import ConfigError, StorageError
+from controlplane.base.pki import write_private
+from controlplane.machine.settings import MachineSettings, backups_of, flag_value, pki_of
+from controlplane.recovery import encryption
+from controlplane.recovery.config import BackupConfig, KeepRules
+from controlplane.recovery.names import AGE_SUFFIX
+from controlplane.recovery.object_store import check_reserve, open_objects
+from controlplane.recovery.repository import BackupKeys, Repository, clusters
+from controlplane.recovery.retention import prune
+
+__all__ = [
+    "BACKUP_KEY",
+    "KEYS_FILE",
+    "ClusterKeys",
+    "backup_flags",
+    "fetch_copy",
+    "fill_outbox",
+    "read_outbox",
+    "save_keys",
+    "without_default_backups",
+]
+
+KEYS_FILE: Final = "cluster-keys.json"
+#: The key of the copies on machines without a replica, in the folder ``pki``.
+BACKUP_KEY: Final = "backup.key"
+_FORMAT: Final = 1
+_OUTBOX: Final = "outbox"
+_PKI_FILES: Final = ("ca.crt", "ca.key", "ca.crt.crl", BACKUP_KEY)
+_COPIES_KEPT: Final = KeepRules(last=2)
+_CHUNK_BYTES: Final = 512 * 1024
+#: The paths of all files in an outbox.
+_COPIED: Final = re.compile(r"cluster-keys\.json\.age|[-0-9a-f]+/snapshots/[-0-9a-f]+\.qdsnap\.age(\.json)?")
+
+
+def backup_flags(machine: MachineSettings, folder: Path) -> list[str]:
+    """Return the replica's flags for the default backups. There are none if the user has chosen an archive, or if an
+    etcd cluster holds the state."""
+    given = [*machine.cluster_flags, *machine.replica_args]
+    if flag_value(given, "--archive") is not None or flag_value(given, "--store") is not None:
+        return []
+    return list(_default_backups(folder).flags())
+
+
+def _default_backups(folder: Path) -> BackupConfig:
+    return BackupConfig(str(backups_of(folder)), interval_ms=0, snapshot_every_s=12 * 3600, keep=KeepRules(last=6))
+
+
+def without_default_backups(flags: Sequence[str], folder: Path) -> list[str]:
+    """Remove the default backups from the flags that a replica reports for new replicas, because each machine has its
+    own folder. Values that the user has changed stay."""
+    defaults = list(_default_backups(folder).flags())
+    if flag_value(flags, "--archive") != flag_value(defaults, "--archive"):
+        return list(flags)
+    pairs = set(zip(defaults[::2], defaults[1::2], strict=True))
+    dropped = {index + step for index, pair in enumerate(pairwise(flags)) if pair in pairs for step in (0, 1)}
+    return [flag for index, flag in enumerate(flags) if index not in dropped]
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterKeys:
+    """Everything that a restore needs besides a snapshot.
+
+    Attributes:
+        options: the cluster's settings, as options of ``qd server``.
+        files: the contents of the shared files in ``pki``, by name.
+    """
+
+    options: Mapping[str, Any]
+    files: Mapping[str, str]
+
+    @classmethod
+    def of(cls, machine: MachineSettings, folder: Path) -> Self:
+        """Collect the settings and keys of a machine with a replica."""
+        options = {"cluster_cidr": machine.cluster_cidr, "service_cidr": machine.service_cidr}
+        paths = (pki_of(folder).folder / name for name in _PKI_FILES)
+        return cls(options | machine.cluster.encode(), {path.name: path.read_text() for path in paths if path.exists()})
+
+    def encode(self) -> bytes:
+        return json.dumps({"version": _FORMAT, "options": self.options, "files": self.files}, indent=1).encode()
+
+    @classmethod
+    def read(cls, path: Path, key_file: Path | None) -> Self:
+        """Read a file of :meth:`encode`, which may be encrypted. Raises ConfigError or CorruptStateError."""
+        try:
+            data = path.read_bytes()
+            if encryption.is_encrypted(data):
+                if key_file is None:
+                    raise ConfigError(f"{path} is encrypted: give the replica's pki/{BACKUP_KEY} with --key-file")
+                plain = io.BytesIO()
+                encryption.decrypt(io.BytesIO(data), plain, encryption.read_identities(key_file), str(path))
+                data = plain.getvalue()
+            raw = json.loads(data)
+            if raw["version"] > _FORMAT:
+                raise ConfigError(f"{path} has format version {raw['version']}; use the newer program that wrote it")
+            return cls(dict(raw["options"]), {n: str(raw["files"][n]) for n in _PKI_FILES if n in raw["files"]})
+        except OSError as error:
+            raise ConfigError(f"cannot read {path}: {error.strerror}") from error
+        except (ValueError, TypeError, KeyError) as error:
+            raise ConfigError(f"{path} is damaged: {error!r}") from error
+
+
+def save_keys(machine: MachineSettings, folder: Path) -> None:
+    """Write the cluster's keys into the backups, unless they are unchanged. If an operator has moved the authority's
+    key off this machine, it disappears here too."""
+    if not (key := pki_of(folder).folder / BACKUP_KEY).exists():
+        encryption.generate_key_file(key)
+    path, data = backups_of(folder) / KEYS_FILE, ClusterKeys.of(machine, folder).encode()
+    if not path.exists() or path.read_bytes() != data:
+        write_private(path, data)
+        (folder / _OUTBOX / (KEYS_FILE + AGE_SUFFIX)).unlink(missing_ok=True)
+
+
+def fill_outbox(folder: Path) -> None:
+    """Put encrypted copies of the newest snapshot and of the keys into the outbox. Call :func:`save_keys` first. This
+    reads a whole snapshot, so call it in a thread."""
+    own = open_objects(str(backups_of(folder)))
+    saved = [(name, cluster) for cluster in clusters(own) for name in Repository(own, cluster).snapshots()]
+    plain = [(name, cluster) for name, cluster in saved if not name.encrypted]
+    if not plain:
+        return
+    newest, cluster = max(plain, key=lambda one: (one[0].created_at_ms, one[0]))
+    recipients = encryption.read_recipients(pki_of(folder).folder / BACKUP_KEY)
+    objects = open_objects(str(folder / _OUTBOX))
+    outbox = Repository(objects, cluster, BackupKeys(recipients))
+    if all(name.created_at_ms < newest.created_at_ms for name in outbox.snapshots()):
+        outbox.save(Path(Repository(own, cluster).locate(newest)), saved_by="qd server")
+        prune(outbox, _COPIES_KEPT, newest.created_at_ms)
+    if not (folder / _OUTBOX / (KEYS_FILE + AGE_SUFFIX)).exists():
+        with objects.writing(KEYS_FILE + AGE_SUFFIX) as target:
+            encryption.encrypt(io.BytesIO((backups_of(folder) / KEYS_FILE).read_bytes()), target, recipients)
+
+
+def read_outbox(folder: Path, request: Mapping[str, Any]) -> dict[str, Any]:
+    """Answer a request of :func:`fetch_copy`: list the files, or return a part of one.
+
+    Raises:
+        ValueError, OSError: the request is invalid, or the file no longer exists.
+    """
+    outbox = folder / _OUTBOX
+    if "file" not in request:
+        return {"files": {name: (outbox / name).stat().st_size for name in _copied_files(outbox)}}
+    name, offset = request["file"], request.get("offset")
+    if name not in _copied_files(outbox) or not isinstance(offset, int) or not 0 <= offset < 1 << 60:
+        raise ValueError("no such file or offset")
+    with (outbox / name).open("rb") as file:
+        file.seek(offset)
+        return {"data": base64.b64encode(file.read(_CHUNK_BYTES)).decode()}
+
+
+def _copied_files(place: Path) -> list[str]:
+    """Return the files of a copy. A manifest publishes its snapshot, and sorts after it."""
+    return sorted(filter(_COPIED.fullmatch, (str(path.relative_to(place)) for path in place.rglob("*"))))
+
+
+async def fetch_copy(folder: Path, ask: Callable[[Mapping[str, Any]], Awaitable[Any]]) -> None:
+    """Make this machine's backups equal to the replica's outbox. Older copies are removed only after the new ones are
+    complete, and never if the outbox has no snapshot.
+
+    Args:
+        ask: sends a request to :func:`read_outbox` on the replica's machine.
+
+    Raises:
+        JoinError, StorageError, OSError: the copy is incomplete.
+    """
+    place = backups_of(folder)
+    offered = {name: size for name, size in (await ask({}))["files"].items() if _COPIED.fullmatch(name)}
+    if not any(name.endswith(".json") for name in offered):
+        return
+    missing = sorted(offered.keys() - _copied_files(place))
+    keys = {KEYS_FILE + AGE_SUFFIX} & offered.keys() if missing else set()  # this file changes under the same name
+    for name in sorted({*missing, *keys}):
+        await _fetch_file(place / name, name, offered[name], ask)
+    for name in sorted(set(_copied_files(place)) - offered.keys() - {KEYS_FILE + AGE_SUFFIX}, reverse=True):
+        (place / name).unlink()
+
+
+async def _fetch_file(path: Path, name: str, size: int, ask: Callable[[Mapping[str, Any]], Awaitable[Any]]) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    partial = path.with_name(".fetching")
+    try:
+        with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+            while file.tell() < size:
+                check_reserve(path.parent)
+                if not file.write(base64.b64decode((await ask({"file": name, "offset": file.tell()}))["data"])):
+                    raise StorageError(f"the replica's copy of {name} has changed meanwhile")
+            file.flush()
+            await asyncio.to_thread(os.fsync, file.fileno())
+        partial.replace(path)
+    finally:
+        partial.unlink(missing_ok=True)

@@ -1,0 +1,97 @@
+"""Removes a machine's processes, pods, network settings, service and data from this host."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from controlplane.base.directories import remove_tree, unmount_below
+from controlplane.base.errors import ConfigError
+from controlplane.local.programs import environment
+from controlplane.machine.api_address import AddressHolder
+from controlplane.machine.routes import remove_network
+from controlplane.machine.running import AGENT, COMMAND, REPLICA, MachineProcesses, processes_of
+from controlplane.machine.settings import MachineSettings, flag_value
+from controlplane.machine.unit import remove_unit
+
+__all__ = ["delete_data", "stop_machine"]
+
+#: Everything that Quarterdeck creates in a machine's folder. The settings come last, so that an interrupted removal
+#: can be repeated.
+_OURS: Final = (
+    "node", "replica", "outbox", "pki", f"backups/{'[0-9a-f]' * 16}*", "backups/cluster-keys.json*",
+    "backups/.fetching", "run/agent.json", "run/command.json", "run/replica.json", "log/agent.log*", "log/replica.log*",
+    "kubeconfig", "moved.json", "upgrade.json", "before-upgrade-of-*.qdsnap", "removed", "lock",
+    "cluster-settings.json", "machine.json",
+)  # fmt: skip
+#: The time that the command needs to stop, in addition to the time of its agent.
+_STOP_S: Final = 30.0
+_CLEANUP_S: Final = 300.0
+
+
+def stop_machine(folder: Path, machine: MachineSettings, say: Callable[[str], None]) -> None:
+    """Remove the service, end all processes and pods, and undo all changes of the network. No data is deleted, except
+    the files of pods. Safe to repeat.
+
+    Raises:
+        ConfigError, ProcessError: something is left. The message says what.
+    """
+    remove_unit(folder, say)
+    processes_of(folder).stop([COMMAND], timeout_s=machine.agent_stop_s + _STOP_S)
+    with MachineProcesses(folder, say=say) as running:  # the lock keeps a new command from starting meanwhile
+        running.processes.stop([AGENT], timeout_s=machine.agent_stop_s)
+        running.processes.stop([REPLICA])
+        _remove_pods(folder / "node", machine)
+        AddressHolder(machine, folder).release()
+        remove_network(folder, machine)
+
+
+def _remove_pods(state: Path, machine: MachineSettings) -> None:
+    """Remove the pods that an agent has left running, or that it could not stop because it was killed."""
+    if not any(state.glob("pods/*")):
+        return
+    command = [sys.executable, "-m", "node.cleanup", "--state-dir", str(state)]
+    for flag in ("--runtime", "--cri-socket"):
+        if (value := flag_value(machine.node_args, flag)) is not None:
+            command += [flag, value]
+    try:
+        done = subprocess.run(
+            command,
+            cwd=state.parent,
+            env=environment(),
+            capture_output=True,
+            text=True,
+            timeout=_CLEANUP_S,
+            check=False,
+        )
+    except subprocess.TimeoutExpired as error:
+        raise ConfigError(f"the pods in {state} have not ended after {_CLEANUP_S:g} s; try again") from error
+    if done.returncode != 0:
+        raise ConfigError(f"the pods in {state} cannot be removed: {done.stderr.strip()}")
+
+
+def delete_data(folder: Path) -> list[Path]:
+    """Delete the machine's files, and the folder if it is empty then. Return the entries that belong to others. Links
+    are not followed. A file system that is mounted below ``node`` is unmounted, and keeps its files.
+
+    Raises:
+        ConfigError: a file cannot be deleted.
+    """
+    try:
+        for path in (path for pattern in _OURS for path in sorted(folder.glob(pattern))):
+            if path.is_symlink() or not path.is_dir():
+                path.unlink()
+                continue
+            if path.name == "node":
+                unmount_below(path)
+            remove_tree(path)
+    except OSError as error:
+        raise ConfigError(f"cannot delete {error.filename}: {error.strerror}; then run this command again") from error
+    for path in (folder / "backups", folder / "run", folder / "log", folder):
+        with suppress(OSError):  # the folder is missing, has other files, or is a mount point
+            path.rmdir()
+    return sorted(folder.glob("*"))

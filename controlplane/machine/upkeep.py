@@ -1,0 +1,151 @@
+"""The periodic work of a running machine: certificates, the addresses of replicas, the kubeconfig and backups."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from controlplane.base import identity
+from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.errors import QuarterdeckError
+from controlplane.base.options import split_address
+from controlplane.local.kubeconfig import kubeconfig_of, save
+from controlplane.local.pki import ADMIN
+from controlplane.machine import backups
+from controlplane.machine.cluster import ClusterClient, JoinedReplica
+from controlplane.machine.contexts import contexts_of
+from controlplane.machine.discovery import find_replicas, save_moved
+from controlplane.machine.newcomer import JoinError, ask_replicas, renew
+from controlplane.machine.running import MachineProcesses, certificate
+from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
+
+__all__ = ["NodeUpkeep", "ReplicaUpkeep", "entrances_of"]
+
+log = logging.getLogger("quarterdeck.machine")
+
+_MEMBERS_S: Final = 2.0
+_NODE_S: Final = 20.0
+_BACKUPS_S: Final = 15.0
+_CERTIFICATES_S: Final = 60.0
+_LEFT_S_MIN: Final = 30 * 86_400.0
+
+
+class ReplicaUpkeep:
+    """The periodic work of a machine with a replica."""
+
+    def __init__(self, running: MachineProcesses, machine: MachineSettings, cluster: ClusterClient) -> None:
+        self._folder = running.folder
+        self._machine = machine
+        self._cluster = cluster
+        self._kubeconfig = ""
+
+    async def run(self, clock: Clock) -> None:
+        """Repeat all steps until cancelled."""
+        await run_until_first(
+            _repeat(self.follow_members, _MEMBERS_S, "members_unknown", clock),
+            _repeat(self.complete_backups, _BACKUPS_S, "backup_incomplete", clock),
+            _repeat(self.renew_certificates, _CERTIFICATES_S, "not_renewed", clock),
+        )
+
+    async def follow_members(self) -> None:
+        """Save the addresses of the current replicas, for ``qd``, for kubectl and for the next start."""
+        machine = self._machine
+        replicas = await self._cluster.replicas()
+        others = [one for one in replicas if one.client and one.name != machine.name]
+        if (endpoints := tuple(one.client for one in others)) != machine.endpoints:
+            changed = replace(machine, endpoints=endpoints)
+            changed.save(self._folder)
+            self._machine = changed
+        self.write_kubeconfig(others, await self._cluster.api_address())
+        await self._cluster.release_names({one.name for one in replicas})
+
+    def write_kubeconfig(self, others: list[JoinedReplica], api_address: str) -> None:
+        """Write the administrator's kubeconfig if it has changed. Its current context is this machine's replica."""
+        machine = self._machine
+        servers = contexts_of([JoinedReplica(machine.name, machine.peer, machine.client), *others], api_address)
+        text = kubeconfig_of(ADMIN.name, pki_of(self._folder).admin, servers, current=machine.name, embed=True)
+        if text != self._kubeconfig:
+            save(self._folder / "kubeconfig", text)
+            self._kubeconfig = text
+
+    async def complete_backups(self) -> None:
+        """Add the cluster's keys to the backups. The only replica also prepares a copy for the other machines."""
+        backups.save_keys(self._machine, self._folder)
+        if not self._machine.endpoints:
+            await asyncio.to_thread(backups.fill_outbox, self._folder)
+
+    async def renew_certificates(self) -> None:
+        """Renew the certificates that expire soon. Without the authority's key, ask another machine."""
+        machine, pki = self._machine, pki_of(self._folder)
+        who = [identity.member(machine.name), *([identity.node(machine.name)] if machine.node else [])]
+        if has_authority_key(self._folder):
+            pki.ensure(ADMIN, ())
+            for one in who:
+                certificate(self._folder, machine, one)
+            return
+        for files in map(pki.files, who):
+            if pki.left_s(files.cert) < _LEFT_S_MIN:
+                await renew(entrances_of(machine), files, certificate=True)
+
+
+class NodeUpkeep:
+    """The periodic work of a machine without a replica."""
+
+    def __init__(self, running: MachineProcesses, machine: MachineSettings) -> None:
+        self._running = running
+        self._machine = machine
+        self._files = pki_of(running.folder).files(identity.node(machine.name))
+
+    async def run(self, clock: Clock) -> None:
+        """Repeat all steps until cancelled."""
+        await run_until_first(
+            _repeat(partial(self.follow_replicas, clock), _NODE_S, "not_renewed", clock),
+            _repeat(self.fetch_backup, _NODE_S, "backup_not_copied", clock),
+        )
+
+    async def follow_replicas(self, clock: Clock) -> None:
+        """Save the addresses of the current replicas, and renew the certificate in time. If no known replica answers,
+        search for them, and give their new addresses to a new agent."""
+        machine, folder = self._machine, self._running.folder
+        ends_soon = pki_of(folder).left_s(self._files.cert) < _LEFT_S_MIN
+        try:
+            endpoints = tuple(await renew(entrances_of(machine), self._files, certificate=ends_soon))
+        except JoinError:
+            found = await find_replicas(machine, folder, clock)
+            if {one.client for one in found.values()} <= set(machine.endpoints):
+                raise
+            self._machine = save_moved(machine, folder, found)
+            self._running.restart_agent(self._machine)
+            return
+        if endpoints != machine.endpoints:
+            changed = replace(machine, endpoints=endpoints)
+            changed.save(folder)
+            self._machine = changed
+
+    async def fetch_backup(self) -> None:
+        """Keep a copy of the backups while the cluster has only one replica."""
+        if len(self._machine.endpoints) == 1:
+            ask = partial(ask_replicas, entrances_of(self._machine), self._files, "/v1/backup")
+            await backups.fetch_copy(self._running.folder, ask)
+
+
+async def _repeat(step: Callable[[], Awaitable[None]], period_s: float, event: str, clock: Clock) -> None:
+    """Run a step now and after each period. A failure is logged when it first occurs."""
+    said = ""
+    while True:
+        try:
+            await step()
+            said = ""
+        except (QuarterdeckError, OSError) as error:
+            if str(error) != said:
+                log.warning("event=%s reason=%r", event, said := str(error))
+        await clock.sleep(period_s)
+
+
+def entrances_of(machine: MachineSettings) -> list[str]:
+    """Return the addresses of the other machines' join servers. A machine's ports are consecutive."""
+    return [f"{endpoint.rpartition(':')[0]}:{split_address(endpoint)[1] - 1}" for endpoint in machine.endpoints]
