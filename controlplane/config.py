@@ -81,6 +81,8 @@ class ReplicaConfig:
         service_cidr: range of the Services' virtual IPs. Must not overlap cluster_cidr.
         cluster_cidr: range of the pods' addresses. Each node gets a /24 of it.
         node_heartbeat_ms: interval of the agents' heartbeats.
+        shutdown_delay_ms: how long a replica serves on after SIGTERM, while it leaves the endpoints of the Service
+            ``kubernetes``. The only voting replica does not wait.
         grpc_front: the HTTP/2 implementation of the client port: "h2" is this project's own, and "grpcio" is the
             reference.
         snapshot_entries: number of log entries between two snapshots of a small state. A higher number means longer
@@ -127,6 +129,7 @@ class ReplicaConfig:
     service_cidr: str = "127.96.0.0/16"
     cluster_cidr: str = "127.128.0.0/16"
     node_heartbeat_ms: int = 500
+    shutdown_delay_ms: int = 0
     grpc_front: Front = "h2"
     snapshot_entries: int = _RAFT.snapshot_entries
     log_level: str = "info"
@@ -218,6 +221,8 @@ class ReplicaConfig:
             raise ConfigError(f"cluster range {cluster}: want a /24 or wider, each node gets a /24 of it")
         if not 100 <= self.node_heartbeat_ms <= 60_000:
             raise ConfigError(f"node heartbeat {self.node_heartbeat_ms} ms: want 100 to 60000")
+        if not 0 <= self.shutdown_delay_ms <= 10_000:
+            raise ConfigError(f"shutdown delay {self.shutdown_delay_ms} ms: want 0 to 10000")
         if not 1 <= self.max_request_bytes <= 3 * MIB:
             # A log entry and a gRPC message of a replica may have 4 MiB, including the data around the request.
             raise ConfigError(f"request limit {self.max_request_bytes} bytes: want 1 to {3 * MIB} (3 MiB)")

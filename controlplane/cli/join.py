@@ -11,6 +11,7 @@ import click
 from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.base.options import split_address
 from controlplane.base.pki import split_certificates
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import EXIT_INTERRUPTED, coroutine, err, fail
@@ -21,6 +22,7 @@ from controlplane.machine.discovery import locate, save_moved
 from controlplane.machine.newcomer import JoinError, ask_replicas, entrance_at, verify_machine
 from controlplane.machine.newcomer import join as ask_to_join
 from controlplane.machine.removed import MachineRemovedError, is_removed
+from controlplane.machine.routes import check_tunnel
 from controlplane.machine.running import MachineProcesses
 from controlplane.machine.settings import MachineSettings, own_name, pki_of, split_options
 from controlplane.machine.tokens import JoinToken, authority_digest
@@ -119,6 +121,8 @@ async def _join(
     own, _ = split_options(words)  # one configuration file may serve all machines, and the cluster's settings win
     machine = MachineSettings(**{"name": own_name(), "address": met.own_address, **own, **roles})
     machine.validate()
+    if warning := check_tunnel(folder, machine.address, split_address(met.entrance)[0]):
+        err.print(f"warning: {warning}")
     machine = await ask_to_join(met, token, machine, folder, rand=SystemRand())
     err.print(f"{met.entrance} accepted this machine as {machine.name}")
     return machine

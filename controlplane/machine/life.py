@@ -18,6 +18,7 @@ from controlplane.machine.cluster import ClusterClient, JoinableCluster
 from controlplane.machine.discovery import answering, find_replicas, forget_moved, load_moved, save_moved
 from controlplane.machine.join_server import JoinServer
 from controlplane.machine.newcomer import JoinError, renew
+from controlplane.machine.routes import watch_network
 from controlplane.machine.running import MachineProcesses, check_ports
 from controlplane.machine.settings import MachineSettings, pki_of
 from controlplane.machine.upkeep import NodeUpkeep, ReplicaUpkeep, entrances_of
@@ -49,6 +50,7 @@ async def live(running: MachineProcesses, machine: MachineSettings, *, serving: 
     running.start(machine, moved=load_moved(running.folder).values())
     serve = _serve_replica if machine.replica else _serve_node
     parts = {asyncio.create_task(running.watch()), asyncio.create_task(serve(running, machine, serving, clock))}
+    parts.add(asyncio.create_task(watch_network(running.folder, machine, running.say, clock)))
     try:
         ended, _ = await asyncio.wait(parts, return_when=asyncio.FIRST_COMPLETED)
         for part in ended:

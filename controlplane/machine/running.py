@@ -37,7 +37,7 @@ from controlplane.local.programs import environment
 from controlplane.local.spec import api_names
 from controlplane.machine.backups import backup_flags
 from controlplane.machine.removed import MachineRemovedError, delete_keys, is_removed
-from controlplane.machine.routes import is_loopback, route_pods
+from controlplane.machine.routes import network_flags, route_pods
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.machine.unit import is_shutting_down
 from controlplane.transport.tls import TlsFiles
@@ -102,7 +102,7 @@ def agent_argv(machine: MachineSettings, folder: Path, tls: TlsFiles) -> list[st
     return [
         sys.executable, "-m", "node", "--name", machine.name, "--endpoints", ",".join(machine.replicas),
         "--state-dir", str(folder / "node"), "--listen", machine.agent, "--metrics-listen", machine.agent_http,
-        *([] if is_loopback(machine.cluster_cidr) else ["--pod-routes"]),
+        *network_flags(machine),
         *(["--leave-pods"] if machine.leave_pods else []), *machine.cluster.agent_flags(), *_tls(tls),
         *machine.node_args,
     ]  # fmt: skip

@@ -228,8 +228,8 @@ class MachineSettings:
                     f"its cluster, and cannot be changed to {own[key]}"
                 )
         cluster = ClusterSettings.decode(self.cluster.encode() | shared)
-        withdrawn = set(self.cluster.replica_flags()) - set(cluster.replica_flags())
-        flags = tuple(flag for flag in self.cluster_flags if flag not in withdrawn)
+        accepts = shared.get("accept_tokens", True)
+        flags = tuple(one for one in self.cluster_flags if one != "--accept-tokens" or accepts)
         after = replace(self, cluster=cluster, cluster_flags=flags, **own)
         after.validate()
         return after

@@ -63,12 +63,12 @@ def test_both_programs_know_their_flags(machine: MachineSettings) -> None:
     assert found["initial_cluster_state"] == ("existing" if machine is JOINED else "new")
     assert found["join"] == ("10.0.0.1:7410" if machine is JOINED else "")
     found = agent.make_context("agent", agent_argv(machine, Path("/d"), FILES)[3:]).params
-    assert found["pod_routes"]
+    assert found["pod_network"] == FOUNDER.cluster_cidr
     assert found["endpoints"].split(",")[0] == machine.client
 
 
 def test_pods_on_loopback_need_no_routes() -> None:
-    assert "--pod-routes" not in agent_argv(replace(FOUNDER, cluster_cidr="127.128.0.0/16"), Path("/d"), FILES)
+    assert "--pod-network" not in agent_argv(replace(FOUNDER, cluster_cidr="127.128.0.0/16"), Path("/d"), FILES)
 
 
 def test_a_certificate_follows_the_machines_address(tmp_path: Path) -> None:
