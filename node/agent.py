@@ -193,10 +193,13 @@ class Agent:
                 (config.dns_address or config.host_ip) if self._images else address_for(config.state_dir),
                 synced=proxy.wait_synced,
                 upstreams=lambda: [(address, PORT) for address in host_resolver().nameservers],
+                handover=self._layout.root / "dns.sock" if proxy.works_alone else None,
             )
         self._stop = asyncio.Event()
         self._told_to_stop = False
         self._leave_pods = config.leave_pods
+        #: Whether another agent replaces this one at once.
+        self._replaced = False
         self._adopted = False
         self._warned = False
 
@@ -281,6 +284,7 @@ class Agent:
         """
         if not self._stop.is_set():
             self._leave_pods = self._leave_pods or leave_pods
+            self._replaced = leave_pods
         elif self._told_to_stop and not (self._leave_pods or leave_pods):
             self.pods.hurry()
         self._told_to_stop = True
@@ -416,7 +420,7 @@ class Agent:
         await self._ingress.stop(leave=self._leave_pods)
         await self._host_ports.stop()
         if self._dns is not None:
-            await self._dns.stop()
+            await self._dns.stop(hand_over=self._replaced)
         if self._proxy is not None:
             await self._proxy.stop(leave=self._leave_pods)
         for closer in closers:
