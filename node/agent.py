@@ -417,7 +417,7 @@ class Agent:
         ]
         if self._image_server is not None:
             await self._image_server.stop()
-        await self._ingress.stop(leave=self._leave_pods)
+        await self._ingress.stop(leave=self._replaced)
         await self._host_ports.stop()
         if self._dns is not None:
             await self._dns.stop(hand_over=self._replaced)

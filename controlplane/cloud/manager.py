@@ -270,11 +270,14 @@ class CloudControllers:
 
     async def _service(self, provider: CloudProvider, key: str) -> float | None:
         balancers = provider.load_balancers
-        if balancers is None:
-            self._gone.clear()
-            return None
         namespace, name = split_key(key)
         service = self._services.get(name, namespace)
+        if balancers is None:
+            self._gone.clear()
+            if service is not None and _concerns_balancers(service) and not service.status.loadBalancer.ingress:
+                why = f"the cloud provider {provider.name} has no load balancers; use the Service's node ports"
+                self._events.event(service, "Warning", "NoLoadBalancers", why)
+            return None
         try:
             async with asyncio.timeout(_CALL_S):
                 for gone in [one for one in self._gone.values() if queue_key(one) == key]:

@@ -26,7 +26,7 @@ from node.ingress.server import IngressServer
 
 __all__ = ["main"]
 
-#: How long the process outlives an agent that leaves its pods running.
+#: How long the process outlives an agent that another agent replaces.
 _LINGER_S: Final = 30.0
 #: If memory runs out, the kernel ends this process before the agent and the replica.
 _OOM_SCORE_ADJUSTMENT: Final = "500"

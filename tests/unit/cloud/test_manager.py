@@ -227,6 +227,16 @@ async def test_a_service_of_another_type_loses_the_address_and_one_of_a_class_ge
     assert not found.status.loadBalancer.ingress
 
 
+async def test_a_service_learns_that_the_cloud_has_no_load_balancers(world: World) -> None:
+    class Plain(shown()):
+        load_balancers = None
+
+    world.api.put(balanced())
+    async with at_work(world, Plain):
+        await world.until(lambda: world.events.said)
+    assert [reason for reason, _ in world.events.said] == ["NoLoadBalancers"]
+
+
 async def test_a_service_that_never_got_an_address_is_let_go_by_the_next_leader(world: World) -> None:
     """Regression: after a change of its type, the Service kept the finalizer for the cloud, and could not be
     deleted."""
