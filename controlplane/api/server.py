@@ -93,7 +93,7 @@ class ApiServer:
         self._ingress_classes = IngressClasses(self._store, self.served_kinds.of_resource("ingressclasses"))
         self.limits = NamespaceLimits(self._store, ranges, quotas)
         tokens = ServiceAccountTokens(self._store, self._clock, rand)
-        self.access = Access(kv, self.served_kinds, self._clock, tokens, certificates=certificates)
+        self.access = Access(self._store, self.served_kinds, self._clock, tokens, certificates=certificates)
         self.admission.policies.why = self.access.why
         self._writes = Writes(
             self._store,

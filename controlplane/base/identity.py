@@ -1,12 +1,16 @@
-"""The identity in a certificate's subject: member, node or user. The format follows Kubernetes' convention.
+"""The identity in a certificate's subject: member, node, kubelet or user. The format follows Kubernetes' convention.
 
 ===========  ================================  ======================
 kind         common name                       organization
 ===========  ================================  ======================
 member       ``system:member:<name>``          ``system:members``
 node         ``system:node:<name>``            ``system:nodes``
+kubelet      ``system:node:<name>``            ``system:nodes`` and ``quarterdeck:kubelets``
 user         ``<name>``                        any groups of the user
 ===========  ================================  ======================
+
+A node is one of our agents. The second organization of a kubelet keeps its certificate away from everything that only
+agents may do, even at replicas and agents of earlier releases, which refuse that subject.
 
 A subject that mixes these kinds is refused. The names and groups of a user must not begin with ``system:``. The only
 exception is the group ``system:masters``, whose users may do anything. Kubernetes' convention:
@@ -24,8 +28,8 @@ from typing import Final
 from controlplane.base.errors import ConfigError, QuarterdeckError
 
 __all__ = [
-    "ADMINS", "AUTHENTICATED", "USERS", "Identity", "IdentityError", "IdentityKind", "identity_of_subject", "member",
-    "node", "user",
+    "ADMINS", "AUTHENTICATED", "MEMBERS", "NODES", "NODE_PREFIX", "USERS", "Identity", "IdentityError", "IdentityKind",
+    "identity_of_subject", "kubelet", "member", "node", "user",
 ]  # fmt: skip
 
 #: The group whose users may do anything.
@@ -35,8 +39,12 @@ AUTHENTICATED: Final = "system:authenticated"
 #: nodes.
 USERS: Final = "quarterdeck:users"
 
-_MEMBER_PREFIX, _MEMBERS = "system:member:", "system:members"
-_NODE_PREFIX, _NODES = "system:node:", "system:nodes"
+MEMBERS: Final = "system:members"
+NODES: Final = "system:nodes"
+NODE_PREFIX: Final = "system:node:"
+
+_MEMBER_PREFIX: Final = "system:member:"
+_KUBELET_GROUPS: Final = (NODES, "quarterdeck:kubelets")
 _SYSTEM: Final = "system:"
 #: Maximum length of a common name and of an organization, in characters (X.520).
 _SUBJECT_CHARS_MAX: Final = 64
@@ -53,7 +61,15 @@ class IdentityKind(StrEnum):
 
     MEMBER = "member"
     NODE = "node"
+    KUBELET = "kubelet"
     USER = "user"
+
+
+_PREFIXES: Final = {
+    IdentityKind.MEMBER: _MEMBER_PREFIX,
+    IdentityKind.NODE: NODE_PREFIX,
+    IdentityKind.KUBELET: NODE_PREFIX,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,8 +91,7 @@ class Identity:
     @property
     def common_name(self) -> str:
         """The common name (CN) in the subject."""
-        prefix = {IdentityKind.MEMBER: _MEMBER_PREFIX, IdentityKind.NODE: _NODE_PREFIX}.get(self.kind, "")
-        return prefix + self.name
+        return _PREFIXES.get(self.kind, "") + self.name
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
@@ -84,12 +99,17 @@ class Identity:
 
 def member(name: str) -> Identity:
     """Return the identity of a replica. Raises ConfigError if a certificate cannot contain the name."""
-    return _checked(Identity(IdentityKind.MEMBER, name, (_MEMBERS,)))
+    return _checked(Identity(IdentityKind.MEMBER, name, (MEMBERS,)))
 
 
 def node(name: str) -> Identity:
     """Return the identity of a node. Raises ConfigError if a certificate cannot contain the name."""
-    return _checked(Identity(IdentityKind.NODE, name, (_NODES,)))
+    return _checked(Identity(IdentityKind.NODE, name, (NODES,)))
+
+
+def kubelet(name: str) -> Identity:
+    """Return the identity of a kubelet. Raises ConfigError if a certificate cannot contain the name."""
+    return _checked(Identity(IdentityKind.KUBELET, name, _KUBELET_GROUPS))
 
 
 def user(name: str, groups: Sequence[str] = ()) -> Identity:
@@ -104,10 +124,11 @@ def identity_of_subject(common_name: str, organizations: Sequence[str]) -> Ident
         IdentityError: the subject is invalid. The message says why.
     """
     found = tuple(organizations)
-    if common_name.startswith(_MEMBER_PREFIX) and found == (_MEMBERS,):
+    if common_name.startswith(_MEMBER_PREFIX) and found == (MEMBERS,):
         identity = Identity(IdentityKind.MEMBER, common_name.removeprefix(_MEMBER_PREFIX), found)
-    elif common_name.startswith(_NODE_PREFIX) and found == (_NODES,):
-        identity = Identity(IdentityKind.NODE, common_name.removeprefix(_NODE_PREFIX), found)
+    elif common_name.startswith(NODE_PREFIX) and found in ((NODES,), _KUBELET_GROUPS):
+        kind = IdentityKind.NODE if found == (NODES,) else IdentityKind.KUBELET
+        identity = Identity(kind, common_name.removeprefix(NODE_PREFIX), found)
     else:
         identity = Identity(IdentityKind.USER, common_name, found)
     try:

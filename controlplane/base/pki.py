@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.identity import Identity, IdentityError, IdentityKind, identity_of_subject
+from controlplane.base.identity import Identity, IdentityError, IdentityKind, identity_of_subject, kubelet
 
 __all__ = [
     "CA_DAYS",
@@ -33,6 +33,7 @@ __all__ = [
     "Authority",
     "Certificate",
     "KeyPair",
+    "SigningRequest",
     "issued_by",
     "read_certificate",
     "split_certificates",
@@ -47,6 +48,7 @@ _LIST: Final = re.compile(rb"-----BEGIN X509 CRL-----.+?-----END X509 CRL-----",
 #: A certificate is valid from this long before its creation, because the clocks of machines differ.
 _BACKDATE: Final = dt.timedelta(minutes=5)
 _USER_KEYS: Final = (ec.EllipticCurvePublicKey, ed25519.Ed25519PublicKey, rsa.RSAPublicKey)
+_DAMAGED: Final = (UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +91,51 @@ class Certificate:
                 f"{self.common_name} is the certificate of a certificate authority, which is not an identity"
             )
         return identity_of_subject(self.common_name, self.organizations)
+
+
+@dataclass(frozen=True, slots=True)
+class SigningRequest:
+    """The parts of a PKCS#10 request that a signer uses. ``names`` are the DNS names and addresses in its SAN."""
+
+    identity: Identity
+    key: CertificatePublicKeyTypes
+    names: tuple[str, ...]
+
+    @classmethod
+    def read(cls, pem: bytes) -> SigningRequest:
+        """Parse a request. Raises ValueError if it is damaged, its key is weak, or its subject is no identity."""
+        try:
+            asked = x509.load_pem_x509_csr(pem)
+            subject, public, is_signed = asked.subject, asked.public_key(), asked.is_signature_valid
+            names = _names(asked)
+        except (ValueError, TypeError, *_DAMAGED) as error:
+            raise ValueError(f"the request is not a PKCS#10 request in PEM: {error}") from error
+        if not is_signed:
+            raise ValueError("the request is not signed by its key")
+        if not isinstance(public, _USER_KEYS) or (isinstance(public, rsa.RSAPublicKey) and public.key_size < 2048):
+            raise ValueError("the key must be ECDSA, Ed25519, or RSA with at least 2048 bits")
+        common, groups = (
+            [str(attribute.value) for attribute in subject.get_attributes_for_oid(oid)]
+            for oid in (NameOID.COMMON_NAME, NameOID.ORGANIZATION_NAME)
+        )
+        if len(common) != 1:
+            raise ValueError(f"the subject has {len(common)} common names: want one, the name of the user")
+        try:
+            return cls(identity_of_subject(common[0], groups), public, names)
+        except IdentityError as error:
+            raise ValueError(str(error)) from error
+
+    def node(self, *, serving: bool) -> str:
+        """Return the name of the node whose kubelet asks for a client certificate, or for a serving certificate.
+
+        Raises:
+            ValueError: a kubelet does not make such a request.
+        """
+        if self.identity.kind is not IdentityKind.NODE:
+            raise ValueError("the subject must have the common name system:node:NAME and the organization system:nodes")
+        if bool(self.names) != serving:
+            raise ValueError(f"the request must contain {'a' if serving else 'no'} DNS name or IP address")
+        return self.identity.name
 
 
 class Authority:
@@ -157,40 +204,44 @@ class Authority:
             ValueError: the request is damaged, its key is weak, its subject is no user or an administrator, or the
                 authority has expired.
         """
-        try:
-            asked = x509.load_pem_x509_csr(request)
-            subject, public, is_signed = asked.subject, asked.public_key(), asked.is_signature_valid
-        except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion) as error:
-            raise ValueError(f"the request is not a PKCS#10 request in PEM: {error}") from error
-        if not is_signed:
-            raise ValueError("the request is not signed by its key")
-        if not isinstance(public, _USER_KEYS) or (isinstance(public, rsa.RSAPublicKey) and public.key_size < 2048):
-            raise ValueError("the key must be ECDSA, Ed25519, or RSA with at least 2048 bits")
-        common, groups = (
-            [str(attribute.value) for attribute in subject.get_attributes_for_oid(oid)]
-            for oid in (NameOID.COMMON_NAME, NameOID.ORGANIZATION_NAME)
-        )
-        if len(common) != 1:
-            raise ValueError(f"the subject has {len(common)} common names: want one, the name of the user")
-        try:
-            identity = identity_of_subject(common[0], groups)
-        except IdentityError as error:
-            raise ValueError(str(error)) from error
-        if identity.kind is not IdentityKind.USER or identity.is_admin:
+        asked = SigningRequest.read(request)
+        if asked.identity.kind is not IdentityKind.USER or asked.identity.is_admin:
             raise ValueError("certificates of replicas, nodes and administrators are issued only by: qd certs issue")
+        return self._answer(asked.identity, asked.key, (), now_ms, seconds)
+
+    def issue_to_kubelet(self, request: bytes, *, serving: bool, now_ms: int, seconds: int) -> bytes:
+        """Issue a client certificate or a serving certificate for the PKCS#10 request of a kubelet; both are PEM.
+
+        Raises:
+            ValueError: the request is damaged or is not that of a kubelet, or the authority has expired.
+        """
+        asked = SigningRequest.read(request)
+        return self._answer(kubelet(asked.node(serving=serving)), asked.key, asked.names, now_ms, seconds)
+
+    def _answer(
+        self, identity: Identity, public: CertificatePublicKeyTypes, names: Sequence[str], now_ms: int, seconds: int
+    ) -> bytes:
         if _utc(now_ms) >= self._certificate.not_valid_after_utc:
             raise ValueError("the certificate authority has expired")
-        return self._sign(identity, public, (), now_ms, seconds / 86_400).public_bytes(serialization.Encoding.PEM)
+        try:
+            return self._sign(identity, public, names, now_ms, seconds / 86_400).public_bytes(
+                serialization.Encoding.PEM
+            )
+        except ConfigError as error:  # a name is invalid
+            raise ValueError(str(error)) from error
 
     def _sign(
         self, identity: Identity, public: CertificatePublicKeyTypes, names: Sequence[str], now_ms: int, days: float
     ) -> x509.Certificate:
-        serves = identity.kind is not IdentityKind.USER
         subject = x509.Name(
             [x509.NameAttribute(NameOID.ORGANIZATION_NAME, group) for group in identity.organizations]
             + [x509.NameAttribute(NameOID.COMMON_NAME, identity.common_name)]
         )
-        purposes = [ExtendedKeyUsageOID.CLIENT_AUTH] + ([ExtendedKeyUsageOID.SERVER_AUTH] if serves else [])
+        purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
+        if identity.kind is IdentityKind.KUBELET and names:
+            purposes = [ExtendedKeyUsageOID.SERVER_AUTH]
+        elif identity.kind in (IdentityKind.USER, IdentityKind.KUBELET):
+            purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
         builder = (
             _builder(subject, self._certificate.subject, public, now_ms, days,
                      until=self._certificate.not_valid_after_utc)
@@ -389,7 +440,7 @@ def _san(name: str) -> x509.GeneralName:
             raise ConfigError(f"{name!r} is neither an address nor a DNS name: {error}") from error
 
 
-def _names(certificate: x509.Certificate) -> tuple[str, ...]:
+def _names(certificate: x509.Certificate | x509.CertificateSigningRequest) -> tuple[str, ...]:
     try:
         found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:

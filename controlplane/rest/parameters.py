@@ -92,8 +92,10 @@ def request_attributes(request: web.Request, target: RequestTarget) -> Attribute
     calls that answer the request."""
     verb = verb_of(request, target.name, target.subresource)
     # As in Kubernetes, a list or watch that selects a single name counts as a request for this object.
-    one = named_in(request.query.get("fieldSelector", "")) if verb in ("list", "watch") else ""
-    return attributes_of(target.kind, verb, target.namespace, target.name or one, target.subresource)
+    selector = request.query.get("fieldSelector", "")
+    one = named_in(selector) if verb in ("list", "watch") else ""
+    attributes = attributes_of(target.kind, verb, target.namespace, target.name or one, target.subresource)
+    return attributes._replace(selected_node=named_in(selector, "spec.nodeName")) if selector else attributes
 
 
 def path_attributes(request: web.Request) -> tuple[Attributes, str]:

@@ -3,7 +3,7 @@ they may do. The server answers them and never stores them.
 
 ``kubectl auth can-i`` and ``whoami`` ask about the caller, and ``create token`` requests a token for a service account.
 Programs that serve other users ask about those users, for which they need the role ``system:auth-delegator``.
-Nodes ask about the callers of their agents, and need no role.
+Agents and kubelets ask about their callers, which the node authorizer allows.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final
 
 from controlplane.api.access.gate import Access, forbidden
+from controlplane.api.access.node_authorizer import node_of
 from controlplane.api.access.tokens import ISSUER
 from controlplane.api.encoding.jsonpb import time_text
 from controlplane.api.errors import ApiError, bad_request
@@ -21,7 +22,6 @@ from controlplane.api.request import Request
 from controlplane.api.rules.rbac import Attributes, Rule
 from controlplane.api.rules.users import UserInfo
 from controlplane.base.errors import Code
-from controlplane.base.identity import IdentityKind
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.parameters import RequestTarget, target_of
 
@@ -41,8 +41,7 @@ async def answer(access: Access, request: Request, target: RequestTarget, review
     """
     request.caller = await access.caller(request)
     kind, caller = target.kind, request.caller.user
-    is_node = request.identity is not None and request.identity.kind is IdentityKind.NODE
-    if kind.resource not in _OF_ONESELF and not (is_node and kind.resource in _FOR_NODES):
+    if kind.resource not in _OF_ONESELF:
         attributes = Attributes("create", kind.group, kind.resource, namespace=target.namespace)
         if target.name:
             attributes = Attributes("create", "", "serviceaccounts", "token", target.namespace, target.name)
@@ -93,6 +92,18 @@ async def _oneself(
 
 
 async def _token(access: Access, caller: UserInfo, target: RequestTarget, spec: Mapping[str, Any]) -> dict[str, Any]:
+    if node := node_of(caller):
+        pod = _mapping(spec, "boundObjectRef")
+        asked = api_pb2.CreateTokenRequest(
+            namespace=target.namespace,
+            service_account=target.name,
+            for_pod=_text(pod, "name"),
+            pod_uid=_text(pod, "uid"),
+            audiences=_texts(spec, "audiences"),
+        )
+        if why := await access.nodes.why_no_token(node, asked):
+            text = f'serviceaccounts "{target.name}" is forbidden: {why}'
+            raise ApiError(Code.PERMISSION_DENIED, text, reason="Forbidden")
     token, expires_s = await access.tokens.issue(target.namespace, target.name, spec)
     expires = time_text(expires_s)
     _audit.info("event=token account=%s/%s expires=%s caller=%r", target.namespace, target.name, expires, caller.name)
@@ -159,7 +170,6 @@ _ANSWERS: Final[dict[str, _Answer]] = {
     "tokenreviews": _whose,
 }
 _OF_ONESELF: Final = frozenset({"selfsubjectaccessreviews", "selfsubjectrulesreviews", "selfsubjectreviews"})
-_FOR_NODES: Final = frozenset({"subjectaccessreviews", "tokenreviews"})
 
 
 def _review(api_version: str, kind: str) -> Kind:

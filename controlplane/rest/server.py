@@ -38,6 +38,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code, StatusError, StoppedError
 from controlplane.base.http import json_response
+from controlplane.base.identity import Identity, IdentityKind
 from controlplane.base.limits import MIB
 from controlplane.base.long_steps import works_on
 from controlplane.base.rand import Rand, SystemRand
@@ -126,6 +127,12 @@ def _api_errors(name: str, request: Request) -> Iterator[None]:
         _log.exception("event=request_failed id=%s operation=%r", request.id, request.description)
         text = f"internal error; the replica's log has it under the id {request.id}"
         raise ApiError(Code.INTERNAL, text) from error
+
+
+def _over_http(identity: Identity | None) -> Identity | None:
+    """Treat the certificate of a node as that of a kubelet, because Kubernetes gives kubelets the same subject."""
+    is_node = identity is not None and identity.kind is IdentityKind.NODE
+    return dataclasses.replace(identity, kind=IdentityKind.KUBELET) if identity and is_node else identity
 
 
 class KubernetesApi:
@@ -219,7 +226,7 @@ class KubernetesApi:
             headers=parameters.caller_headers(request),
         )
         try:
-            made.identity = identity_in(self._authenticate(request))
+            made.identity = _over_http(identity_in(self._authenticate(request)))
         except StatusError as error:  # the certificate contains no valid identity
             return status.respond(status.failure(ApiError(error.code, error.message)))
         if self._audit is not None:

@@ -9,6 +9,7 @@ user         methods with their own permission checks, plus health and reflectio
              before that, only users whose roles allow everything may use it. Users may not download, cut or
              restore snapshots of the whole cluster.
 node         the node session, the reads of the resource API that an agent needs, and writes of its events
+kubelet      reads and writes of the resource API, which the node authorizer limits (``access.node_authorizer``)
 member       the member list (a new member reads it before it has links), calls between processes, and health
 none         only the resource API with a token, for a caller without a certificate
 ===========  ===============================================================================================
@@ -45,6 +46,9 @@ _NODE: Final = (
     "/quarterdeck.v1.Nodes/Session",
     *(_RESOURCES + method for method in ("Get", "List", "Watch", "Create", "Update", "CreateToken")),
 )
+_KUBELET: Final = tuple(
+    _RESOURCES + method for method in ("Get", "List", "Watch", "Create", "Update", "UpdateStatus", "Patch", "Delete")
+)
 #: Methods of the etcd API that neither read nor change stored data.
 _TELL_NOTHING: Final = (
     "/etcdserverpb.Cluster/MemberList",
@@ -78,6 +82,8 @@ def authorize(caller: Identity | None, method: str) -> None:
             allowed = _is_one_of(method, _MEMBER)
         case IdentityKind.NODE:
             allowed = _is_one_of(method, _NODE)
+        case IdentityKind.KUBELET:
+            allowed = _is_one_of(method, _KUBELET)
         case _:
             allowed = not method.startswith(_NOT_USER)
     if not allowed:

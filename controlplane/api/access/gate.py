@@ -1,11 +1,12 @@
 """Authentication and authorization for the resource API. ``service`` sends the requests of every frontend through here.
 
-A service account token identifies the caller; without a token, the client certificate does. Callers with the permission
-to impersonate can act as another user through ``Impersonate-User`` and ``Impersonate-Group``.
+A service account token or bootstrap token identifies the caller; without a token, the client certificate does. Callers
+with the permission to impersonate can act as another user through ``Impersonate-User`` and ``Impersonate-Group``.
 
 Members of ``system:masters`` may do everything, and ``node_access`` defines what nodes may do. For all other callers,
-the roles and bindings in the store decide (``rules.rbac``). Roles are not in force until a leader has created the
-binding that allows users everything. Until then, users may do everything, as in releases without roles.
+the roles and bindings in the store decide (``rules.rbac``). Kubelets also have the permissions of ``node_authorizer``.
+Roles are not in force until a leader has created the binding that allows users everything. Until then, users may do
+everything, as in releases without roles.
 
 Roles and bindings are cached in memory. A request refreshes the cache if it is more than a second old. A request that
 needs a quorum refreshes with a quorum, so even a lagging replica decides by permissions that held at most a second ago.
@@ -19,6 +20,9 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Any, Final
 
+from controlplane.api.access import bootstrap_tokens
+from controlplane.api.access.node_authorizer import NodeAuthorizer, is_replica_at_kubelet, node_of
+from controlplane.api.access.node_restriction import why_restricted
 from controlplane.api.access.permissions import Permissions
 from controlplane.api.access.signers import signer_permissions
 from controlplane.api.access.tokens import ServiceAccountTokens, has_own_issuer, unauthorized
@@ -30,11 +34,11 @@ from controlplane.api.registry import Kind
 from controlplane.api.request import AuthenticatedCaller, Request
 from controlplane.api.rules.rbac import GROUP, Attributes, Rule, parse_binding, parse_role
 from controlplane.api.rules.users import AUTHENTICATED, USERS, UserInfo, service_account, user_named
+from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.identity import ADMINS, Identity, IdentityKind
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.store.kv import KVStore
 from controlplane.transport.authorization import note_denied
 
 __all__ = ["VERBS", "Access", "AuthenticatedCaller", "attributes_of", "forbidden", "named_in"]
@@ -76,6 +80,9 @@ _EVERYTHING: Final = (
 #: The caller of a request without a certificate when certificates are not required. Everyone who can reach the port
 #: then has full access.
 _UNSECURED: Final = AuthenticatedCaller(UserInfo("system:unsecured", (ADMINS, AUTHENTICATED)), False, "")
+_ANONYMOUS: Final = AuthenticatedCaller(UserInfo("system:anonymous", ("system:unauthenticated",)), True, "")
+#: The only request that a role can allow without authentication. ``kubeadm join`` begins with it.
+_CLUSTER_INFO: Final = Attributes("get", "", "configmaps", "", "kube-public", "cluster-info")
 
 
 @lru_cache(maxsize=4_096)
@@ -105,12 +112,20 @@ class Access:
     """
 
     def __init__(
-        self, kv: KVStore, kinds: ServedKinds, clock: Clock, tokens: ServiceAccountTokens, *, certificates: bool = False
+        self,
+        store: ObjectStore,
+        kinds: ServedKinds,
+        clock: Clock,
+        tokens: ServiceAccountTokens,
+        *,
+        certificates: bool = False,
     ) -> None:
+        self._store = store
         self._kinds = kinds
         self._clock = clock
         self.certificates = certificates
-        self._permissions = Permissions(kv, clock)
+        self._permissions = Permissions(store.kv, clock)
+        self.nodes = NodeAuthorizer(store, kinds)
         self.tokens = tokens
         #: Token -> its caller, and the time until which the token counts as valid without another check.
         self._good: dict[str, tuple[AuthenticatedCaller, float]] = {}
@@ -131,6 +146,9 @@ class Access:
             if free is not None and self._clock.monotonic() - self._permissions.proven_s < _AGE_S_MAX:
                 request.caller = free
                 return
+            if identity is None and request.operation == _CLUSTER_INFO and await self._is_public(_CLUSTER_INFO):
+                request.caller = _ANONYMOUS
+                return
             request.caller = caller = self._plain(identity)
         else:
             request.caller = caller = await self.caller(request)
@@ -147,6 +165,11 @@ class Access:
                 what = attributes.url or attributes.path
                 note_denied("user", str(caller), attributes.verb, f"cannot {attributes.verb} {what}")
                 raise forbidden(caller.user, attributes)
+
+    async def _is_public(self, attributes: Attributes) -> bool:
+        """Return whether a role allows this to everybody. Strangers cannot cause more than one refresh a second."""
+        await self._recent(local=True)
+        return bool(self._why(_ANONYMOUS.user, attributes))
 
     async def check_user(self, request: Request) -> None:
         """Check the operation of a request that only users and service accounts may make. Raises as :meth:`check`."""
@@ -194,12 +217,25 @@ class Access:
         known = self._good.get(token)
         if known is not None and now_s < known[1]:
             return known[0]
-        user, _ = await self.tokens.user_of(token)
+        if bootstrap_tokens.is_bootstrap_token(token):
+            user = await self._bootstrapper(token)
+        else:
+            user, _ = await self.tokens.user_of(token)
         if len(self._good) >= _TOKENS_MAX:
             self._good.clear()
         caller = AuthenticatedCaller(user, True, f"user {user.name}")
         self._good[token] = (caller, now_s + _AGE_S_MAX)
         return caller
+
+    async def _bootstrapper(self, token: str) -> UserInfo:
+        """Return the holder of a bootstrap token. Raises ApiError: Unauthorized."""
+        name, secrets = bootstrap_tokens.secret_name(token), self._kinds.of_resource("secrets")
+        # Strangers must not cause reads with a quorum. A kubelet retries if this replica lags.
+        stored = await self._store.get(secrets, bootstrap_tokens.NAMESPACE, name, serializable=True)
+        known = bootstrap_tokens.BootstrapToken.read(stored.message()) if stored else None
+        if known is None or (user := known.user_of(token, self._clock.wall_ms())) is None:
+            raise unauthorized()
+        return user
 
     async def _impersonated(
         self, caller: AuthenticatedCaller, headers: Iterable[tuple[str, str]]
@@ -236,6 +272,10 @@ class Access:
         """
         if ADMINS in user.groups:
             return f"{ADMINS} may do everything"
+        if (node := node_of(user)) and await self.nodes.allows(node, attributes):
+            return "the node authorizer allows it"
+        if is_replica_at_kubelet(user, attributes):
+            return "replicas may call kubelets"
         await self._recent(local)
         if not (why := self._why(user, attributes)):
             await self._permissions.refresh(local=local, anew=True)
@@ -285,8 +325,8 @@ class Access:
         ``old`` is None for a new object.
 
         Raises:
-            ApiError: Forbidden. An apply would create an object that the caller may not create, or a role or binding
-                would grant permissions that the caller does not have.
+            ApiError: Forbidden. An apply would create an object that the caller may not create, a role or binding
+                would grant permissions that the caller does not have, or a kubelet would exceed its node.
         """
         caller = request.caller
         if not caller.limited:
@@ -295,6 +335,9 @@ class Access:
             attributes = attributes_of(kind, "create", new.metadata.namespace, "")
             if not await self.why(caller.user, attributes):
                 raise forbidden(caller.user, attributes)
+        if (node := node_of(caller.user)) and (problem := why_restricted(node, kind, new, old)):
+            note_denied("kubelet", str(caller), request.operation.verb, problem)
+            raise _refused(kind.qualified, new.metadata.name, problem)
         for signer, domain in signer_permissions(kind, new, old):
             if not await self.why(caller.user, signer) and not await self.why(caller.user, domain):
                 problem = f'user not permitted to {signer.verb} for signerName "{signer.name}"'
@@ -377,11 +420,11 @@ def attributes_of(kind: Kind, verb: str, namespace: str, name: str, subresource:
     return Attributes(verb, kind.group, kind.resource, subresource, namespace, name)
 
 
-def named_in(field_selector: str) -> str:
-    """Return the object name that a field selector limits a list or watch to, or an empty string."""
+def named_in(field_selector: str, field: str = "metadata.name") -> str:
+    """Return the name that a field selector requires in a field, or an empty string."""
     for term in field_selector.split(","):
         path, _, name = term.partition("=")
-        if path.strip() == "metadata.name" and name:
+        if path.strip() == field and name:
             return name.removeprefix("=").strip()
     return ""
 

@@ -1,5 +1,7 @@
 """Authorization of nodes in the resource API: the reads that an agent makes and the events that it writes.
 
+These rules apply over gRPC. Over Kubernetes' HTTP API, a node counts as a kubelet (``node_authorizer``).
+
 The rules follow the Node authorizer of Kubernetes, as far as our agents need it. A node can read the objects that its
 pods and its proxy need. It can write only its own events, the mirror pods of its static pods, and the certificate
 requests of its pods. It updates its Node object and the status of its pods through its session, which is authorized by
@@ -28,7 +30,15 @@ from controlplane.pb.k8s.core_v1_pb2 import Container, EphemeralContainerCommon,
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.authorization import deny
 
-__all__ = ["check_node_request", "check_node_session", "check_pod_of_node", "check_replaced_event"]
+__all__ = [
+    "check_node_request",
+    "check_node_session",
+    "check_pod_of_node",
+    "check_replaced_event",
+    "names_in",
+    "why_no_mirror",
+    "why_no_token",
+]
 
 _CERTIFICATE_REQUESTS: Final = "podcertificaterequests"
 _ONE_BY_ONE: Final = frozenset(
@@ -52,7 +62,7 @@ def check_node_request(caller: Identity | None, method: str, request: Any) -> No
         return
     if hasattr(request, "object"):
         if method == "POST" and request.object.WhichOneof("kind") == "pod":
-            if why := _why_no_mirror(caller.name, request.object.pod):
+            if why := why_no_mirror(caller.name, request.object.pod):
                 deny(caller, method, why)
             return
         if method == "POST" and is_certificate_request(request.object):
@@ -72,7 +82,7 @@ def check_node_request(caller: Identity | None, method: str, request: Any) -> No
             deny(caller, method, f"a node reads a {request.resource.removesuffix('s')} for a pod, which it must name")
 
 
-def _why_no_mirror(node: str, pod: Pod) -> str:
+def why_no_mirror(node: str, pod: Pod) -> str:
     """Return why a node may not create this pod as the mirror pod of a static pod, or an empty string if it may."""
     meta = pod.metadata
     if MIRROR_ANNOTATION not in meta.annotations:
@@ -186,11 +196,25 @@ def _why_not(node: str, pod: Pod, request: Any) -> str:
             return "the pod has no podCertificate volume"
         is_its = request.resource == _CERTIFICATE_REQUESTS or request.name == (pod.spec.serviceAccountName or "default")
         return "" if is_its else "the pod has another service account"
-    named: Iterable[str] = _config_maps_of(pod.spec)
-    if request.resource != "configmaps":
-        pull_secrets = (one.name for one in pod.spec.imagePullSecrets)
-        named = chain(_secrets_of(pod.spec), pull_secrets) if request.resource == "secrets" else claims_of(pod)
-    return "" if request.name in named else f"the pod does not name that {request.resource.removesuffix('s')}"
+    is_named = request.name in names_in(pod, request.resource)
+    return "" if is_named else f"the pod does not name that {request.resource.removesuffix('s')}"
+
+
+def why_no_token(node: str, pod: Pod, request: api_pb2.CreateTokenRequest) -> str:
+    """Return why a node may not get a token for a pod, or an empty string if it may."""
+    return _why_not(node, pod, request)
+
+
+def names_in(pod: Pod, resource: str) -> Iterable[str]:
+    """Return the names of the ConfigMaps, Secrets, claims or service accounts that a pod refers to."""
+    match resource:
+        case "configmaps":
+            return _config_maps_of(pod.spec)
+        case "secrets":
+            return chain(_secrets_of(pod.spec), (one.name for one in pod.spec.imagePullSecrets))
+        case "serviceaccounts":
+            return (pod.spec.serviceAccountName or "default",)
+    return claims_of(pod)
 
 
 async def _why_not_volume(pod: Pod, name: str, calls: ResourceCalls, *, serializable: bool) -> str:

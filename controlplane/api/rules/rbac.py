@@ -43,7 +43,7 @@ _GRANTED_MAX: Final = 20_000
 
 class Attributes(NamedTuple):
     """The attributes of a request, as in Kubernetes' authorizers: a verb on a resource (``pods``, with ``log`` as
-    subresource) or on another URL."""
+    subresource) or on another URL. ``selected_node`` is the ``spec.nodeName`` that a field selector requires."""
 
     verb: str
     group: str = ""
@@ -52,6 +52,7 @@ class Attributes(NamedTuple):
     namespace: str = ""
     name: str = ""
     url: str = ""
+    selected_node: str = ""
 
     @property
     def path(self) -> str:

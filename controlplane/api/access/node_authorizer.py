@@ -1,0 +1,145 @@
+"""The node authorizer: which requests a kubelet may make without a role. ``node_restriction`` checks what it writes.
+
+A kubelet is the user ``system:node:NAME`` in the group ``system:nodes``. It may use its own Node, Lease, CSINode and
+pods, and read the objects that these pods refer to. See https://kubernetes.io/docs/reference/access-authn-authz/node/.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Final
+
+from controlplane.api.access.node_access import names_in, why_no_token
+from controlplane.api.encoding.unstructured import fields_of
+from controlplane.api.kinds import ServedKinds
+from controlplane.api.rules.defaults import MIRROR_ANNOTATION
+from controlplane.api.rules.rbac import Attributes
+from controlplane.api.rules.users import UserInfo
+from controlplane.api.stored.listing import list_page
+from controlplane.api.stored.objects import ObjectStore
+from controlplane.base.identity import MEMBERS, NODE_PREFIX, NODES
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.quarterdeck.v1 import api_pb2
+
+__all__ = ["NodeAuthorizer", "is_replica_at_kubelet", "node_of"]
+
+_LEASE_NAMESPACE: Final = "kube-node-lease"
+_KUBELET_API: Final = ("nodes/log", "nodes/metrics", "nodes/proxy", "nodes/stats")
+_READ: Final = ("get", "list", "watch")
+_CHANGE: Final = ("update", "patch")
+
+#: Verbs by API group and resource.
+_Verbs = dict[tuple[str, str], tuple[str, ...]]
+
+#: Verbs on all objects. The name of a new object is not in the URL, so ``node_restriction`` checks it.
+_ALL: Final[_Verbs] = {
+    ("", "events"): ("create", *_CHANGE),
+    ("", "nodes"): ("create",),
+    ("", "pods"): ("create",),
+    ("", "services"): _READ,
+    ("authentication.k8s.io", "tokenreviews"): ("create",),
+    ("authorization.k8s.io", "subjectaccessreviews"): ("create",),
+    ("certificates.k8s.io", "certificatesigningrequests"): ("create", *_READ),
+    ("coordination.k8s.io", "leases"): ("create",),
+    ("node.k8s.io", "runtimeclasses"): _READ,
+    ("storage.k8s.io", "csidrivers"): _READ,
+    ("storage.k8s.io", "csinodes"): ("create",),
+}
+#: Verbs on the object that has the node's name.
+_OWN: Final[_Verbs] = {
+    ("", "nodes"): (*_READ, *_CHANGE),
+    ("", "nodes/status"): _CHANGE,
+    ("coordination.k8s.io", "leases"): ("get", *_CHANGE),
+    ("storage.k8s.io", "csinodes"): ("get", *_CHANGE),
+}
+#: Verbs of requests that select the node by ``spec.nodeName``.
+_SELECTED: Final[_Verbs] = {
+    ("", "pods"): ("list", "watch"),
+    ("resource.k8s.io", "resourceslices"): ("deletecollection",),
+}
+#: Verbs on the pods of the node.
+_PODS: Final[_Verbs] = {("", "pods"): ("get", "delete"), ("", "pods/status"): _CHANGE}
+#: Verbs on the objects that the pods of the node refer to.
+_REFERENCED: Final[_Verbs] = {
+    ("", "configmaps"): _READ,
+    ("", "persistentvolumeclaims"): ("get",),
+    ("", "persistentvolumes"): ("get",),
+    ("", "secrets"): _READ,
+    ("", "serviceaccounts/token"): ("create",),
+}
+
+
+def node_of(user: UserInfo) -> str:
+    """Return the name of the node that a user stands for, or an empty string."""
+    return user.name.removeprefix(NODE_PREFIX) if user.name.startswith(NODE_PREFIX) and NODES in user.groups else ""
+
+
+def is_replica_at_kubelet(user: UserInfo, asked: Attributes) -> bool:
+    """Return whether an access review is about a replica that calls a kubelet for logs, commands or metrics."""
+    return MEMBERS in user.groups and not asked.group and asked.path in _KUBELET_API
+
+
+class NodeAuthorizer:
+    """Decides the requests of kubelets. The methods raise ApiError if the store cannot be read."""
+
+    def __init__(self, store: ObjectStore, kinds: ServedKinds) -> None:
+        self._store = store
+        self._pods = kinds.of_resource("pods")
+        self._volumes = kinds.of_resource("persistentvolumes")
+
+    async def allows(self, node: str, asked: Attributes) -> bool:
+        """Return whether a node may make a request."""
+
+        def is_in(verbs: _Verbs) -> bool:
+            return asked.verb in verbs.get((asked.group, asked.path), ())
+
+        if asked.resource == "leases" and asked.namespace != _LEASE_NAMESPACE:
+            return False
+        if is_in(_ALL) or (is_in(_OWN) and asked.name == node) or (is_in(_SELECTED) and asked.selected_node == node):
+            return True
+        if not asked.name or not (is_in(_PODS) or is_in(_REFERENCED)):
+            return False
+        check = self._is_own_pod if is_in(_PODS) else self._is_referenced
+        # A lagging replica may not know a new pod yet, so a refusal needs a read with a quorum.
+        return await check(node, asked, serializable=True) or await check(node, asked, serializable=False)
+
+    async def why_no_token(self, node: str, request: api_pb2.CreateTokenRequest) -> str:
+        """Return why a node may not get a token of a service account, or an empty string if it may."""
+        if not (request.for_pod and request.pod_uid):
+            return "a node gets only tokens that are bound to the name and uid of a pod"
+        stored = await self._store.require(self._pods, request.namespace, request.for_pod)
+        return why_no_token(node, stored.message(), request)
+
+    async def _is_own_pod(self, node: str, asked: Attributes, *, serializable: bool) -> bool:
+        stored = await self._store.get(self._pods, asked.namespace, asked.name, serializable=serializable)
+        if stored is None:
+            # A kubelet repeats a write until it gets NotFound. The write itself checks a pod that appears meanwhile.
+            return asked.verb != "get" and not serializable
+        return bool(stored.message().spec.nodeName == node)
+
+    async def _is_referenced(self, node: str, asked: Attributes, *, serializable: bool) -> bool:
+        resource, namespace, name = asked.resource, asked.namespace, asked.name
+        if resource == "persistentvolumes":
+            volume = await self._store.get(self._volumes, "", name, serializable=serializable)
+            claim = ((fields_of(volume.message()).get("spec") or {}).get("claimRef") or {}) if volume else {}
+            resource, namespace, name = "persistentvolumeclaims", claim.get("namespace", ""), claim.get("name", "")
+        if not (namespace and name):
+            return False
+        return any([name in names_in(pod, resource) async for pod in self._pods_of(node, namespace, serializable)])
+
+    async def _pods_of(self, node: str, namespace: str, serializable: bool) -> AsyncIterator[Pod]:
+        """Yield the pods of a node without its mirror pods, because the node itself writes those."""
+        token = ""
+        while True:
+            page = await list_page(
+                self._store.kv,
+                self._pods,
+                namespace,
+                matches=lambda pod: pod.spec.nodeName == node and MIRROR_ANNOTATION not in pod.metadata.annotations,
+                continue_token=token,
+                serializable=serializable,
+            )
+            for pod in page.objects():
+                yield pod
+            if not (token := page.continue_token):
+                return

@@ -1,0 +1,79 @@
+"""The node restriction: what a kubelet may write into the objects that it is allowed to change.
+
+The rules are those of Kubernetes' admission plugin NodeRestriction. This module does no I/O and reads no clock.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from controlplane.api.access.node_access import why_no_mirror
+from controlplane.api.kind import Kind
+from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod
+
+__all__ = ["why_restricted"]
+
+#: Labels of Kubernetes' own domains that a kubelet may set.
+_LABELS: Final = frozenset(
+    {
+        "kubernetes.io/arch", "kubernetes.io/hostname", "kubernetes.io/os", "beta.kubernetes.io/arch",
+        "beta.kubernetes.io/instance-type", "beta.kubernetes.io/os", "failure-domain.beta.kubernetes.io/region",
+        "failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/region", "topology.kubernetes.io/zone",
+    }
+)  # fmt: skip
+_OPEN_DOMAINS: Final = (".kubelet.kubernetes.io", ".node.kubernetes.io")
+_RESERVED_DOMAINS: Final = (".kubernetes.io", ".k8s.io")
+
+
+def why_restricted(node: str, kind: Kind, new: Any, old: Any) -> str:
+    """Return why a node may not write ``new`` in place of ``old``, or an empty string if it may.
+
+    ``old`` is None for a new object.
+    """
+    match kind.qualified:
+        case "pods":
+            return why_no_mirror(node, new) if old is None else _why_not_pod(node, new, old)
+        case "events":
+            return _why_not_event(node, new, old)
+        case "nodes" | "leases.coordination.k8s.io" | "csinodes.storage.k8s.io" if new.metadata.name != node:
+            return f'node "{node}" can write only the {kind.kind} with its own name'
+        case "nodes":
+            return _why_not_node(node, new, old)
+    return ""
+
+
+def _why_not_pod(node: str, new: Pod, old: Pod) -> str:
+    if old.spec.nodeName != node:
+        return f'node "{node}" can change only pods with spec.nodeName set to itself'
+    if dict(new.metadata.labels) != dict(old.metadata.labels):
+        return f'node "{node}" cannot update the labels of a pod'
+    return ""
+
+
+def _why_not_event(node: str, new: Event, old: Event | None) -> str:
+    if any(event.source.host != node for event in (new, old) if event is not None):
+        return f'node "{node}" can write only events with source.host set to itself'
+    if new.metadata.finalizers or new.metadata.ownerReferences:
+        return "an event of a node may have no finalizers and no owners"
+    return ""
+
+
+def _why_not_node(node: str, new: Node, old: Node | None) -> str:
+    before = Node() if old is None else old
+    if old is not None and list(new.spec.taints) != list(old.spec.taints):
+        return f'node "{node}" is not allowed to modify taints'
+    if list(new.metadata.ownerReferences) != list(before.metadata.ownerReferences):
+        return f'node "{node}" is not allowed to modify ownerReferences'
+    # Other nodes route this range to the node, so it could receive the traffic of their pods.
+    if (new.spec.podCIDR, list(new.spec.podCIDRs)) != (before.spec.podCIDR, list(before.spec.podCIDRs)):
+        return f'node "{node}" is not allowed to choose its podCIDR'
+    changed = {key for key, _ in set(new.metadata.labels.items()) ^ set(before.metadata.labels.items())}
+    if refused := sorted(filter(_is_reserved, changed)):
+        return f'node "{node}" is not allowed to modify labels: {", ".join(refused[:10])}'
+    return ""
+
+
+def _is_reserved(label: str) -> bool:
+    """Return whether only administrators may set a label, because it can decide where sensitive pods run."""
+    domain = f".{label.rpartition('/')[0]}"
+    return domain.endswith(_RESERVED_DOMAINS) and not domain.endswith(_OPEN_DOMAINS) and label not in _LABELS

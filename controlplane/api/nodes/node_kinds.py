@@ -1,0 +1,28 @@
+"""Tell from a Node object which program runs the node. All functions are pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from controlplane.pb.k8s.core_v1_pb2 import Node, PodSpec
+
+__all__ = ["has_kubelet", "needs_host_programs", "runs_only_images"]
+
+#: A kubelet sets this annotation when it registers, unless ``enableControllerAttachDetach`` is off.
+_KUBELET_ANNOTATION: Final = "volumes.kubernetes.io/controller-managed-attach-detach"
+_CRI_RUNTIMES: Final = ("containerd://", "cri-o://", "docker://")
+
+
+def has_kubelet(node: Node) -> bool:
+    """Return whether Kubernetes' kubelet runs the node, and not one of our agents."""
+    return _KUBELET_ANNOTATION in node.metadata.annotations
+
+
+def runs_only_images(node: Node) -> bool:
+    """Return whether the node cannot run containers with ``image: host``."""
+    return has_kubelet(node) or node.status.nodeInfo.containerRuntimeVersion.startswith(_CRI_RUNTIMES)
+
+
+def needs_host_programs(spec: PodSpec) -> bool:
+    """Return whether a pod has a container with ``image: host``."""
+    return any(container.image == "host" for container in (*spec.containers, *spec.initContainers))
