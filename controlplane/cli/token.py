@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import click
 
@@ -12,6 +14,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import CliSettings, coroutine, err, fail, settings_of
+from controlplane.cli.kubeadm import KubeletTokens, kubeadm_command
 from controlplane.cli.options import Seconds, output_option
 from controlplane.cli.server import join_command
 from controlplane.cli.tables import table
@@ -20,10 +23,12 @@ from controlplane.machine.tokens import NODE, REPLICA, TTL_S, JoinTokens
 
 __all__ = ["token"]
 
+_KUBELET = "kubelet"
+
 
 @click.group()
 def token() -> None:
-    """Make, list and revoke tokens for joining machines (`qd join`)."""
+    """Make, list and revoke tokens for joining machines (`qd join`, `kubeadm join`)."""
 
 
 def _client(settings: CliSettings) -> EtcdClient:
@@ -32,6 +37,15 @@ def _client(settings: CliSettings) -> EtcdClient:
 
 def _tokens(client: EtcdClient) -> JoinTokens:
     return JoinTokens(client, clock=SystemClock(), rand=SystemRand())
+
+
+@asynccontextmanager
+async def _kubelet_tokens(settings: CliSettings) -> AsyncIterator[KubeletTokens]:
+    client = settings.client()
+    try:
+        yield KubeletTokens(client, clock=SystemClock(), rand=SystemRand())
+    finally:
+        await client.close()
 
 
 @token.command()
@@ -44,17 +58,23 @@ def _tokens(client: EtcdClient) -> JoinTokens:
     flag_value=NODE,
     help="For a machine that only runs a node. It never receives the authority's key.",
 )
+@click.option("--kubelet", "role", flag_value=_KUBELET, help="For a machine with Kubernetes' kubelet (`kubeadm join`).")
 @click.option("--ttl", "ttl_s", type=Seconds(), default=TTL_S, show_default="24h", help="How long the token is valid.")
 @click.pass_context
 @coroutine
 async def create(context: click.Context, role: str, ttl_s: float) -> None:
-    """Make a token, and print the `qd join` command for other machines. The token cannot be shown again."""
+    """Make a token, and print the command with which other machines join. The token cannot be shown again."""
     settings = settings_of(context)
     files = settings.tls_files()
     if files is None:
         raise ConfigError(
             "this cluster has no certificates, so machines cannot join it automatically; use `qd member add`"
         )
+    if role == _KUBELET:
+        endpoint, authorities = settings.resolve_endpoints()[0], files.ca.read_bytes()
+        async with _kubelet_tokens(settings) as tokens:
+            click.echo(kubeadm_command(endpoint, await tokens.create(endpoint, authorities, ttl_s), authorities))
+        return
     async with _client(settings) as client:
         made = await _tokens(client).create(files.ca.read_bytes(), (role,), ttl_s)
     host, port = split_address(settings.resolve_endpoints()[0])
@@ -68,14 +88,19 @@ async def create(context: click.Context, role: str, ttl_s: float) -> None:
 async def list_tokens(context: click.Context, output: str) -> None:
     """List the valid tokens, without their secret parts."""
     async with _client(settings_of(context)) as client:
-        found = await _tokens(client).all()
-    ends = {one.id: dt.datetime.fromtimestamp(one.until_ms // 1000, dt.UTC) for one in found}
+        found = [(one.id, one.allows, _utc(one.until_ms // 1000)) for one in await _tokens(client).all()]
+    async with _kubelet_tokens(settings_of(context)) as tokens:
+        found += [(one.id, (_KUBELET,), _utc(one.until_s)) for one in await tokens.all()]
     if output == "json":
-        rows = [{"id": one.id, "allows": one.allows, "until": ends[one.id].isoformat()} for one in found]
+        rows = [{"id": name, "allows": allows, "until": end and end.isoformat()} for name, allows, end in found]
         click.echo(json.dumps(rows, indent=2))
         return
-    cells = [[one.id, ",".join(one.allows), ends[one.id].strftime("%Y-%m-%d %H:%M")] for one in found]
+    cells = [[name, ",".join(allows), f"{end:%Y-%m-%d %H:%M}" if end else "never"] for name, allows, end in found]
     click.echo(table(["ID", "ALLOWS", "ENDS (UTC)"], cells))
+
+
+def _utc(at_s: int | None) -> dt.datetime | None:
+    return None if at_s is None else dt.datetime.fromtimestamp(at_s, dt.UTC)
 
 
 @token.command()
@@ -85,7 +110,7 @@ async def list_tokens(context: click.Context, output: str) -> None:
 async def revoke(context: click.Context, which: str) -> None:
     """Revoke a token. Machines that have joined with it stay in the cluster."""
     token_id = which.partition(".")[0]
-    async with _client(settings_of(context)) as client:
-        if not await _tokens(client).revoke(token_id):
+    async with _client(settings_of(context)) as client, _kubelet_tokens(settings_of(context)) as tokens:
+        if not (await _tokens(client).revoke(token_id) or await tokens.revoke(token_id)):
             fail(f"no token {token_id!r}; `qd token list` shows them")
     err.print(f"token {token_id} is revoked")

@@ -1,7 +1,7 @@
-"""Issue the certificates of approved CertificateSigningRequests for the signer ``kubernetes.io/kube-apiserver-client``.
+"""Issue the certificates of approved CertificateSigningRequests for Kubernetes' three built-in signers.
 
-It issues only certificates of users outside the group ``system:masters``, so roles apply to every holder.
-Certificates of replicas, nodes and administrators come from ``qd certs``.
+It issues only certificates of kubelets, and of users outside the group ``system:masters``, so the permissions of every
+holder are limited. Certificates of replicas, agents and administrators come from ``qd certs``.
 """
 
 from __future__ import annotations
@@ -21,13 +21,17 @@ from controlplane.client.kinds import KindInfo
 from controlplane.controllers.base import Controller, Environment
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
-__all__ = ["CLIENT_SIGNER", "REQUESTS", "CertificateSigner"]
+__all__ = ["CLIENT_SIGNER", "KUBELET_SIGNER", "REQUESTS", "CertificateSigner", "checked_request"]
 
 log = logging.getLogger("quarterdeck.signer")
 
 CLIENT_SIGNER: Final = "kubernetes.io/kube-apiserver-client"
+KUBELET_SIGNER: Final = "kubernetes.io/kube-apiserver-client-kubelet"
+_SERVING_SIGNER: Final = "kubernetes.io/kubelet-serving"
+#: The usage that each signer requires.
+_PURPOSES: Final = {CLIENT_SIGNER: "client auth", KUBELET_SIGNER: "client auth", _SERVING_SIGNER: "server auth"}
 REQUESTS: Final = next(KindInfo.of(kind) for kind in registry.BUILT_IN if kind.qualified == SIGNING_REQUESTS)
-_USAGES: Final = frozenset({"client auth", "digital signature", "key encipherment"})
+_KEY_USAGES: Final = frozenset({"digital signature", "key encipherment"})
 _DAY_S: Final = 24 * 3600
 _VALIDITY_S_MIN: Final = 600
 _REQUEST_BYTES_MAX: Final = 64 * 1024
@@ -79,25 +83,34 @@ class CertificateSigner(Controller):
 
     def _issue(self, authority: Authority, request: Unstructured, spec: dict[str, Any]) -> bytes:
         """Return the certificate as PEM. Raises ValueError if the signer refuses the request."""
-        now_ms, usages = self.env.clock.wall_ms(), set(spec.get("usages") or ())
+        now_ms = self.env.clock.wall_ms()
         # Kubernetes deletes such requests. Old approvals must not be signed when ca.key is added months later.
         if request.metadata.creationTimestamp.seconds + _DAY_S < now_ms // 1000:
             raise ValueError("the request is older than a day: create a new one")
-        if "client auth" not in usages or not usages <= _USAGES:
-            raise ValueError(f"usages must contain 'client auth', and may contain only {sorted(_USAGES)}")
-        pem = base64.b64decode(spec["request"])
-        if len(pem) > _REQUEST_BYTES_MAX:
-            raise ValueError(f"the request has more than {_REQUEST_BYTES_MAX} bytes")
+        pem, signer = checked_request(spec), spec["signerName"]
         longest_s = LEAF_DAYS * _DAY_S
         seconds = min(max(spec.get("expirationSeconds") or longest_s, _VALIDITY_S_MIN), longest_s)
-        return authority.issue_to_user(pem, now_ms=now_ms, seconds=seconds)
+        if signer == CLIENT_SIGNER:
+            return authority.issue_to_user(pem, now_ms=now_ms, seconds=seconds)
+        return authority.issue_to_kubelet(pem, serving=signer == _SERVING_SIGNER, now_ms=now_ms, seconds=seconds)
+
+
+def checked_request(spec: dict[str, Any]) -> bytes:
+    """Return the PEM in a request for a built-in signer. Raises ValueError if its usages or its size are refused."""
+    purpose, usages = _PURPOSES[spec["signerName"]], set(spec.get("usages") or ())
+    if usages - _KEY_USAGES != {purpose}:
+        raise ValueError(f"usages must contain '{purpose}', and may contain only {sorted({purpose, *_KEY_USAGES})}")
+    pem = base64.b64decode(spec["request"])
+    if len(pem) > _REQUEST_BYTES_MAX:
+        raise ValueError(f"the request has more than {_REQUEST_BYTES_MAX} bytes")
+    return pem
 
 
 def _needs_signature(values: dict[str, Any]) -> bool:
-    """Whether a request is for this signer, is approved, and has no answer yet."""
+    """Whether a request is for a built-in signer, is approved, and has no answer yet."""
     answers = {one.get("type") for one in conditions_of(values)} & {"Denied", "Failed"}
     return (
-        (values.get("spec") or {}).get("signerName") == CLIENT_SIGNER
+        (values.get("spec") or {}).get("signerName") in _PURPOSES
         and "Approved" in true_conditions(values)
         and not answers
         and not values["status"].get("certificate")
