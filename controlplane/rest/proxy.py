@@ -7,8 +7,9 @@ redirects and HTML pages are rewritten to lead through the proxy.
 from __future__ import annotations
 
 import re
+import ssl
 import zlib
-from collections.abc import AsyncIterable, AsyncIterator
+from collections.abc import AsyncIterable, AsyncIterator, Callable
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote, unquote
@@ -72,10 +73,13 @@ def proxy_target(request: web.Request) -> ProxyTarget | None:
 
 
 class Proxy:
-    """Serves the proxy subresources of one replica."""
+    """Serves the proxy subresources of one replica. ``kubelet_tls`` returns the context for calls to kubelets."""
 
-    def __init__(self, api: ApiServer, rand: Rand) -> None:
+    def __init__(
+        self, api: ApiServer, rand: Rand, kubelet_tls: Callable[[], ssl.SSLContext | None] = lambda: None
+    ) -> None:
         self._api = api
+        self._kubelet_tls = kubelet_tls
         self._destinations = Destinations(api, rand)
         self._relay = HttpRelay()
 
@@ -104,8 +108,12 @@ class Proxy:
         body = request.content if request.body_exists else None
         links = LinkRewriter(target.prefix, (destination.address, destination.host, request.host))
         labels = metrics.labels_of("CONNECT", "proxy", target.kind, one=True)
+        # A node chooses its address and port. With other methods, the replica's certificate could change any server.
+        reads_kubelet = target.kind.resource == "nodes" and ":" not in target.name and request.method == "GET"
+        tls = self._kubelet_tls() if reads_kubelet else None
+        outgoing = Outgoing(destination, request.method, path + query, headers, body, tls)
         with self._relay.slot(destination.address), metrics.LONGRUNNING.labels(*labels).track_inprogress():
-            async with self._relay.send(Outgoing(destination, request.method, path + query, headers, body)) as answer:
+            async with self._relay.send(outgoing) as answer:
                 return await pass_on(request, answer, *await _rewritten(answer, links))
 
     async def _admit(self, request: Request, target: ProxyTarget) -> None:

@@ -31,7 +31,16 @@ from controlplane.rest.audit import RECORD
 from controlplane.rest.parameters import REQUEST
 from controlplane.rest.upgrade import READ_BYTES, RawParser, RawResponse
 
-__all__ = ["HttpRelay", "Outgoing", "answer_headers", "begin_response", "pass_on", "request_headers", "wants_upgrade"]
+__all__ = [
+    "HttpRelay",
+    "Outgoing",
+    "answer_headers",
+    "begin_response",
+    "pass_on",
+    "raw_connection",
+    "request_headers",
+    "wants_upgrade",
+]
 
 _log = logging.getLogger("quarterdeck.rest")
 
@@ -240,17 +249,24 @@ async def pass_on(
 async def _splice(request: web.Request, answer: aiohttp.ClientResponse, headers: CIMultiDict[str]) -> RawResponse:
     if not wants_upgrade(request):
         raise unavailable("error trying to reach service: it switched protocols without a request to do so")
+    receive, send = raw_connection(answer)
+    client = RawResponse(answer.headers.get("Upgrade", request.headers["Upgrade"]), headers)
+    with suppress(OSError):  # a reset also ends the connection
+        await begin_response(request, client)
+        await run_until_first(_copy(client.receive, send), _copy(receive, client.write))
+    return client
+
+
+def raw_connection(
+    answer: aiohttp.ClientResponse,
+) -> tuple[Callable[[], Awaitable[bytes]], Callable[[bytes], Awaitable[None]]]:
+    """Return the functions that receive and send the bytes of an upgraded connection. Raises ApiError."""
     protocol = answer.connection.protocol if answer.connection is not None else None
     if protocol is None or protocol.transport is None:
         raise unavailable("error trying to reach service: it closed the connection during the upgrade")
     from_server = RawParser(protocol.transport)
     protocol.set_parser(from_server, None)
-    to_server = StreamWriter(protocol, asyncio.get_running_loop())
-    client = RawResponse(answer.headers.get("Upgrade", request.headers["Upgrade"]), headers)
-    with suppress(OSError):  # a reset also ends the connection
-        await begin_response(request, client)
-        await run_until_first(_copy(client.receive, to_server.write), _copy(from_server.receive, client.write))
-    return client
+    return from_server.receive, StreamWriter(protocol, asyncio.get_running_loop()).write
 
 
 async def _copy(receive: Callable[[], Awaitable[bytes]], send: Callable[[bytes], Awaitable[None]]) -> None:

@@ -1,4 +1,5 @@
-"""Connects the parts of a replica that forward HTTP requests: the proxy subresources and the aggregator."""
+"""Connects the parts of a replica that forward HTTP requests: the proxy subresources, the aggregator and the calls to
+kubelets."""
 
 from __future__ import annotations
 
@@ -6,6 +7,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 
 from controlplane.api.access.front_proxy import FrontProxy
+from controlplane.api.destinations import Destinations
 from controlplane.api.extension_servers import extension_server_of
 from controlplane.api.server import ApiServer
 from controlplane.base.clock import Clock
@@ -17,23 +19,33 @@ from controlplane.controllers.aggregation import (
     ExtensionAuthentication,
     LocalApiServices,
 )
+from controlplane.controllers.certificate_approver import CertificateApprover
 from controlplane.controllers.manager import ControllerFactory
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.rest import discovery, usage
 from controlplane.rest.aggregator import Aggregator
+from controlplane.rest.kubelets import Kubelets
 from controlplane.rest.proxy import Proxy
 from controlplane.store.kv import KVStore
+from controlplane.transport.tls import Reloader
 
 __all__ = ["Forwarding"]
 
 
 class Forwarding:
-    """The proxy and the aggregator of one replica. The aggregator follows the APIServices in ``caches``."""
+    """The proxy and the aggregator of one replica. The aggregator follows the APIServices in ``caches``.
 
-    def __init__(self, api: ApiServer, kv: KVStore, caches: Caches, clock: Clock, rand: Rand) -> None:
+    ``tls`` is the certificate that the replica presents to kubelets.
+    """
+
+    def __init__(
+        self, api: ApiServer, kv: KVStore, caches: Caches, clock: Clock, rand: Rand, tls: Reloader | None = None
+    ) -> None:
         self._kinds = api.served_kinds
+        self._access = api.access
         self._front_proxy = FrontProxy(kv, clock)
-        self.proxy = Proxy(api, rand)
+        api.running.kubelets = self._kubelets = Kubelets(Destinations(api, rand), tls)
+        self.proxy = Proxy(api, rand, self._kubelets.client_context)
         self.aggregator = Aggregator(api, self._front_proxy, clock, rand)
         self._api_services = caches.of(API_SERVICE)
         self._api_services.on_change(self._changed)
@@ -42,7 +54,7 @@ class Forwarding:
     def controllers(
         self, refresh_kinds: Callable[[], Awaitable[None]], authorities: Callable[[], bytes]
     ) -> list[ControllerFactory]:
-        """The controllers that the leader runs for the aggregator.
+        """The controllers that the leader runs for the aggregator and for kubelets.
 
         Args:
             refresh_kinds: updates the kinds that the replica serves.
@@ -61,6 +73,7 @@ class Forwarding:
             lambda env: ApiServiceAvailability(env, self.aggregator.read),
             lambda env: LocalApiServices(env, served),
             lambda env: ExtensionAuthentication(env, front_proxy, authorities),
+            lambda env: CertificateApprover(env, self._access.why),
         ]
 
     async def close(self) -> None:
@@ -68,6 +81,7 @@ class Forwarding:
         if self._update is not None:
             self._update.cancel()
         await self.proxy.close()
+        await self._kubelets.close()
         await self.aggregator.close()
 
     def _changed(self, _old: Unstructured | None, _new: Unstructured | None) -> None:

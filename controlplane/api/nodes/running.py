@@ -1,6 +1,6 @@
 """Requests that the node of a pod must answer: logs, commands, port forwarding, and resource usage.
 
-This module finds the pod, its container and its node. The agent of the node does the rest.
+This module finds the pod, its container and its node. The agent or kubelet of the node does the rest.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from controlplane.api.errors import ApiError, bad_request
+from controlplane.api.errors import ApiError, UnavailableError, bad_request
+from controlplane.api.nodes.node_kinds import has_kubelet
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import storage
 from controlplane.api.stored.listing import list_page
@@ -56,11 +57,16 @@ class ContainerAddress:
 
 
 class RunningPods:
-    """Sends requests for running pods to the agents of their nodes. If ``agents`` is None, every request is refused."""
+    """Sends requests for running pods to the agents of their nodes. If ``agents`` is None, every request is refused.
+
+    Attributes:
+        kubelets: calls the nodes that have a kubelet. A replica sets it when its HTTP client is loaded.
+    """
 
     def __init__(self, store: ObjectStore, agents: AgentCalls | None) -> None:
         self._store = store
         self._agents = agents
+        self.kubelets: AgentCalls | None = None
 
     async def find(self, namespace: str, name: str, container: str | None) -> ContainerAddress:
         """Find the node of a container. An empty ``container`` means the only one of the pod, and None means the whole
@@ -77,7 +83,7 @@ class RunningPods:
         if not pod.spec.nodeName:
             raise bad_request(f'pod "{name}" does not have a host assigned yet')
         node: Node = (await self._store.require(_NODES, "", pod.spec.nodeName)).message()
-        return ContainerAddress(agents, node, container or "")
+        return ContainerAddress(self._calls_to(node, agents), node, container or "")
 
     async def logs(self, request: api_pb2.LogsRequest) -> AsyncGenerator[api_pb2.LogChunk, None]:
         """Stream the log of a container."""
@@ -95,7 +101,8 @@ class RunningPods:
         agents = self._reachable()
         if request.node:
             node = (await self._store.require(_NODES, "", request.node)).message()
-            return await agents.ask(node, "Usage", request, timeout_s=_USAGE_S)  # type: ignore[no-any-return]
+            calls = self._calls_to(node, agents)
+            return await calls.ask(node, "Usage", request, timeout_s=_USAGE_S)  # type: ignore[no-any-return]
         page = await list_page(self._store.kv, _NODES, "")
         nodes = [storage.decode(_NODES, raw, revision) for raw, revision in page.items]
         turn = asyncio.Semaphore(_ASKED_AT_ONCE)
@@ -104,12 +111,19 @@ class RunningPods:
             async with turn:
                 try:
                     one = api_pb2.UsageRequest(node=node.metadata.name)
-                    return (await agents.ask(node, "Usage", one, timeout_s=_USAGE_S)).nodes
+                    return (await self._calls_to(node, agents).ask(node, "Usage", one, timeout_s=_USAGE_S)).nodes
                 except ApiError:  # the agent cannot be reached, or its release lacks this method
                     return ()
 
         answers = await asyncio.gather(*map(ask, nodes))
         return api_pb2.UsageResponse(nodes=[node for answer in answers for node in answer])
+
+    def _calls_to(self, node: Node, agents: AgentCalls) -> AgentCalls:
+        if not has_kubelet(node):
+            return agents
+        if self.kubelets is None:
+            raise UnavailableError(Code.UNAVAILABLE, "this replica is still starting: try again", reason="Unavailable")
+        return self.kubelets
 
     def _reachable(self) -> AgentCalls:
         if self._agents is None:
