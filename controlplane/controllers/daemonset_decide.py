@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from controlplane.api.nodes.node_kinds import needs_host_programs, runs_only_images
 from controlplane.base.cooperative import Parts
 from controlplane.client.labels import Labels, compile_requirement
 from controlplane.client.objects import pod_is_finished, pod_is_ready
@@ -84,6 +85,8 @@ def fits(spec: PodSpec, node: Node) -> tuple[bool, bool]:
     """Whether a pod with this spec should run on the node, and whether an existing pod may stay there."""
     name, labels = node.metadata.name, node.metadata.labels
     if spec.nodeName not in ("", name) or any(labels.get(key) != value for key, value in spec.nodeSelector.items()):
+        return False, False
+    if runs_only_images(node) and needs_host_programs(spec):
         return False, False
     affinity = spec.affinity.nodeAffinity
     if affinity.HasField("requiredDuringSchedulingIgnoredDuringExecution"):

@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 
 from controlplane.api.admission.claims import DEFAULT_CLASS
 from controlplane.api.encoding.jsonpb import time_text, to_json
+from controlplane.api.nodes.node_kinds import has_kubelet
 from controlplane.api.rules.volume_rules import CLAIM_FINALIZER, LOCAL_PROVISIONER, VOLUME_FINALIZER
 from controlplane.api.workloads import as_unstructured
 from controlplane.client.interface import AlreadyExistsError, ApiError, NotFoundError
@@ -249,7 +250,8 @@ class VolumeController(Controller):
         volume = new_volume(claim, storage_class, node)
         name = volume.metadata.name
         try:
-            await self._ask(node, "MakeVolume", name)
+            if not has_kubelet(node):
+                await self._ask(node, "MakeVolume", name)
         except ApiError as error:
             why = f'failed to provision volume with StorageClass "{storage_class.metadata.name}": {error}'
             self.env.events.event(claim, "Warning", "ProvisioningFailed", why)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from controlplane.api.encoding.quantity import QuantityError, to_nano
+from controlplane.api.nodes.node_kinds import has_kubelet
 from controlplane.api.rules.volume_rules import LOCAL_PROVISIONER, requested
 from controlplane.client.volumes import (
     BY_HAND,
@@ -42,6 +43,7 @@ __all__ = [
 ]
 
 #: Access modes that a directory on one node supports.
+_KUBELET_VOLUMES: Final = "/var/lib/quarterdeck-volumes"
 _LOCAL_MODES: Final = frozenset({"ReadWriteOnce", "ReadWriteOncePod"})
 
 
@@ -194,7 +196,10 @@ def provisioned_name(claim: PersistentVolumeClaim) -> str:
 
 
 def new_volume(claim: PersistentVolumeClaim, storage_class: StorageClass, node: Node) -> PersistentVolume:
-    """The PersistentVolume for a directory that an agent has created."""
+    """The PersistentVolume for a directory that an agent has created, or that a kubelet will create.
+
+    A kubelet cannot delete a directory. So its volume is retained, and shows administrators where the data remain.
+    """
     volume = PersistentVolume()
     volume.metadata.name = provisioned_name(claim)
     volume.metadata.annotations["pv.kubernetes.io/provisioned-by"] = LOCAL_PROVISIONER
@@ -208,9 +213,13 @@ def new_volume(claim: PersistentVolumeClaim, storage_class: StorageClass, node: 
     ref.apiVersion, ref.kind, ref.namespace, ref.name, ref.uid = (
         "v1", "PersistentVolumeClaim", meta.namespace, meta.name, meta.uid,
     )  # fmt: skip
-    spec.persistentVolumeSource.csi.driver = LOCAL_PROVISIONER
-    spec.persistentVolumeSource.csi.volumeHandle = volume.metadata.name
-    spec.persistentVolumeSource.csi.volumeAttributes["node"] = node.metadata.name
+    source = spec.persistentVolumeSource
+    if has_kubelet(node):
+        source.hostPath.path, source.hostPath.type = f"{_KUBELET_VOLUMES}/{volume.metadata.name}", "DirectoryOrCreate"
+        spec.persistentVolumeReclaimPolicy = "Retain"
+    else:
+        source.csi.driver, source.csi.volumeHandle = LOCAL_PROVISIONER, volume.metadata.name
+        source.csi.volumeAttributes["node"] = node.metadata.name
     hostname = node.metadata.labels.get("kubernetes.io/hostname", node.metadata.name)
     term = spec.nodeAffinity.required.nodeSelectorTerms.add()
     term.matchExpressions.add(key="kubernetes.io/hostname", operator="In", values=[hostname])

@@ -19,6 +19,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
+from controlplane.api.nodes.node_kinds import needs_host_programs
 from controlplane.base.rand import Rand
 from controlplane.base.work_marks import WorkMarks
 from controlplane.client.objects import queue_key
@@ -44,6 +45,7 @@ _FEW_NODES = 100
 UNSCHEDULABLE = "node(s) were unschedulable"
 NOT_SERVING = "node(s) were not ready"
 NODE_NAME = "node(s) didn't match the requested node name"
+ONLY_IMAGES = "node(s) cannot run `image: host`"
 NODE_AFFINITY = "node(s) didn't match Pod's node affinity/selector"
 NODE_PORTS = "node(s) didn't have free ports for the requested pod ports"
 TOO_MANY_PODS = "Too many pods"
@@ -79,6 +81,7 @@ class Candidate:
             facts.scoring_memory,
             facts.host_ports,
             spec.nodeName,
+            needs_host_programs(spec),
             tuple(sorted(spec.nodeSelector.items())),
             spec.affinity.SerializeToString(deterministic=True),
             tuple(t.SerializeToString(deterministic=True) for t in spec.tolerations),
@@ -237,7 +240,9 @@ class PodClass:
         spec = candidate.pod.spec
         present = snapshot.present
         hard_taints, soft_taints = filters.untolerated(snapshot, spec.tolerations)
-        self._eligible = filters.affinity_nodes(snapshot, spec)
+        unsuited = present & snapshot.only_images if needs_host_programs(spec) else 0
+        selected = filters.affinity_nodes(snapshot, spec)
+        self._eligible = selected & ~unsuited
         # Constraints that exclude a node regardless of the pods on it. Every other constraint on
         # nodes belongs in this list too.
         self._static_failing: list[tuple[str, int]] = [
@@ -248,7 +253,8 @@ class PodClass:
                 for (key, value, _), nodes in hard_taints.items()
             ),
             (NOT_SERVING, filters.not_serving(snapshot, spec.tolerations)),
-            (NODE_AFFINITY, present & ~self._eligible),
+            (NODE_AFFINITY, present & ~selected),
+            (ONLY_IMAGES, unsuited),
         ]
         self._requests = [(name, amount) for name, amount in facts.requests.items() if amount > 0]
         self._relations = Relations(candidate.pod)

@@ -16,6 +16,7 @@ import dataclasses
 import logging
 from collections.abc import Sequence
 
+from controlplane.api.nodes.node_kinds import runs_only_images
 from controlplane.api.rules.pod_amounts import may_be_resized
 from controlplane.base import failpoints
 from controlplane.base.clock import Clock, wait_event
@@ -451,4 +452,5 @@ def _node_differs(old: Node, new: Node) -> bool:
         or old.metadata.labels != new.metadata.labels
         or old.status.allocatable != new.status.allocatable
         or old.status.capacity != new.status.capacity
+        or runs_only_images(old) != runs_only_images(new)
     )

@@ -1,0 +1,145 @@
+"""Kubernetes' kubeadm adds a machine with a kubelet to a cluster whose other machine runs our agent."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controlplane.local.containerd_image import IMAGE
+from tests.e2e.kubelet_machine import KubeletMachine, kubelet_machine, missing
+from tests.e2e.machines import PATIENCE_S, machines_on
+from tests.e2e.support import wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.skipif(missing() is not None, reason=missing() or "")]
+
+ON_KUBELET = {"nodeSelector": {"kubernetes.io/hostname": "k1"}, "terminationGracePeriodSeconds": 5}
+WEB = "mkdir /www; hostname > /www/index.html; echo serving; trap exit TERM; httpd -f -p 8080 -h /www & wait"
+WAIT = f"--timeout={PATIENCE_S}s"
+
+
+@dataclass
+class MixedCluster:
+    """The machine m1 has a replica and an agent, and k1 has a kubelet. kubectl runs on k1."""
+
+    k1: KubeletMachine
+    kubeconfig: Path
+
+    def run(self, words: str) -> subprocess.CompletedProcess[str]:
+        return self.k1.run(f"kubectl --kubeconfig {self.kubeconfig} --cache-dir /run/kubectl {words}")
+
+    def kubectl(self, words: str) -> str:
+        done = self.run(words)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def get(self, words: str) -> Any:
+        return json.loads(self.kubectl(f"get {words} -o json"))
+
+    def apply(self, *objects: dict[str, Any]) -> None:
+        file = self.k1.folder / "objects.json"
+        file.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
+        self.kubectl(f"apply --validate=false -f {file}")
+
+    def start(self, name: str, spec: dict[str, Any]) -> None:
+        self.apply(named("v1", "Pod", name, spec=spec))
+        self.kubectl(f"wait pod/{name} --for=condition=Ready {WAIT}")
+
+
+def named(api_version: str, kind: str, name: str, **fields: Any) -> dict[str, Any]:
+    return {"apiVersion": api_version, "kind": kind, "metadata": {"name": name, "labels": {"app": name}}, **fields}
+
+
+def running(script: str, **more: Any) -> dict[str, Any]:
+    """The spec of a pod on the kubelet's node."""
+    return {**ON_KUBELET, "containers": [{"name": "main", "image": IMAGE, "command": ["sh", "-c", script], **more}]}
+
+
+def workload(kind: str, name: str, pod: dict[str, Any], **more: Any) -> dict[str, Any]:
+    template = {"metadata": {"labels": {"app": name}}, "spec": pod}
+    return named("apps/v1", kind, name, spec={"selector": {"matchLabels": {"app": name}}, "template": template, **more})
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MixedCluster]:
+    folder = tmp_path_factory.mktemp("kubeadm")
+    with (
+        machines_on(folder, ["m1", "k1"], network=378) as machines,
+        kubelet_machine(folder / "k1", machines.hosts, "k1") as k1,
+    ):
+        machines.type("m1", "server")
+        machines.wait_said("m1", " --node")
+        assert "This node has joined the cluster" in k1.ok(machines.qd("m1", "token", "create", "--kubelet"))
+        made = MixedCluster(k1, folder / "m1" / "kubeconfig")
+        made.kubectl(f"wait node/k1 --for=create {WAIT}")
+        made.kubectl(f"wait node/k1 --for=condition=Ready {WAIT}")
+        yield made
+
+
+def test_the_node_has_a_pod_range_and_renews_its_lease(cluster: MixedCluster) -> None:
+    assert cluster.get("node k1")["spec"]["podCIDR"] != cluster.get("node m1")["spec"]["podCIDR"]
+    first = cluster.get("lease k1 -n kube-node-lease")["spec"]["renewTime"]
+    wait_until(lambda: cluster.get("lease k1 -n kube-node-lease")["spec"]["renewTime"] > first, PATIENCE_S)
+
+
+def test_workloads_run_with_probes_hooks_and_volumes(cluster: MixedCluster) -> None:
+    hook = {"postStart": {"exec": {"command": ["touch", "/hooked"]}}}
+    probe = {"httpGet": {"port": 8080}, "periodSeconds": 2}
+    size = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}
+    stateful = running(f"echo start >> /data/starts; {WEB}", volumeMounts=[{"name": "data", "mountPath": "/data"}])
+    job = {"template": {"spec": {**running("echo done"), "restartPolicy": "Never"}}}
+    cluster.apply(
+        workload("Deployment", "web", running(WEB, lifecycle=hook, readinessProbe=probe)),
+        workload("StatefulSet", "db", stateful, volumeClaimTemplates=[{"metadata": {"name": "data"}, "spec": size}]),
+        workload("DaemonSet", "daemon", running(WEB)),
+        named("batch/v1", "Job", "once", spec=job),
+    )
+    static = json.dumps(named("v1", "Pod", "static", spec=running(WEB)))
+    (cluster.k1.folder / "static.json").write_text(static)
+    cluster.k1.ok("cp $MACHINE/static.json /etc/kubernetes/manifests")
+    for name in ("deployment/web", "statefulset/db", "daemonset/daemon"):
+        cluster.kubectl(f"rollout status {name} {WAIT}")
+    cluster.kubectl(f"wait job/once --for=condition=Complete {WAIT}")
+    cluster.kubectl(f"wait pod/static-k1 --for=condition=Ready {WAIT}")
+    cluster.kubectl("exec deployment/web -- ls /hooked")
+    cluster.kubectl(f"delete pod db-0 {WAIT}")
+    wait_until(lambda: cluster.run("exec db-0 -- cat /data/starts").stdout == "start\nstart\n", PATIENCE_S)
+
+
+def test_kubectl_reaches_containers_through_the_kubelet(cluster: MixedCluster) -> None:
+    cluster.start("target", running(WEB))
+    wait_until(lambda: cluster.kubectl("logs target --tail=1") == "serving\n", PATIENCE_S)
+    done = cluster.run("exec target -- sh -c 'echo out; echo err >&2; exit 3'")
+    assert (done.returncode, done.stdout, done.stderr.splitlines()[0]) == (3, "out\n", "err")
+    cluster.k1.ok("head -c 3000000 /dev/urandom > /run/sent")
+    cluster.kubectl("cp /run/sent target:/tmp/copy")
+    cluster.kubectl("cp target:tmp/copy /run/received")
+    cluster.k1.ok("cmp /run/sent /run/received")
+    cluster.start("reader", {**running("read word; echo got $word", stdin=True), "restartPolicy": "Never"})
+    assert "got ahoy" in cluster.kubectl("attach -i reader <<END\nahoy\nEND")
+    cluster.kubectl("port-forward target 18080:8080 > /run/forward.log 2>&1 &")
+    wait_until(lambda: cluster.k1.run("busybox wget -qO- http://127.0.0.1:18080").stdout == "target\n", PATIENCE_S)
+    cluster.kubectl(f"debug target --image={IMAGE} --profile=general -c debugger -- echo debugging")
+    wait_until(lambda: cluster.run("logs target -c debugger").stdout == "debugging\n", PATIENCE_S)
+    wait_until(lambda: "target" in cluster.run("top pod target").stdout, PATIENCE_S)
+    assert "k1" in cluster.kubectl("top node k1")
+    assert cluster.kubectl("get --raw /api/v1/nodes/k1/proxy/healthz") == "ok"
+
+
+def test_the_kubelet_cannot_read_the_pods_and_secrets_of_another_node(cluster: MixedCluster) -> None:
+    host = {"containers": [{"name": "main", "image": "host", "command": ["sleep", "3600"]}]}
+    for name, spec in (("mine", running(WEB)), ("theirs", host)):
+        spec["containers"][0]["envFrom"] = [{"secretRef": {"name": name}}]
+        cluster.apply(named("v1", "Secret", name, stringData={"WORD": name}))
+        cluster.start(name, spec)
+    assert cluster.get("pod theirs")["spec"]["nodeName"] == "m1"
+    assert cluster.kubectl("exec mine -- sh -c 'echo $WORD'") == "mine\n"
+    kubelet = MixedCluster(cluster.k1, Path("/etc/kubernetes/kubelet.conf"))
+    kubelet.kubectl("get pod/mine secret/mine")
+    for words in ("get pod theirs", "get secret theirs", "get secrets", "delete pod theirs", "label node m1 a=b"):
+        assert "Forbidden" in kubelet.run(words).stderr, words
