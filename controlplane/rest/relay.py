@@ -140,6 +140,7 @@ class HttpRelay:
             raise _unreachable(to, error) from error
         try:
             _fail_body_on_close(answer)
+            _keep_unread_data(answer)
             yield answer
         except aiohttp.ClientError as error:
             raise _unreachable(to, error) from error
@@ -161,6 +162,14 @@ def _fail_body_on_close(answer: aiohttp.ClientResponse) -> None:
         fail(None)
     else:
         protocol.closed.add_done_callback(fail)
+
+
+def _keep_unread_data(answer: aiohttp.ClientResponse) -> None:
+    """Stop reading the socket of a TLS connection as soon as data wait for decryption. uvloop discards such data when
+    it reads the end of the connection, so a slow client would lose the end of the answer."""
+    transport = answer.connection.transport if answer.connection is not None else None
+    if (set_limits := getattr(transport, "set_read_buffer_limits", None)) is not None:
+        set_limits(high=1, low=0)
 
 
 def _unreachable(destination: Destination, error: Exception) -> ApiError:
