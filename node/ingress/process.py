@@ -10,6 +10,8 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
+import psutil
+
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ApiClient
@@ -26,6 +28,8 @@ LINGER: Final = signal.SIGUSR1
 _PAUSE_S: Final = 0.5
 #: The interval at which a running server is checked.
 _CHECK_S: Final = 2.0
+#: A server that uses more memory is replaced, so that clients cannot take the memory of the node.
+MEMORY_BYTES_MAX = 1024**3
 #: The time for the server to end before it is killed, and the interval at which this is checked.
 _STOP_S: Final = 5.0
 _STOP_STEP_S: Final = 0.05
@@ -89,6 +93,9 @@ class IngressProcess:
             self._changed.clear()
             if self._process is not None and (code := self._process.poll()) is not None:
                 log.warning("event=ingress-process-ended code=%d", code)
+                await self.stop()
+            if self._process is not None and psutil.Process(self._process.pid).memory_info().rss > MEMORY_BYTES_MAX:
+                log.warning("event=ingress-process-too-large bytes_max=%d", MEMORY_BYTES_MAX)
                 await self.stop()
             if not self._watch.served():
                 await self.stop()

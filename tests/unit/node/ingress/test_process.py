@@ -47,6 +47,15 @@ async def test_the_server_runs_only_for_ingresses_of_this_node_and_is_restarted(
         assert not second.is_running()
 
 
+async def test_a_server_that_uses_too_much_memory_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running(["cat"]) as (api, process):
+        await api.put_ingress("shop", defaultBackend=backend("web"))
+        await api.until(lambda: process.pid)
+        first = process.pid
+        monkeypatch.setattr("node.ingress.process.MEMORY_BYTES_MAX", -1)
+        await api.until(lambda: process.pid not in (None, first))
+
+
 async def test_a_server_that_cannot_start_does_not_stop_the_agent(caplog: pytest.LogCaptureFixture) -> None:
     async with running(["/no/such/program"]) as (api, _):
         await api.put_ingress("shop", defaultBackend=backend("web"))
