@@ -57,6 +57,7 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
 @_setting("--service-cidr", help="Address range of Services.")
 @_setting("--cluster-cidr", help="Pod addresses; each node gets a /24.")
 @_setting("--node-heartbeat-ms", help="Interval of the agents' heartbeats.")
+@_setting("--shutdown-delay-ms", help="Serve this long after SIGTERM, until proxies use the other replicas.")
 @_setting("--snapshot-entries", help="Log entries between two snapshots of a small state.")
 @_setting("--quota-backend-bytes", help="Largest size of the state in bytes; -1 is no limit.")
 @_setting("--max-request-bytes", help="Largest write in bytes, up to 3 MiB.")
@@ -130,6 +131,7 @@ def main(
     service_cidr: str,
     cluster_cidr: str,
     node_heartbeat_ms: int,
+    shutdown_delay_ms: int,
     snapshot_entries: int,
     quota_backend_bytes: int,
     max_request_bytes: int,
@@ -199,6 +201,7 @@ def main(
             service_cidr=service_cidr,
             cluster_cidr=cluster_cidr,
             node_heartbeat_ms=node_heartbeat_ms,
+            shutdown_delay_ms=shutdown_delay_ms,
             snapshot_entries=snapshot_entries,
             quota_backend_bytes=quota_backend_bytes,
             max_request_bytes=max_request_bytes,
