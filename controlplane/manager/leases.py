@@ -3,6 +3,10 @@
 Kubernetes' own programs use the same Leases. So only one program does this work at a time, either a Kubernetes program
 or a Quarterdeck manager. A manager does not wait for a Lease of an earlier Quarterdeck manager, because the store
 refuses the writes of that manager since the new one was appointed.
+
+A kube-controller-manager takes over as soon as it is started: a manager holds that Lease for a shorter time than it
+takes to renew it. The Lease of the scheduler does not expire, because a kube-scheduler is often started for another
+profile only, and then pods would lose their default scheduler.
 """
 
 from __future__ import annotations
@@ -37,6 +41,9 @@ _OURS: Final = "quarterdeck/"
 #: Duration of a Lease, as in Kubernetes' programs by default.
 _DURATION_S: Final = 15
 _RENEW_S: Final = 5.0
+#: Duration and renewal interval of a Lease that is offered to Kubernetes' program. That program must read the same
+#: Lease twice before it takes it, and reads it at least every 4.4 s.
+_OFFERED: Final = {CONTROLLERS: (1, 10.0)}
 _LOOK_S: Final = 1.0
 #: The clocks of two machines may differ by this time. If a Lease expired longer ago, the manager does not wait for it.
 _CLOCKS_DIFFER_S: Final = 60.0
@@ -64,6 +71,7 @@ class _Lease:
         self._client = client
         self._identity = identity
         self._clock = clock
+        self._duration_s, self._renew_s = _OFFERED.get(name, (_DURATION_S, _RENEW_S))
         #: The version of the Lease that was read last, and the time when it was first seen.
         self._seen: tuple[str, float] = ("", 0.0)
 
@@ -88,20 +96,23 @@ class _Lease:
 
     async def keep(self) -> None:
         """Hold the Lease, and return when a program of Kubernetes has taken it."""
+        due_s = self._clock.monotonic()
         while True:
             try:
                 lease = await self._read()
                 if self._foreign_holder(lease):
                     log.warning("event=lease_taken lease=%s", self._name)
                     return
-                await self._renew(lease)
+                if self._clock.monotonic() >= due_s:
+                    await self._renew(lease)
+                    due_s = self._clock.monotonic() + self._renew_s
             except (ConflictError, AlreadyExistsError):
                 continue  # another program has written the Lease: read it again
             except (FencedError, NotLeadingError):
                 await asyncio.Event().wait()  # another manager is appointed, which ends all work here
             except ApiError as error:
                 log.info("event=lease_not_renewed lease=%s reason=%s", self._name, error)
-            await self._clock.sleep(_RENEW_S)
+            await self._clock.sleep(_LOOK_S if self._name in _OFFERED else self._renew_s)
 
     async def _read(self) -> api_pb2.Unstructured | None:
         try:
@@ -141,7 +152,7 @@ class _Lease:
         if spec.get("holderIdentity") != self._identity:
             transitions = int(spec.get("leaseTransitions") or 0) + (lease is not None)
             spec |= {"acquireTime": now, "leaseTransitions": transitions}
-        spec |= {"holderIdentity": self._identity, "leaseDurationSeconds": _DURATION_S, "renewTime": now}
+        spec |= {"holderIdentity": self._identity, "leaseDurationSeconds": self._duration_s, "renewTime": now}
         set_fields(changed, fields)
         if lease is None:
             changed.metadata.name, changed.metadata.namespace = self._name, _NAMESPACE

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import pytest
@@ -19,6 +20,7 @@ from controlplane.client.interface import FencedError, NotFoundError
 from controlplane.client.kinds import KindInfo
 from controlplane.client.objects import pod_is_ready
 from controlplane.client.shared import SharedInformers
+from controlplane.controllers.agent_status import AgentStatus
 from controlplane.controllers.kubelet_lifecycle import KubeletLifecycle
 from controlplane.controllers.manager import ControllerManager
 from controlplane.controllers.node_ipam import NodeIpam
@@ -41,7 +43,7 @@ UNREACHABLE = ["unreachable:NoExecute", "unreachable:NoSchedule"]
 class Leader:
     """The controllers for nodes, with agents and kubelets that send heartbeats while time passes."""
 
-    def __init__(self, rig: Rig) -> None:
+    def __init__(self, rig: Rig, *, lifecycle: bool) -> None:
         self.rig, self.client = rig, rig.client
         self.agents: dict[str, Agent] = {}
         self.kubelets: set[str] = set()
@@ -50,7 +52,9 @@ class Leader:
         self.leases = leases = NodeLeases(kv, rig.clock, rand)
         self.caches = SharedInformers(self.client, clock=rig.clock, rand=rand)
         factories = (
-            lambda env: NodeLifecycle(env, rig.table, config, leases),
+            partial(NodeLifecycle, table=rig.table, config=config, leases=leases)
+            if lifecycle
+            else partial(AgentStatus, table=rig.table, config=config),
             lambda env: KubeletLifecycle(env, rig.table, leases),
             lambda env: LeaseRenewal(env, rig.table, leases, config),
             lambda env: NodeIpam(env, PodCIDRs(kv, "127.128.0.0/21")),
@@ -107,9 +111,9 @@ class Leader:
 
 
 @asynccontextmanager
-async def leader(*kubelets: str) -> AsyncIterator[Leader]:
+async def leader(*kubelets: str, lifecycle: bool = True) -> AsyncIterator[Leader]:
     async with running() as rig:
-        made = Leader(rig)
+        made = Leader(rig, lifecycle=lifecycle)
         caches = asyncio.create_task(made.caches.run())
         await made.manager.lead(FENCE)
         try:
@@ -271,3 +275,15 @@ async def test_nodes_that_register_themselves_get_ranges_that_no_other_node_has(
         ranges = {node.metadata.name: node.spec.podCIDR for node in (await c.client.list(Node)).items}
         expected = {f"n{i}": f"127.128.{i + 2}.0/24" for i in range(6)}
         assert ranges == {**expected, "n6": "", "fake": "", "migrated": "127.128.1.0/24"}
+
+
+@pytest.mark.parametrize(("lifecycle", "taints"), [(True, []), (False, ["unreachable:NoSchedule"])])
+async def test_an_agent_that_kubernetes_has_given_up_becomes_ready_again(lifecycle: bool, taints: list[str]) -> None:
+    """If our lifecycle controller is switched off, the one of Kubernetes removes its own taint."""
+    async with leader(lifecycle=lifecycle) as c:
+        await c.add_agent("a1")
+        keys = ("node.kubernetes.io/unreachable", "quarterdeck.dev/suspect")
+        await c.client.patch(Node, "a1", {"spec": {"taints": [{"key": key, "effect": "NoSchedule"} for key in keys]}})
+        await c.post("a1", "Unknown")
+        await c.live(5)
+        assert await c.state("a1") == ("True", "SessionOpen", taints)

@@ -10,7 +10,7 @@ import pytest
 from controlplane.base.rand import SeededRand
 from controlplane.client.fenced import FencedClient
 from controlplane.client.inprocess import InProcessClient
-from controlplane.manager.leases import SCHEDULER, work_while_held
+from controlplane.manager.leases import CONTROLLERS, SCHEDULER, work_while_held
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster
 
@@ -30,7 +30,7 @@ class Site:
         self.clock = self.cluster.clock
         self.works = False
 
-    async def start(self) -> asyncio.Task[None]:
+    async def start(self, lease: str = SCHEDULER) -> asyncio.Task[None]:
         client = FencedClient(InProcessClient(self.cluster.api, clock=self.clock, rand=SeededRand(1)))
         client.grant(api_pb2.Fence())
 
@@ -41,7 +41,7 @@ class Site:
             finally:
                 self.works = False
 
-        task = asyncio.create_task(work_while_held(SCHEDULER, client, "r1/7", self.clock, work))
+        task = asyncio.create_task(work_while_held(lease, client, "r1/7", self.clock, work))
         await self.pass_time(0)
         return task
 
@@ -103,5 +103,18 @@ async def test_the_work_stops_when_a_program_of_kubernetes_has_taken_the_lease(s
     task = await site.start()
     await site.hold("host-1_5f0c")
     await site.pass_time(6)
+    assert not site.works
+    task.cancel()
+
+
+async def test_the_lease_of_the_controllers_expires_between_renewals_so_that_kubernetes_can_take_it(site):
+    task = await site.start(CONTROLLERS)
+    first = await site.cluster.get("leases", CONTROLLERS, "kube-system")
+    assert b'"leaseDurationSeconds":1,' in first.fields.text
+    await site.pass_time(9)
+    assert site.works
+    assert await site.cluster.get("leases", CONTROLLERS, "kube-system") == first
+    await site.cluster.apply(MANIFEST.replace(SCHEDULER, CONTROLLERS).replace("renewTime", "acquireTime"))
+    await site.pass_time(1)
     assert not site.works
     task.cancel()
