@@ -6,8 +6,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from typing import Final, TypeVar
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import Final, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
@@ -16,9 +16,9 @@ from controlplane.client.interface import ApiError, FieldCause, UnavailableError
 from controlplane.client.status import api_error
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.transport.socket_calls import CallError, SocketCaller
+from controlplane.transport.socket_calls import CallError
 
-__all__ = ["SocketCalls", "encode_error"]
+__all__ = ["Caller", "SocketCalls", "encode_error"]
 
 AnswerT = TypeVar("AnswerT", bound=Message)
 
@@ -26,10 +26,19 @@ AnswerT = TypeVar("AnswerT", bound=Message)
 _READS: Final = frozenset({"Get", "List", "Watch", "Usage"})
 
 
+class Caller(Protocol):
+    """Carries calls to a replica: a socket pair, or gRPC for a manager without a replica. Both methods raise CallError
+    for an error of the replica, and ConnectionError if the replica cannot be reached."""
+
+    async def call(self, method: str, payload: bytes) -> bytes: ...
+
+    def stream(self, method: str, payload: bytes) -> AbstractAsyncContextManager[AsyncIterator[bytes]]: ...
+
+
 class SocketCalls:
     """``ResourceCalls`` over a connection to a replica."""
 
-    def __init__(self, caller: SocketCaller) -> None:
+    def __init__(self, caller: Caller) -> None:
         self._caller = caller
 
     async def get(self, request: api_pb2.GetRequest) -> api_pb2.Object:

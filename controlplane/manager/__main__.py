@@ -1,6 +1,6 @@
 """The program ``python -m controlplane.manager``. A replica starts it, and gives it one end of a socket pair.
 
-The process ends when its replica ends, for whatever reason.
+The process ends when its replica ends, for whatever reason. With ``--endpoints``, it runs without a replica instead.
 """
 
 from __future__ import annotations
@@ -29,8 +29,12 @@ from controlplane.base.errors import QuarterdeckError
 from controlplane.base.process import LEVELS, GcTuning, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.base.work_marks import MARK_BYTES
+from controlplane.client.endpoints import EndpointPool, parse_endpoints
 from controlplane.client.interface import UnavailableError
 from controlplane.client.socket_client import SocketCalls
+from controlplane.client.tls import Reloader, TlsFiles
+from controlplane.cloud.provider import load_provider
+from controlplane.manager.alone import run_alone
 from controlplane.manager.program import Manager, ManagerSettings
 from controlplane.transport.socket_calls import SocketCaller
 
@@ -75,38 +79,65 @@ async def _serve(descriptor: int, marks: int, settings: ManagerSettings) -> None
             log.info("event=replica_gone reason=%s", error)
 
 
+async def _serve_alone(endpoints: list[str], files: TlsFiles | None, settings: ManagerSettings) -> None:
+    clock, rand = SystemClock(), SystemRand()
+    stop = asyncio.Event()
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(signum, stop.set)
+    if settings.cloud_provider:
+        load_provider(settings.cloud_provider)  # so that a wrong name is refused before the first appointment
+    GcTuning(clock).start()
+    tls = Reloader(files, clock=clock) if files is not None else None
+    pool = EndpointPool(endpoints, rand=rand, credentials=tls)
+    reloading = [tls.run()] if tls is not None else []
+    try:
+        await run_until_first(run_alone(settings, pool, clock=clock, rand=rand), stop.wait(), *reloading)
+    finally:
+        await pool.close()
+
+
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--name", required=True, help="Name of the replica.")
-@click.option(
-    "--socket", "descriptor", type=int, required=True, help="File descriptor of the connection to the replica."
-)
-@click.option(
-    "--marks", type=int, required=True, help="File descriptor of the memory that records the object in progress."
-)
+@click.option("--endpoints", help="HOST:PORT of every replica, separated by commas.")
+@click.option("--tls-ca", type=click.Path(path_type=Path), help="Certificate authority (PEM); turns TLS on.")
+@click.option("--tls-cert", type=click.Path(path_type=Path), help="Certificate of an administrator.")
+@click.option("--tls-key", type=click.Path(path_type=Path), help="Key of that certificate.")
+@click.option("--name", default=socket.gethostname, help="Name in Leases and Events. Default: the host name.")
+# A replica gives its manager these three options instead of --endpoints: the file descriptors of the connection and of
+# the memory that records the object in progress, and its process id.
+@click.option("--socket", "descriptor", type=int, hidden=True)
+@click.option("--marks", type=int, hidden=True)
+@click.option("--replica-pid", type=int, hidden=True)
 @click.option(
     "--memory-max", type=int, default=0, help="Limit of the process's memory in bytes; 0: half of the machine's memory."
 )
-@click.option("--replica-pid", type=int, required=True, help="Process id of the replica.")
 @click.option("--cloud-provider", default="", help="Same as the replica's option.")
 @click.option("--cloud-config", type=click.Path(path_type=Path), help="Same as the replica's option.")
 @click.option("--controllers", default="*", help="Same as the replica's option.")
 @click.option("--scheduler/--no-scheduler", default=True, help="Same as the replica's option.")
 @click.option("--log-level", default="info", show_default=True, type=click.Choice(LEVELS))
 def main(
+    endpoints: str | None,
+    tls_ca: Path | None,
+    tls_cert: Path | None,
+    tls_key: Path | None,
     name: str,
-    descriptor: int,
-    marks: int,
+    descriptor: int | None,
+    marks: int | None,
+    replica_pid: int | None,
     memory_max: int,
-    replica_pid: int,
     cloud_provider: str,
     cloud_config: Path | None,
     controllers: str,
     scheduler: bool,
     log_level: str,
 ) -> None:
-    """Run controllers, scheduler and cloud provider for the replica that started this process."""
-    _end_with(replica_pid)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C also reaches the replica, which then ends this process
+    """Run controllers, scheduler and cloud provider for the cluster at --endpoints.
+
+    While this program runs, the managers of the replicas wait. They take over when it stops.
+    """
+    if replica_pid is not None:
+        _end_with(replica_pid)
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C also reaches the replica, which then ends this process
     Path("/proc/self/oom_score_adj").write_text(str(_OOM_SCORE))
     _limit_memory(memory_max)
     setup_logging(log_level)
@@ -117,7 +148,12 @@ def main(
     try:
         choice = ControllerChoice.parse(controllers)
         settings = ManagerSettings(name, cloud_provider, cloud_config, controllers=choice, scheduler=scheduler)
-        uvloop.run(_serve(descriptor, marks, settings))
+        if endpoints is not None:
+            uvloop.run(_serve_alone(parse_endpoints(endpoints), TlsFiles.of(tls_ca, tls_cert, tls_key), settings))
+        elif descriptor is not None and marks is not None:
+            uvloop.run(_serve(descriptor, marks, settings))
+        else:
+            raise click.UsageError("Missing option '--endpoints'.")
     except QuarterdeckError as error:
         log.critical("event=manager_ended reason=%s", error)
         sys.exit(1)

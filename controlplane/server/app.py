@@ -63,6 +63,7 @@ from controlplane.cloud.provider import load_provider
 from controlplane.config import AuditConfig, ReplicaConfig
 from controlplane.etcd import metrics as etcd_metrics
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.quarterdeck.internal.v1 import manager_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2_grpc, operator_pb2
 from controlplane.raft.membership import Founding
 from controlplane.server.backend import EmbeddedBackend, certificate_behind, make_backend
@@ -71,6 +72,7 @@ from controlplane.server.member import find_founding
 from controlplane.server.pending_connections import PendingConnections
 from controlplane.server.presence import presence_in
 from controlplane.server.quarantined_objects import quarantine_problem, tell_quarantined
+from controlplane.server.remote_managers import RemoteManagers
 from controlplane.server.standby_metrics import standby_metrics
 from controlplane.server.supervision import health_port, supervise
 from controlplane.server.webhooks import WebhookConfigurations
@@ -251,6 +253,9 @@ class App:
         self._manager: ManagerProcess | None = None
         #: Runs all other controllers with the fence of a term, until cancelled.
         self._manage: Callable[[api_pb2.Fence], Coroutine[Any, Any, None]] | None = None
+        self._remote_managers = RemoteManagers(
+            cluster_id=lambda: self.sessions.cluster_id, authorities=self._authorities, clock=clock
+        )
         self._controllers_made = asyncio.Event()
         self._gc_pauses = GcPauses(machine_clock)
         self._garbage = GcTuning(machine_clock)
@@ -297,6 +302,7 @@ class App:
         self.backend.add_services(self._server)
         self._service = api_service.add_services(self._server, self.api, log_index=self.backend.log_index)
         node_pb2_grpc.add_NodesServicer_to_server(self.sessions, self._server)
+        manager_pb2_grpc.add_ManagersServicer_to_server(self._remote_managers, self._server)
         grpc_server.add_reflection(self._server, self._services)
         self.group.on_leadership(self._on_leadership)
         # Bind both ports before recovering the state, so that an address in use is detected at once.
@@ -406,10 +412,12 @@ class App:
             read_extension=forwarding.aggregator.read_path,
             clock=self._clock,
         )
+        self._remote_managers.serve(manager.methods(), later.watch_method(self.api))
         appointer: Appointer = later.Appointer(
             manager,
             self.group,
             self.kv,
+            remote=self._remote_managers,
             name=config.name,
             quarantined=lambda name: tell_quarantined(name, self.client, self.api.served_kinds, self.recorder),
             clock=self._clock,
@@ -501,7 +509,7 @@ class App:
 
     async def _manager_metrics(self) -> bytes:
         """Return the metrics of the manager process. If it is not appointed, add the metrics of a standby."""
-        manager = self._manager
+        manager = self._remote_managers.appointed() or self._manager
         of_manager = await manager.metrics() if manager is not None else b""
         if manager is not None and manager.appointment:
             return of_manager

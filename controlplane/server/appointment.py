@@ -1,4 +1,5 @@
 """The leading replica appoints one manager for the cluster: its own if that is healthy, otherwise another replica's.
+A manager that runs without a replica comes before all of these.
 
 An appointment is a write of the key :data:`MANAGER_KEY`. Every write of the appointed manager compares the revisions of
 this key and of the leader key. A manager may hang and continue later. If another manager was appointed in the meantime,
@@ -29,8 +30,10 @@ from controlplane.client.fenced import MANAGER_KEY
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.server.manager_link import ManagerLink
 from controlplane.server.manager_process import ManagerProcess
 from controlplane.server.quarantine_decide import Quarantine
+from controlplane.server.remote_managers import RemoteManagers
 from controlplane.store.kv import KVStore
 
 __all__ = ["MANAGER_KEY", "Appointer"]
@@ -70,12 +73,14 @@ class Appointer:
         group: ReplicaGroup,
         kv: KVStore,
         *,
+        remote: RemoteManagers,
         name: str,
         quarantined: Callable[[str], Awaitable[None]],
         clock: Clock,
         rand: Rand,
     ) -> None:
         self._manager = manager
+        self._remote = remote
         self._group = group
         self._kv = kv
         self._name = name
@@ -94,22 +99,28 @@ class Appointer:
         """
         self._manager.start_now()
         try:
-            self._quarantine = await self._read_quarantine()
-            while True:
-                name = await self._find_healthy()
-                appointment = await self._write(name, leader)
-                log.info("event=manager_appointed replica=%s id=%s", name, appointment.id)
-                if await self._deliver(name, appointment):
-                    await self._watch(name, appointment, leader)
-                    ended_on = await self._ended_on(name, appointment.id)
-                    log.warning("event=manager_lost replica=%s id=%s object=%s", name, appointment.id, ended_on)
-                    await self._set_quarantine(self._quarantine.after_end(ended_on), leader)
+            with self._remote.accepting_reports():
+                self._quarantine = await self._read_quarantine()
+                while True:
+                    await self._appoint_one(leader)
         except StatusError as error:
             log.warning("event=appointing_ended reason=%s", error.message)
             await self._clock.sleep(_REFUSED_S)
         finally:
             self._manager.appoint(None)
             _QUARANTINED.clear()
+
+    async def _appoint_one(self, leader: api_pb2.Fence) -> None:
+        """Appoint a manager, and return when another appointment is needed."""
+        name = await self._find_healthy()
+        appointment = await self._write(name, leader)
+        log.info("event=manager_appointed replica=%s id=%s", name, appointment.id)
+        if not await self._deliver(name, appointment):
+            return
+        await self._watch(name, appointment, leader)
+        ended_on = await self._ended_on(name, appointment.id)
+        log.warning("event=manager_lost replica=%s id=%s object=%s", name, appointment.id, ended_on)
+        await self._set_quarantine(self._quarantine.after_end(ended_on), leader)
 
     @property
     def quarantined(self) -> Sequence[str]:
@@ -149,8 +160,10 @@ class Appointer:
             _QUARANTINED.labels(name).set(1)
 
     async def _find_healthy(self) -> str:
-        """Wait for a replica whose manager can take an appointment, and return the replica's name."""
+        """Wait for a manager that can take an appointment, and return its name or the name of its replica."""
         while True:
+            if remote := self._remote.healthy():
+                return next(iter(remote))
             if self._manager.healthy:
                 return self._name
             others = [m.name for m in self._group.status().members if m.name not in ("", self._name)]
@@ -188,18 +201,26 @@ class Appointer:
             return written.header.revision
 
     async def _deliver(self, name: str, appointment: manager_pb2.Appointment) -> bool:
-        if name == self._name:
-            self._manager.appoint(appointment)
+        links = self._links()
+        for other, link in links.items():
+            # The other managers may have been suspended, and continue later.
+            link.appoint(appointment if other == name else None)
+        if name in links:
             return True
-        self._manager.appoint(None)  # this manager may have been suspended, and continue later
         state = await self._ask(name, manager_pb2.ManagerRequest(appointment=appointment))
         return state is not None and state.appointment == appointment.id
 
+    def _links(self) -> dict[str, ManagerLink]:
+        """The managers that report to this replica, by name."""
+        return {self._name: self._manager, **self._remote.healthy()}
+
     async def _watch(self, name: str, appointment: manager_pb2.Appointment, leader: api_pb2.Fence) -> None:
-        """Return when the manager no longer works under this appointment, or cannot write."""
+        """Return when the manager no longer works under this appointment, cannot write, or must give way."""
         checked_s = self._clock.monotonic()
         while True:
-            await self._clock.sleep(_LOOK_S if name == self._name else _LOOK_REMOTE_S)
+            await self._clock.sleep(_LOOK_S if name in self._links() else _LOOK_REMOTE_S)
+            if (remote := self._remote.healthy()) and name not in remote:
+                return
             state = await self._state_of(name)
             if state is None or not state.healthy or state.appointment != appointment.id:
                 return
@@ -226,12 +247,14 @@ class Appointer:
         if names and self._quarantine.objects:
             await self._set_quarantine(self._quarantine.after_recovery(names), leader)
 
-    async def _state_of(self, name: str) -> ManagerProcess | manager_pb2.ManagerState | None:
-        return self._manager if name == self._name else await self._ask(name, manager_pb2.ManagerRequest())
+    async def _state_of(self, name: str) -> ManagerLink | manager_pb2.ManagerState | None:
+        return self._links().get(name) or await self._ask(name, manager_pb2.ManagerRequest())
 
     async def _ask(self, name: str, request: manager_pb2.ManagerRequest) -> manager_pb2.ManagerState | None:
         """Ask another replica for the state of its manager. Return None if the replica does not answer, or if its
         release has no managers."""
+        if all(member.name != name for member in self._group.status().members):
+            return None  # a manager without a replica, which has stopped reporting
         try:
             answer = await self._group.call(name, CHANNEL, request.SerializeToString(), timeout_ms=_CALL_MS)
         except StatusError:

@@ -27,6 +27,7 @@ from controlplane.base.pki import Authority
 from controlplane.base.rand import Rand
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.interface import ApiClient
+from controlplane.controllers.agent_status import AgentStatus
 from controlplane.controllers.api_service import ApiServiceController
 from controlplane.controllers.certificate_signer import CertificateSigner
 from controlplane.controllers.indexes import add_leader_indexes
@@ -43,7 +44,7 @@ from controlplane.scheduler import metrics  # noqa: F401 - serve these names bef
 from controlplane.server.api_replicas import ApiReplicas, service_ports
 from controlplane.server.appointment import Appointer
 from controlplane.server.forwarding import Forwarding
-from controlplane.server.manager_process import ManagerProcess
+from controlplane.server.manager_process import ManagerProcess, watch_method
 from controlplane.store.kv import KVStore
 
 __all__ = [
@@ -58,6 +59,7 @@ __all__ = [
     "add_leader_indexes",
     "is_proxied",
     "leader_controllers",
+    "watch_method",
 ]
 
 #: Modules that other code imports at their first use. They are loaded here, because importing them later would block
@@ -103,6 +105,8 @@ def leader_controllers(
     ports = service_ports()
     if ca is not None:
         more = (*more, partial(CertificateSigner, authority=partial(Authority.load, ca, ca.with_suffix(".key"))))
+    if choice is not None and not choice.includes(NodeLifecycle.name):
+        more = (*more, lambda env: AgentStatus(env, sessions, lifecycle))
     return ControllerManager(
         client,
         caches,

@@ -35,20 +35,17 @@ from controlplane.client.socket_client import encode_error
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2, operator_pb2
+from controlplane.server.manager_link import HUNG_S, ManagerLink
 from controlplane.transport.socket_calls import Responder, StreamMethod, UnaryMethod
 
 __all__ = ["HUNG_S", "ManagerProcess", "resource_methods", "watch_method"]
 
 log = logging.getLogger("quarterdeck.manager")
 
-#: A manager hangs if it has not reported for this long.
-HUNG_S: Final = 3.0
 #: A silent manager is in an endless loop if it has used this much processor time since its last report.
 _SPIN_S: Final = 0.25
 #: A silent manager that does not use the processor is killed after this time, which is the maximum for a start.
 _IDLE_S_MAX: Final = 60.0
-#: Maximum delay of the answer to a report. The next report follows at once.
-_REPORT_S: Final = 0.5
 _LOOK_S: Final = 0.25
 #: A folder in memory, so that a manager can start even if the disk is full.
 _MEMORY: Final = "/dev/shm"  # noqa: S108 - the file there has no name
@@ -56,7 +53,6 @@ _RESTART_S_MIN: Final = 0.1
 _RESTART_S_MAX: Final = 10.0
 #: After running for this long, a manager did not fail at its start. So the next restart uses the shortest pause again.
 _STEADY_S: Final = 30.0
-_METRICS_S: Final = 1.0
 #: Reasons for an end that the marked object may have caused.
 _OBJECTS_FAULT: Final = frozenset({"hung", "out_of_memory", "crashed"})
 _AGENT: Final = node_pb2.DESCRIPTOR.services_by_name["Agent"]
@@ -66,7 +62,7 @@ _STARTS: Final = Counter("quarterdeck_manager_starts_total", "Starts of this rep
 _ENDS: Final = Counter("quarterdeck_manager_ends_total", "Ends of this replica's manager process.", ["reason"])
 
 
-class ManagerProcess:
+class ManagerProcess(ManagerLink):
     """The manager process of one replica. Keep :meth:`run` running.
 
     Args:
@@ -74,8 +70,7 @@ class ManagerProcess:
         api: answers the manager's requests.
         kinds: returns the kinds that this replica serves, after checking the stored definitions.
         agents: sends calls to node agents.
-        cluster_id: returns the id by which node agents know this cluster.
-        authorities: returns the API's certificate authorities, as PEM.
+        cluster_id, authorities: see ManagerLink.
         read_extension: returns the document at a path of an extension API server.
     """
 
@@ -91,34 +86,17 @@ class ManagerProcess:
         read_extension: Callable[[str], Awaitable[bytes]],
         clock: Clock,
     ) -> None:
+        super().__init__(cluster_id=cluster_id, authorities=authorities, clock=clock)
         self._read_extension = read_extension
         self._options = options
         self._api = api
         self._kinds = kinds
         self._agents = agents
-        self._cluster_id = cluster_id
-        self._authorities = authorities
-        self._clock = clock
         #: The pid of the process, or 0 if there is none.
         self.pid = 0
-        #: Whether the manager reports, and so can take an appointment.
-        self.healthy = False
-        #: The object on which the last manager hung, ran out of memory or crashed. Empty if there was none.
-        self.ended_on = ""
-        #: The id of the appointment in which that happened.
-        self.ended_in = ""
-        #: Quarantined objects on which the manager's work has ended normally in this appointment.
-        self.recovered: tuple[str, ...] = ()
-        self._appointment: manager_pb2.Appointment | None = None
-        self._changed = asyncio.Event()
         self._wanted = asyncio.Event()
-        #: Whether a report waits for its answer. Then the manager is alive.
-        self._reporting = False
-        self._heard_s: float | None = None
         #: Whether a process has ended, or could not be started.
         self._has_ended = False
-        self._metrics = b""
-        self._metrics_waiters: list[asyncio.Future[None]] = []
 
     def describe(self, status: operator_pb2.StatusResponse) -> None:
         """Add the state of the manager to the replica's status."""
@@ -133,27 +111,6 @@ class ManagerProcess:
     def start_now(self) -> None:
         """Start the process at once, even if its start was delayed."""
         self._wanted.set()
-
-    @property
-    def appointment(self) -> str:
-        """The id of the manager's current or next appointment. Empty if there is none."""
-        return self._appointment.id if self._appointment is not None else ""
-
-    def appoint(self, appointment: manager_pb2.Appointment | None) -> None:
-        """Let the manager work with this appointment's fence. None stops its work."""
-        self._appointment, self.recovered = appointment, ()
-        self._changed.set()
-
-    async def metrics(self) -> bytes:
-        """Return the manager's metrics in Prometheus' text format. If the manager does not answer, return its previous
-        metrics. Without a healthy manager, the result is empty."""
-        if not self.healthy:
-            return b""
-        waiter = asyncio.get_running_loop().create_future()
-        self._metrics_waiters.append(waiter)
-        self._changed.set()
-        await asyncio.wait({waiter}, timeout=_METRICS_S)
-        return self._metrics
 
     # -- the process -------------------------------------------------------------------------------------------------
 
@@ -203,7 +160,8 @@ class ManagerProcess:
         log.info("event=manager_started pid=%d", process.pid)
         self.pid = process.pid
         killed_before = _out_of_memory_kills()
-        connection = Responder(self._methods(), {"Watch": watch_method(self._api)}, encode_error)
+        methods = {**self.methods(), "Report": _method(manager_pb2.ManagerReport, self.report)}
+        connection = Responder(methods, {"Watch": watch_method(self._api)}, encode_error)
         spins, used_s, idle_since_s = False, 0.0, self._clock.monotonic()
         try:
             await asyncio.get_running_loop().create_connection(lambda: connection, sock=ours)
@@ -234,23 +192,19 @@ class ManagerProcess:
         self._heard_s, self._reporting, self._appointment, self.pid = None, False, None, 0
         self._set_healthy(False)
 
-    def _silent_for(self, since_s: float, seconds: float) -> bool:
-        """Whether the manager has had this many seconds for a report since then, and sent none."""
-        return not self._reporting and self._clock.monotonic() - since_s >= seconds
-
     def _set_healthy(self, healthy: bool) -> None:
         self.healthy = healthy
         _UP.set(healthy)
 
     # -- calls of the manager ----------------------------------------------------------------------------------------
 
-    def _methods(self) -> dict[str, UnaryMethod]:
+    def methods(self) -> dict[str, UnaryMethod]:
+        """The methods that any manager can call, besides its reports and watches."""
         return {
             **resource_methods(self._api),
             "Kinds": _method(api_pb2.KindsRequest, self._serve_kinds),
             "AskAgent": _method(manager_pb2.AgentCall, self._ask_agent),
             "ReadExtension": _method(StringValue, self._serve_extension),
-            "Report": _method(manager_pb2.ManagerReport, self._report),
         }
 
     async def _serve_kinds(self, _request: api_pb2.KindsRequest) -> api_pb2.KindsResponse:
@@ -272,33 +226,6 @@ class ManagerProcess:
             node, call.method, request.FromString(call.request), timeout_s=call.timeout_ms / 1000
         )
         return answer
-
-    async def _report(self, report: manager_pb2.ManagerReport) -> manager_pb2.ManagerOrder:
-        self._heard_s, self._reporting = self._clock.monotonic(), True
-        if not self.healthy:
-            self._set_healthy(True)
-        if report.metrics:
-            self._metrics = report.metrics
-            waiting, self._metrics_waiters = self._metrics_waiters, []
-            for waiter in waiting:
-                if not waiter.done():
-                    waiter.set_result(None)
-        if self.appointment == report.appointment:
-            self.recovered = tuple(report.recovered)
-            if report.fenced_off:
-                self._appointment = None
-        try:
-            if self.appointment == report.appointment and not self._metrics_waiters:
-                self._changed.clear()
-                await wait_event(self._changed, self._clock, _REPORT_S)
-            return manager_pb2.ManagerOrder(
-                appointment=self._appointment,
-                send_metrics=bool(self._metrics_waiters),
-                cluster_id=self._cluster_id(),
-                authorities=self._authorities(),
-            )
-        finally:
-            self._heard_s, self._reporting = self._clock.monotonic(), False
 
 
 def resource_methods(api: ApiServer) -> dict[str, UnaryMethod]:

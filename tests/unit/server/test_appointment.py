@@ -14,8 +14,10 @@ from controlplane.base.rand import SeededRand
 from controlplane.client.fence import acquire_fence
 from controlplane.client.fenced import MANAGER_KEY
 from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest, RangeRequest
+from controlplane.pb.quarterdeck.internal.v1.manager_pb2 import ManagerCall, ManagerOrder, ManagerReport
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.server.appointment import QUARANTINE_KEY, Appointer
+from controlplane.server.remote_managers import RemoteManagers
 from tests.unit.api.support import Cluster, config_map
 
 
@@ -51,11 +53,15 @@ class Site:
         self.clock = first.clock
         self.managers = {name: FakeManager() for name in self.clusters}
         self.told: list[str] = []
+        self.remote = {
+            name: RemoteManagers(cluster_id=lambda: "c1", authorities=bytes, clock=self.clock) for name in self.clusters
+        }
         self.appointers = {
             name: Appointer(
                 self.managers[name],
                 one.raft,
                 one.kv,
+                remote=self.remote[name],
                 name=name,
                 quarantined=self.tell,
                 clock=self.clock,
@@ -249,3 +255,47 @@ async def test_a_leader_without_work_notices_that_all_keys_were_deleted():
     await site.pass_time(3)
     assert work.done()
     work.result()
+
+
+class Alone:
+    """A manager without a replica. It reports to r1 until it is killed or hangs."""
+
+    def __init__(self, site: Site, name: str) -> None:
+        self.appointment = ""
+        self.hangs = False
+        self.task = asyncio.create_task(self._report(site.remote["r1"], name))
+
+    async def _report(self, replica: RemoteManagers, name: str) -> None:
+        while not self.hangs:
+            report = ManagerReport(appointment=self.appointment).SerializeToString()
+            answer = await replica.Call(ManagerCall(manager=name, method="Report", payload=report), None)
+            self.appointment = ManagerOrder.FromString(answer.payload).appointment.id
+
+
+async def test_a_manager_without_a_replica_is_preferred_until_it_is_killed_or_hangs():
+    site = Site()
+    async with site.lead():
+        first, second = Alone(site, "m1/a"), Alone(site, "m2/a")
+        await site.pass_time(0.5)
+        assert (await site.stored(MANAGER_KEY))["id"] == first.appointment
+        assert (site.working(), second.appointment) == ([], "")
+        first.task.cancel()
+        await site.pass_time(0.5)
+        assert (await site.stored(MANAGER_KEY))["id"] == second.appointment
+        second.hangs = True
+        await site.pass_time(4)
+        assert site.working() == ["r1"]
+
+
+async def test_only_the_leader_accepts_reports_and_only_of_a_limited_number_of_managers():
+    site = Site()
+    with pytest.raises(StatusError, match="does not lead"):
+        await Alone(site, "m/a").task
+    async with site.lead():
+        with pytest.raises(StatusError, match="NAME/ID"):
+            await Alone(site, "r2").task
+        accepted = [Alone(site, f"m/{n}") for n in range(16)]
+        with pytest.raises(StatusError, match="16 managers report already"):
+            await Alone(site, "m/last").task
+        for manager in accepted:
+            manager.task.cancel()

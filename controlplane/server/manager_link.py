@@ -1,0 +1,103 @@
+"""A replica's end of the exchange with one manager: the manager reports, and the replica answers with orders."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from controlplane.base.clock import Clock, wait_event
+from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
+
+__all__ = ["HUNG_S", "ManagerLink"]
+
+#: A manager hangs if it has not reported for this long.
+HUNG_S: Final = 3.0
+#: Maximum delay of the answer to a report. The next report follows at once.
+_REPORT_S: Final = 0.5
+_METRICS_S: Final = 1.0
+
+
+class ManagerLink:
+    """The state of one manager, and its next orders.
+
+    Args:
+        cluster_id: returns the id by which node agents know this cluster.
+        authorities: returns the API's certificate authorities, as PEM.
+    """
+
+    def __init__(self, *, cluster_id: Callable[[], str], authorities: Callable[[], bytes], clock: Clock) -> None:
+        self._cluster_id = cluster_id
+        self._authorities = authorities
+        self._clock = clock
+        #: Whether the manager reports, and so can take an appointment.
+        self.healthy = False
+        #: The object on which the last manager hung, ran out of memory or crashed. Empty if there was none.
+        self.ended_on = ""
+        #: The id of the appointment in which that happened.
+        self.ended_in = ""
+        #: Quarantined objects on which the manager's work has ended normally in this appointment.
+        self.recovered: tuple[str, ...] = ()
+        self._appointment: manager_pb2.Appointment | None = None
+        self._changed = asyncio.Event()
+        #: Whether a report waits for its answer. Then the manager is alive.
+        self._reporting = False
+        self._heard_s: float | None = None
+        self._metrics = b""
+        self._metrics_waiters: list[asyncio.Future[None]] = []
+
+    @property
+    def appointment(self) -> str:
+        """The id of the manager's current or next appointment. Empty if there is none."""
+        return self._appointment.id if self._appointment is not None else ""
+
+    def appoint(self, appointment: manager_pb2.Appointment | None) -> None:
+        """Let the manager work with this appointment's fence. None stops its work."""
+        self._appointment, self.recovered = appointment, ()
+        self._changed.set()
+
+    async def metrics(self) -> bytes:
+        """Return the manager's metrics in Prometheus' text format. If the manager does not answer, return its previous
+        metrics. Without a healthy manager, the result is empty."""
+        if not self.healthy:
+            return b""
+        waiter = asyncio.get_running_loop().create_future()
+        self._metrics_waiters.append(waiter)
+        self._changed.set()
+        await asyncio.wait({waiter}, timeout=_METRICS_S)
+        return self._metrics
+
+    def _silent_for(self, since_s: float, seconds: float) -> bool:
+        """Whether the manager has had this many seconds for a report since then, and sent none."""
+        return not self._reporting and self._clock.monotonic() - since_s >= seconds
+
+    def _set_healthy(self, healthy: bool) -> None:
+        self.healthy = healthy
+
+    async def report(self, report: manager_pb2.ManagerReport) -> manager_pb2.ManagerOrder:
+        """Take a report, and answer it when there is a new order, or after half a second."""
+        self._heard_s, self._reporting = self._clock.monotonic(), True
+        if not self.healthy:
+            self._set_healthy(True)
+        if report.metrics:
+            self._metrics = report.metrics
+            waiting, self._metrics_waiters = self._metrics_waiters, []
+            for waiter in waiting:
+                if not waiter.done():
+                    waiter.set_result(None)
+        if self.appointment == report.appointment:
+            self.recovered = tuple(report.recovered)
+            if report.fenced_off:
+                self._appointment = None
+        try:
+            if self.appointment == report.appointment and not self._metrics_waiters:
+                self._changed.clear()
+                await wait_event(self._changed, self._clock, _REPORT_S)
+            return manager_pb2.ManagerOrder(
+                appointment=self._appointment,
+                send_metrics=bool(self._metrics_waiters),
+                cluster_id=self._cluster_id(),
+                authorities=self._authorities(),
+            )
+        finally:
+            self._heard_s, self._reporting = self._clock.monotonic(), False
