@@ -27,7 +27,7 @@ from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Service, ServicePort
 from controlplane.store.kv import KVStore
 
-__all__ = ["DEFAULT_SERVICE_CIDR", "AddressPlan", "ServiceAddresses"]
+__all__ = ["DEFAULT_SERVICE_CIDR", "AddressPlan", "ServiceAddresses", "keys_held_by"]
 
 DEFAULT_SERVICE_CIDR: Final = "127.96.0.0/16"
 #: The default node port range of Kubernetes.
@@ -270,6 +270,15 @@ class ServiceAddresses:
         start = self._rand.randint(0, count - 1)
         for offset in range(count):
             yield str(self._network.network_address + 1 + (start + offset) % count)
+
+
+def keys_held_by(service: Service) -> dict[bytes, bytes]:
+    """Return the keys and values that reserve the address and the node ports of a stored service."""
+    ports = {service.spec.healthCheckNodePort, *(port.nodePort for port in service.spec.ports)} - {0}
+    keys = [_PORTS + b"%d" % port for port in sorted(ports)]
+    if address := _address(service):
+        keys.append(_PREFIX + address.encode())
+    return dict.fromkeys(keys, _owner(service))
 
 
 def _same_port(port: ServicePort, old: Service | None) -> int:

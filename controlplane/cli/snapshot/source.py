@@ -1,4 +1,5 @@
-"""Provides the snapshot for a command: from a file, encrypted or not, or from backups at a given time or revision."""
+"""Provides the snapshot for a command: from a file, encrypted or not, from a snapshot of etcd, or from backups at a
+given time or revision."""
 
 from __future__ import annotations
 
@@ -99,9 +100,20 @@ async def snapshot_file(source: Source) -> AsyncIterator[Path]:
     if _is_plain(source):
         yield Path(source.url)
         return
+    from controlplane.recovery.bolt_file import is_bolt_file
+    from controlplane.recovery.etcd_snapshot import convert_etcd_snapshot
     from controlplane.recovery.point_in_time import materialize  # imports the clients of object stores
 
     with tempfile.TemporaryDirectory(prefix="qd-snapshot-") as scratch:
+        if is_bolt_file(Path(source.url)):
+            if source.to_revision is not None or source.to_time is not None:
+                raise ConfigError(f"{source.url} is a snapshot of etcd, so --to-revision and --to-time cannot be used")
+            converted = Path(scratch, "etcd.snap")
+            err.print(f"{source.url} is a snapshot of etcd: its keys and leases are used, but not its users and roles")
+            for warning in await asyncio.to_thread(convert_etcd_snapshot, Path(source.url), converted):
+                err.print(warning)
+            yield converted
+            return
         found = await asyncio.to_thread(
             materialize,
             source.url,

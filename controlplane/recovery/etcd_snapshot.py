@@ -1,0 +1,130 @@
+"""Convert a snapshot of the etcd of a Kubernetes cluster into a snapshot file, from which a cluster can be restored.
+
+The objects keep their bytes, and so their uids and resource versions. The keys with which a kube-apiserver allocates
+addresses and finds its peers are replaced by ours. etcd's history, users and roles are left out.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from controlplane.api.admission.addresses import keys_held_by
+from controlplane.api.errors import UnreadableError
+from controlplane.api.registry import BUILT_IN, Kind, kind_of_resource
+from controlplane.api.stored import places, storage
+from controlplane.base.errors import ConfigError
+from controlplane.pb.etcd.kv_pb2 import KeyValue
+from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
+from controlplane.pb.quarterdeck.internal.v1.state_pb2 import LeaseRecord
+from controlplane.raft.snapshots import encode_snapshot_file
+from controlplane.recovery.bolt_file import BoltReader, open_bolt_file
+from controlplane.store import snapshot
+from controlplane.store.leases import Leases
+from controlplane.store.store import Store
+
+__all__ = ["convert_etcd_snapshot"]
+
+_SERVICES: Final = kind_of_resource("services")
+_OURS: Final = b"/quarterdeck/"
+_OF_KUBE_APISERVER: Final = (b"/registry/masterleases/", b"/registry/peerserverleases/", b"/registry/ranges/")
+#: These keys say that the defaults of a new cluster were created already. A moved cluster has its own roles and
+#: classes; above all, it must not get the binding that allows every user everything.
+_NO_DEFAULTS: Final = (b"/quarterdeck/roles", b"/quarterdeck/storage-class", b"/quarterdeck/ingress-class")
+#: A key of etcd's bucket is a revision of this size. One more byte marks a deletion.
+_REVISION_BYTES: Final = 17
+
+
+def convert_etcd_snapshot(source: Path, target: Path) -> list[str]:
+    """Write the newest state in an etcd snapshot to a snapshot file. Return warnings for the user.
+
+    Raises:
+        CorruptStateError: the source is damaged.
+        ConfigError: the source contains no Kubernetes cluster.
+    """
+    with open_bolt_file(source) as database:
+        keys, ttls, revision = _newest_state(database)
+    if not any(key.startswith(storage.REGISTRY.encode()) for key in keys):
+        raise ConfigError(
+            f"the etcd snapshot {source} has no Kubernetes objects: no key begins with {storage.REGISTRY}"
+        )
+    if not any(key.startswith(_OURS) for key in keys):
+        keys = {key: kv for key, kv in keys.items() if not key.startswith(_OF_KUBE_APISERVER)}
+        for key, value in list(_our_keys(keys)):
+            revision += 1
+            keys[key] = KeyValue(key=key, value=value, create_revision=revision, mod_revision=revision, version=1)
+    header = SnapshotHeader(
+        index=1, term=1, revision=revision + 1, created_at_ms=int(source.stat().st_mtime * 1000),
+        state_format_version=snapshot.FORMAT_VERSION,
+    )  # fmt: skip
+    with target.open("wb") as file:
+        file.writelines(encode_snapshot_file(header, _state(keys, ttls, header)))
+    return _warnings(keys)
+
+
+def _newest_state(database: BoltReader) -> tuple[dict[bytes, KeyValue], dict[int, int], int]:
+    """The keys, the seconds to live of each lease, and the revision."""
+    keys: dict[bytes, KeyValue] = {}
+    revision = 0
+    try:
+        for place, value in database.bucket(b"key"):
+            revision, kv = int.from_bytes(place[:8], "big"), KeyValue.FromString(value)
+            if len(place) > _REVISION_BYTES:
+                keys.pop(kv.key, None)
+            else:
+                keys[kv.key] = kv
+        # LeaseRecord has the same fields as etcd's own message.
+        ttls = {lease.id: lease.ttl_s for lease in (LeaseRecord.FromString(v) for _, v in database.bucket(b"lease"))}
+    except DecodeError as error:
+        raise ValueError(f"a value after revision {revision} does not decode") from error
+    return {key: kv for key, kv in keys.items() if not kv.lease or kv.lease in ttls}, ttls, revision
+
+
+def _our_keys(keys: Mapping[bytes, KeyValue]) -> Iterator[tuple[bytes, bytes]]:
+    yield places.LAYOUT_KEY, places.MOVED
+    yield from ((key, b"1") for key in _NO_DEFAULTS)
+    for key, kv in keys.items():
+        if key.startswith(storage.prefix_of(_SERVICES)) and not _problem(_SERVICES, kv):
+            yield from keys_held_by(storage.decode(_SERVICES, storage.read(_SERVICES, kv), kv.mod_revision)).items()
+
+
+def _state(keys: Mapping[bytes, KeyValue], ttls: Mapping[int, int], file: SnapshotHeader) -> Iterator[bytes]:
+    """The stream of a store that has these keys and no history."""
+    state = snapshot.load(Store().snapshot())
+    state.header.applied_index, state.header.term = file.index, file.term
+    state.header.revision = state.header.compact_revision = file.revision
+    state.keyspace.move_to(file.revision)
+    subs: Counter[int] = Counter()
+    for _, kv in sorted(keys.items()):
+        state.keyspace.load_key(*snapshot.version_of(kv.SerializeToString(), subs[kv.mod_revision]))
+        subs[kv.mod_revision] += 1
+    leases = Leases()
+    for lease_id, ttl_s in ttls.items():
+        leases.grant(lease_id, ttl_s)
+    return snapshot.cut(state.header, state.keyspace, state.auth, leases, state.dedup)
+
+
+def _warnings(keys: Mapping[bytes, KeyValue]) -> list[str]:
+    """One line for each built-in kind with objects that the replicas cannot read as they are."""
+    warnings = []
+    # Kinds that share their keys are read in the form of the kind that is stored.
+    for kind in (kind for kind in BUILT_IN if kind.stored_kind is None):
+        prefix = storage.prefix_of(kind)
+        problems = [why for key, kv in keys.items() if key.startswith(prefix) and (why := _problem(kind, kv))]
+        if problems:
+            warnings.append(f"{len(problems)} of the {kind.qualified} cannot be read; the first: {problems[0]}")
+    return warnings
+
+
+def _problem(kind: Kind, kv: KeyValue) -> str:
+    if kv.value.startswith(storage.ENCRYPTED):
+        return "it is encrypted, so the replicas need the --encryption-provider-config of the kube-apiserver"
+    try:
+        storage.read(kind, kv)
+    except UnreadableError as error:
+        return error.message
+    return ""

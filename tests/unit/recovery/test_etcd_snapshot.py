@@ -1,0 +1,111 @@
+"""A snapshot of the etcd of a Kubernetes cluster becomes the state of a cluster."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+
+from controlplane.api.errors import InvalidError
+from controlplane.api.registry import kind_of
+from controlplane.api.stored import storage
+from controlplane.api.stored.objects import put_op
+from controlplane.base.errors import ConfigError, CorruptStateError
+from controlplane.cli.snapshot.source import Source, snapshot_file
+from controlplane.pb.etcd.kv_pb2 import KeyValue
+from controlplane.pb.etcd.rpc_pb2 import TxnRequest
+from controlplane.pb.k8s.core_v1_pb2 import Service
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
+from controlplane.pb.quarterdeck.internal.v1.state_pb2 import LeaseRecord
+from controlplane.raft.snapshots import read_snapshot_file
+from controlplane.recovery.etcd_snapshot import convert_etcd_snapshot
+from controlplane.recovery.restore import plan_of
+from controlplane.recovery.snapshot_file import contents
+from tests.unit.api.support import Cluster
+from tests.unit.etcd.test_export import bolt
+
+LEASE = 7
+
+
+def etcd_snapshot(folder: Path, *writes: tuple[bytes, bytes | None]) -> Path:
+    """A file as ``etcdctl snapshot save`` writes it. The value None deletes a key; Events have a lease."""
+    entries = {}
+    for revision, (key, value) in enumerate(writes, start=2):
+        place = revision.to_bytes(8, "big") + b"_" + bytes(8) + (b"t" if value is None else b"")
+        kv = KeyValue(key=key, value=value, create_revision=revision, mod_revision=revision, version=1)
+        kv.lease = LEASE if b"/events/" in key else 0
+        entries[place] = kv.SerializeToString()
+    lease = LeaseRecord(id=LEASE, ttl_s=3600).SerializeToString()
+    data = bolt({b"key": entries, b"lease": {LEASE.to_bytes(8, "big"): lease}})
+    path = folder / "etcd.db"
+    path.write_bytes(data + sha256(data).digest())
+    return path
+
+
+def service(name: str, address: str = "", node_port: int = 0) -> Service:
+    made = Service(metadata=ObjectMeta(name=name, namespace="default"))
+    made.spec.type, made.spec.clusterIP = "NodePort", address
+    made.spec.ports.add(port=80, nodePort=node_port)
+    return made
+
+
+def stored(obj: Service) -> tuple[bytes, bytes]:
+    kind = kind_of(obj)
+    return storage.storage_key(kind, "default", obj.metadata.name), storage.encode(kind, obj)[0]
+
+
+async def test_commands_get_the_newest_value_of_each_key_with_its_revision_and_lease(tmp_path: Path) -> None:
+    many = [(b"/registry/example.com/things/%03d" % n, b"x" * 500) for n in range(300)]  # the tree has branch pages
+    source = etcd_snapshot(
+        tmp_path, (b"/a", b"old"), (b"/gone", b"1"), (b"/a", b"new"), (b"/gone", None), (b"/x/events/e", b"e"),
+        (b"/registry/masterleases/10.0.0.1", b"1"), *many,
+    )  # fmt: skip
+    async with snapshot_file(Source(str(source))) as path:
+        found = {kv.key: kv for kv in contents(path) if not kv.key.startswith(b"/quarterdeck/")}
+        assert plan_of(path).keys > len(found)
+    assert found.keys() == {b"/a", b"/x/events/e", *dict(many)}
+    assert (found[b"/a"].value, found[b"/a"].mod_revision) == (b"new", 4)
+    assert found[b"/x/events/e"].lease == LEASE
+
+
+async def test_a_moved_cluster_keeps_its_addresses_and_gets_no_open_binding_or_class(tmp_path: Path) -> None:
+    source = etcd_snapshot(tmp_path, stored(service("web", "127.96.0.9", 30_080)))
+    assert convert_etcd_snapshot(source, tmp_path / "out") == []
+    cluster = Cluster()
+    await cluster.kv.txn(TxnRequest(success=[put_op(b"/replaced", b"1")]))  # the log reaches the index of the snapshot
+    cluster.store.restore(read_snapshot_file(tmp_path / "out")[1])
+    await cluster.start()
+    assert await cluster.names("services") == ["web"]
+    for other in (service("other", address="127.96.0.9"), service("other", node_port=30_080)):
+        with pytest.raises(InvalidError, match="already allocated"):
+            await cluster.create(other)
+    assert "users-may-do-everything" not in await cluster.names("clusterrolebindings")
+    assert await cluster.names("storageclasses") == await cluster.names("ingressclasses") == []
+
+
+def test_objects_that_cannot_be_read_are_reported(tmp_path: Path) -> None:
+    source = etcd_snapshot(tmp_path, (b"/registry/secrets/a/b", b"k8s:enc:aescbc:"), (b"/registry/pods/a/b", b"?"))
+    pods, secrets = sorted(convert_etcd_snapshot(source, tmp_path / "out"))
+    assert pods.startswith("1 of the pods cannot be read")
+    assert "--encryption-provider-config" in secrets
+
+
+def test_a_snapshot_without_kubernetes_objects_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="has no Kubernetes objects"):
+        convert_etcd_snapshot(etcd_snapshot(tmp_path, (b"/other/pods/a", b"1")), tmp_path / "out")
+
+
+@pytest.mark.parametrize(
+    ("damage", "why"),
+    [
+        (lambda data: data.replace(b"value", b"VALUE"), "checksum"),
+        (lambda data: data[:8192], "cut short"),
+        (lambda data: data[:8192] + bytes(len(data) - 8192 - 32), "no part of a tree"),
+    ],
+)
+def test_a_damaged_snapshot_is_refused(tmp_path: Path, damage, why: str) -> None:
+    source = etcd_snapshot(tmp_path, (b"/registry/a", b"value"))
+    source.write_bytes(damage(source.read_bytes()))
+    with pytest.raises(CorruptStateError, match=why):
+        convert_etcd_snapshot(source, tmp_path / "out")
