@@ -14,6 +14,7 @@ __all__ = ["KUBERNETES_NAMES", "ControllerChoice"]
 KUBERNETES_NAMES: Final = {
     "clusterrole-aggregation": "clusterrole-aggregation-controller",
     "cronjob": "cronjob-controller",
+    "csrapproving": "certificatesigningrequest-approving-controller",
     "csrsigning": "certificatesigningrequest-signing-controller",
     "daemonset": "daemonset-controller",
     "deployment": "deployment-controller",

@@ -337,7 +337,9 @@ class App:
         later = await asyncio.to_thread(_import_leader_tasks)
         self._webhook_calls = calls = later.WebhookCalls(self.api, self._rand)
         self.api.admission.connect(calls.call)
-        self._forwarding = forwarding = later.Forwarding(self.api, self.kv, self.informers, self._clock, self._rand)
+        self._forwarding = forwarding = later.Forwarding(
+            self.api, self.kv, self.informers, self._clock, self._rand, self.tls
+        )
         kubernetes = later.KubernetesApi(
             self._service,
             self.api.served_kinds,
