@@ -547,6 +547,9 @@ class App:
             if failure.done():
                 error = failure.result()
                 raise error if isinstance(error, QuarterdeckError) else QuarterdeckError(repr(error)) from error
+        if self._config.shutdown_delay_ms and sum(not one.learner for one in self.group.status().members) > 1:
+            self._stopping = True  # the leader now removes this replica from the endpoints of the Service
+            await self._clock.sleep(self._config.shutdown_delay_ms / 1000)
 
     async def stop(self) -> None:
         """Stop gracefully: pending writes are answered, and other processes need not wait for a timeout."""
