@@ -23,7 +23,10 @@ from tests.e2e.machines import PATIENCE_S
 from tests.e2e.support import wait_until
 
 _PATH = f"{os.environ.get('QD_STOCK_BIN', '/usr/local/bin')}:{os.environ['PATH']}:/usr/sbin:/sbin"
+_PROGRAMS = ("kubeadm", "kubelet", "kube-proxy", "kubectl", "coredns")
 _CGROUPS = Path("/sys/fs/cgroup")
+#: The group of the kubelet's process, by which a packet filter recognizes its connections.
+KUBELET_GROUP = 4242
 
 #: Process 1 of the machine. Everything that the programs write ends up in the machine's folder. The kubelet also sets
 #: kernel parameters that no namespace has its own copy of, so files take their place.
@@ -51,11 +54,12 @@ while :; do sleep 86400 & wait; done
 """
 
 #: The part of systemd that kubeadm uses, with the command line of its unit for the kubelet.
-_SYSTEMCTL = """\
+_SYSTEMCTL = f"""\
 #!/bin/sh
 [ "$1" = restart ] || exit 0
 . /var/lib/kubelet/kubeadm-flags.env
-setsid kubelet --bootstrap-kubeconfig=/etc/kubernetes/bootstrap-kubelet.conf \\
+setsid setpriv --regid={KUBELET_GROUP} --keep-groups kubelet \\
+    --bootstrap-kubeconfig=/etc/kubernetes/bootstrap-kubelet.conf \\
     --kubeconfig=/etc/kubernetes/kubelet.conf --node-ip="$ADDRESS" \\
     --config=/var/lib/kubelet/config.yaml --config-dir="$MACHINE/kubelet.d" $KUBELET_KUBEADM_ARGS \\
     >> "$MACHINE/kubelet.log" 2>&1 &
@@ -89,8 +93,9 @@ _CNI = {
 
 def missing() -> str | None:
     """Return why this machine cannot run a kubelet, or None if it can."""
-    absent = [name for name in ("kubeadm", "kubelet", "kube-proxy", "kubectl") if not shutil.which(name, path=_PATH)]
-    return f"not installed: {', '.join(absent)} (conda-forge: kubernetes-node)" if absent else containerd.missing()
+    absent = [name for name in _PROGRAMS if not shutil.which(name, path=_PATH)]
+    packages = "conda-forge: kubernetes-node, kubernetes-server, coredns"
+    return f"not installed: {', '.join(absent)} ({packages})" if absent else containerd.missing()
 
 
 class KubeletMachine:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from controlplane.local.containerd_image import IMAGE
-from tests.e2e.kubelet_machine import KubeletMachine, kubelet_machine, missing
+from tests.e2e.kubelet_machine import KUBELET_GROUP, KubeletMachine, kubelet_machine, missing
 from tests.e2e.machines import PATIENCE_S, machines_on
 from tests.e2e.support import wait_until
 
@@ -21,6 +21,9 @@ pytestmark = [pytest.mark.long, pytest.mark.skipif(missing() is not None, reason
 ON_KUBELET = {"nodeSelector": {"kubernetes.io/hostname": "k1"}, "terminationGracePeriodSeconds": 5}
 WEB = "mkdir /www; hostname > /www/index.html; echo serving; trap exit TERM; httpd -f -p 8080 -h /www & wait"
 WAIT = f"--timeout={PATIENCE_S}s"
+#: Drops the packets of the kubelet, which has this group. kubectl on the same machine still reaches the replica.
+CUT = f"table ip cut {{ chain out {{ type filter hook output priority 0; meta skgid {KUBELET_GROUP} drop; }}; }}"
+NEIGHBORS = ("on-agent", "on-kubelet")
 
 
 @dataclass
@@ -143,3 +146,59 @@ def test_the_kubelet_cannot_read_the_pods_and_secrets_of_another_node(cluster: M
     kubelet.kubectl("get pod/mine secret/mine")
     for words in ("get pod theirs", "get secret theirs", "get secrets", "delete pod theirs", "label node m1 a=b"):
         assert "Forbidden" in kubelet.run(words).stderr, words
+
+
+def test_services_and_dns_work_between_the_two_kinds_of_nodes(cluster: MixedCluster) -> None:
+    """The kubelet's machine gets what it has in any cluster: routes of a network plugin, kube-proxy and CoreDNS."""
+    m1, k1 = cluster.get("node m1"), cluster.k1
+    k1.ok(f"ip route replace {m1['spec']['podCIDR']} via {m1['status']['addresses'][0]['address']}")
+    untuned = "--conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0"
+    k1.ok(f"kube-proxy --kubeconfig {cluster.kubeconfig} --proxy-mode=nftables {untuned} > $MACHINE/proxy.log 2>&1 &")
+    dns_ip = k1.ok("grep -A1 clusterDNS /var/lib/kubelet/config.yaml").split()[-1]
+    corefile = f".:1053 {{\n kubernetes cluster.local {{\n kubeconfig {cluster.kubeconfig}\n }}\n}}\n"
+    (k1.folder / "Corefile").write_text(corefile)
+    k1.ok("coredns -conf $MACHINE/Corefile > $MACHINE/coredns.log 2>&1 &")
+    dns = {"ports": [{"port": 1053, "protocol": "UDP"}], "addresses": [{"ip": k1.ok("echo $ADDRESS").strip()}]}
+    ports = [{"port": 80, "targetPort": 8080}]
+    serve = 'echo on-agent > index.html; exec busybox httpd -f -p "$IP:8080"'
+    own_ip = [{"name": "IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}]
+    cluster.apply(
+        named("v1", "Service", "dns", spec={"clusterIP": dns_ip, "ports": [{**dns["ports"][0], "port": 53}]}),
+        named("v1", "Endpoints", "dns", subsets=[dns]),
+        *(named("v1", "Service", name, spec={"selector": {"app": name}, "ports": ports}) for name in NEIGHBORS),
+    )
+    host = {"name": "main", "image": "host", "command": ["sh", "-c", serve], "env": own_ip}
+    cluster.start("on-agent", {"containers": [host]})
+    cluster.start("on-kubelet", running(WEB))
+
+    def reaches(client: str, server: str) -> bool:
+        fetch = f"timeout 10 busybox wget -qO- http://{server}.default.svc.cluster.local"
+        return cluster.run(f"exec {client} -- {fetch}").stdout == f"{server}\n"
+
+    wait_until(lambda: reaches(*NEIGHBORS), PATIENCE_S)
+    wait_until(lambda: reaches(*reversed(NEIGHBORS)), PATIENCE_S)
+
+
+@pytest.mark.parametrize(
+    ("fault", "repair"),
+    [
+        pytest.param("kill -9 $(cat /run/kubelet.pid)", "systemctl restart kubelet", id="killed"),
+        pytest.param(f"nft '{CUT}'", "nft delete table ip cut", id="cut-off"),
+    ],
+)
+def test_the_pod_of_a_silent_kubelet_is_replaced_and_the_node_returns(
+    cluster: MixedCluster, fault: str, repair: str
+) -> None:
+    unreachable = {"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute"}
+    at_once = [{**unreachable, "tolerationSeconds": 1}]
+    cluster.apply(workload("Deployment", "movable", {**running(WEB), "tolerations": at_once}))
+    cluster.kubectl(f"rollout status deployment/movable {WAIT}")
+    (first,) = (pod["metadata"]["name"] for pod in cluster.get("pods -l app=movable")["items"])
+    cluster.k1.ok(fault)
+    try:
+        cluster.kubectl(f"wait node/k1 --for=condition=Ready=Unknown {WAIT}")
+        wait_until(lambda: len(cluster.get("pods -l app=movable")["items"]) > 1, PATIENCE_S)
+    finally:
+        cluster.k1.ok(repair)
+    cluster.kubectl(f"wait pod/{first} --for=delete {WAIT}")
+    cluster.kubectl(f"rollout status deployment/movable {WAIT}")
