@@ -47,6 +47,7 @@ __all__ = [
     "log_what_matters",
     "machine_options",
     "read_machine_settings",
+    "restore_cluster",
     "run",
     "server",
     "until_stopped",
@@ -184,7 +185,9 @@ async def server(
                 check_machine(machine, HostFacts.inspect())
             machine.save(folder)
         elif source is not None:
-            machine = await _restore(Source(source, key_file=key_file), cluster_keys, new, folder, new_authority)
+            machine = await restore_cluster(
+                Source(source, key_file=key_file), cluster_keys, new, folder, new_authority=new_authority
+            )
         else:
             machine = found(choose_settings(new, HostFacts.inspect()), folder, rand=SystemRand())
         founded = machine.replica and not machine.started and not machine.endpoints
@@ -195,9 +198,10 @@ async def server(
         await _install(machine, folder, founded=founded)
 
 
-async def _restore(
-    source: Source, keys_file: Path | None, options: dict[str, Any], folder: Path, new_authority: bool
+async def restore_cluster(
+    source: Source, keys_file: Path | None, options: dict[str, Any], folder: Path, *, new_authority: bool
 ) -> MachineSettings:
+    """Create the first machine of a cluster from backups. Raises ConfigError, or an error of ``snapshot_file``."""
     beside = (Path(source.url) / name for name in (KEYS_FILE, f"{KEYS_FILE}.age"))
     keys_file = keys_file or next(filter(Path.is_file, beside), None)
     if keys_file is not None:

@@ -39,7 +39,9 @@ class ClusterSettings:
 
     def replica_flags(self) -> list[str]:
         """Return the flags that every replica gets."""
-        return ["--accept-tokens"] if self.accept_tokens else []
+        # Unlike the userspace proxy, the kernel does not try another replica if one refuses a connection.
+        delay = ["--shutdown-delay-ms", "3000"] if self.proxy_mode == NFTABLES else []
+        return [*(["--accept-tokens"] if self.accept_tokens else []), *delay]
 
     def agent_flags(self) -> list[str]:
         """Return the flags that every agent gets."""

@@ -129,6 +129,11 @@ class JoinServer:
         self._changing = asyncio.Lock()
         self._reloading: asyncio.Task[None] | None = None
 
+    @property
+    def port(self) -> int:
+        """The port in use, after :meth:`start`."""
+        return self._server.port
+
     async def start(self) -> None:
         """Open the port. Raises ConfigError if the port is in use."""
         await self._server.start()
@@ -153,7 +158,7 @@ class JoinServer:
                 return web.json_response({"error": str(error)}, status=error.status)
             except StatusError as error:
                 return web.json_response(
-                    {"error": f"the cluster cannot add a machine now: {error.message}"}, status=503
+                    {"error": f"the cluster cannot serve this machine now: {error.message}"}, status=503
                 )
             except ConfigError as error:
                 return web.json_response({"error": f"machine {self._machine.name}: {error}"}, status=500)
@@ -335,7 +340,7 @@ def _machine_certificate(request: web.Request) -> bytes:
     """Return the caller's certificate. Raises RefusedError unless it belongs to a replica or a node."""
     assert request.transport is not None
     shown: bytes | None = request.transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-    if shown is None or identity_of(shown).kind is IdentityKind.USER:
+    if shown is None or identity_of(shown).kind not in (IdentityKind.MEMBER, IdentityKind.NODE):
         raise RefusedError("the caller needs the certificate of a replica or node", 401)
     return shown
 

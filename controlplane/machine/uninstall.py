@@ -6,8 +6,11 @@ import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
+
+import psutil
 
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
@@ -30,6 +33,8 @@ _OURS: Final = (
 )  # fmt: skip
 #: The time that the command needs to stop, in addition to the time of its agent.
 _STOP_S: Final = 30.0
+_HELPERS: Final = frozenset({("-m", "controlplane.manager"), ("-m", "node.ingress")})
+_HELPERS_S: Final = 5.0
 _CLEANUP_S: Final = 300.0
 
 
@@ -45,9 +50,23 @@ def stop_machine(folder: Path, machine: MachineSettings, say: Callable[[str], No
     with MachineProcesses(folder, say=say) as running:  # the lock keeps a new command from starting meanwhile
         running.processes.stop([AGENT], timeout_s=machine.agent_stop_s)
         running.processes.stop([REPLICA])
+        _kill_helpers(folder)
         _remove_pods(folder / "node", machine)
         AddressHolder(machine, folder).release()
         remove_network(folder, machine)
+
+
+def _kill_helpers(folder: Path) -> None:
+    """Kill the children of the replica and the agent, which may take some seconds to notice the end of their parent."""
+    helpers = [
+        one
+        for one in psutil.process_iter(["cwd", "cmdline"])
+        if one.info["cwd"] == str(folder.resolve()) and not _HELPERS.isdisjoint(pairwise(one.info["cmdline"] or ()))
+    ]
+    for one in helpers:
+        with suppress(psutil.NoSuchProcess):
+            one.kill()
+    psutil.wait_procs(helpers, timeout=_HELPERS_S)
 
 
 def _remove_pods(state: Path, machine: MachineSettings) -> None:

@@ -41,10 +41,36 @@ class Machines:
     def type(self, name: str, *words: str) -> None:
         """Start ``qd WORDS`` on a machine, and leave it running."""
         command = [*self.hosts.enter(name), str(QD), *words, "--name", name, "--data-dir", str(self.folder / name)]
+        self._start(name, command)
+
+    def type_line(self, name: str, line: str) -> None:
+        """Start a line of a manual on a machine, and leave it running. See :meth:`as_own_host`."""
+        self._start(name, [*self.hosts.enter(name), *self.as_own_host(name, line)])
+
+    def as_own_host(self, name: str, line: str) -> list[str]:
+        """Return the command that runs a line of a shell with the machine's own host name and its own ``/var/lib``. All
+        machines share ``/media``. The mounts exist only in the namespace that ``Hosts.enter`` creates."""
+        lib, media = self.folder / f"{name}-lib", self.folder / "media"
+        for folder in (lib, media):
+            folder.mkdir(exist_ok=True)
+        setup = 'mount --bind "$1" /var/lib && mount --bind "$2" /media && hostname "$3" && PATH="$4:$PATH"'
+        words = [str(lib), str(media), name, str(QD.parent)]
+        return ["unshare", "--uts", "--mount", "sh", "-c", f"{setup} && exec {line}", "sh", *words]
+
+    def _start(self, name: str, command: list[str]) -> None:
         with self._log(name).open("wb") as log:
             self._running[name] = subprocess.Popen(
                 command, cwd=self.folder, env=self._environment(name), stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
+
+    def join_commands(self, name: str) -> tuple[list[str], list[str]]:
+        """Wait for the commands that a new cluster prints. Return their arguments: for a replica, and for a node."""
+        replica, node = (line.split()[1:] for line in self.wait_said(name, " --node").splitlines() if "--token" in line)
+        return replica, node
+
+    def wait_ended(self, name: str) -> tuple[int, str]:
+        """Wait until a machine's command ends by itself. Return its exit code and its output."""
+        return self._running.pop(name).wait(PATIENCE_S), self._log(name).read_text()
 
     def wait_said(self, name: str, text: str) -> str:
         """Wait until a machine's command has printed this text. Return its whole output."""
@@ -58,12 +84,15 @@ class Machines:
         return self._log(name).read_text()
 
     def ask(self, name: str, *words: str) -> subprocess.CompletedProcess[str]:
-        """Run a command on a machine to its end."""
+        """Run a command on a machine to its end. The file ``transcript`` keeps the output."""
         command = [*self.hosts.enter(name), *words]
-        return subprocess.run(
+        done = subprocess.run(
             command, cwd=self.folder, env=self._environment(name), capture_output=True, text=True, timeout=_COMMAND_S,
             check=False,
         )  # fmt: skip
+        with (self.folder / "transcript").open("a") as transcript:
+            transcript.write(f"{name}# {' '.join(words)}\n{done.stderr}{done.stdout}")
+        return done
 
     def _environment(self, name: str) -> Mapping[str, str]:
         release = self._installed.get(name)

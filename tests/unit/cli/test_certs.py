@@ -181,3 +181,17 @@ def test_a_user_gets_a_kubeconfig_for_kubectl(folder: Path, tmp_path: Path) -> N
     CliRunner().invoke(cli, [*argv, "--kubeconfig", str(tmp_path / "paths.yaml"), "--no-embed-certs"])
     (user,) = yaml.safe_load((tmp_path / "paths.yaml").read_text())["users"]
     assert user["user"]["client-key"] == str(folder / "users/alice.key")
+
+
+def test_the_certificates_of_a_machine_are_found_from_any_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: outside the data folder, `qd certs show` advised to create a second authority."""
+    machine = tmp_path / "machine"
+    monkeypatch.setattr("controlplane.cli.certs.default_folder", lambda: machine)
+    monkeypatch.chdir(tmp_path)
+    assert "/var/lib/quarterdeck" in CliRunner().invoke(cli, ["certs", "show"]).output
+    certs(machine / "pki", "init")
+    (machine / "machine.json").touch()
+    assert str(machine / "pki" / "ca.crt") in CliRunner().invoke(cli, ["certs", "show", "-o", "json"]).output
+    assert CliRunner().invoke(cli, ["certs", "init"]).exit_code == 2

@@ -1,0 +1,159 @@
+"""The default backups of a machine, their copy on machines without a replica, and the restore from both."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controlplane.__main__ import main as replica
+from controlplane.base.errors import ConfigError
+from controlplane.cli.server import restore_cluster
+from controlplane.cli.snapshot.source import Source
+from controlplane.local.pki import Pki
+from controlplane.machine import backups
+from controlplane.machine.cluster_settings import ClusterSettings
+from controlplane.machine.running import replica_argv
+from controlplane.machine.settings import MachineSettings, backups_of, pki_of
+from controlplane.transport.tls import TlsFiles
+from tests.unit.cli.commands import qd
+from tests.unit.recovery.support import Life
+
+OLD = MachineSettings(
+    "m1", "127.0.0.1", cluster_token="old", cluster_cidr="127.130.0.0/16", service_cidr="127.97.0.0/16",
+    cluster=ClusterSettings(accept_tokens=True),
+)  # fmt: skip
+NEW = {"name": "n1", "address": "127.0.0.1"}
+
+
+@pytest.fixture(autouse=True)
+def no_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("controlplane.machine.founding.check_ports", lambda _machine: None)
+    monkeypatch.setattr("controlplane.machine.requirements._why_no_nftables", lambda: "not in this test")
+
+
+@pytest.fixture
+def old(tmp_path: Path) -> Path:
+    """The folder of the only replica."""
+    Pki.create(tmp_path / "m1" / "pki")
+    backups.save_keys(OLD, tmp_path / "m1")
+    return tmp_path / "m1"
+
+
+@pytest.fixture
+def state(old: Path) -> Life:
+    made = Life(backups_of(old))
+    save(made)
+    return made
+
+
+def save(state: Life) -> None:
+    state.put(b"password", b"swordfish")
+    state.now_ms += 1000
+    state.save()
+
+
+async def copy(old: Path, node: Path) -> None:
+    async def ask(request: Mapping[str, Any]) -> Any:
+        return backups.read_outbox(old, request)
+
+    backups.fill_outbox(old)
+    await backups.fetch_copy(node, ask)
+
+
+def flags(machine: MachineSettings) -> dict[str, Any]:
+    argv = replica_argv(machine, Path("/d"), TlsFiles(Path("ca"), Path("crt"), Path("key")))
+    return replica.make_context("replica", argv[3:]).params
+
+
+def test_a_replica_saves_a_snapshot_twice_a_day_unless_the_user_has_chosen_otherwise() -> None:
+    assert (flags(OLD)["archive"], flags(OLD)["archive_snapshot_every"]) == ("/d/backups", "43200s")
+    own = flags(replace(OLD, replica_args=("--archive=s3://bucket",)))
+    assert (own["archive"], own["archive_interval_ms"]) == ("s3://bucket", 1000)
+    assert flags(replace(OLD, replica_args=("--store=etcd://etcd:2379",)))["archive"] is None
+
+
+def test_a_new_replica_gets_the_users_schedule_but_not_the_folder_of_another_machine() -> None:
+    reported = ["--no-scheduler", *(one.replace("43200s", "60s") for one in backups.backup_flags(OLD, Path("/m1")))]
+    given = backups.without_default_backups(reported, Path("/m1"))
+    joined = flags(replace(OLD, cluster_flags=tuple(given)))
+    assert (joined["archive"], joined["archive_snapshot_every"], joined["scheduler"]) == ("/d/backups", "60s", False)
+    assert backups.without_default_backups(reported, Path("/other")) == reported
+
+
+@pytest.mark.usefixtures("state")
+async def test_a_restore_keeps_the_authority_and_the_settings_with_a_new_token(old: Path, tmp_path: Path) -> None:
+    new = tmp_path / "n1"
+    machine = await restore_cluster(Source(str(backups_of(old))), None, NEW, new, new_authority=False)
+    assert MachineSettings.load(new) == machine == replace(OLD, name="n1", cluster_token=machine.cluster_token)
+    assert machine.cluster_token != OLD.cluster_token
+    for name in ("ca.crt", "ca.key", "backup.key"):
+        assert (new / "pki" / name).read_bytes() == (old / "pki" / name).read_bytes()
+    assert (new / "replica" / "wal").is_dir()
+
+
+@pytest.mark.usefixtures("state")
+async def test_a_restore_can_replace_a_stolen_authority(old: Path, tmp_path: Path) -> None:
+    await restore_cluster(Source(str(backups_of(old))), None, NEW, tmp_path / "n1", new_authority=True)
+    assert pki_of(tmp_path / "n1").ca.read_bytes() != pki_of(old).ca.read_bytes()
+
+
+async def test_a_restore_that_would_lose_the_address_ranges_is_refused(old: Path, state: Life, tmp_path: Path) -> None:
+    file, new = state.snapshot_file(tmp_path / "alone.qdsnap"), tmp_path / "n1"
+    with pytest.raises(ConfigError, match="--cluster-keys"):
+        await restore_cluster(Source(str(file)), None, NEW, new, new_authority=False)
+    options = {**NEW, "service_cidr": "127.98.0.0/16"}
+    with pytest.raises(ConfigError, match="leave out --service-cidr"):
+        await restore_cluster(Source(str(backups_of(old))), None, options, new, new_authority=False)
+    assert not new.exists()
+
+
+def test_a_restore_never_replaces_a_machine(old: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("controlplane.cli.server.log_what_matters", lambda: None)
+    OLD.save(old)
+    assert "contains the machine m1 already" in qd("server", "--data-dir", str(old), "--restore", "anywhere").output
+
+
+@pytest.mark.usefixtures("state")
+async def test_the_copy_of_a_node_is_unreadable_there_and_restores_with_the_key(
+    old: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backups, "_CHUNK_BYTES", 500)
+    node, new = tmp_path / "m2", tmp_path / "n1"
+    await copy(old, node)
+    held = b"".join(path.read_bytes() for path in node.rglob("*") if path.is_file())
+    assert b"swordfish" not in held
+    assert b"PRIVATE KEY" not in held
+    with pytest.raises(ConfigError, match="--key-file"):
+        await restore_cluster(Source(str(backups_of(node))), None, NEW, new, new_authority=False)
+    source = Source(str(backups_of(node)), key_file=old / "pki" / "backup.key")
+    await restore_cluster(source, None, NEW, new, new_authority=False)
+    assert pki_of(new).ca.read_bytes() == pki_of(old).ca.read_bytes()
+
+
+async def test_a_node_keeps_two_copies_also_if_the_replica_has_lost_its_own(
+    old: Path, state: Life, tmp_path: Path
+) -> None:
+    node = tmp_path / "m2"
+    for _ in range(3):
+        save(state)
+        await copy(old, node)
+    kept = sorted(node.rglob("*.qdsnap.age"))
+    assert [path.name for path in kept] == [f"{name}.age" for name in sorted(state.repository.snapshots())[-2:]]
+    await copy(tmp_path / "empty", node)
+    assert sorted(node.rglob("*.qdsnap.age")) == kept
+
+
+@pytest.mark.parametrize("name", ["../pki/ca.key", "../backups/cluster-keys.json", 7])
+def test_only_the_encrypted_copy_is_served(old: Path, name: object) -> None:
+    with pytest.raises(ValueError, match="no such file"):
+        backups.read_outbox(old, {"file": name, "offset": 0})
+
+
+def test_an_authoritys_key_that_was_moved_away_leaves_the_backups_too(old: Path) -> None:
+    (old / "pki" / "ca.key").unlink()
+    backups.save_keys(OLD, old)
+    assert "PRIVATE KEY" not in (backups_of(old) / backups.KEYS_FILE).read_text()

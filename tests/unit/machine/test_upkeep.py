@@ -1,0 +1,87 @@
+"""Commands on a machine follow the changes of its cluster's members."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import cast
+
+import pytest
+import yaml
+
+from controlplane.cli import server, status
+from controlplane.cli.common import CliSettings
+from controlplane.cli.diagnosis import ReplicaAnswer
+from controlplane.local.pki import Pki
+from controlplane.machine.cluster import ClusterClient, JoinedReplica
+from controlplane.machine.running import MachineProcesses
+from controlplane.machine.settings import MachineSettings
+from controlplane.machine.tokens import JoinToken, authority_digest
+from controlplane.machine.upkeep import ReplicaUpkeep
+from controlplane.pb.quarterdeck.v1.operator_pb2 import MemberStatus, StatusResponse
+
+MACHINE = MachineSettings("m1", "192.0.2.1", endpoints=("192.0.2.9:7410",))
+
+
+class Cluster:
+    """A cluster that has removed the machine at 192.0.2.9, and added m2."""
+
+    def __init__(self, *_: object, **__: object) -> None:
+        self.tokens = self
+
+    async def replicas(self) -> Sequence[JoinedReplica]:
+        return [JoinedReplica(f"m{number}", "", f"192.0.2.{number}:7410") for number in (1, 2)]
+
+    async def api_address(self) -> str:
+        return ""
+
+    async def release_names(self, members: Collection[str]) -> None:
+        pass
+
+    async def create(self, authorities: bytes, allows: Sequence[str]) -> JoinToken:
+        return JoinToken("abcdef", "a" * 26, authority_digest(authorities))
+
+    async def close(self) -> None:
+        pass
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    Pki.create(tmp_path / "pki")
+    MACHINE.save(tmp_path)
+    return tmp_path
+
+
+async def test_the_saved_replicas_and_the_kubeconfig_follow_the_members(folder: Path) -> None:
+    await ReplicaUpkeep(MachineProcesses(folder, say=print), MACHINE, cast("ClusterClient", Cluster())).follow_members()
+    assert CliSettings(folder=folder).resolve_endpoints() == ["192.0.2.1:7410", "192.0.2.2:7410"]
+    config = yaml.safe_load((folder / "kubeconfig").read_text())
+    assert ([one["name"] for one in config["contexts"]], config["current-context"]) == (["m1", "m2"], "m1")
+    assert "client-key-data" in config["users"][0]["user"]
+
+
+async def test_status_does_not_count_a_removed_replica(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: for a minute after `qd member remove`, `qd status` knew no leader."""
+
+    async def ask(endpoint: str, _credentials: object) -> ReplicaAnswer:
+        alone = [MemberStatus(name="m1", client_endpoint=MACHINE.client)]
+        answer = StatusResponse(name="m1", leader="m1", term=2, members=alone)
+        return ReplicaAnswer(endpoint, answer if endpoint == MACHINE.client else None)
+
+    async def workload(*_: object) -> object:
+        return [], {}, 0
+
+    monkeypatch.setattr(status, "_ask", ask)
+    monkeypatch.setattr(status, "_workload", workload)
+    found = await status.gather(CliSettings(folder=folder))
+    assert (found.leader, [one.name for one in found.replicas]) == ("m1", ["m1"])
+
+
+@pytest.mark.parametrize(("serves", "said"), [(True, "qd join 192.0.2.1 --token abcdef."), (False, "qd token create")])
+async def test_install_prints_how_other_machines_join(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], *, serves: bool, said: str
+) -> None:
+    monkeypatch.setattr(server, "install", lambda *_: serves)
+    monkeypatch.setattr(server, "ClusterClient", Cluster)
+    await server._install(MACHINE, folder, founded=True)
+    assert said in "".join(capfd.readouterr())
