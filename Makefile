@@ -32,7 +32,7 @@ SOURCES := controlplane node chaos quarterdeck tests deploy
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-long test-native check fix lint types layers gen gen-check sim clients conformance kubernetes transcripts bench dr-drill picture lock dist lowest pythons
+.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-long test-native check fix lint types layers gen gen-check sim clients conformance kubernetes transcripts bench dr-drill picture lock dist image lowest pythons
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -98,18 +98,22 @@ soak: setup ## Random faults for HOURS hours, a verdict every few minutes
 
 # See tests/conftest.py.
 TWO_WORKERS := -n 2 --dist loadgroup --no-loadscope-reorder
+# Tests run in a random order, but in CI always in the same one, so that a failure there can be repeated.
+TWO_WORKERS += $(if $(CI),--randomly-seed=1)
 
 test: setup-dev ## The quick tests: units, 20 simulated seeds, and one cluster; about 5 minutes
 	@$(BIN)/python -m pytest -m "not slow and not long" $(TWO_WORKERS)
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(if $(call said,SEEDS,yes),$(SEEDS),20)
 
-test-all: setup-dev ## All other tests that CI runs, about 25 minutes
+test-all: setup-dev ## All other tests that CI runs, about 20 minutes
 	@$(BIN)/python -m pytest -m "slow and not long" $(TWO_WORKERS)
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(SEEDS)
-	@$(MAKE) --no-print-directory test-native clients lowest pythons
+	@$(MAKE) --no-print-directory test-native lowest
+	@$(BIN)/python deploy/pythons.py 3.14
 
-test-long: setup-dev ## Tests that CI has no time for: whole fleets, and Kubernetes' own programs (root)
+test-long: setup-dev ## Tests that CI has no time for: applications, drills, Kubernetes' own programs, etcd's clients (root)
 	@$(BIN)/python -m pytest -m long
+	@$(MAKE) --no-print-directory clients pythons
 
 test-native: export PYTHONPATH := $(abspath $(COMPILED)):$(CURDIR)
 # Or the sources in this folder would come first.
@@ -191,6 +195,9 @@ ifneq ($(QD_NATIVE),off)
 	@$(BIN)/python deploy/native.py --if-possible
 	@QD_NATIVE=on $(BIN)/python -m hatchling build --target wheel
 endif
+
+image: setup ## Build dist/quarterdeck-VERSION-image.tar, a container image; needs apt, but no root and no Docker
+	@$(BIN)/python -m deploy.image
 
 lowest: setup ## Try the wheel on the oldest libraries that pyproject.toml allows
 	@$(BIN)/python deploy/pythons.py --lowest

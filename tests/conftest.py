@@ -1,13 +1,14 @@
 """Rules for all tests.
 
-``make test`` runs the quick tests, and ``make test-all`` the others. A test is slow if it is marked so, or if it is not
-in one of the folders ``unit``, ``tidy`` and ``sim``. The marker ``quick`` overrules the folder.
+``make test`` runs the quick tests, and ``make test-all`` the slow ones. A test is slow if it is marked so, or if it is not
+in one of the folders ``unit``, ``tidy`` and ``sim``. The marker ``quick`` overrules the folder. Only ``make test-long``
+runs the tests with the marker ``long``: whole applications, drills, and Kubernetes' own programs.
 
 ``@pytest.mark.needs("etcdctl", "etcd-client")`` skips the test where the program is missing, and says which Debian
 package has it. ``@pytest.mark.hosts`` is the same for tests that need network namespaces. In CI (the
 environment variable ``CI`` is set) nothing is skipped: a missing program is a failure.
 
-Both targets use two workers. Each starts with half of the tests of whole clusters, one after the other, which mostly
+The first two targets use two workers. Each starts with half of the tests of whole clusters, one after the other, which mostly
 wait. Then both take the rest, file by file.
 """
 
@@ -34,15 +35,13 @@ _QUICK_FOLDERS = {"unit", "tidy", "sim"}
 
 #: About half of the tests that start whole clusters. Those with the same ports are in the same half.
 _LONG_CLUSTERS = {
-    "apps",
-    "year",
     "test_bench.py",
+    "test_chaos.py",
+    "test_chaos_set.py",
     "test_demo.py",
-    "test_drill.py",
     "test_machine_upgrade.py",
     "test_machines.py",
     "test_rolling_upgrade.py",
-    "test_shop.py",
 }
 
 #: The run time of an example only shows how busy the machine is, so there is no deadline.

@@ -19,7 +19,7 @@ from tests.apps.conftest import PATIENCE_S, Cluster
 from tests.e2e.support import wait_until
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.long,
     pytest.mark.timeout(900),
     pytest.mark.needs("kubectl", "kubernetes-client"),
     pytest.mark.needs("apt-get", "apt"),

@@ -15,7 +15,7 @@ import pytest
 
 from tests.e2e.support import PATIENCE_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 _DRILL = [sys.executable, "-m", "chaos.drill", "--fleet-keys", "300", "--without-etcd"]
 

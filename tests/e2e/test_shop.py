@@ -18,7 +18,7 @@ import yaml
 from tests.e2e.support import PATIENCE_S, REPOSITORY, SLACK, WEB, Qd, wait_until
 from tests.e2e.test_kubectl import Kubectl
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.needs("kubectl", "kubernetes-client")]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400), pytest.mark.needs("kubectl", "kubernetes-client")]
 
 PORT_BASE = 27500
 SHOP = str(REPOSITORY / "examples" / "shop")

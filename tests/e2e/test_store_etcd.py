@@ -25,6 +25,7 @@ def qd(tmp_path: Path) -> Iterator[Qd]:
     assert made.processes() == []
 
 
+@pytest.mark.long
 @pytest.mark.needs("etcdctl", "etcd-client")
 def test_nobody_notices_on_an_external_etcd_either(qd: Qd) -> None:
     numbers = ("--port-base", str(PORT_BASE), "--store", "etcd")

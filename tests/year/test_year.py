@@ -10,7 +10,7 @@ import pytest
 from tests.year.__main__ import run
 from tests.year.acts import SHORT
 
-pytestmark = [pytest.mark.slow, pytest.mark.hosts, pytest.mark.timeout(800)]
+pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(800)]
 
 
 def test_machines_move_and_certificates_are_renewed_while_a_client_writes(capsys: pytest.CaptureFixture[str]) -> None:
