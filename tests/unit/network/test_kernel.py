@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from ipaddress import IPv4Network
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 
 from controlplane.network.kernel import MachineNetwork, NetworkError
 from controlplane.network.plan import FILTER_TABLE, TUNNEL, NetworkPlan, peers_of
+from node.proxy import nft_rules
+from node.proxy.table import Frontend, ServicePort
 from tests.e2e.subnets import Subnets, subnets
 from tests.unit.network.test_plan import CLUSTER, node
 
@@ -19,6 +24,8 @@ pytestmark = [pytest.mark.hosts, pytest.mark.slow]
 
 #: Connects from the first address to a closed port of the second one. It succeeds if the connection is refused.
 _KNOCK = "import socket, sys; s = socket.socket(); s.bind((sys.argv[1], 0)); print(s.connect_ex((sys.argv[2], 9)))"
+#: Listens as a pod of the second host, until its input ends.
+_LISTEN = "import socket, sys; s = socket.create_server(('240.42.2.5', 8080)); print(flush=True); sys.stdin.read()"
 _REFUSED = "111\n"
 
 
@@ -71,6 +78,35 @@ def test_pods_and_machines_reach_each_other_through_strict_routers(hosts: Subnet
     assert m1.knock("240.42.1.5", "240.42.2.5") == _REFUSED
     assert m1.knock("240.42.1.5", hosts.address("m2")) == _REFUSED
     assert m1.knock(hosts.address("m1"), "240.42.2.5") == _REFUSED
+
+
+def test_a_service_with_a_loopback_address_reaches_a_pod_in_another_subnet(
+    hosts: Subnets, m1: Machine, tmp_path: Path
+) -> None:
+    """Regression: with nftables and the default range of Services, a connection to a cluster IP timed out."""
+    m2 = Machine(hosts, 2, tmp_path)
+    assert m1.network.apply(replace(m1.plan, services=IPv4Network("127.96.0.0/16"))) + m2.network.apply(m2.plan) == []
+    port = ServicePort("default", "web", "uid", "", (("240.42.2.5", 8080),), 0)
+    hosts.run("m1", "nft", nft_rules.full_table("proxy", {Frontend("127.96.0.7", 9, "TCP"): port}, ""))
+    try:
+        with subprocess.Popen([*hosts.enter("m2"), sys.executable, "-ISc", _LISTEN], stdin=PIPE, stdout=PIPE) as pod:
+            assert pod.stdout is not None
+            pod.stdout.readline()
+            assert m1.knock("0.0.0.0", "127.96.0.7") == "0\n"
+    finally:
+        m1.network.remove_tables(["proxy"])
+
+
+def test_the_tunnel_accepts_no_packet_from_a_host_outside_the_cluster(
+    hosts: Subnets, m1: Machine, tmp_path: Path
+) -> None:
+    m2 = Machine(hosts, 2, tmp_path)
+    assert m1.network.apply(m1.with_peer(2, "198.51.100.7")) + m2.network.apply(m2.plan) == []
+    send = "import socket; socket.socket(type=socket.SOCK_DGRAM).sendto(b'?', ('240.42.1.5', 9))"
+    hosts.run("m2", sys.executable, "-ISc", send)
+    assert m2.knock(hosts.address("m2"), hosts.address("m1")) == _REFUSED  # the datagram has arrived before this
+    (tunnel,) = json.loads(hosts.run("m1", "ip", "-json", "-statistics", "link", "show", TUNNEL))
+    assert tunnel["stats64"]["rx"]["packets"] == 0
 
 
 def test_the_next_agent_keeps_the_tunnel_and_forgets_an_old_address(hosts: Subnets, m1: Machine) -> None:
