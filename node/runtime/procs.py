@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import resource
+import select
 import shutil
 import signal
 import subprocess
@@ -48,6 +49,9 @@ COMMAND_MARKER = "QD_COMMAND_ID"
 
 #: The signals that Python itself ignores. subprocess restores their default action in children.
 _RESTORED = frozenset({signal.SIGPIPE, signal.SIGXFSZ})
+#: How often, and at which interval, the environment of a process is read while the process starts another program.
+_EXEC_CHECKS_MAX = 1_000
+_EXEC_CHECK_MS = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,11 +247,26 @@ def environment_of(pid: int) -> dict[str, str]:
     """Return the environment with which a process was started. Empty if the process has ended, or this process may not
     read it."""
     try:
-        raw = Path(f"/proc/{pid}/environ").read_bytes()
+        raw = _read_environment(pid)
     except (FileNotFoundError, ProcessLookupError, PermissionError):
         return {}
     pairs = (entry.partition(b"=") for entry in raw.split(b"\0") if entry)
     return {os.fsdecode(key): os.fsdecode(value) for key, _, value in pairs}
+
+
+def _read_environment(pid: int) -> bytes:
+    """Read ``/proc/PID/environ``. The file is empty for a moment while the process starts another program, so the
+    function then waits for that program. Raises OSError."""
+    for _ in range(_EXEC_CHECKS_MAX):
+        if raw := Path(f"/proc/{pid}/environ").read_bytes():
+            return raw
+        # These are the fields 23 (vsize), 27 (endcode), 50 (env_start) and 51 (env_end) of proc_pid_stat(5).
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        has_memory, is_loaded, is_empty = fields[20] != b"0", fields[24] != b"0", fields[47] == fields[48]
+        if not has_memory or (is_loaded and is_empty):
+            break
+        select.poll().poll(_EXEC_CHECK_MS)
+    return b""
 
 
 def kill_marked(ids: frozenset[str], marker: str = MARKER) -> int:
@@ -271,13 +290,14 @@ def kill_where(file: str, is_wanted: Callable[[bytes], bool]) -> int:
     for entry in os.scandir("/proc"):
         if not entry.name.isdigit():
             continue
+        pid = int(entry.name)
         try:
-            descriptor = kernel.pidfd_open(int(entry.name))
+            descriptor = kernel.pidfd_open(pid)
         except (ProcessLookupError, OSError):
             continue  # the process has ended, or the number belongs to a thread
         try:
             # The descriptor was opened before this read, so both refer to the same process.
-            if is_wanted(Path(f"/proc/{entry.name}/{file}").read_bytes()):
+            if is_wanted(_read_environment(pid) if file == "environ" else Path(f"/proc/{pid}/{file}").read_bytes()):
                 kernel.pidfd_send_signal(descriptor, signal.SIGKILL)
                 killed += 1
         except (FileNotFoundError, ProcessLookupError, PermissionError):
