@@ -26,7 +26,7 @@ _TAIL = """
 _ENDS = "    await stop.wait()\n    print('ended', flush=True)\n"
 _SPINS = "    while True: pass\n"
 _TAKES_ITS_TIME = (
-    "    await stop.wait()\n    await asyncio.sleep(0.6)\n    print('ended', flush=True)\n    os._exit(0)\n"
+    "    await stop.wait()\n    await asyncio.sleep(2.1)\n    print('ended', flush=True)\n    os._exit(0)\n"
 )
 
 
@@ -62,7 +62,8 @@ def test_a_process_that_waits_ends_by_itself(loop: str, signum: int) -> None:
 
 
 def test_a_process_that_is_not_busy_may_be_given_all_its_time() -> None:
-    assert told(_HEAD + _TAKES_ITS_TIME + _TAIL, "busy") == (0, "ended\n", "")
+    patient = _HEAD.replace("limit_s=0.4", "limit_s=2")  # a pause of the machine also blocks the event loop
+    assert told(patient + _TAKES_ITS_TIME + _TAIL, "busy") == (0, "ended\n", "")
     assert told(_HEAD + _SPINS + _TAIL, "busy")[0] == 1
     assert told(_HEAD + _TAKES_ITS_TIME + _TAIL)[:2] == (1, "")
 

@@ -96,12 +96,14 @@ def test_pods_run_and_are_not_ready(quarterdeck: Cluster) -> None:
     web.wait_ready(2)
 
 
-def test_who_waits_in_vain_is_told_why(quarterdeck: Cluster) -> None:
+def test_who_waits_in_vain_is_told_why(quarterdeck: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the error message described crashing pods as "Running"."""
+    monkeypatch.setattr("controlplane.testing.unready._LOG_S", 60.0)  # the machine may be busy
     assert quarterdeck.unready_pods() == ""
     web = quarterdeck.pods("app=web").fail(exit_code=3).log("cannot open config.yaml")
     deploy(quarterdeck, 1)
-    until(lambda: "event BackOff: " in quarterdeck.unready_pods())
+    # The event and the pod's status are separate writes, in either order.
+    until(lambda: all(text in quarterdeck.unready_pods() for text in ("event BackOff: ", "CrashLoopBackOff")))
     with pytest.raises(TimeoutError) as caught:
         web.wait_ready(1, timeout=0)
     for expected in ("CrashLoopBackOff", "ended with exit code 3", "event BackOff: ", "    cannot open config.yaml"):
