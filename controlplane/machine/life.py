@@ -31,8 +31,8 @@ Serving = Callable[[MachineSettings, ClusterClient | None], Awaitable[None]]
 
 _POLL_S: Final = 0.2
 _SEARCH_S: Final = 2.0
-#: How long the agent waits for a replica that does not serve. A removed replica has been told within this time.
-_AGENT_WAITS_S: Final = 15.0
+#: How long the agent waits for a replica that answers, but does not serve. By then, a removed replica has been told.
+_AGENT_WAITS_S: Final = 5.0
 
 
 async def live(running: MachineProcesses, machine: MachineSettings, *, serving: Serving) -> None:
@@ -101,7 +101,7 @@ async def _and_stay(step: Callable[[], Awaitable[None]]) -> None:
 async def search_peers(running: MachineProcesses, machine: MachineSettings, clock: Clock) -> None:
     """Search for replicas at new addresses while this machine's replica does not serve, and restart it with those
     addresses. After some time, start the agent even so, because pods run without a quorum. Runs until cancelled."""
-    began_s = clock.monotonic()
+    silent_at_s, waits = clock.monotonic(), True
     while True:
         await clock.sleep(_SEARCH_S)
         if not machine.started:
@@ -111,12 +111,14 @@ async def search_peers(running: MachineProcesses, machine: MachineSettings, cloc
             running.say(f"found at new addresses: {', '.join(f'{n} at {one.address}' for n, one in moved.items())}")
             machine = save_moved(machine, running.folder, found)
             running.restart_replica(machine, load_moved(running.folder).values())
-        if clock.monotonic() - began_s >= _AGENT_WAITS_S and not running.has_agent():
+        if not running.replica_answers:
+            silent_at_s = clock.monotonic()
+        elif waits and clock.monotonic() - silent_at_s >= _AGENT_WAITS_S and not running.has_agent():
             running.say(
                 "the replica does not serve yet; see `qd status`. If the other machines have new addresses in another "
                 "network, stop this command, and run `qd join ADDRESS` with one of them"
             )
-            began_s = float("inf")
+            waits = False
             running.start_agent(machine)
 
 

@@ -151,6 +151,8 @@ class MachineProcesses:
         self._lived: set[str] = set()
         self._machine: MachineSettings | None = None
         self._removed = False
+        #: Whether the replica has loaded its state and tried to reach its peers. :meth:`ready` sets this.
+        self.replica_answers = False
 
     def __enter__(self) -> Self:
         try:
@@ -208,6 +210,7 @@ class MachineProcesses:
     def restart_replica(self, machine: MachineSettings, moved: Iterable[MachineSettings]) -> None:
         """Start the replica, in place of a running one. Raises ConfigError if its certificate is invalid."""
         self._stop_replica()
+        self.replica_answers = False
         tls = certificate(self.folder, machine, identity.member(machine.name))
         self._start(REPLICA, replica_argv(machine, self.folder, tls, moved))
 
@@ -318,6 +321,7 @@ class MachineProcesses:
                         self._check_lived(name)
                 try:
                     async with session.get(f"http://{machine.http}/readyz") as answer:
+                        self.replica_answers = True
                         if answer.status == 200:
                             self._lived.add(REPLICA)
                             return

@@ -7,6 +7,8 @@ import socket
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,10 +17,11 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.pki import read_certificate
 from controlplane.cli.join import continue_as
 from controlplane.local.pki import Pki
+from controlplane.machine import life
 from controlplane.machine.discovery import answering, find_replicas, load_moved
 from controlplane.machine.join_server import JoinServer
 from controlplane.machine.newcomer import JoinError, ask_replicas, renew
-from controlplane.machine.running import replica_argv
+from controlplane.machine.running import MachineProcesses, replica_argv
 from controlplane.machine.settings import MachineSettings, pki_of
 from controlplane.machine.tokens import JoinToken, authority_digest
 from tests.unit.machine.test_joining import Cluster
@@ -115,3 +118,33 @@ async def test_a_node_gets_a_certificate_only_for_the_address_that_it_has(first:
         await renew([first.entrance], files, certificate=True, address="192.0.2.1")
     await renew([first.entrance], files, certificate=True, address="127.0.0.1")
     assert set(read_certificate(files.cert.read_bytes()).names) == {"m2", "localhost", "127.0.0.1"}
+
+
+class Minute(SystemClock):
+    """A clock that advances only by sleeps, and cancels the sleeper after a minute."""
+
+    now_s = 0.0
+
+    def monotonic(self) -> float:
+        return self.now_s
+
+    async def sleep(self, seconds: float) -> None:
+        self.now_s += seconds
+        if self.now_s > 60:
+            raise asyncio.CancelledError
+
+
+@pytest.mark.parametrize(("address", "restarts"), [("192.0.2.1", 0), ("192.0.2.11", 1)])
+@pytest.mark.parametrize("answers", [False, True])
+async def test_a_replica_without_a_quorum_restarts_once_for_a_moved_peer_and_its_agent_waits_until_it_answers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, address: str, restarts: int, answers: bool
+) -> None:
+    async def find(*_: object) -> dict[str, MachineSettings]:
+        return {"m1": MachineSettings("m1", address)}
+
+    monkeypatch.setattr(life, "find_replicas", find)
+    running = Mock(folder=tmp_path, replica_answers=answers, has_agent=lambda: False)
+    machine = MachineSettings("m2", "192.0.2.12", endpoints=("192.0.2.1:7410",), started=True)
+    with pytest.raises(asyncio.CancelledError):
+        await life.search_peers(cast("MachineProcesses", running), machine, Minute())
+    assert (running.restart_replica.call_count, running.start_agent.call_count) == (restarts, int(answers))
