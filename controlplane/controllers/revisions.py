@@ -10,8 +10,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from controlplane.api.encoding.jsonpb import MessageReader, to_json
-from controlplane.api.encoding.presence import same
+from controlplane.api.encoding.jsonpb import VALUES_MAX, MessageReader, to_json, write_out
+from controlplane.api.encoding.presence import leave_out_empty, same
 from controlplane.api.encoding.unstructured import fields_of, set_fields
 from controlplane.base.errors import Code
 from controlplane.client.interface import AlreadyExistsError, ConflictError, NotFoundError
@@ -54,6 +54,17 @@ class Revision:
         return None if reader.faults else template
 
 
+def _data_of(template: PodTemplateSpec) -> dict[str, Any]:
+    """A strategic merge patch of the owner, with exactly the fields that kube-controller-manager writes. It replaces
+    all pods if it finds no such revision."""
+    plain = PodTemplateSpec()
+    plain.CopyFrom(template)
+    leave_out_empty(plain, VALUES_MAX)
+    values = to_json(plain)
+    write_out(values, plain.DESCRIPTOR)
+    return {"spec": {"template": {**values, "$patch": "replace"}}}
+
+
 def _read(obj: Unstructured) -> Revision:
     number = fields_of(obj).get("revision")
     return Revision(obj.metadata.name, number if isinstance(number, int) else 0, obj)
@@ -82,17 +93,22 @@ class Revisions:
         known = self.of(owner)
         last = known[-1] if known else None
         if last is not None and last.name == f"{owner.metadata.name}-{template_hash(template, 0)}":
-            return last
+            return await self._in_form(last, template)
         for revision in reversed(known):
             stored = revision.template()
             if stored is not None and same(stored, template):
-                return revision if revision is last else await self._renumber(revision, known[-1].number + 1)
+                return revision if revision is last else await self._changed(revision, revision=known[-1].number + 1)
         return await self._create(owner, template, last.number + 1 if last is not None else 1)
 
-    async def _renumber(self, revision: Revision, number: int) -> Revision:
+    async def _in_form(self, revision: Revision, template: PodTemplateSpec) -> Revision:
+        """Rewrite one of our revisions if an earlier release stored it in another form than Kubernetes."""
+        data = _data_of(template)
+        return revision if fields_of(revision.obj).get("data") == data else await self._changed(revision, data=data)
+
+    async def _changed(self, revision: Revision, **fields: Any) -> Revision:
         changed = Unstructured()
         changed.CopyFrom(revision.obj)
-        set_fields(changed, {**fields_of(changed), "revision": number})
+        set_fields(changed, {**fields_of(changed), **fields})
         return _read(await self._env.client.update(changed))
 
     async def _create(self, owner: Any, template: PodTemplateSpec, number: int) -> Revision:
@@ -104,9 +120,7 @@ class Revisions:
             made.metadata.labels.update(template.metadata.labels)
             made.metadata.labels[HASH_LABEL] = code
             made.metadata.ownerReferences.append(controller_reference(owner))
-            # Store a strategic merge patch of the owner, because kubectl expects that format.
-            patch = {"spec": {"template": {**to_json(template), "$patch": "replace"}}}
-            set_fields(made, {"data": patch, "revision": number})
+            set_fields(made, {"data": _data_of(template), "revision": number})
             try:
                 return _read(await self._env.client.create(made))
             except AlreadyExistsError:

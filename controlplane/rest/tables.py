@@ -11,6 +11,7 @@ from typing import Any, Final
 from controlplane.api.columns import AgeCell, Column, age
 from controlplane.api.encoding.envelope import packed
 from controlplane.api.encoding.jsonpb import to_json
+from controlplane.api.encoding.unstructured import COMPARED_AS_BYTES, go_json
 from controlplane.api.patches.codec import as_answered, to_dict
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
@@ -45,10 +46,10 @@ _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 _Text = tuple[bytes | float, ...]
 
 
-def _whole(_kind: Kind, obj: Any) -> _Text:
+def _whole(kind: Kind, obj: Any) -> _Text:
     values = shown(obj)
     let_others_run()
-    return (_json(values),)
+    return (go_json(values) if (kind.api_version, kind.kind) == COMPARED_AS_BYTES else _json(values),)
 
 
 def _metadata(api_version: str, _kind: Kind, obj: Any) -> _Text:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -16,12 +17,13 @@ from tests.e2e.test_kubectl import Kubectl
 
 #: Stock programs and their caches need long to start on a busy machine.
 WAIT_S = 300.0
-_CONTAINER = {"name": "main", "image": "host", "command": ["sleep", "9999"], "ports": [{"containerPort": 80}]}
+#: Go writes this command and the false field differently in JSON than Python does.
+_CONTAINER = {"name": "main", "image": "host", "command": ["sh", "-c", "true && exec sleep 9999 # é"], "tty": False}
 
 
 def free_port_base() -> int:
     """A number below the ephemeral ports from which the next 120 ports are free."""
-    for base in range(31_200, 32_600, 200):
+    for base in random.sample(range(31_200, 32_640, 120), 12):
         if all(is_free(f"127.0.0.1:{port}") for port in range(base, base + 120)):
             return base
     raise AssertionError("no range of ports is free")
@@ -66,7 +68,7 @@ def eventually(holds: Callable[[], object]) -> None:
 def apply(kubectl: Kubectl, *objects: dict[str, Any]) -> None:
     file = Path(kubectl.environment["HOME"]) / "manifest.json"
     file.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
-    kubectl("apply", "-f", str(file))
+    kubectl("apply", "--validate=false", "-f", str(file))
 
 
 def items(kubectl: Kubectl, *argv: str) -> list[dict[str, Any]]:

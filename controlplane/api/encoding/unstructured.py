@@ -23,6 +23,7 @@ from controlplane.base.cooperative import let_others_run
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
+    "COMPARED_AS_BYTES",
     "by_schema",
     "check_text",
     "completed_when_read",
@@ -31,6 +32,7 @@ __all__ = [
     "forgive_by_schema",
     "from_stored",
     "from_values",
+    "go_json",
     "set_fields",
     "text_at",
     "to_stored",
@@ -38,6 +40,10 @@ __all__ = [
 ]
 
 _OWN: Final = frozenset({"apiVersion", "kind", "metadata", "status"})
+#: API version and name of the kind whose JSON the controllers of Kubernetes compare byte by byte with their own. If a
+#: byte differs, they replace all pods of the StatefulSet or DaemonSet.
+COMPARED_AS_BYTES: Final = ("apps/v1", "ControllerRevision")
+_ESCAPED_BY_GO: Final = "<>&\u2028\u2029"
 
 
 def _text(values: Mapping[str, Any]) -> bytes:
@@ -48,6 +54,14 @@ def _text(values: Mapping[str, Any]) -> bytes:
         raise bad_request(f"a string in the object is not valid Unicode: {error.reason}") from error
     except ValueError as error:
         raise bad_request(f"a number in the object is none that JSON has: {error}") from error
+
+
+def go_json(values: Mapping[str, Any]) -> bytes:
+    """Return exactly the bytes that Go's ``json.Marshal`` writes for a map of these values."""
+    text = _text(values)
+    for character in _ESCAPED_BY_GO:
+        text = text.replace(character.encode(), b"\\u%04x" % ord(character))
+    return text
 
 
 def fields_of(obj: api_pb2.Unstructured) -> dict[str, Any]:
@@ -165,7 +179,8 @@ def _judged(obj: api_pb2.Unstructured) -> dict[str, Any]:
 
 def to_stored(obj: api_pb2.Unstructured, api_version: str) -> bytes:
     """Encode an object for the store."""
-    return _text({**to_values(obj), "apiVersion": api_version}) + b"\n"
+    encode = go_json if (api_version, obj.kind) == COMPARED_AS_BYTES else _text
+    return encode({**to_values(obj), "apiVersion": api_version}) + b"\n"
 
 
 def from_stored(value: bytes, api_version: str, kind: str) -> api_pb2.Unstructured:
