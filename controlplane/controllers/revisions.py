@@ -105,7 +105,7 @@ class Revisions:
         data = _data_of(template)
         return revision if fields_of(revision.obj).get("data") == data else await self._changed(revision, data=data)
 
-    async def _changed(self, revision: Revision, **fields: Any) -> Revision:
+    async def _changed(self, revision: Revision, /, **fields: Any) -> Revision:
         changed = Unstructured()
         changed.CopyFrom(revision.obj)
         set_fields(changed, {**fields_of(changed), **fields})
