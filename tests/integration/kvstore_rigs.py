@@ -202,6 +202,13 @@ class Members:
             if process.poll() is None:
                 process.send_signal(signum)
 
+    def freeze(self) -> None:
+        """Stop every running member, and wait until it has stopped. Until then, its threads could commit a write."""
+        self.signal(signal.SIGSTOP)
+        for process in self._processes.values():
+            if process.returncode is None:
+                os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+
     def close(self) -> None:
         """End all members at once, and wait for them."""
         for process in self._processes.values():
@@ -267,7 +274,7 @@ async def remote(members: Members) -> AsyncIterator[Rig]:
             stores[0],
             stores[1],
             asyncio.sleep,
-            lambda: members.signal(signal.SIGSTOP),
+            members.freeze,
             lambda: members.signal(signal.SIGCONT),
             bookmarks=sound,
         )

@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import signal
 import subprocess
 import sys
 import urllib.error
@@ -18,7 +19,7 @@ from typing import Any
 import grpc
 import pytest
 
-from controlplane.base.failpoints import VARIABLE
+from controlplane.base.failpoints import FILE_VARIABLE
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from tests.integration.etcd_rig import free_port
 from tests.integration.test_crash_points import patience
@@ -40,9 +41,10 @@ def small_disk(path: Path) -> Iterator[None]:
 class Process:
     """One replica, started as users start it."""
 
-    def __init__(self, name: str, folder: Path, cluster: str, *, client: str, http: str, failpoints: str = "") -> None:
+    def __init__(self, name: str, folder: Path, cluster: str, *, client: str, http: str) -> None:
         self.client = client
         self._http = http
+        self._failpoints = folder / f"{name}.failpoints"
         self.log = folder / f"{name}.log"
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
@@ -50,8 +52,12 @@ class Process:
                     sys.executable, "-m", "controlplane", "--name", name, "--data-dir", str(folder / name),
                     "--initial-cluster", cluster, "--snapshot-entries", "100",
                 ],
-                cwd=REPOSITORY, env={**os.environ, VARIABLE: failpoints}, stdout=log, stderr=log,
+                cwd=REPOSITORY, env={**os.environ, FILE_VARIABLE: str(self._failpoints)}, stdout=log, stderr=log,
             )  # fmt: skip
+
+    def arm(self, failpoints: str) -> None:
+        self._failpoints.write_text(failpoints)
+        self.process.send_signal(signal.SIGUSR2)
 
     def get(self, path: str) -> tuple[int, str]:
         try:
@@ -130,21 +136,14 @@ async def test_a_replica_whose_disk_refuses_comes_back_when_it_does_not(tmp_path
     cluster = ",".join(f"{name}={'@'.join(ports[name])}" for name in names)
     with small_disk(tmp_path / "r1"):
         r1, r2, r3 = replicas = [
-            Process(
-                name,
-                tmp_path,
-                cluster,
-                client=client,
-                http=http,
-                failpoints="wal.sync.before=error:EIO@60" if name == "r3" else "",
-            )
-            for name, (_, client, http) in ports.items()
+            Process(name, tmp_path, cluster, client=client, http=http) for name, (_, client, http) in ports.items()
         ]
         writes = Writes(r2.client)
         try:
             for replica in replicas:
                 await replica.until(ready=True)
-            # One sync fails.
+            # One sync fails. Counted from the start of the replica, it could fail before the test looks.
+            r3.arm("wal.sync.before=error:EIO@20")
             async with writes.going_on():
                 await r3.until(ready=False, says="closed because of a disk error: failpoint wal.sync.before")
                 await r3.until(ready=True)
