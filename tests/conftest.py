@@ -1,15 +1,15 @@
 """Rules for all tests.
 
-``make test`` runs the quick tests, and ``make test-all`` the slow ones. A test is slow if it is marked so, or if it is not
-in one of the folders ``unit``, ``tidy`` and ``sim``. The marker ``quick`` overrules the folder. Only ``make test-long``
-runs the tests with the marker ``long``: whole applications, drills, and Kubernetes' own programs.
+``make test`` runs the quick tests, and ``make test-all`` the slow ones. A test is slow if it is marked so, or if it is
+not in one of the folders ``unit``, ``tidy`` and ``sim``. The marker ``quick`` overrules the folder. Only
+``make test-long`` runs the tests with the marker ``long``: whole applications, drills, and Kubernetes' own programs.
 
 ``@pytest.mark.needs("etcdctl", "etcd-client")`` skips the test where the program is missing, and says which Debian
 package has it. ``@pytest.mark.hosts`` is the same for tests that need network namespaces. In CI (the
 environment variable ``CI`` is set) nothing is skipped: a missing program is a failure.
 
-The first two targets use two workers. Each starts with half of the tests of whole clusters, one after the other, which mostly
-wait. Then both take the rest, file by file.
+The first two targets use two workers. Each starts with half of the tests of whole clusters, one after the other,
+which mostly wait. Then both take the rest, file by file.
 """
 
 from __future__ import annotations
