@@ -5,14 +5,18 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
+import subprocess
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import psutil
 import pytest
 
 from controlplane.client.ingresses import INGRESSES
-from node.ingress.process import IngressProcess
+from node.config import AgentConfig
+from node.ingress.process import IngressProcess, server_argv
 from tests.unit.api.support import Cluster
 from tests.unit.node.ingress.support import IP, Api, backend
 
@@ -60,3 +64,12 @@ async def test_a_server_that_cannot_start_does_not_stop_the_agent(caplog: pytest
     async with running(["/no/such/program"]) as (api, _):
         await api.put_ingress("shop", defaultBackend=backend("web"))
         await api.until(lambda: caplog.text.count("event=ingress-process-failed") > 1)
+
+
+@pytest.mark.slow
+def test_the_real_server_ends_when_its_agent_is_gone(tmp_path: Path) -> None:
+    with socket.socket() as no_replica:
+        no_replica.bind((IP, 0))
+        config = AgentConfig("n1", (f"{IP}:{no_replica.getsockname()[1]}",), tmp_path)
+        done = subprocess.run(server_argv(config), input=b"", capture_output=True, timeout=100, check=False)
+    assert done.returncode == 0, done.stderr
