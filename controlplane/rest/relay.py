@@ -6,7 +6,6 @@ Each request has its own connection. The relay follows no redirects, keeps no co
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import ssl
 from collections import Counter
@@ -17,19 +16,25 @@ from typing import Any, Final
 
 import aiohttp
 from aiohttp import web
-from aiohttp.http import StreamWriter
-from multidict import CIMultiDict, MultiMapping
+from multidict import CIMultiDict
 from yarl import URL
 
 from controlplane.api.destinations import Destination, unavailable
 from controlplane.api.errors import ApiError
-from controlplane.base.clock import run_until_first
 from controlplane.base.errors import Code
+from controlplane.base.http_forwarding import (
+    READ_BYTES,
+    RawResponse,
+    end_to_end,
+    fail_body_on_close,
+    splice,
+    take_connection,
+    wants_upgrade,
+)
 from controlplane.base.https import connection_problem
 from controlplane.base.low_ports import on_host
 from controlplane.rest.audit import RECORD
 from controlplane.rest.parameters import REQUEST
-from controlplane.rest.upgrade import READ_BYTES, RawParser, RawResponse
 
 __all__ = [
     "HttpRelay",
@@ -49,11 +54,6 @@ _CONNECT_S: Final = 10.0
 #: Maximum number of open requests of one relay, and of those to one server.
 _REQUESTS_MAX: Final = 2_000
 _REQUESTS_TO_ONE_MAX: Final = 500
-#: Headers that apply to one connection (RFC 9110, section 7.6.1).
-_HOP_BY_HOP: Final = frozenset(
-    {"connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "proxy-connection", "te", "trailer",
-     "transfer-encoding", "upgrade"}
-)  # fmt: skip
 #: Prefixes of the headers that identify a caller.
 _CREDENTIALS: Final = ("authorization", "impersonate-", "x-remote-")
 #: aiohttp decompresses request bodies with these encodings before a handler reads them.
@@ -139,29 +139,13 @@ class HttpRelay:
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise _unreachable(to, error) from error
         try:
-            _fail_body_on_close(answer)
+            fail_body_on_close(answer)
             _keep_unread_data(answer)
             yield answer
         except aiohttp.ClientError as error:
             raise _unreachable(to, error) from error
         finally:
             answer.close()
-
-
-def _fail_body_on_close(answer: aiohttp.ClientResponse) -> None:
-    """Make reads of the body fail if the connection closes before its end. After an invalid chunk, aiohttp closes the
-    connection but lets the reader wait forever."""
-
-    def fail(closed: asyncio.Future[None] | None) -> None:
-        cause = closed.exception() if closed is not None and not closed.cancelled() else None
-        if not answer.content.is_eof() and answer.content.exception() is None:
-            answer.content.set_exception(cause or aiohttp.ClientPayloadError("the body of its answer is invalid"))
-
-    protocol = answer.connection.protocol if answer.connection is not None else None
-    if protocol is None or protocol.closed is None:
-        fail(None)
-    else:
-        protocol.closed.add_done_callback(fail)
 
 
 def _keep_unread_data(answer: aiohttp.ClientResponse) -> None:
@@ -179,14 +163,9 @@ def _unreachable(destination: Destination, error: Exception) -> ApiError:
 # -- headers ----------------------------------------------------------------------------------------------------------
 
 
-def wants_upgrade(request: web.Request) -> bool:
-    """Whether the client asks to continue its connection with another protocol, such as WebSocket or SPDY."""
-    return "Upgrade" in request.headers and "upgrade" in _connection_options(request.headers)
-
-
 def request_headers(request: web.Request) -> CIMultiDict[str]:
     """The headers of a client's request that another server may see."""
-    kept = _end_to_end(request.headers)
+    kept = end_to_end(request.headers)
     headers = CIMultiDict((name, value) for name, value in kept.items() if not name.lower().startswith(_CREDENTIALS))
     headers.popall("Expect", None)  # this replica has answered it
     if headers.get("Content-Encoding", "").lower() in _DECOMPRESSED:
@@ -201,22 +180,7 @@ def request_headers(request: web.Request) -> CIMultiDict[str]:
 
 def answer_headers(answer: aiohttp.ClientResponse) -> CIMultiDict[str]:
     """The headers of a server's answer that the client may see."""
-    return _end_to_end(answer.headers)
-
-
-def _end_to_end(headers: MultiMapping[str]) -> CIMultiDict[str]:
-    """Omit hop-by-hop headers, and those that cannot be sent because they contain control characters or invalid
-    UTF-8."""
-    omitted = _HOP_BY_HOP | _connection_options(headers)
-    return CIMultiDict(
-        (name, value)
-        for name, value in headers.items()
-        if name.lower() not in omitted and value.replace("\t", " ").isprintable()
-    )
-
-
-def _connection_options(headers: MultiMapping[str]) -> set[str]:
-    return {option.strip().lower() for value in headers.getall("Connection", ()) for option in value.split(",")}
+    return end_to_end(answer.headers)
 
 
 # -- answers ----------------------------------------------------------------------------------------------------------
@@ -262,7 +226,7 @@ async def _splice(request: web.Request, answer: aiohttp.ClientResponse, headers:
     client = RawResponse(answer.headers.get("Upgrade", request.headers["Upgrade"]), headers)
     with suppress(OSError):  # a reset also ends the connection
         await begin_response(request, client)
-        await run_until_first(_copy(client.receive, send), _copy(receive, client.write))
+        await splice(client, receive, send)
     return client
 
 
@@ -270,14 +234,7 @@ def raw_connection(
     answer: aiohttp.ClientResponse,
 ) -> tuple[Callable[[], Awaitable[bytes]], Callable[[bytes], Awaitable[None]]]:
     """Return the functions that receive and send the bytes of an upgraded connection. Raises ApiError."""
-    protocol = answer.connection.protocol if answer.connection is not None else None
-    if protocol is None or protocol.transport is None:
+    connection = take_connection(answer)
+    if connection is None:
         raise unavailable("error trying to reach service: it closed the connection during the upgrade")
-    from_server = RawParser(protocol.transport)
-    protocol.set_parser(from_server, None)
-    return from_server.receive, StreamWriter(protocol, asyncio.get_running_loop()).write
-
-
-async def _copy(receive: Callable[[], Awaitable[bytes]], send: Callable[[bytes], Awaitable[None]]) -> None:
-    while data := await receive():
-        await send(data)
+    return connection
