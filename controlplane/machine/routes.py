@@ -34,6 +34,7 @@ __all__ = [
     "check_tunnel",
     "default_pods",
     "is_loopback",
+    "may_configure_network",
     "network_flags",
     "remove_network",
     "route_pods",
@@ -45,6 +46,8 @@ _PODS: Final = "240.42.0.0/16"
 LOOPBACK_PODS: Final = "127.128.0.0/16"
 _TIMEOUT_S: Final = 5.0
 _LOOK_S: Final = 1.0
+_CAP_NET_ADMIN: Final = 1 << 12
+_STATUS: Final = Path("/proc/self/status")
 
 
 def is_loopback(address: str) -> bool:
@@ -56,9 +59,17 @@ def is_loopback(address: str) -> bool:
         return address == "localhost"
 
 
-def default_pods(address: str) -> str:
-    """Return the default pod range of a cluster that is founded at this address."""
-    return LOOPBACK_PODS if os.geteuid() != 0 or is_loopback(address) else _PODS
+def may_configure_network() -> bool:
+    """Whether this program may change routes. Root in a container may not, unless it has the capability NET_ADMIN."""
+    allowed = int(_STATUS.read_text().partition("CapBnd:")[2].split()[0], 16)
+    return os.geteuid() == 0 and bool(allowed & _CAP_NET_ADMIN)
+
+
+def default_pods(address: str, *, node: bool = True) -> str:
+    """Return the default pod range of a cluster that is founded at this address. A replica in a container without
+    privileges expects nodes that have them."""
+    is_able = may_configure_network() if node else os.geteuid() == 0
+    return _PODS if is_able and not is_loopback(address) else LOOPBACK_PODS
 
 
 def network_flags(machine: MachineSettings) -> list[str]:
@@ -71,7 +82,7 @@ def network_flags(machine: MachineSettings) -> list[str]:
 def check_tunnel(folder: Path, address: str, other: str) -> str:
     """Return a warning if this machine needs a tunnel to the machine at ``other``, but cannot create one. Otherwise
     return an empty text. Blocks."""
-    if os.geteuid() != 0 or is_loopback(address):
+    if not may_configure_network() or is_loopback(address):
         return ""
     network = _network_of(folder)
     try:
@@ -85,7 +96,7 @@ def check_tunnel(folder: Path, address: str, other: str) -> str:
 async def watch_network(folder: Path, machine: MachineSettings, say: Callable[[str], None], clock: Clock) -> None:
     """Print the problems of the pod network until cancelled. On a machine without a node, also keep its routes."""
     network = _network_of(folder)
-    if machine.node or os.geteuid() != 0 or "--pod-network" not in network_flags(machine):
+    if machine.node or not may_configure_network() or "--pod-network" not in network_flags(machine):
         await _print_problems(network, say, clock)
         return
     rand, admin = SystemRand(), Reloader(pki_of(folder).admin, clock=clock)
@@ -113,7 +124,7 @@ def remove_network(folder: Path, machine: MachineSettings) -> None:
     Raises:
         ConfigError: a setting could not be removed.
     """
-    if os.geteuid() != 0:
+    if not may_configure_network():
         return
     network = _network_of(folder)
     try:
@@ -138,11 +149,12 @@ def route_pods(cidr: str, address: str, *, needed: bool) -> None:
     Raises:
         ConfigError: the route cannot be added. The message says why.
     """
-    if is_loopback(cidr) or (os.geteuid() != 0 and not needed):
+    if is_loopback(cidr) or not (needed or may_configure_network()):
         return
-    if os.geteuid() != 0:
+    if not may_configure_network():
         raise ConfigError(
-            f"pods of this cluster have addresses in {cidr}, which only root can configure: run this as root"
+            f"pods of this cluster have addresses in {cidr}, which only root can configure: run this as root, and a "
+            "container with --privileged"
         )
     device = _device(address)
     command = ["ip", "route", "replace", cidr, "dev", device]

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from pathlib import Path
 
 import pytest
 
 from controlplane.base.clock import ManualClock
+from controlplane.machine import routes
 from controlplane.machine.routes import check_tunnel, network_flags, watch_network
 from controlplane.machine.settings import MachineSettings
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
@@ -35,7 +35,7 @@ def test_a_kernel_without_vxlan_matters_only_in_another_subnet(
     def refuse(_network: MachineNetwork) -> None:
         raise NetworkError("Unknown device type")
 
-    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(routes, "may_configure_network", lambda: True)
     monkeypatch.setattr(MachineNetwork, "uplink", lambda _network, _host: UPLINK)
     monkeypatch.setattr(MachineNetwork, "check_tunnel", refuse)
     assert ("VXLAN tunnel: Unknown device type" in check_tunnel(tmp_path, "10.0.1.1", other)) == warns
