@@ -65,17 +65,16 @@ if source:
     seen["user"] = json.load(opener.open(request, timeout=30))["status"]["userInfo"]["username"]
 print(json.dumps(seen))
 """
-#: Opens new connections to each ``host:port``, and keeps a long connection to each pod of the first Service. When the
-#: file with the given path exists, it prints the counts and ends.
+#: Opens new connections to each ``host:port``, and keeps a long connection to each pod of the first Service. It prints
+#: the counts after each round.
 _LOAD = """
-import collections, json, os, socket, sys, time
-targets = [(word.partition(":")[0], int(word.partition(":")[2])) for word in sys.argv[2:]]
+import collections, json, socket, sys, time
+targets = [(word.partition(":")[0], int(word.partition(":")[2])) for word in sys.argv[1:]]
 counts, long = collections.Counter(), {}
 while len(long) < 3:
     sock = socket.create_connection(targets[0], 60)
     long[sock.recv(99).split()[0]] = sock
-print("ready", flush=True)
-while not os.path.exists(sys.argv[1]):
+while True:
     for sock in long.values():
         sock.sendall(b"?")
         assert sock.recv(1) == b"?"
@@ -86,8 +85,8 @@ while not os.path.exists(sys.argv[1]):
             counts[f"connected to {host}"] += 1
         except OSError as error:
             counts[f"failed: {host}: {error}"] += 1
+    print(json.dumps(counts), flush=True)
     time.sleep(0.2)
-print(json.dumps(counts))
 """
 #: Sends its node's name, and then a megabyte.
 _GREET = "echo $NODE; head -c 1048576 /dev/zero"
@@ -166,10 +165,7 @@ class Cluster:
     def run_pod(self, node: str, image: str, *command: str) -> tuple[str, str]:
         """Run a pod to its end. Return its address and its output."""
         self.apply(_pod("client", node, image, *command))
-        return self.result(f"client-{node}")
-
-    def result(self, pod: str) -> tuple[str, str]:
-        """Wait for the end of a pod. Return its address and its output."""
+        pod = f"client-{node}"
         wait_until(lambda: self.get("pod", pod)["status"]["phase"] in ("Succeeded", "Failed"), PATIENCE_S)
         status, output = self.get("pod", pod)["status"], self.machines.qd("m1", "logs", pod)
         assert status["phase"] == "Succeeded", output
@@ -249,18 +245,22 @@ def test_upgrading_the_machines_interrupts_no_connection_to_a_service(cluster: C
     for name in names:
         cluster.visit(name, service["clusterIP"], 80, 3)
 
-    done = machines.folder / "done"
     targets = f"{service['clusterIP']}:80", "echo:80", "kubernetes:443"
-    load = _pod("load", "m3", "host", sys.executable, "-Ic", _LOAD, str(done), *targets)
+    load = _pod("load", "m3", "host", sys.executable, "-Ic", _LOAD, *targets)
     # On a busy machine, an agent may need longer to start than the 5 s that a resolver waits by default.
     load["spec"]["dnsConfig"] = {"options": [{"name": "timeout", "value": "30"}]}
     cluster.apply(load)
-    wait_until(lambda: "ready" in machines.ask("m1", *machines.command("m1"), "logs", "load-m3").stdout, PATIENCE_S)
+
+    def last_round() -> str:
+        return machines.ask("m1", *machines.command("m1"), "logs", "load-m3", "--tail", "1").stdout
+
+    wait_until(lambda: "connected" in last_round(), PATIENCE_S)
     for name in ("m3", "m2", "m1"):
         machines.install(name, REPOSITORY)
         print(machines.qd(name, "upgrade"))
-    done.touch()
-    counts = json.loads(cluster.result("load-m3")[1].splitlines()[-1])
+    upgraded = last_round()
+    wait_until(lambda: last_round() != upgraded, PATIENCE_S)  # the long connections are still in use
+    counts = json.loads(last_round())
     print(counts)
     assert sorted(counts) == [
         *sorted(f"connected to {one.partition(':')[0]}" for one in targets),
