@@ -30,6 +30,10 @@ __all__ = ["certs"]
 
 #: How long to wait for an answer at the shared address of all replicas.
 _SHARED_S = 2.0
+_WHERE = (
+    "`qd server` keeps its certificates in /var/lib/quarterdeck: run this as root, or use `qd --folder DIR certs` for "
+    "another --data-dir. Only for a new cluster: qd certs init"
+)
 
 _days = click.option("--days", default=LEAF_DAYS, show_default=True, help="How long the certificate is valid.")
 _names = click.option(
@@ -100,6 +104,12 @@ def issue() -> None:
     """Make a certificate. It replaces an existing one with the same name."""
 
 
+def _authority(context: click.Context) -> Pki:
+    if not (pki := _pki(context)).exists:
+        raise ConfigError(f"no certificate authority in {pki.folder}. {_WHERE}")
+    return pki
+
+
 @issue.command()
 @click.argument("name")
 @_names
@@ -109,7 +119,7 @@ def issue() -> None:
 async def member(context: click.Context, name: str, addresses: tuple[str, ...], days: int) -> None:
     """Make a replica's certificate. It is valid for NAME, localhost and each --address, and for connections to other
     members."""
-    _print([_pki(context).issue(identity.member(name), _served(name, addresses), days=days)])
+    _print([_authority(context).issue(identity.member(name), _served(name, addresses), days=days)])
 
 
 @issue.command()
@@ -120,7 +130,7 @@ async def member(context: click.Context, name: str, addresses: tuple[str, ...], 
 @coroutine
 async def node(context: click.Context, name: str, addresses: tuple[str, ...], days: int) -> None:
     """Make the certificate of the agent of node NAME. It cannot be used for another node."""
-    _print([_pki(context).issue(identity.node(name), _served(name, addresses), days=days)])
+    _print([_authority(context).issue(identity.node(name), _served(name, addresses), days=days)])
 
 
 @issue.command()
@@ -152,7 +162,7 @@ async def user(
             raise ConfigError(f"{kubeconfig} exists: use another file name, or remove the file first")
         servers = await _servers(settings_of(context))
     who = identity.user(name, groups)
-    issued = _pki(context).issue(who, days=days)
+    issued = _authority(context).issue(who, days=days)
     if kubeconfig is not None:
         text = kubeconfig_of(name, _pki(context).files(who), servers, current=next(iter(servers)), embed=embed_certs)
         try:
@@ -254,10 +264,7 @@ async def show(context: click.Context, output: str) -> None:
     """List the certificates and their expiry. Exit code 1 if one has expired or none exists."""
     found = _pki(context).all()
     if not found:
-        err.print(
-            f"no certificates in {_pki(context).folder}. Those of `qd server` are in /var/lib/quarterdeck: run this as "
-            "root, or use `qd --folder DIR certs` for another --data-dir. Only for a new cluster: qd certs init"
-        )
+        err.print(f"no certificates in {_pki(context).folder}. {_WHERE}")
         context.exit(1)
     if output == "json":
         click.echo(json.dumps([_as_dict(issued) for issued in found], indent=2))

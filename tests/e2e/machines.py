@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from controlplane.base.directories import unmount_below
 from controlplane.local.hosts import Hosts
 from tests.e2e.support import QD, REPOSITORY, wait_until
 
@@ -28,8 +29,14 @@ class Machines:
     def __init__(self, folder: Path, hosts: Hosts) -> None:
         self.folder = folder
         self.hosts = hosts
+        #: Whether the machines use the mounts and control groups of the test's host, where they outlive processes.
+        self.shares_mounts = False
         self._installed: dict[str, Path] = {}
         self._running: dict[str, subprocess.Popen[bytes]] = {}
+
+    def _enter(self, name: str) -> list[str]:
+        prefix = self.hosts.enter(name)
+        return ["nsenter", f"--net=/run/netns/{prefix[-1]}"] if self.shares_mounts else prefix
 
     def install(self, name: str, release: Path) -> None:
         """Install a release in the place where the machine's programs look for it. This replaces an earlier release."""
@@ -40,16 +47,16 @@ class Machines:
 
     def type(self, name: str, *words: str) -> None:
         """Start ``qd WORDS`` on a machine, and leave it running."""
-        command = [*self.hosts.enter(name), str(QD), *words, "--name", name, "--data-dir", str(self.folder / name)]
+        command = [*self._enter(name), str(QD), *words, "--name", name, "--data-dir", str(self.folder / name)]
         self._start(name, command)
 
     def type_line(self, name: str, line: str) -> None:
         """Start a line of a manual on a machine, and leave it running. See :meth:`as_own_host`."""
-        self._start(name, [*self.hosts.enter(name), *self.as_own_host(name, line)])
+        self._start(name, [*self._enter(name), *self.as_own_host(name, line)])
 
     def as_own_host(self, name: str, line: str) -> list[str]:
         """Return the command that runs a line of a shell with the machine's own host name and its own ``/var/lib``. All
-        machines share ``/media``. The mounts exist only in the namespace that ``Hosts.enter`` creates."""
+        machines share ``/media``. The mounts exist only for this command."""
         lib, media = self.folder / f"{name}-lib", self.folder / "media"
         for folder in (lib, media):
             folder.mkdir(exist_ok=True)
@@ -85,7 +92,7 @@ class Machines:
 
     def ask(self, name: str, *words: str) -> subprocess.CompletedProcess[str]:
         """Run a command on a machine to its end. The file ``transcript`` keeps the output."""
-        command = [*self.hosts.enter(name), *words]
+        command = [*self._enter(name), *words]
         done = subprocess.run(
             command, cwd=self.folder, env=self._environment(name), capture_output=True, text=True, timeout=_COMMAND_S,
             check=False,
@@ -161,3 +168,4 @@ def machines_on(folder: Path, names: Sequence[str], *, network: int) -> Iterator
         finally:
             for name in names:
                 made.die(name)
+            unmount_below(folder)

@@ -20,9 +20,9 @@ NAMES = ("m1", "m2", "m3", "m4")
 _POD = """
 apiVersion: v1
 kind: Pod
-metadata: {name: client}
+metadata: {name: NODE}
 spec:
-  nodeName: %s
+  nodeName: NODE
   volumes: [{name: memory, emptyDir: {medium: Memory}}]
   containers:
     - name: main
@@ -66,9 +66,9 @@ def ready_nodes(machines: Machines, name: str) -> set[str]:
 
 
 def run_client_pod(machines: Machines, node: str) -> None:
-    (machines.folder / "pod.yaml").write_text(_POD % node)
+    (machines.folder / "pod.yaml").write_text(_POD.replace("NODE", node))
     machines.qd("m1", "apply", "-f", "pod.yaml")
-    logs = (*machines.command("m1"), "logs", "client")
+    logs = (*machines.command("m1"), "logs", node)
     wait_until(lambda: "at 10.43.0.1" in machines.ask("m1", *logs).stdout, PATIENCE_S)
 
 
@@ -119,14 +119,14 @@ def test_a_kubeconfig_survives_a_machine_which_is_then_removed_and_replaced(mach
 
     machines.qd(other, "member", "remove", lost)
     machines.qd(other, "delete", "node", lost)
-    assert lost not in machines.qd(other, "status")
+    assert lost not in machines.qd(other, "status").split()
     machines.ask(lost, "ip", "link", "set", "eth0", "up")
     for _ in range(2):
         machines.type(lost, "server")
         code, said = machines.wait_ended(lost)
         assert (code, "was removed from the cluster" in said) == (4, True), said
     assert list((machines.folder / lost).rglob("*.key")) == []
-    assert lost not in machines.qd(other, "get", "nodes")
+    assert lost not in machines.qd(other, "get", "nodes").split()
 
     through = [as_replica[0], machines.hosts.address(other), *as_replica[2:]]
     machines.type_line("m4", " ".join(["qd", *through, "--name", lost]))
@@ -135,19 +135,26 @@ def test_a_kubeconfig_survives_a_machine_which_is_then_removed_and_replaced(mach
 
 def test_uninstall_leaves_each_machine_as_it_was(machines: Machines) -> None:
     def state(name: str) -> list[str]:
-        groups = [str(path) for path in Path("/sys/fs/cgroup").glob(f"*/quarterdeck-{container}")]
-        return [*machines.ask(name, "sh", "-c", _NETWORK).stdout.splitlines(), *machines.pids(name), *groups]
+        network = machines.ask(name, "sh", "-c", _NETWORK).stdout.splitlines()
+        return [*network, *machines.pids(name), *mounts(name), *(str(group) for group in groups if group.exists())]
+
+    def mounts(name: str) -> list[str]:
+        return [line for line in Path("/proc/mounts").read_text().splitlines() if str(machines.folder / name) in line]
 
     def uninstall(name: str, answer: str) -> str:
         line = f'echo {answer} | "$0" uninstall --data-dir {name} 2>&1'
         return machines.ask(name, "sh", "-c", line, str(QD)).stdout
 
-    container = "none"
+    machines.shares_mounts = True
+    groups: list[Path] = []
     before = {name: state(name) for name in NAMES}
     start(machines, "m2", nodes=("m3",), more=("--leave-pods",))
     machines.qd("m1", "api-address", machines.hosts.address("m1") + "00")
-    run_client_pod(machines, "m2")
-    (container,) = (path.stem for path in machines.folder.glob("m2/node/pods/*/.agent/containers/*.json"))
+    for name in ("m1", "m2", "m3"):
+        run_client_pod(machines, name)
+        assert mounts(name)
+    records = (json.loads(path.read_text()) for path in machines.folder.glob("m?/node/pods/*/.agent/containers/*.json"))
+    groups += [Path(record["memory_group"]) for record in records if record.get("memory_group")]
     (machines.folder / "m2" / "log" / "mine.txt").write_text("of another program")
 
     assert "Aborted" in uninstall("m2", "n")

@@ -190,7 +190,8 @@ def test_the_certificates_of_a_machine_are_found_from_any_folder(
     machine = tmp_path / "machine"
     monkeypatch.setattr("controlplane.cli.certs.default_folder", lambda: machine)
     monkeypatch.chdir(tmp_path)
-    assert "/var/lib/quarterdeck" in CliRunner().invoke(cli, ["certs", "show"]).output
+    for words in (["show"], ["issue", "user", "alice"]):
+        assert "/var/lib/quarterdeck" in CliRunner().invoke(cli, ["certs", *words]).output
     certs(machine / "pki", "init")
     (machine / "machine.json").touch()
     assert str(machine / "pki" / "ca.crt") in CliRunner().invoke(cli, ["certs", "show", "-o", "json"]).output

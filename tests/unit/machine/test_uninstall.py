@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from controlplane.base import identity
+from controlplane.base.errors import Code, StatusError
+from controlplane.client.members_client import MembersClient
 from controlplane.local.pki import Pki
 from controlplane.local.programs import environment
 from controlplane.machine import running, uninstall
@@ -71,6 +73,17 @@ def test_a_folder_without_a_machine_is_left_alone(folder: Path) -> None:
     (folder / "machine.json").unlink()
     assert "contains no machine" in qd("uninstall", "--data-dir", str(folder), "--yes").output
     assert (folder / "pki" / "ca.key").exists()
+
+
+def test_a_replica_that_cannot_leave_its_cluster_keeps_its_data(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def no_quorum(_client: object) -> None:
+        raise StatusError(Code.UNAVAILABLE, "no leader")
+
+    monkeypatch.setattr(MembersClient, "members", no_quorum)
+    replace(MACHINE, endpoints=("192.0.2.2:7410",)).save(folder)
+    before = sorted(folder.rglob("*"))
+    assert "cannot leave its cluster: no leader" in qd("uninstall", "--data-dir", str(folder), "--yes").output
+    assert sorted(folder.rglob("*")) == before
 
 
 def test_with_force_the_commands_for_the_cluster_are_printed(folder: Path) -> None:
