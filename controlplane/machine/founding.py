@@ -35,7 +35,8 @@ def choose_settings(options: Mapping[str, Any], host: HostFacts) -> MachineSetti
     own, shared = split_options(options)
     machine = MachineSettings(**own)
     machine.validate()
-    pods = flag_value(machine.replica_args, "--cluster-cidr") or machine.cluster_cidr or default_pods(machine.address)
+    pods = flag_value(machine.replica_args, "--cluster-cidr") or machine.cluster_cidr
+    pods = pods or default_pods(machine.address, node=machine.node)
     services = flag_value(machine.replica_args, "--service-cidr") or own.get("service_cidr", "")
     # A cluster on loopback addresses is confined to this machine, and does not need the machine's firewall.
     kernel = not host.no_nftables and not is_loopback(pods) and not is_loopback(services)

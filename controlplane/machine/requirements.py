@@ -15,7 +15,7 @@ import psutil
 
 from controlplane.base.errors import ConfigError
 from controlplane.machine.cluster_settings import NFTABLES
-from controlplane.machine.routes import is_loopback
+from controlplane.machine.routes import is_loopback, may_configure_network
 from controlplane.machine.settings import MachineSettings, flag_value
 
 __all__ = ["HostFacts", "check_machine"]
@@ -30,7 +30,7 @@ class HostFacts:
     """The properties of a machine that decide which settings it can follow.
 
     Attributes:
-        root: whether this program runs as root.
+        root: whether this program runs as root, and not in a container without privileges.
         no_nftables: why nftables cannot be used. Empty if it can.
         networks: the networks of the machine's interfaces, without loopback.
     """
@@ -48,7 +48,7 @@ class HostFacts:
             for one in addresses
             if device != "lo" and one.family == socket.AF_INET and one.netmask
         ]
-        return cls(os.geteuid() == 0, _why_no_nftables(), networks)
+        return cls(may_configure_network(), _why_no_nftables(), networks)
 
     def overlap(self, cidr: str) -> IPv4Network | None:
         """Return a network of this machine that overlaps the range. Raises ConfigError if the range is invalid."""
@@ -66,7 +66,7 @@ def check_machine(machine: MachineSettings, host: HostFacts) -> None:
     if not host.root and not is_loopback(machine.cluster_cidr):
         raise ConfigError(
             f"pods of this cluster have addresses in {machine.cluster_cidr}, which only root can configure: run this "
-            "as root, or add --no-node"
+            "as root, or add --no-node. A container needs --privileged"
         )
     if machine.cluster.proxy_mode != NFTABLES:
         return
