@@ -465,12 +465,14 @@ async def test_ctrl_c_ends_the_wait_for_a_machine_that_was_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: `qd join --install` did not react to Ctrl-C for a minute."""
-    programs = tmp_path / "bin"
-    programs.mkdir()
-    (programs / "systemctl").write_text('#!/bin/sh\n[ "$1" != is-active ] || kill -INT $PPID\n')
-    (programs / "systemctl").chmod(0o755)
-    monkeypatch.setenv("PATH", str(programs))
-    monkeypatch.setattr("controlplane.machine.unit._ASK_S", 60.0)  # a busy machine may be slow
+
+    def systemctl(command: list[str], **_: object) -> subprocess.CompletedProcess[str]:
+        """A real program's signal could interrupt Popen, which would then never wait for that program."""
+        if "is-active" in command:
+            signal.raise_signal(signal.SIGINT)
+        return subprocess.CompletedProcess(command, 0, "", "")
+
+    monkeypatch.setattr(subprocess, "run", systemctl)
     folder = a_machine(tmp_path / "m", replace(FOUNDER, address="127.0.0.1", port=1))  # nothing listens there
     await until_stopped(asyncio.sleep(0))  # joining does the same before
     with pytest.raises(KeyboardInterrupt):
