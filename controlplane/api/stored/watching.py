@@ -19,7 +19,7 @@ from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import kv_errors, read_listed
 from controlplane.api.stored.places import ObjectKeys, moved_at
 from controlplane.api.stored.selectors import Predicate
-from controlplane.base.clock import SystemClock
+from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.errors import Code
 from controlplane.pb.etcd import kv_pb2
@@ -35,7 +35,6 @@ _SEEN: Final = ByteLimitedCache[tuple[Kind, kv_pb2.Event, bytes | None]](4 << 20
 #: A watch that covers old and new keys also gets the events of keys between them. After this many events it is opened
 #: again, because the objects may have moved by then, and the new keys are enough.
 _WIDE_EVENTS: Final = 1_000
-_MACHINE: Final = SystemClock()
 
 
 def parse_resource_version(text: str) -> int:
@@ -60,6 +59,7 @@ async def open_watch(
     matches: Predicate | None,
     resource_version: str,
     bookmarks: bool,
+    clock: Clock | None = None,
     converter: Converter | None = None,
 ) -> AsyncIterator[AsyncIterator[bytes]]:
     """Watch the changes after ``resource_version``. If it is empty or "0", the watch starts with the existing objects
@@ -68,8 +68,9 @@ async def open_watch(
     The iterator raises ExpiredError if the revision is compacted, and UnavailableError if the store ends the watch.
     """
     since = parse_resource_version(resource_version)
-    await CooperativeLoop(_MACHINE).give()  # after a restart, thousands of clients open their watches at the same time
-    async with aclosing(_events(kv, kind, namespace, matches, since, bookmarks, converter)) as events:
+    clock = clock or SystemClock()
+    await CooperativeLoop(clock).give()  # after a restart, thousands of clients open their watches at the same time
+    async with aclosing(_events(kv, kind, namespace, matches, since, bookmarks, clock, converter)) as events:
         yield events
 
 
@@ -80,9 +81,10 @@ async def _events(
     matches: Predicate | None,
     since: int,
     bookmarks: bool,
+    clock: Clock,
     converter: Converter | None,
 ) -> AsyncGenerator[bytes, None]:
-    turns = CooperativeLoop(_MACHINE)
+    turns = CooperativeLoop(clock)
     if not since:
         page = await list_page(kv, kind, namespace, matches=matches, converter=converter)
         for raw, revision in page.items:
