@@ -8,7 +8,20 @@ from typing import Final
 
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.remote import RemoteCluster
-from chaos.faults import clocks, disks, managers, members, moments, network, objects, poison, process, resources, state
+from chaos.faults import (
+    clocks,
+    disks,
+    kubelets,
+    managers,
+    members,
+    moments,
+    network,
+    objects,
+    poison,
+    process,
+    resources,
+    state,
+)
 from chaos.faults.fault import Fault
 from controlplane.base.errors import ConfigError
 
@@ -16,7 +29,20 @@ __all__ = ["REGISTRY", "fault_named", "missing"]
 
 REGISTRY: Final[Mapping[str, Fault]] = {
     fault.name: fault
-    for module in (process, network, disks, clocks, resources, members, moments, managers, objects, poison, state)
+    for module in (
+        process,
+        network,
+        disks,
+        clocks,
+        resources,
+        members,
+        moments,
+        managers,
+        objects,
+        poison,
+        state,
+        kubelets,
+    )
     for fault in module.FAULTS
 }
 #: Faults that chaos agents can inject. The value is the agent's act that the fault needs besides killing, starting and
@@ -36,6 +62,7 @@ _NOT_BY_AGENTS: Final[Mapping[str, str]] = {
         ("clock-step", "clock-skew", "monotonic-jump", "member-replace", "member-remove", "member-add", "node-add"),
         _START,
     ),
+    **dict.fromkeys(("kubelet-add", "kubelet-kill", "kubelet-cut-off"), _START),
     "lose-control-plane": "chaos agents do not destroy data",
     **dict.fromkeys(
         ("kill-manager", "pause-manager", "kill-binding", "spin-binding"), "chaos agents do not send signals to "

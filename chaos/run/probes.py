@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from chaos.cluster.cluster import NAMESPACE, WORKLOAD
 from chaos.cluster.undo import JSON, DeviationError
+from chaos.faults.kubelets import has_moved
 from chaos.judge.claims import BINDS_IN_FLIGHT
 from chaos.run.manager_probes import controllers_work, one_manager_works
 from chaos.run.trial import Trial
@@ -302,6 +303,12 @@ async def _new_nodes_ready(trial: Trial, within_s: float = 30.0) -> bool:
     return True
 
 
+async def _kubelet_pod_moved(trial: Trial, within_s: float = 120.0) -> bool:
+    what = "the first kubelet has removed its pod, and the replacement is Ready on the second"
+    await trial.until(lambda: has_moved(trial.cluster.client), within_s, what)
+    return True
+
+
 async def _replicas_whole(trial: Trial, within_s: float = 30.0) -> bool:
     local = trial.cluster.local
     active = {victim for each in trial.active for victim in each.entry.injection.victims}
@@ -353,6 +360,7 @@ PROBES: Final[Mapping[str, Probe]] = {
         {"count": "how many", "times": "or a factor for the number at the beginning", **_WITHIN},
     ),
     "new_nodes_ready": Probe("wait for nodes that joined", _new_nodes_ready, _WITHIN),
+    "kubelet_pod_moved": Probe("wait until the pod of kubelet-add has moved", _kubelet_pod_moved, _WITHIN),
     **dict.fromkeys(
         ("bound_by_next_manager", "bound_by_next_leader"),  # experiments of earlier releases use the second name
         Probe("whether the next manager bound pods that had no node at the kill; proves binds-in-flight",

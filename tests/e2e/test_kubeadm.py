@@ -5,24 +5,23 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from chaos.cluster.kubelet_machine import CUT_OFF, KILL, RECONNECT, RESTART, KubeletMachine, missing
 from controlplane.local.containerd_image import IMAGE
-from tests.e2e.kubelet_machine import KUBELET_GROUP, KubeletMachine, kubelet_machine, missing
 from tests.e2e.machines import PATIENCE_S, machines_on
 from tests.e2e.support import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(missing() is not None, reason=missing() or "")]
+pytestmark = pytest.mark.long
 
 ON_KUBELET = {"nodeSelector": {"kubernetes.io/hostname": "k1"}, "terminationGracePeriodSeconds": 5}
 WEB = "mkdir /www; hostname > /www/index.html; echo serving; trap exit TERM; httpd -f -p 8080 -h /www & wait"
 WAIT = f"--timeout={PATIENCE_S}s"
-#: Drops the packets of the kubelet, which has this group. kubectl on the same machine still reaches the replica.
-CUT = f"table ip cut {{ chain out {{ type filter hook output priority 0; meta skgid {KUBELET_GROUP} drop; }}; }}"
 NEIGHBORS = ("on-agent", "on-kubelet")
 
 
@@ -71,10 +70,12 @@ def workload(kind: str, name: str, pod: dict[str, Any], **more: Any) -> dict[str
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MixedCluster]:
     folder = tmp_path_factory.mktemp("kubeadm")
-    with (
-        machines_on(folder, ["m1", "k1"], network=378) as machines,
-        kubelet_machine(folder / "k1", machines.hosts, "k1") as k1,
-    ):
+    if why := missing(folder, "kubectl", "kube-proxy", "coredns"):
+        pytest.skip(f"{why} (conda-forge: kubernetes-node, kubernetes-server, coredns)")
+    with machines_on(folder, ["m1", "k1"], network=378) as machines, ExitStack() as stack:
+        k1 = KubeletMachine(folder / "k1", machines.hosts, "k1")
+        stack.callback(k1.halt)
+        k1.boot()
         machines.type("m1", "server")
         machines.wait_said("m1", " --node")
         assert "This node has joined the cluster" in k1.ok(machines.qd("m1", "token", "create", "--kubelet"))
@@ -182,8 +183,8 @@ def test_services_and_dns_work_between_the_two_kinds_of_nodes(cluster: MixedClus
 @pytest.mark.parametrize(
     ("fault", "repair"),
     [
-        pytest.param("kill -9 $(cat /run/kubelet.pid)", "systemctl restart kubelet", id="killed"),
-        pytest.param(f"nft '{CUT}'", "nft delete table ip cut", id="cut-off"),
+        pytest.param(KILL, RESTART, id="killed"),
+        pytest.param(CUT_OFF, RECONNECT, id="cut-off"),
     ],
 )
 def test_the_pod_of_a_silent_kubelet_is_replaced_and_the_node_returns(
