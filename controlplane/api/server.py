@@ -187,6 +187,7 @@ class ApiServer:
             matches=parse_selectors(kind, request.label_selector, request.field_selector),
             resource_version=request.resource_version,
             bookmarks=request.bookmarks,
+            clock=self._clock,
             converter=self._store.converter,
         )
         return self.served_kinds.until_definition_changes(kind, watch) if kind.is_custom else watch
