@@ -157,6 +157,7 @@ class NodeLoadBalancer(Controller):
             claims,
             {node.metadata.name: ip for node in nodes if (ip := balancer_address(node))},
             {port: self._pods.by_index(_BY_HOST_PORT, port) for claim in claims for port in claim.ports},
+            self._placements,
         )
         served = {queue_key(one) for one in ingresses}
         self._released = (self._released | self._served) - served

@@ -1,14 +1,14 @@
 """Decides at which nodes LoadBalancer Services and Ingresses are served. This module does no I/O.
 
-A port of the nodes has one user in the whole cluster. A user that has addresses keeps its ports, and among the others
-the oldest one gets them. All Ingresses together are one user.
+A port of the nodes has one user in the whole cluster. A user keeps the ports that it has, and a free port goes to the
+oldest user that asks for it. All Ingresses together are one user.
 """
 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 
 from controlplane.client.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
@@ -44,11 +44,13 @@ class PortClaim:
 
 @dataclass(frozen=True, slots=True)
 class NodePlacement:
-    """The addresses for a claim. ``reason`` and ``message`` say why all or some nodes are missing."""
+    """The addresses for a claim. ``reason`` and ``message`` say why all or some nodes are missing. ``ports``
+    are the ports that the user has."""
 
     addresses: tuple[str, ...] = ()
     reason: str = ""
     message: str = ""
+    ports: frozenset[str] = frozenset()
 
 
 def balancer_address(node: Node | None) -> str:
@@ -77,23 +79,33 @@ def host_ports_of(pod: Pod | None) -> list[str]:
 
 
 def place(
-    claims: Iterable[PortClaim], addresses: Mapping[str, str], pods: Mapping[str, Sequence[Pod]]
+    claims: Sequence[PortClaim],
+    addresses: Mapping[str, str],
+    pods: Mapping[str, Sequence[Pod]],
+    before: Mapping[str, NodePlacement],
 ) -> dict[str, NodePlacement]:
     """Return the placement of each claim, by its user.
 
     Args:
         addresses: the address of each node that takes traffic from outside, by the node's name.
         pods: for each port of a claim, the pods that have it as a host port.
+        before: the previous result. It is empty in a new term; then the users that have addresses come first.
     """
+    holders = {port: one.user for one in claims if one.user in before for port in one.ports & before[one.user].ports}
+
+    def rank(claim: PortClaim) -> tuple[bool, bool, int, str]:
+        wants_held_port = any(holders.get(port, claim.user) != claim.user for port in claim.ports)
+        return wants_held_port, not claim.is_served, claim.created_s, claim.user
+
     users: dict[str, str] = {}
     placements: dict[str, NodePlacement] = {}
-    for claim in sorted(claims, key=lambda one: (not one.is_served, one.created_s, one.user)):
+    for claim in sorted(claims, key=rank):
         if taken := min(claim.ports & users.keys(), default=""):
             why = f"port {taken} of the nodes is used by {users[taken]}"
             placements[claim.user] = NodePlacement((), "PortInUse", why)
         else:
             users.update(dict.fromkeys(claim.ports, claim.user))
-            placements[claim.user] = _on_free_nodes(claim, addresses, pods)
+            placements[claim.user] = replace(_on_free_nodes(claim, addresses, pods), ports=claim.ports)
     return placements
 
 

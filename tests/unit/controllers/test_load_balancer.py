@@ -154,6 +154,15 @@ async def test_ingresses_and_a_service_do_not_take_port_80_from_each_other(r: Ba
     assert await r.of_service("web") == BOTH
 
 
+async def test_an_older_service_that_adds_a_port_does_not_take_it_over(r: Balanced) -> None:
+    """A change of one Service took the addresses of all Ingresses away."""
+    await r.add_service("web", 8080)
+    await r.add_ingress("shop")
+    await r.change(Service, "web", {"spec": {"ports": [{"name": "http", "port": 80}]}})
+    assert (await r.of_service("web"), await r.of_ingress("shop")) == ([], BOTH)
+    assert r.said("PortInUse") == ["port 80/TCP of the nodes is used by the Ingresses"]
+
+
 async def test_only_ingresses_of_a_built_in_class_have_the_nodes_with_agents(r: Balanced) -> None:
     await r.add_node("kubelet", "10.0.0.3", proxy="")
     await r.add_ingress("shop")
