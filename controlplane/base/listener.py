@@ -61,8 +61,6 @@ _ACCEPTED_AT_ONCE: Final = 128
 #: Pause after a failed accept. The usual cause is a lack of file descriptors, which become free when other
 #: connections end.
 _ACCEPT_PAUSE_S: Final = 0.2
-#: How long a closing connection may take to send its remaining data.
-_SHUTDOWN_TIMEOUT_S: Final = 1.0
 #: With these settings, the failure of a client's machine is detected after 30 s of silence and three probes. Without
 #: them, a watch that has no events to send would never detect it.
 _KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3))
@@ -104,6 +102,7 @@ class Listener:
         context: the server's TLS context. None: no TLS.
         handshakes_max: maximum number of concurrent handshakes. Further connections are closed.
         handshake_timeout_s: time limit of a handshake, in seconds.
+        shutdown_timeout_s: how long a closing TLS connection may take to send its remaining data.
     """
 
     def __init__(
@@ -114,6 +113,7 @@ class Listener:
         *,
         handshakes_max: int = 256,
         handshake_timeout_s: float = 5.0,
+        shutdown_timeout_s: float = 1.0,
     ) -> None:
         self._name = name
         self._refusals = Refusals(name)
@@ -121,6 +121,7 @@ class Listener:
         self._context = context
         self._handshakes_max = handshakes_max
         self._handshake_timeout_s = handshake_timeout_s
+        self._shutdown_timeout_s = shutdown_timeout_s
         self._sockets: list[socket.socket] = []
         self._handshakes: set[asyncio.Task[None]] = set()
 
@@ -191,7 +192,7 @@ class Listener:
                 connection,
                 ssl=context,
                 ssl_handshake_timeout=self._handshake_timeout_s if context is not None else None,
-                ssl_shutdown_timeout=_SHUTDOWN_TIMEOUT_S if context is not None else None,
+                ssl_shutdown_timeout=self._shutdown_timeout_s if context is not None else None,
             )
         except OSError as error:  # includes ssl.SSLError, timeouts and closed connections
             if context is None:

@@ -22,7 +22,7 @@ from controlplane.pb.k8s.networking_v1_pb2 import Ingress
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from node.ingress.backends import IngressBackends, NoBackendError
 from node.ingress.certificates import IngressCertificates, ReadSecret
-from node.ingress.forward import HEADER_BYTES_MAX, IngressForwarder, path_of
+from node.ingress.forward import HEADER_BYTES_MAX, IDLE_S, IngressForwarder, path_of
 from node.ingress.routes import IngressRoutes
 from node.ingress.watch import IngressWatch
 from node.proxy.tcp import BACKLOG, bound_socket
@@ -37,6 +37,8 @@ _protocol_log.addFilter(lambda _record: log.isEnabledFor(logging.DEBUG))
 #: The maximum number of connections, and of those from one address. Further connections are closed.
 CONNECTIONS_MAX = 4096
 CONNECTIONS_OF_CLIENT_MAX = 1024
+#: The time for a client to complete its TLS handshake.
+HANDSHAKE_S = 10.0
 #: The time for a client to send the headers of its first or next request.
 _HEADERS_S: Final = 60.0
 _HEADERS_MAX: Final = 100
@@ -96,6 +98,8 @@ class IngressServer:
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer a request of a client. Errors name no objects, because anyone can read them; Events do."""
+        if request.method == "CONNECT":
+            raise web.HTTPNotImplemented(text="Ingresses do not serve the method CONNECT\n")
         route = self._routes.find(request.headers.get("Host", ""), path_of(request))
         if route is None:
             raise web.HTTPNotFound(text="no Ingress has a rule for this host and path\n")
@@ -146,7 +150,14 @@ class IngressServer:
             self._tell_all("ListenFailed", f"cannot listen on {self._ip}:{port}: {error.strerror or error}")
             return
         context = self._certificates.context if scheme == "https" else None
-        self._listeners[scheme] = Listener(f"ingress-{scheme}", self._http, context, handshakes_max=CONNECTIONS_MAX)
+        self._listeners[scheme] = Listener(
+            f"ingress-{scheme}",
+            self._http,
+            context,
+            handshakes_max=CONNECTIONS_MAX,
+            handshake_timeout_s=HANDSHAKE_S,
+            shutdown_timeout_s=IDLE_S,
+        )
         self._listeners[scheme].start([listening])
         self.listening[scheme] = listening.getsockname()[1]
         log.info("event=listening address=%s:%d scheme=%s", self._ip, self.listening[scheme], scheme)

@@ -132,6 +132,7 @@ class Site(Api):
 @pytest.fixture
 async def site(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     monkeypatch.setattr(forward, "CONNECT_S", 100.0)  # the machine may be busy
+    monkeypatch.setattr(server, "HANDSHAKE_S", 100.0)
     runner = web.ServerRunner(web.Server(application, auto_decompress=False, handler_cancellation=True))
     await runner.setup()
     await web.TCPSite(runner, IP, 0).start()
@@ -243,6 +244,32 @@ async def test_malformed_requests_are_refused_without_a_log_message(site: Site, 
     ):
         assert (await site.raw(request + b"\r\n"))[9:12] == b"400", request
     assert "Traceback" not in caplog.text
+
+
+async def test_connect_does_not_reach_the_backend(site: Site) -> None:
+    """The backend got a request for a tunnel, without the path that the rule had matched."""
+    answer = await site.raw(b"CONNECT / HTTP/1.1\r\nHost: shop.example\r\nConnection: close\r\n\r\n")
+    assert answer[9:12] == b"501"
+
+
+async def test_a_slow_client_gets_the_end_of_an_https_answer(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One second after the server had closed its side, it dropped the data that the client had not read yet."""
+    loop, body = asyncio.get_running_loop(), b"x" * 30_000
+    site.server._listeners["https"]._sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    with context.wrap_socket(socket.socket()) as client, client.makefile("rb") as answer:
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        await asyncio.to_thread(client.connect, (IP, site.server.listening["https"]))
+        await site.until(lambda: site.server._http.connections)
+        (connection,) = site.server._http.connections
+        head = f"POST / HTTP/1.0\r\nHost: shop.example\r\nContent-Length: {len(body)}\r\n\r\n"
+        await asyncio.to_thread(client.sendall, head.encode() + body)
+        await site.until(lambda: connection.transport is None or connection.transport.is_closing())
+        now = loop.time
+        monkeypatch.setattr(loop, "time", lambda: now() + 2)
+        await site.pass_time(0)
+        assert (await asyncio.to_thread(answer.read)).endswith(b'78"}')
 
 
 async def test_a_client_has_a_limited_number_of_connections(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
