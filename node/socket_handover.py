@@ -8,38 +8,39 @@ from __future__ import annotations
 
 import os
 import socket
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from node.runtime import procs
-
 __all__ = ["leave_socket", "take_socket"]
 
 _HOLD_S: Final = 30
 _TAKE_S: Final = 5.0
+#: Descriptor 0 is the listener, and descriptor 1 is the socket to pass on.
 _HOLDER: Final = """\
 import socket, sys
-held, listening, seconds = map(int, sys.argv[1:])
-listener = socket.socket(fileno=listening)
-listener.settimeout(seconds)
-socket.send_fds(listener.accept()[0], [b"."], [held])
+listener = socket.socket(fileno=0)
+listener.settimeout(int(sys.argv[1]))
+socket.send_fds(listener.accept()[0], [b"."], [1])
 """
 
 
-def leave_socket(sock: socket.socket, path: Path) -> int:
-    """Start a process that holds the socket for :func:`take_socket` with the same path. Return its PID. The path must
-    be in a private folder. Raises OSError."""
+def leave_socket(sock: socket.socket, path: Path) -> None:
+    """Start a process that holds the socket for :func:`take_socket` with the same path. The path must be in a
+    private folder. Raises OSError."""
     path.unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX) as listener, _short(path) as address:
         listener.bind(address)
         listener.listen(1)
-        keep = sock.fileno(), listener.fileno()
-        argv = [sys.executable, "-ISc", _HOLDER, *map(str, keep), str(_HOLD_S)]
-        return procs.spawn(argv, env={}, cwd="/", stdout=subprocess.DEVNULL, keep=keep)
+        descriptors = [
+            (os.POSIX_SPAWN_DUP2, listener.fileno(), 0),
+            (os.POSIX_SPAWN_DUP2, sock.fileno(), 1),
+            (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0),
+        ]
+        argv = [sys.executable, "-ISc", _HOLDER, str(_HOLD_S)]
+        os.posix_spawn(sys.executable, argv, os.environ, file_actions=descriptors, setsid=True)
 
 
 def take_socket(path: Path) -> socket.socket | None:

@@ -21,7 +21,7 @@ from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient
 from controlplane.client.objects import node_serves
 from controlplane.network.kernel import MachineNetwork, NetworkError
-from controlplane.network.plan import ADDRESS_ANNOTATION, TUNNEL_PORT, NetworkPlan, Peer, Uplink, peers_of
+from controlplane.network.plan import ADDRESS_ANNOTATION, TUNNEL_PORT, NetworkPeer, NetworkPlan, Uplink, peers_of
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 
@@ -107,7 +107,7 @@ class PodNetwork:
         self._applied = asyncio.Event()
         self._setup_problems: Sequence[str] = ()
         #: The number of consecutive failed probes of each peer.
-        self._failures: dict[Peer, int] = {}
+        self._failures: dict[NetworkPeer, int] = {}
         #: Describes why pods of this machine and of others cannot reach each other. Empty if they can.
         self.problem = ""
 
@@ -192,7 +192,7 @@ class PodNetwork:
                 await self._clock.sleep(_RETRY_S)
                 self._applied.set()
 
-    def _ready_peers(self) -> list[Peer]:
+    def _ready_peers(self) -> list[NetworkPeer]:
         """Return the Ready nodes of other machines. A machine that is down is no problem of the network."""
         others = [one for one in self._plan.peers if one.address != self._plan.uplink.address.ip]
         return [one for one in others if (node := self._nodes.get(one.name)) and node_serves(node)]

@@ -24,8 +24,8 @@ from controlplane.network.plan import (
     FILTER_TABLE,
     TUNNEL,
     TUNNEL_PORT,
+    NetworkPeer,
     NetworkPlan,
-    Peer,
     Route,
     Uplink,
     cni_config,
@@ -169,7 +169,7 @@ class MachineNetwork:
 
     # -- the parts ---------------------------------------------------------------------------------------------------
 
-    def _set_tunnel(self, plan: NetworkPlan, peers: Sequence[Peer]) -> None:
+    def _set_tunnel(self, plan: NetworkPlan, peers: Sequence[NetworkPeer]) -> None:
         """Create the tunnel to these peers. Without peers, the machine has no tunnel, and its UDP port is closed."""
         own, link = plan.uplink.address.ip, self._link(TUNNEL)
         if link is not None and (not peers or link["address"] != mac_of(own)):

@@ -28,8 +28,8 @@ __all__ = [
     "FILTER_TABLE",
     "TUNNEL",
     "TUNNEL_PORT",
+    "NetworkPeer",
     "NetworkPlan",
-    "Peer",
     "Route",
     "Uplink",
     "cni_config",
@@ -68,7 +68,7 @@ class Uplink:
 
 
 @dataclass(frozen=True, slots=True)
-class Peer:
+class NetworkPeer:
     """A machine of the cluster.
 
     Attributes:
@@ -103,14 +103,14 @@ class NetworkPlan:
 
     uplink: Uplink
     cluster: IPv4Network
-    peers: tuple[Peer, ...] = ()
+    peers: tuple[NetworkPeer, ...] = ()
     pods: IPv4Network | None = None
     services: IPv4Network | None = None
     containers: bool = False
     kernel_proxy: bool = False
 
     @property
-    def tunneled(self) -> list[Peer]:
+    def tunneled(self) -> list[NetworkPeer]:
         """The peers that are reached through the tunnel."""
         return [peer for peer in self.peers if not peer.direct and peer.has_tunnel]
 
@@ -136,13 +136,13 @@ class Route:
 
 def peers_of(
     own: IPv4Interface, cluster: IPv4Network, nodes: Iterable[Node], replicas: Iterable[str]
-) -> tuple[Peer, ...]:
+) -> tuple[NetworkPeer, ...]:
     """Return the machines. ``replicas`` are the addresses of the replicas, whose machines need not be nodes.
 
     A Node is ignored unless it has a usable address, and its own range within the cluster's range. So a wrong Node
     cannot attract other traffic.
     """
-    peers: list[Peer] = []
+    peers: list[NetworkPeer] = []
     ranges: set[IPv4Network] = set()
     for node in sorted(nodes, key=lambda one: (one.metadata.creationTimestamp.seconds, one.metadata.name)):
         published = node.metadata.annotations.get(ADDRESS_ANNOTATION, "")
@@ -153,7 +153,7 @@ def peers_of(
         ranges.add(pods)
         # Both machines must make the same choice, even if their subnet masks differ.
         direct = theirs.ip in own.network and (not published or own.ip in theirs.network)
-        peers.append(Peer(node.metadata.name, theirs.ip, pods, direct, has_tunnel=bool(published)))
+        peers.append(NetworkPeer(node.metadata.name, theirs.ip, pods, direct, has_tunnel=bool(published)))
     known = {peer.address for peer in peers}
     others = {found.ip for text in replicas if (found := _address(text, cluster)) is not None} - known
     spare = list(IPv4Network((cluster.network_address, _NODE_BITS)).hosts()) if cluster.prefixlen < _NODE_BITS else []
@@ -162,7 +162,7 @@ def peers_of(
         chosen = spare[int(ip) % len(spare) :] + spare
         pods = next(one for one in map(IPv4Network, chosen) if one not in ranges)
         ranges.add(pods)
-        peers.append(Peer(str(ip), ip, pods, direct=ip in own.network))
+        peers.append(NetworkPeer(str(ip), ip, pods, direct=ip in own.network))
     return tuple(peers)
 
 
@@ -194,7 +194,7 @@ def mac_of(address: IPv4Address) -> str:
     return (b"\x02\x71" + address.packed).hex(":")
 
 
-def routes_of(plan: NetworkPlan, tunneled: Sequence[Peer]) -> list[Route]:
+def routes_of(plan: NetworkPlan, tunneled: Sequence[NetworkPeer]) -> list[Route]:
     """Return the routes of the machine. ``tunneled`` is empty if the tunnel could not be created."""
     own = plan.uplink.address.ip
     routes = []
