@@ -17,7 +17,7 @@ from controlplane.local.containerd_image import IMAGE
 from tests.e2e.machines import PATIENCE_S, machines_on
 from tests.e2e.support import wait_until
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(600)]
 
 ON_KUBELET = {"nodeSelector": {"kubernetes.io/hostname": "k1"}, "terminationGracePeriodSeconds": 5}
 WEB = "mkdir /www; hostname > /www/index.html; echo serving; trap exit TERM; httpd -f -p 8080 -h /www & wait"
@@ -124,7 +124,9 @@ def test_kubectl_reaches_containers_through_the_kubelet(cluster: MixedCluster) -
     cluster.kubectl("cp /run/sent target:/tmp/copy")
     cluster.kubectl("cp target:tmp/copy /run/received")
     cluster.k1.ok("cmp /run/sent /run/received")
-    cluster.start("reader", {**running("read word; echo got $word", stdin=True), "restartPolicy": "Never"})
+    # Without stdinOnce, containerd detaches the output as soon as the input ends.
+    reader = running("read word; echo got $word", stdin=True, stdinOnce=True)
+    cluster.start("reader", {**reader, "restartPolicy": "Never"})
     assert "got ahoy" in cluster.kubectl("attach -i reader <<END\nahoy\nEND")
     cluster.kubectl("port-forward target 18080:8080 > /run/forward.log 2>&1 &")
     wait_until(lambda: cluster.k1.run("busybox wget -qO- http://127.0.0.1:18080").stdout == "target\n", PATIENCE_S)
