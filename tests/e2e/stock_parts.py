@@ -17,6 +17,13 @@ from tests.e2e.test_kubectl import Kubectl
 
 #: Stock programs and their caches need long to start on a busy machine.
 WAIT_S = 300.0
+#: Flags for kube-controller-manager. With the default times, it loses its Lease on a busy machine.
+CONTROLLER_FLAGS = (
+    "--secure-port=0",
+    "--flex-volume-plugin-dir=plugins",
+    "--leader-elect-lease-duration=50s",
+    "--leader-elect-renew-deadline=45s",
+)
 #: Go writes this command and the false field differently in JSON than Python does.
 _CONTAINER = {"name": "main", "image": "host", "command": ["sh", "-c", "true && exec sleep 9999 # é"], "tty": False}
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.stock_parts import (
+    CONTROLLER_FLAGS,
     WORKLOADS,
     apply,
     eventually,
@@ -52,8 +53,8 @@ def test_kube_controller_manager_replaces_our_controllers_and_back_without_resta
     apply(kubectl, *WORKLOADS)
     eventually(lambda: len(running_pods(kubectl)) == 4)
     pods = running_pods(kubectl)
-    flags = ("--kubeconfig", qd.root / "kubeconfig", "--secure-port=0", f"--node-monitor-grace-period={GRACE_S}s")
-    with program(tmp_path / "controllers.log", "kube-controller-manager", *flags, "--flex-volume-plugin-dir=plugins"):
+    flags = ("--kubeconfig", qd.root / "kubeconfig", *CONTROLLER_FLAGS, f"--node-monitor-grace-period={GRACE_S}s")
+    with program(tmp_path / "controllers.log", "kube-controller-manager", *flags):
         eventually(lambda: not holder(kubectl, "kube-controller-manager").startswith("quarterdeck/"))
         apply(
             kubectl,
