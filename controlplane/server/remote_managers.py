@@ -10,12 +10,13 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.socket_client import encode_error
-from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
+from controlplane.pb.quarterdeck.internal.v1 import manager_pb2, manager_pb2_grpc
 from controlplane.server.manager_link import HUNG_S, ManagerLink
 from controlplane.transport.socket_calls import StreamMethod, UnaryMethod
 
@@ -39,11 +40,11 @@ class _Methods:
     watch: StreamMethod
 
 
-class RemoteManagers:
+class RemoteManagers(manager_pb2_grpc.ManagersServicer):
     """The gRPC service ``Managers``. The arguments are those of :class:`ManagerLink`."""
 
     def __init__(self, *, cluster_id: Callable[[], str], authorities: Callable[[], bytes], clock: Clock) -> None:
-        self._new_link = lambda: _RemoteLink(cluster_id=cluster_id, authorities=authorities, clock=clock)
+        self._new_link = partial(_RemoteLink, cluster_id=cluster_id, authorities=authorities, clock=clock)
         self._methods: _Methods | None = None
         #: The managers that report, by name. None while this replica does not lead.
         self._links: dict[str, _RemoteLink] | None = None
@@ -71,7 +72,7 @@ class RemoteManagers:
         """The manager that has an appointment, if it is one of these."""
         return next((link for link in self.healthy().values() if link.appointment), None)
 
-    async def Call(self, request: manager_pb2.ManagerCall, _context: Any) -> manager_pb2.ManagerAnswer:  # noqa: N802
+    async def Call(self, request: manager_pb2.ManagerCall, context: Any) -> manager_pb2.ManagerAnswer:  # noqa: N802
         """Answer a call. The status Unavailable tells the manager to ask another replica."""
         if request.method == "Report":
             return manager_pb2.ManagerAnswer(payload=await self._report(request))
@@ -83,7 +84,9 @@ class RemoteManagers:
         except StatusError as error:
             return manager_pb2.ManagerAnswer(error=encode_error(error))
 
-    async def Watch(self, request: manager_pb2.ManagerCall, context: Any) -> None:  # noqa: N802
+    async def Watch(  # type: ignore[override]  # noqa: N802 - gRPC allows this style, but its types do not
+        self, request: manager_pb2.ManagerCall, context: Any
+    ) -> None:
         """Stream the events of a watch."""
         watch = self._ready().watch
         try:
