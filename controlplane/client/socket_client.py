@@ -18,7 +18,7 @@ from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.socket_calls import CallError
 
-__all__ = ["Caller", "SocketCalls", "encode_error"]
+__all__ = ["ReplicaCaller", "SocketCalls", "encode_error"]
 
 AnswerT = TypeVar("AnswerT", bound=Message)
 
@@ -26,7 +26,7 @@ AnswerT = TypeVar("AnswerT", bound=Message)
 _READS: Final = frozenset({"Get", "List", "Watch", "Usage"})
 
 
-class Caller(Protocol):
+class ReplicaCaller(Protocol):
     """Carries calls to a replica: a socket pair, or gRPC for a manager without a replica. Both methods raise CallError
     for an error of the replica, and ConnectionError if the replica cannot be reached."""
 
@@ -38,7 +38,7 @@ class Caller(Protocol):
 class SocketCalls:
     """``ResourceCalls`` over a connection to a replica."""
 
-    def __init__(self, caller: Caller) -> None:
+    def __init__(self, caller: ReplicaCaller) -> None:
         self._caller = caller
 
     async def get(self, request: api_pb2.GetRequest) -> api_pb2.Object:

@@ -38,7 +38,7 @@ _DISRUPTION: Final = Disruption(
     reason="DeletionByTaintManager", message="Taint manager: deleting due to NoExecute taint"
 )
 #: How long a pod without its own toleration stays on a node that is not ready.
-_NOT_READY_S: Final = 300.0
+_NOT_READY_S: Final = 300
 
 
 class TaintEviction(Controller):

@@ -56,7 +56,7 @@ async def run_alone(settings: ManagerSettings, pool: EndpointPool, *, clock: Clo
 
 
 class _GrpcCaller:
-    """A :class:`~controlplane.client.socket_client.Caller` for one replica."""
+    """A :class:`~controlplane.client.socket_client.ReplicaCaller` for one replica."""
 
     def __init__(self, channel: grpc.aio.Channel, name: str) -> None:
         self._stub: Any = manager_pb2_grpc.ManagersStub(channel)
