@@ -17,7 +17,7 @@ from controlplane.cli.bring_up import bring_up
 from controlplane.cli.main import cli
 from controlplane.local.cluster import LocalCluster
 from tests.broken import BUILDS, play, start
-from tests.e2e.support import WEB
+from tests.e2e.support import SLACK, WEB
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -63,7 +63,7 @@ def test_reads_that_ask_nobody_go_back_in_time_when_a_leader_is_isolated_and_fai
     try:
         done = CliRunner().invoke(
             cli, ["--folder", str(root), "chaos", "all", "--hosts=links", "--port-base=13250", "--seed=1",
-                  f"--apply={WEB}", *(f"--only={name}" for name in names)],
+                  f"--apply={WEB}", *SLACK, *(f"--only={name}" for name in names)],
         )  # fmt: skip
     finally:
         cluster.down()
