@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from controlplane.base.controller_choice import KUBERNETES_NAMES, ControllerChoice
@@ -26,4 +28,5 @@ def test_controllers_are_chosen_by_kubernetes_names(text, runs, does_not):
 def test_a_controller_that_does_not_exist_is_an_error_that_lists_those_that_do():
     with pytest.raises(ConfigError, match=r"'-jobs'; there are .*job-controller"):
         ControllerChoice.parse("*,-jobs")
-    assert len(set(KUBERNETES_NAMES.values())) == len(KUBERNETES_NAMES)
+    shared = [name for name, count in Counter(KUBERNETES_NAMES.values()).items() if count > 1]
+    assert shared == ["node-lifecycle-controller"], "only agents and kubelets have a controller each"

@@ -365,6 +365,7 @@ async def test_a_pod_that_tolerates_a_cordoned_node_gets_its_volume_there() -> N
 
 async def test_a_claim_is_left_alone_while_the_node_of_its_pod_cannot_make_a_volume() -> None:
     async with fleet(nodes=1) as f:
+        await f.live(1)  # the node has an agent, because it has had a session
         f.silent.add("node-0")
         await f.live(15)
         await put(f, CLAIM)

@@ -172,7 +172,9 @@ async def test_an_abort_of_the_handler_passes_through(rig: Rig) -> None:
     before = handled("Put", "unary", "DataLoss")
     error = await failure(rig.call_put(e.PutRequest()))
     assert (error.code(), error.details()) == (grpc.StatusCode.DATA_LOSS, "my own")
-    await rig.server.stop(None)  # the client may learn of an abort before the handler has returned
+    async with asyncio.timeout(60):  # the client may learn of an abort before the handler has returned
+        while handled("Put", "unary", "DataLoss") == before:  # noqa: ASYNC110 - a counter has no event
+            await asyncio.sleep(0.01)
     assert handled("Put", "unary", "DataLoss") == before + 1
 
 
