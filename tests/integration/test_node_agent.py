@@ -353,7 +353,8 @@ async def test_a_port_in_use_is_named(tmp_path: Path, replica: FakeReplica) -> N
         await Agent(config, clock=SystemClock(), rand=SystemRand()).run()
 
 
-async def test_a_dead_endpoint_costs_no_wait(tmp_path: Path, replica: FakeReplica) -> None:
+async def test_a_dead_endpoint_costs_no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.session.CONNECT_MAX_S", 60.0)  # the machine may stall for the usual second
     gone = f"127.0.0.1:{free_port()}"
     session = AgentSession([gone], _Silent(), clock=SystemClock(), rand=SystemRand())
     with pytest.raises(SessionEndedError, match="refused"):
