@@ -56,8 +56,8 @@ _PRIVATE: Final = 0o700
 _PASSABLE: Final = 0o711
 _OWN_NAMES: Final = frozenset(
     {
-        "format.json", "image-volumes", "images", "images.sock", "lock", "podips.json", "pods", "pulled", "seccomp",
-        "volumes",
+        "dns.sock", "format.json", "image-volumes", "images", "images.sock", "lock", "network", "podips.json", "pods",
+        "pulled", "seccomp", "volumes",
     }
 )  # fmt: skip
 _SAFE: Final = re.compile(r"[A-Za-z0-9][-A-Za-z0-9._]{0,252}")

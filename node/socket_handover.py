@@ -28,11 +28,12 @@ socket.send_fds(listener.accept()[0], [b"."], [1])
 
 
 def leave_socket(sock: socket.socket, path: Path) -> None:
-    """Start a process that holds the socket for :func:`take_socket` with the same path. The path must be in a
-    private folder. Raises OSError."""
+    """Start a process that holds the socket for :func:`take_socket` with the same path. Only this user can
+    connect to it. Raises OSError."""
     path.unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX) as listener, _short(path) as address:
         listener.bind(address)
+        path.chmod(0o600)  # pods of other users can traverse the agent's directory
         listener.listen(1)
         descriptors = [
             (os.POSIX_SPAWN_DUP2, listener.fileno(), 0),
