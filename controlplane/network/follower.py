@@ -34,6 +34,8 @@ Probe = Callable[[IPv4Address, IPv4Address], Awaitable[bool]]
 
 _REPAIR_S: Final = 30.0
 _RETRY_S: Final = 5.0
+#: The shortest time between two updates. Each runs several programs, and a node can change its Node at any rate.
+_PAUSE_S: Final = 0.5
 _PROBE_S: Final = 3.5
 _PROBES_AT_ONCE: Final = 64
 #: A new node needs a moment for its own routes, so a single failed probe is not reported.
@@ -46,6 +48,10 @@ _BLOCKED_ROUTE: Final = (
     "the network or a firewall drops packets with addresses of pods. Allow them, or give the agents --always-tunnel"
 )
 _NO_TUNNEL: Final = "a node in another subnet needs a tunnel. Upgrade its agent, or give it --pod-network"
+_OUTSIDE: Final = (
+    "the podCIDR {pods} of this Node is outside --pod-network {cluster}. Correct the flag, or delete the Node"
+)
+_IN_SERVICES: Final = "the Service range contains the address of the machine. Give the machine another address"
 
 
 async def answers(source: IPv4Address, target: IPv4Address) -> bool:
@@ -105,6 +111,7 @@ class PodNetwork:
             self._assigned.set()
         self._changed = asyncio.Event()
         self._applied = asyncio.Event()
+        self._range_problem = ""
         self._setup_problems: Sequence[str] = ()
         #: The number of consecutive failed probes of each peer.
         self._failures: dict[NetworkPeer, int] = {}
@@ -117,13 +124,23 @@ class PodNetwork:
         return {ADDRESS_ANNOTATION: str(self._plan.uplink.address)}
 
     def assign(self, pods: str, services: str) -> None:
-        """Set the range of this node's pods, and the range of Services. Raises ValueError."""
-        self._update(replace(self._plan, pods=IPv4Network(pods), services=IPv4Network(services) if services else None))
+        """Set the range of this node's pods, and the range of Services.
+
+        Raises:
+            ValueError: a range is invalid, or the pods are outside the cluster's range, so that a route for them could
+                hide any other network.
+        """
+        own, cluster = IPv4Network(pods), self._plan.cluster
+        self._range_problem = "" if own.subnet_of(cluster) else _OUTSIDE.format(pods=pods, cluster=cluster)
+        self._describe()
+        if self._range_problem:
+            raise ValueError(self._range_problem)
+        self._update(replace(self._plan, pods=own, services=IPv4Network(services) if services else None))
         self._assigned.set()
 
     async def run(self) -> None:
         """Run until cancelled. The settings stay in the kernel afterwards."""
-        self._machine.record_problem("")
+        self._machine.record_problem(self.problem)
         await run_until_first(self._nodes.run(), self._replicas.run(), self._keep_settings(), self._keep_probing())
 
     def _uplink(self) -> Uplink:
@@ -141,7 +158,8 @@ class PodNetwork:
         own = plan.uplink.address
         peers = peers_of(own, plan.cluster, self._nodes.list(), replicas if self._is_node else [*replicas, str(own.ip)])
         spare = next((peer.pods for peer in peers if peer.address == own.ip and not peer.is_node), None)
-        self._update(replace(plan, peers=peers, pods=plan.pods if self._is_node else spare))
+        needed = tuple(peer.address for peer in peers if str(peer.address) in replicas)
+        self._update(replace(plan, peers=peers, replicas=needed, pods=plan.pods if self._is_node else spare))
 
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
         if old is None or new is None or _network_facts(old) != _network_facts(new):
@@ -171,6 +189,7 @@ class PodNetwork:
                 self._setup_problems = [f"the network settings could not be applied: {error!r}"]
             self._applied.set()
             self._describe()
+            await self._clock.sleep(_PAUSE_S)
             await wait_event(self._changed, self._clock, _RETRY_S if self._setup_problems else _REPAIR_S)
 
     async def _keep_probing(self) -> None:
@@ -200,8 +219,10 @@ class PodNetwork:
     def _describe(self) -> None:
         peers = self._ready_peers()
         silent = [one for one in peers if self._failures.get(one, 0) >= _FAILURES_MIN and not self._setup_problems]
-        problems = list(self._setup_problems)
+        problems = [one for one in (self._range_problem, *self._setup_problems) if one]
+        services = self._plan.services
         for some, advice in (
+            ([one for one in peers if services is not None and one.address in services], _IN_SERVICES),
             ([one for one in silent if not one.direct], _BLOCKED_TUNNEL),
             ([one for one in silent if one.direct], _BLOCKED_ROUTE),
             ([one for one in peers if not one.direct and not one.has_tunnel], _NO_TUNNEL),

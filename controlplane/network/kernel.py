@@ -43,6 +43,7 @@ STATE_FOLDER: Final = "network"
 CNI_FOLDER: Final = Path("/etc/cni/net.d")
 #: Runtimes use the first file in alphabetical order. The files of Calico, Cilium and flannel come before this one.
 _CNI_FILE: Final = "10-quarterdeck.conflist"
+_CNI_SUFFIXES: Final = (".conf", ".conflist", ".json")
 #: No routing daemon has registered this number.
 _PROTOCOL: Final = "113"
 _VXLAN_ID: Final = 7409
@@ -90,11 +91,17 @@ class MachineNetwork:
     def apply(self, plan: NetworkPlan) -> list[str]:
         """Apply as much of the plan as possible. Return a message for each part that does not work."""
         problems = []
+        if plan.containers and (other := self._other_cni()):
+            problems.append(
+                f"containers use the CNI network {other}, so the agent does not connect them; remove that file, or, if "
+                "its network connects the machines, give the agent an empty --pod-network="
+            )
+            plan = replace(plan, pods=None, peers=())
         tunneled = plan.tunneled
         if hidden := plan.hidden_by_services:
             problems.append(
-                f"the Service range {plan.services} contains {hidden[0]}, the address of a machine, so it gets no "
-                "route; create the cluster with another --service-cidr"
+                f"the Service range {plan.services} contains {hidden[0]}, which this machine must reach, so it gets "
+                "no route; create the cluster with another --service-cidr"
             )
             plan = replace(plan, services=None)
         try:
@@ -129,13 +136,14 @@ class MachineNetwork:
         self._run("unshare", "--net", "ip", "link", "add", TUNNEL, "type", "vxlan", "id", "1", "dstport", "1")
 
     def remove(self, cluster: IPv4Network) -> None:
-        """Remove all settings, and the routes that ``ip route`` has added within the range of pods. Restore the earlier
-        value of ``net.ipv4.ip_forward``. Safe to repeat. Raises NetworkError, OSError."""
+        """Remove all settings, the route to the whole range of pods, and the routes of ``--pod-routes``. Restore the
+        earlier value of ``net.ipv4.ip_forward``. Safe to repeat. Raises NetworkError, OSError."""
         for device in (TUNNEL, BRIDGE):
             if self._link(device) is not None:
                 self._run("ip", "link", "delete", device)
         self._set_routes([])
-        self._run("ip", "-4", "route", "flush", "table", "all", "root", str(cluster), "proto", "boot")
+        for selector in (f"exact {cluster}", f"table local type local dev lo root {cluster}"):
+            self._run("ip", "-4", "route", "flush", *selector.split(), "proto", "boot")
         self.remove_tables([FILTER_TABLE])
         if self._forwarding_record.exists():
             if self._forwarding_record.read_text() == _BOOT_ID.read_text():
@@ -214,6 +222,11 @@ class MachineNetwork:
         if self._run("cat", _FORWARDING).strip() == "0":
             self._forwarding_record.write_text(_BOOT_ID.read_text())
             self._run("tee", _FORWARDING, text="1")
+
+    def _other_cni(self) -> Path | None:
+        """Return the file of another program's CNI network, if the machine had one before ours."""
+        files = [one for one in self._cni_file.parent.glob("*") if one.suffix in _CNI_SUFFIXES]
+        return None if self._cni_file in files else min((x for x in files if "loopback" not in x.name), default=None)
 
     def _write_cni(self, text: str) -> None:
         if not self._cni_record.is_symlink() or self._cni_record.readlink() != self._cni_file:

@@ -13,6 +13,7 @@ All values from objects are parsed and formatted again, so no text from users is
 
 from __future__ import annotations
 
+import bisect
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -51,6 +52,7 @@ FILTER_TABLE: Final = "quarterdeck-network"
 _TUNNEL_BYTES: Final = 50
 #: The prefix length of a node's range.
 _NODE_BITS: Final = 24
+_BROADCAST: Final = IPv4Address("255.255.255.255")
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +97,7 @@ class NetworkPlan:
     Attributes:
         cluster: the range of all pods.
         peers: all machines, including this one. Several nodes may share this machine's address.
+        replicas: the addresses of the replicas.
         pods: the range that is routed to this machine; None: it is not known yet.
         services: the range of Services; None: the machine is no node.
         containers: a container runtime connects the pods to a bridge. Otherwise pods bind addresses of this machine.
@@ -108,6 +111,7 @@ class NetworkPlan:
     services: IPv4Network | None = None
     containers: bool = False
     kernel_proxy: bool = False
+    replicas: tuple[IPv4Address, ...] = ()
 
     @property
     def tunneled(self) -> list[NetworkPeer]:
@@ -121,8 +125,10 @@ class NetworkPlan:
 
     @property
     def hidden_by_services(self) -> list[IPv4Address]:
-        """The addresses of machines that a route for the Service range would make unreachable."""
-        return [one for one in self.machines if self.services is not None and one in self.services]
+        """The addresses that this machine needs, and that a route for the Service range would make unreachable. Other
+        nodes do not count: each chooses its own address, and could otherwise remove the route from all machines."""
+        needed = self.uplink.address.ip, *self.replicas
+        return [one for one in needed if self.services is not None and one in self.services]
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,30 +145,34 @@ def peers_of(
 ) -> tuple[NetworkPeer, ...]:
     """Return the machines. ``replicas`` are the addresses of the replicas, whose machines need not be nodes.
 
-    A Node is ignored unless it has a usable address, and its own range within the cluster's range. So a wrong Node
-    cannot attract other traffic.
+    A Node is ignored unless it has a usable address, and a range within the cluster's range that overlaps that of no
+    older Node. So a wrong Node cannot attract other traffic.
     """
     peers: list[NetworkPeer] = []
-    ranges: set[IPv4Network] = set()
+    ranges: list[IPv4Network] = []  # sorted
     for node in sorted(nodes, key=lambda one: (one.metadata.creationTimestamp.seconds, one.metadata.name)):
         published = node.metadata.annotations.get(ADDRESS_ANNOTATION, "")
         internal = next((one.address for one in node.status.addresses if one.type == "InternalIP"), "")
         theirs, pods = _address(published or internal, cluster), _pod_range(node.spec.podCIDR, cluster)
-        if theirs is None or pods is None or pods in ranges:
+        if theirs is None or pods is None or _is_broadcast(theirs.ip, own.network):
             continue
-        ranges.add(pods)
+        place = bisect.bisect(ranges, pods)
+        if any(pods.overlaps(one) for one in ranges[max(place - 1, 0) : place + 1]):
+            continue
+        ranges.insert(place, pods)
         # Both machines must make the same choice, even if their subnet masks differ.
         direct = theirs.ip in own.network and (not published or own.ip in theirs.network)
         peers.append(NetworkPeer(node.metadata.name, theirs.ip, pods, direct, has_tunnel=bool(published)))
     known = {peer.address for peer in peers}
     others = {found.ip for text in replicas if (found := _address(text, cluster)) is not None} - known
     spare = list(IPv4Network((cluster.network_address, _NODE_BITS)).hosts()) if cluster.prefixlen < _NODE_BITS else []
+    taken: set[IPv4Address] = set()
     for ip in sorted(others)[: len(spare)]:
         # The choice depends on the other replicas only after a collision, so it rarely changes.
         chosen = spare[int(ip) % len(spare) :] + spare
-        pods = next(one for one in map(IPv4Network, chosen) if one not in ranges)
-        ranges.add(pods)
-        peers.append(NetworkPeer(str(ip), ip, pods, direct=ip in own.network))
+        address = next(one for one in chosen if one not in taken)
+        taken.add(address)
+        peers.append(NetworkPeer(str(ip), ip, IPv4Network(address), direct=ip in own.network))
     return tuple(peers)
 
 
@@ -173,6 +183,11 @@ def _address(text: str, cluster: IPv4Network) -> IPv4Interface | None:
         return None
     ip = found.ip
     return None if ip.is_loopback or ip.is_multicast or ip.is_unspecified or ip in cluster else found
+
+
+def _is_broadcast(ip: IPv4Address, subnet: IPv4Network) -> bool:
+    """Return whether this is a broadcast address, which the kernel refuses as a gateway."""
+    return ip == _BROADCAST or (subnet.num_addresses > 2 and ip == subnet.broadcast_address)
 
 
 def _pod_range(text: str, cluster: IPv4Network) -> IPv4Network | None:

@@ -33,9 +33,11 @@ class Subnets(Hosts):
         return _run(*self.enter(name), *command)
 
     def settings(self, name: str) -> str:
-        """Return the network settings of a host."""
-        listings = "ip -br link; ip -4 route show table all; nft list ruleset; sysctl net.ipv4.ip_forward"
-        return self.run(name, "sh", "-ec", listings)
+        """Return the network settings of a host, without the states of links, which the kernel updates with a delay."""
+        listings = (
+            "ip -br link | cut -d' ' -f1; ip -4 route show table all; nft list ruleset; sysctl net.ipv4.ip_forward"
+        )
+        return self.run(name, "sh", "-ec", listings).replace(" linkdown", "")
 
     def block_udp(self, port: int | None) -> None:
         """Let the routers drop UDP packets to this port; None: to no port."""

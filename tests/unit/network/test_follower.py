@@ -65,6 +65,7 @@ async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
         return function(*arguments)
 
     monkeypatch.setattr(asyncio, "to_thread", at_once)
+    monkeypatch.setattr("controlplane.network.follower._PAUSE_S", 0)
     made = Rig(tmp_path)
     running = asyncio.create_task(made.network.run())
     await made.live()
@@ -138,6 +139,35 @@ async def test_settings_that_failed_are_reported_and_tried_again(rig: Rig) -> No
     rig.machine.problems = []
     await rig.live(5)
     assert rig.network.problem == ""
+
+
+async def test_a_node_that_changes_all_the_time_causes_one_update_per_pause(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controlplane.network.follower._PAUSE_S", 1)
+    count = len(rig.machine.plans)
+    for number in range(2, 6):
+        await rig.api.create(node(number, f"10.0.2.{number}/24"))
+        await rig.live()
+    await rig.live(1)
+    assert (len(rig.machine.plans) - count, len(rig.peers())) == (2, 4)
+
+
+@pytest.mark.parametrize("pods", ["0.0.0.0/0", "10.0.1.0/24"])
+async def test_an_own_range_outside_the_cluster_is_refused_and_reported(rig: Rig, pods: str) -> None:
+    with pytest.raises(ValueError, match="outside"):
+        rig.network.assign(pods, "10.43.0.0/16")
+    await rig.live(30)
+    assert str(rig.machine.plans[-1].pods) == "240.42.1.0/24"
+    assert pods in rig.network.problem
+    rig.network.assign("240.42.1.0/24", "10.43.0.0/16")
+    assert rig.network.problem == ""
+
+
+async def test_a_node_with_an_address_of_the_service_range_is_reported(rig: Rig) -> None:
+    await rig.api.create(node(2, "10.43.0.7/24"))
+    await rig.live()
+    assert rig.network.problem.startswith("the pods of m2 are unreachable: the Service range")
 
 
 def test_a_node_that_always_tunnels_publishes_no_subnet(tmp_path: Path) -> None:

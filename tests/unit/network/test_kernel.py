@@ -7,7 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from subprocess import PIPE
 
@@ -158,8 +158,30 @@ def test_there_is_no_tunnel_without_vxlan_or_without_its_filter(
         network.check_tunnel()
 
 
-def test_a_service_range_must_not_hide_a_machine(m1: Machine) -> None:
-    (said,) = m1.network.apply(m1.with_peer(2, "10.43.0.7"))
+def test_removal_keeps_the_routes_of_others_in_the_range_of_pods(hosts: Subnets, m1: Machine) -> None:
+    hosts.run("m1", "ip", "route", "add", "240.42.9.0/24", "dev", "eth0")
+    m1.network.remove(CLUSTER)
+    assert "240.42.9.0/24" in m1.settings()
+    hosts.run("m1", "ip", "route", "delete", "240.42.9.0/24")
+
+
+def test_the_cni_network_of_another_program_stays_in_use(m1: Machine) -> None:
+    m1.cni.mkdir()
+    (m1.cni / "20-theirs.conf").touch()
+    (said,) = m1.network.apply(replace(m1.plan, containers=True))
+    assert "20-theirs.conf" in said
+    assert "240.42.2.0/24" not in m1.settings()
+    (m1.cni / "20-theirs.conf").unlink()
+    assert list(m1.cni.iterdir()) == []
+
+
+def test_a_node_cannot_remove_the_route_of_services_by_its_address(m1: Machine) -> None:
+    assert m1.network.apply(m1.with_peer(2, "10.43.0.7")) == []
+    assert "local 10.43.0.0/16" in m1.settings()
+
+
+def test_a_service_range_must_not_hide_a_replica(m1: Machine) -> None:
+    (said,) = m1.network.apply(replace(m1.plan, replicas=(IPv4Address("10.43.0.7"),)))
     assert "contains 10.43.0.7" in said
     assert "10.43.0.0/16" not in m1.settings()
     assert FILTER_TABLE in m1.settings()
