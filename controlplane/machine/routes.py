@@ -26,7 +26,7 @@ from controlplane.client.grpc_client import GrpcClient
 from controlplane.machine.settings import MachineSettings, pki_of
 from controlplane.network.follower import PodNetwork
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
-from controlplane.network.plan import proxy_table
+from controlplane.network.plan import policy_table, proxy_table
 from controlplane.transport.tls import Reloader
 
 __all__ = [
@@ -128,7 +128,7 @@ def remove_network(folder: Path, machine: MachineSettings) -> None:
         return
     network = _network_of(folder)
     try:
-        network.remove_tables([proxy_table(machine.name)])
+        network.remove_tables([proxy_table(machine.name), policy_table(machine.name)])
         if not is_loopback(machine.cluster_cidr):
             network.remove(ipaddress.IPv4Network(machine.cluster_cidr))
     except OSError as error:

@@ -37,6 +37,7 @@ __all__ = [
     "filter_rules",
     "mac_of",
     "peers_of",
+    "policy_table",
     "proxy_table",
     "routes_of",
 ]
@@ -201,6 +202,11 @@ def _pod_range(text: str, cluster: IPv4Network) -> IPv4Network | None:
 def proxy_table(node: str) -> str:
     """Return the name of the nftables table of an agent's Service proxy. Each agent on a machine has its own table."""
     return "quarterdeck_" + "".join(c if c.isascii() and c.isalnum() else "_" for c in node)
+
+
+def policy_table(node: str) -> str:
+    """Return the name of the nftables table in which an agent enforces NetworkPolicies."""
+    return f"{proxy_table(node)}-policy"
 
 
 def mac_of(address: IPv4Address) -> str:
