@@ -1,0 +1,58 @@
+"""The view of all pods that an agent needs to enforce network policies: names, labels, addresses and ports.
+
+A node may list and watch pods only with the field selector ``UNFINISHED``, and always gets this reduced view. So it
+learns nothing about the commands, variables and volumes of other nodes' pods.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from controlplane.base.identity import Identity, IdentityKind
+from controlplane.base.limits import LIST_PAGE_MAX
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.quarterdeck.v1.api_pb2 import ListRequest, ListResponse, WatchEvent, WatchRequest
+
+__all__ = ["UNFINISHED", "reads_peers", "reduced_event", "reduced_list"]
+
+#: Selects the pods that may have an address.
+UNFINISHED: Final = "status.phase!=Succeeded,status.phase!=Failed"
+
+
+def reads_peers(caller: Identity | None, request: Any) -> bool:
+    """Return whether a node asks for the reduced view of pods. It must list them in pages."""
+    return (
+        caller is not None
+        and caller.kind is IdentityKind.NODE
+        and isinstance(request, ListRequest | WatchRequest)
+        and (request.resource, request.field_selector) == ("pods", UNFINISHED)
+        and (isinstance(request, WatchRequest) or 0 < request.limit <= LIST_PAGE_MAX)
+    )
+
+
+def reduced_list(answer: Any) -> ListResponse:
+    """Return a page of pods in the reduced view."""
+    page = ListResponse.FromString(answer.SerializeToString())
+    for item in page.items:
+        item.pod.CopyFrom(_reduced(item.pod))
+    return page
+
+
+def reduced_event(data: bytes) -> bytes:
+    """Return a serialized watch event of a pod in the reduced view."""
+    event = WatchEvent.FromString(data)
+    if event.HasField("object"):
+        event.object.pod.CopyFrom(_reduced(event.object.pod))
+    return event.SerializeToString()
+
+
+def _reduced(pod: Pod) -> Pod:
+    peer, meta = Pod(), pod.metadata
+    peer.metadata.name, peer.metadata.namespace = meta.name, meta.namespace
+    peer.metadata.uid, peer.metadata.resourceVersion = meta.uid, meta.resourceVersion
+    peer.metadata.labels.update(meta.labels)
+    peer.spec.nodeName, peer.spec.hostNetwork = pod.spec.nodeName, pod.spec.hostNetwork
+    peer.spec.containers.extend(type(one)(ports=one.ports) for one in pod.spec.containers)
+    peer.spec.initContainers.extend(type(one)(ports=one.ports) for one in pod.spec.initContainers)
+    peer.status.podIP = pod.status.podIP
+    return peer
