@@ -243,10 +243,10 @@ class Agent:
         self._volumes.cluster_id = welcome.cluster_id
         if welcome.pod_cidr:
             try:
+                if self._network is not None:  # first, because it refuses a range that must get no route
+                    self._network.assign(welcome.pod_cidr, welcome.service_cidr)
                 self._ips.set_cidr(welcome.pod_cidr)
                 self._route_pods()
-                if self._network is not None:
-                    self._network.assign(welcome.pod_cidr, welcome.service_cidr)
                 if self._proxy is not None:
                     self._proxy.look_again()
                 self._warn_of_unreachable_pods()
