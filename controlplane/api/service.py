@@ -22,6 +22,7 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from controlplane.api import metrics
 from controlplane.api.access.gate import VERBS, attributes_of
 from controlplane.api.access.node_access import check_node_request, check_pod_of_node, check_replaced_event
+from controlplane.api.access.pod_peers import reads_peers, reduced_event, reduced_list
 from controlplane.api.errors import ApiError, FieldCause, bad_request
 from controlplane.api.lifecycle import POD_PARTS
 from controlplane.api.registry import Kind, kind_of_resource
@@ -176,6 +177,8 @@ class ResourceService:
                 else:
                     request.begin_step("read")
                     answer = await call.run(message)
+                    if reads_peers(request.identity, message):
+                        answer = reduced_list(answer)
                 code = Code.OK
                 return answer
             except StatusError as error:
@@ -222,6 +225,7 @@ class ResourceService:
             asked = tuple(self._asked(request, "WATCH", message))
             await access.check(request, asked, local=True)
             by_roles = (await access.caller(request)).limited
+            reduce = reads_peers(request.identity, message)
             async with self._api.watch_bytes(message) as events:
                 # The headers tell the client that the watch is open, because the first event may come much later.
                 await stream.send_initial_metadata(())
@@ -229,7 +233,7 @@ class ResourceService:
                     if by_roles:  # end the watch when the caller loses the permission
                         await access.check(request, asked, local=True)
                     sent.inc()
-                    await stream.write(event)
+                    await stream.write(reduced_event(event) if reduce else event)
 
     async def _logs(self, message: api_pb2.LogsRequest, request: Request, stream: AnswerStream) -> None:
         with _connected("log"):

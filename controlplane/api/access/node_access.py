@@ -9,6 +9,8 @@ the node's name.
 
 A node can read a Secret, ConfigMap or claim only by name, and only if a pod bound to the node refers to it. It can also
 read the volumes of such claims, and read the service accounts of such pods and get tokens for them.
+
+For network policies, a node can read these policies, the namespaces, and a reduced view of all pods (``pod_peers``).
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from typing import Any, Final
 
 from controlplane.api.access.ingress_secrets import why_not_for_ingress
 from controlplane.api.access.node_certificates import is_certificate_request, why_not_requested
+from controlplane.api.access.pod_peers import reads_peers
 from controlplane.api.calls import ResourceCalls
 from controlplane.api.encoding.unstructured import fields_of
 from controlplane.api.errors import NotFoundError
@@ -45,8 +48,8 @@ _ONE_BY_ONE: Final = frozenset(
     {"configmaps", "persistentvolumeclaims", "persistentvolumes", "secrets", "serviceaccounts", _CERTIFICATE_REQUESTS}
 )
 _READS: Final = _ONE_BY_ONE | {
-    "clustertrustbundles", "endpointslices", "events", "ingressclasses", "ingresses", "nodes", "runtimeclasses",
-    "services",
+    "clustertrustbundles", "endpointslices", "events", "ingressclasses", "ingresses", "namespaces", "networkpolicies",
+    "nodes", "runtimeclasses", "services",
 }  # fmt: skip
 #: A read of these resources must name the pod that needs the object.
 _FOR_POD: Final = _ONE_BY_ONE - {"configmaps"}
@@ -74,7 +77,7 @@ def check_node_request(caller: Identity | None, method: str, request: Any) -> No
         if request.object.event.metadata.finalizers or request.object.event.metadata.ownerReferences:
             deny(caller, method, "an event of a node may hold up no other object: no finalizers, no owners")
     elif hasattr(request, "resource"):
-        if request.resource not in _READS:
+        if request.resource not in _READS and not reads_peers(caller, request):
             deny(caller, method, f"a node does not read {request.resource[:64]!r}")
         if request.resource in _ONE_BY_ONE and method != "GET":
             deny(caller, method, f"a node reads the {request.resource} that its pods name, one by one")
