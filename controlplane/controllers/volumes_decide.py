@@ -42,8 +42,9 @@ __all__ = [
     "provisioned_name",
 ]
 
-#: Access modes that a directory on one node supports.
+#: The directory that contains the local volumes on a kubelet's machine.
 _KUBELET_VOLUMES: Final = "/var/lib/quarterdeck-volumes"
+#: Access modes that a directory on one node supports.
 _LOCAL_MODES: Final = frozenset({"ReadWriteOnce", "ReadWriteOncePod"})
 
 
