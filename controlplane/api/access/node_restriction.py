@@ -1,14 +1,18 @@
 """The node restriction: what a kubelet may write into the objects that it is allowed to change.
 
-The rules are those of Kubernetes' admission plugin NodeRestriction. This module does no I/O and reads no clock.
+The rules are those of Kubernetes' admission plugin NodeRestriction, and some for our pod network and Ingress servers.
+This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Final
 
 from controlplane.api.access.node_access import why_no_mirror
+from controlplane.api.ingresses import EXCLUDED_LABEL
 from controlplane.api.kind import Kind
+from controlplane.api.rules.defaults import MIRROR_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod
 
 __all__ = ["why_restricted"]
@@ -23,6 +27,8 @@ _LABELS: Final = frozenset(
 )  # fmt: skip
 _OPEN_DOMAINS: Final = (".kubelet.kubernetes.io", ".node.kubernetes.io")
 _RESERVED_DOMAINS: Final = (".kubernetes.io", ".k8s.io")
+#: The prefix of the annotations with which agents attract the traffic of pods and Ingresses.
+_AGENT_PREFIX: Final = "quarterdeck.dev/"
 
 
 def why_restricted(node: str, kind: Kind, new: Any, old: Any) -> str:
@@ -32,7 +38,7 @@ def why_restricted(node: str, kind: Kind, new: Any, old: Any) -> str:
     """
     match kind.qualified:
         case "pods":
-            return why_no_mirror(node, new) if old is None else _why_not_pod(node, new, old)
+            return _why_not_new_pod(node, new) if old is None else _why_not_pod(node, new, old)
         case "events":
             return _why_not_event(node, new, old)
         case "nodes" | "leases.coordination.k8s.io" | "csinodes.storage.k8s.io" if new.metadata.name != node:
@@ -42,11 +48,20 @@ def why_restricted(node: str, kind: Kind, new: Any, old: Any) -> str:
     return ""
 
 
+def _why_not_new_pod(node: str, new: Pod) -> str:
+    if new.spec.imagePullSecrets:
+        return f'node "{node}" cannot create pods that refer to Secrets'
+    return why_no_mirror(node, new)
+
+
 def _why_not_pod(node: str, new: Pod, old: Pod) -> str:
     if old.spec.nodeName != node:
         return f'node "{node}" can change only pods with spec.nodeName set to itself'
-    if dict(new.metadata.labels) != dict(old.metadata.labels):
+    if _changed(new.metadata.labels, old.metadata.labels):
         return f'node "{node}" cannot update the labels of a pod'
+    # Without the annotation, the node would get Secrets and tokens for a pod that it wrote itself.
+    if MIRROR_ANNOTATION in _changed(new.metadata.annotations, old.metadata.annotations):
+        return f'node "{node}" cannot add, change or remove the mirror pod annotation'
     return ""
 
 
@@ -67,10 +82,19 @@ def _why_not_node(node: str, new: Node, old: Node | None) -> str:
     # Other nodes route this range to the node, so it could receive the traffic of their pods.
     if (new.spec.podCIDR, list(new.spec.podCIDRs)) != (before.spec.podCIDR, list(before.spec.podCIDRs)):
         return f'node "{node}" is not allowed to choose its podCIDR'
-    changed = {key for key, _ in set(new.metadata.labels.items()) ^ set(before.metadata.labels.items())}
-    if refused := sorted(filter(_is_reserved, changed)):
+    if refused := sorted(filter(_is_reserved, _changed(new.metadata.labels, before.metadata.labels))):
         return f'node "{node}" is not allowed to modify labels: {", ".join(refused[:10])}'
+    # This label keeps the TLS Secrets of Ingresses from the node.
+    if EXCLUDED_LABEL in before.metadata.labels and EXCLUDED_LABEL not in new.metadata.labels:
+        return f'node "{node}" is not allowed to remove the label {EXCLUDED_LABEL}'
+    if any(key.startswith(_AGENT_PREFIX) for key in _changed(new.metadata.annotations, before.metadata.annotations)):
+        return f'node "{node}" is not allowed to modify annotations that begin with {_AGENT_PREFIX}'
     return ""
+
+
+def _changed(new: Mapping[str, str], old: Mapping[str, str]) -> set[str]:
+    """Return the keys that were added, changed or removed."""
+    return {key for key, _ in set(new.items()) ^ set(old.items())}
 
 
 def _is_reserved(label: str) -> bool:

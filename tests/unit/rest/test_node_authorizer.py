@@ -11,7 +11,9 @@ import pytest
 
 from controlplane.api.access.bootstrap_tokens import BootstrapToken
 from controlplane.api.errors import ApiError
+from controlplane.api.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
 from controlplane.api.request import Request
+from controlplane.api.rules.defaults import MIRROR_ANNOTATION
 from controlplane.api.rules.rbac import Attributes
 from controlplane.base import identity
 from controlplane.base.errors import StatusError
@@ -116,11 +118,35 @@ async def test_a_kubelet_creates_only_mirror_pods_that_refer_to_nothing(site: Ku
         {"metadata": {"name": "plain"}, "spec": spec},
         {"metadata": meta, "spec": {**spec, "nodeName": "b"}},
         {"metadata": meta, "spec": {**spec, "volumes": [{"name": "s", "secret": {"secretName": "theirs"}}]}},
+        {"metadata": meta, "spec": {**spec, "imagePullSecrets": [{"name": "theirs"}]}},
     ):
         assert await site.codes("POST", [PODS], refused) == [403], refused
-    pulling = {"metadata": meta, "spec": {**spec, "imagePullSecrets": [{"name": "theirs"}]}}
-    assert await site.codes("POST", [PODS], pulling) == [201]
+    assert await site.codes("POST", [PODS], {"metadata": meta, "spec": spec}) == [201]
+
+
+@pytest.mark.parametrize("who", [KUBELET, AGENT])
+async def test_a_node_cannot_turn_a_mirror_pod_into_a_pod_with_secrets(site: KubeletSite, who: str) -> None:
+    mirror = pod("static", node="a")
+    mirror.metadata.annotations[MIRROR_ANNOTATION] = "1"
+    mirror.spec.imagePullSecrets.add(name="theirs")
+    await site.gate.cluster.create(mirror)
+    for name, value in (("static", None), ("mine", "1")):
+        patch = {"metadata": {"annotations": {MIRROR_ANNOTATION: value}}}
+        _, refusal = await site.ask(who, "PATCH", f"{PODS}/{name}/status", patch, **MERGE)
+        assert "mirror pod annotation" in refusal["message"]
     assert await site.codes("GET", [f"{CORE}/secrets/theirs"]) == [403]
+
+
+@pytest.mark.parametrize("who", [KUBELET, AGENT])
+async def test_a_node_cannot_make_itself_a_server_of_ingresses(site: KubeletSite, who: str) -> None:
+    async def code(user: str, path: str, **metadata: Any) -> int:
+        return (await site.ask(user, "PATCH", path, {"metadata": metadata}, **MERGE))[0]
+
+    assert await code(who, f"{NODES}/a", labels={EXCLUDED_LABEL: ""}, annotations={"example.com/a": "b"}) == 200
+    for path in (f"{NODES}/a", f"{NODES}/a/status"):
+        assert await code(who, path, labels={EXCLUDED_LABEL: None}) == 403
+        assert await code(who, path, annotations={PROXY_ANNOTATION: "true"}) == 403
+    assert await code(ROOT, f"{NODES}/a", labels={EXCLUDED_LABEL: None}) == 200
 
 
 async def test_a_kubelet_cannot_attract_pods_or_traffic_to_its_node(site: KubeletSite) -> None:
