@@ -78,7 +78,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     for marker in item.iter_markers("needs"):
         program, package = marker.args
         if find_program(program) is None:
-            not_run(f"the program {program!r} is not installed (apt-get install {package})")
+            not_run(f"the program {program!r} is not installed (package: {package})")
     if item.get_closest_marker("hosts") is not None and (why := missing()) is not None:
         not_run(why)
 
