@@ -7,20 +7,23 @@ import shutil
 import tempfile
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 import click
 
-from controlplane.base.errors import ConfigError, StatusError
+from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
 from controlplane.cli.common import coroutine, err, fail, settings_of
 from controlplane.client import GrpcClient, NotFoundError
 from controlplane.client.members_client import MembersClient
-from controlplane.machine.removed import is_removed
-from controlplane.machine.settings import MachineSettings, backups_of, default_folder, pki_of
-from controlplane.machine.uninstall import delete_data, stop_machine
+from controlplane.machine.removed import is_removed, mark_removed
+from controlplane.machine.settings import MachineSettings, default_folder, pki_of
+from controlplane.machine.uninstall import delete_data, member_of, own_files, stop_machine
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.transport.tls import Reloader, TlsFiles
 
 __all__ = ["uninstall"]
+
+_EVERYTHING: Final = "the only replica, and with it ALL OBJECTS OF THE CLUSTER"
 
 
 @click.command()
@@ -45,7 +48,7 @@ async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, fo
         err.print(_losses(folder, machine))
         click.confirm(f"Remove machine {machine.name} and delete its data?", abort=True, err=True)
     if is_member and not force:
-        await _leave_and_stop(folder, machine)
+        await _leave_and_stop(folder, machine, asks=not yes)
     else:
         stop_machine(folder, machine, err.print)
         if machine.endpoints:
@@ -55,44 +58,64 @@ async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, fo
             for command in commands:
                 err.print(f"if the cluster still exists, run on a machine with a replica: {command}")
     for path in delete_data(folder):
-        err.print(f"kept, because Quarterdeck did not create it: {path}")
+        err.print(f"kept, because it may belong to others: {path}")
     err.print(f"machine {machine.name} is removed; to remove the program too: pip uninstall quarterdeck")
 
 
 def _losses(folder: Path, machine: MachineSettings) -> str:
     volumes = len(list(folder.glob("node/volumes/*")))
-    lines = [f"This ends all pods here, and deletes from {folder}:", f"  {volumes} persistent volumes"]
-    lines.append(f"  the keys of this machine, and the snapshots in {backups_of(folder)}")
+    folders = [f"{path.relative_to(folder)}/" for path in own_files(folder) if path.is_dir()]
+    lines = [
+        f"This ends all pods here, and deletes from {folder}:",
+        f"  everything in {', '.join(folders)}",
+        f"  {volumes} persistent volumes",
+        "  the keys and the snapshots of this machine",
+    ]
     if machine.replica and not machine.endpoints:
-        lines.append("  the only replica, and with it ALL OBJECTS OF THE CLUSTER")
+        lines.append(f"  {_EVERYTHING}")
     elif machine.replica:
         lines.append("  one replica; the others keep the cluster's objects")
     return "\n".join(lines)
 
 
-async def _leave_and_stop(folder: Path, machine: MachineSettings) -> None:
+async def _leave_and_stop(folder: Path, machine: MachineSettings, *, asks: bool) -> None:
     """Remove the member while it still votes, because the others may have no majority without it. Delete the node after
     its agent has stopped, because the agent would register it again."""
-    with tempfile.TemporaryDirectory(dir=folder / "pki") as scratch:
-        own = pki_of(folder).admin
+    own = pki_of(folder).admin
+    if not own.key.is_file():
+        raise ConfigError(f"this machine cannot leave its cluster without {own.key}: add --force")
+    with tempfile.TemporaryDirectory(dir=own.key.parent) as scratch:
         # The running machine deletes its key files as soon as it learns of its removal.
         admin = Reloader(TlsFiles(own.ca, own.cert, Path(shutil.copy(own.key, Path(scratch) / "admin"))))
         try:
-            async with MembersClient([*machine.endpoints, machine.client], credentials=admin) as members:
-                found = await members.members()
-                ours = [one for one in found if any(url.endswith(f"//{machine.peer}") for url in one.peerURLs)]
-                if ours and len(found) > 1:
-                    await members.remove(ours[0].ID)
-                    err.print(f"member {machine.name} has left the cluster")
-        except StatusError as error:
+            has_left = await _leave(folder, machine, admin, asks=asks)
+        except QuarterdeckError as error:
             fail(
-                f"this machine cannot leave its cluster: {error.message}. Its data is unchanged. Start a majority of "
-                "the replicas, or add --force if the cluster is no longer needed"
+                f"this machine cannot leave its cluster: {getattr(error, 'message', error)}. Its data is unchanged. "
+                "Start a majority of the replicas, or add --force if the cluster is no longer needed"
             )
         stop_machine(folder, machine, err.print)
-        # Without a member at this address, the name may belong to a replacement already.
-        if ours and len(found) > 1 and machine.node:
+        if has_left and machine.node:  # otherwise the name may belong to a replacement already
             await _delete_node(machine, admin)
+
+
+async def _leave(folder: Path, machine: MachineSettings, admin: Reloader, *, asks: bool) -> bool:
+    """Remove the machine's member from its cluster. Return False if it has none, or if that is the last one."""
+    async with MembersClient([*machine.endpoints, machine.client], credentials=admin) as members:
+        found = await members.members()
+        ours = member_of(folder, machine, found)
+        if ours is None:
+            err.print(f"no member of the cluster has its data in {folder}, so none is removed; see `qd member list`")
+            return False
+        if len(found) == 1:
+            if asks:
+                click.confirm(f"The other replicas have left. Delete {_EVERYTHING}?", abort=True, err=True)
+            return False
+        await members.remove(ours.ID)
+    err.print(f"member {machine.name} has left the cluster")
+    with suppress(ConfigError):  # a full disk must not prevent the removal; only a repeated command reads the mark
+        mark_removed(folder)
+    return True
 
 
 async def _delete_node(machine: MachineSettings, admin: Reloader) -> None:

@@ -10,7 +10,7 @@ from controlplane.local.processes import ProcessError
 from controlplane.machine.backups import KEYS_FILE
 from controlplane.machine.settings import backups_of, pki_of
 
-__all__ = ["MachineRemovedError", "delete_keys", "is_removed"]
+__all__ = ["MachineRemovedError", "delete_keys", "is_removed", "mark_removed"]
 
 _MARK: Final = "removed"
 
@@ -36,4 +36,9 @@ def delete_keys(folder: Path) -> None:
     """Delete every private key of the machine, and record the removal. The replica's data and its snapshots stay."""
     for path in (*pki_of(folder).folder.rglob("*.key"), folder / "kubeconfig", backups_of(folder) / KEYS_FILE):
         path.unlink(missing_ok=True)
+    mark_removed(folder)
+
+
+def mark_removed(folder: Path) -> None:
+    """Record that the machine is no longer a member. Raises ConfigError if the folder cannot be written."""
     write_private(folder / _MARK, b"the cluster has removed this machine\n")

@@ -15,6 +15,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import re
 import shutil
 import signal
 import sys
@@ -75,9 +76,13 @@ _SOON_S: Final = 10.0
 #: Time limit for an agent that leaves its pods running.
 _AGENT_LEAVE_S: Final = 20.0
 _REPLICA_STOP_S: Final = 20.0
-#: Part of the last log message of a replica that `qd member remove` has stopped (``raft.replica``).
-_REMOVED: Final = "was removed from the cluster at index"
+#: The last message of a replica that `qd member remove` has stopped (``raft.replica``). It must start a line, because
+#: other messages quote the text of clients.
+_REMOVED: Final = re.compile(
+    r"^quarterdeck: replica \S+ stopped: member \S* \(\w+\) was removed from the cluster ", re.MULTILINE
+)
 _LOG_BYTES_MAX: Final = 64 * 1024 * 1024
+_TAIL_BYTES: Final = 64 * 1024
 _READY_POLL_S: Final = 0.1
 
 
@@ -147,6 +152,8 @@ class MachineProcesses:
         #: The command line and the last start time of each started process, by name.
         self._commands: dict[str, list[str]] = {}
         self._started_s: dict[str, float] = {}
+        #: The size of each process's log at its last start.
+        self._log_starts: dict[str, int] = {}
         #: Names of processes that have served, or that ran for some time after a start.
         self._lived: set[str] = set()
         self._machine: MachineSettings | None = None
@@ -261,6 +268,7 @@ class MachineProcesses:
     def _start(self, name: str, argv: list[str]) -> None:
         self._commands[name] = argv
         self._started_s[name] = self._clock.monotonic()
+        self._log_starts[name] = self._log_bytes(name)
         self.processes.start(name, argv, env=environment(), cwd=self.folder)
 
     async def watch(self) -> None:
@@ -285,7 +293,7 @@ class MachineProcesses:
             await self._clock.sleep(_LOOK_S)
 
     def _check_lived(self, name: str) -> None:
-        if name == REPLICA and _REMOVED in self.processes.log_tail(name):
+        if name == REPLICA and _REMOVED.search(self._own_log_tail(name)):
             self._removed = True
             raise MachineRemovedError.of(self.folder)
         if self._age_s(name) >= _SOON_S:
@@ -296,6 +304,15 @@ class MachineProcesses:
                 f"{self.processes.log_path(name)}:\n{self.processes.log_tail(name)}"
             )
 
+    def _own_log_tail(self, name: str) -> str:
+        """Return the end of a process's log, without the output of earlier processes."""
+        written = self._log_bytes(name) - self._log_starts[name]
+        return self.processes.log_tail(name, bytes_max=written if 0 <= written < _TAIL_BYTES else _TAIL_BYTES)
+
+    def _log_bytes(self, name: str) -> int:
+        path = self.processes.log_path(name)
+        return path.stat().st_size if path.is_file() else 0
+
     def _age_s(self, name: str) -> float:
         return self._clock.monotonic() - self._started_s[name]
 
@@ -303,13 +320,14 @@ class MachineProcesses:
         """Truncate a long log, and keep one copy of the old contents. The process opened the file for appending, so it
         can be truncated while in use."""
         path = self.processes.log_path(name)
-        if path.is_file() and path.stat().st_size > _LOG_BYTES_MAX:
+        if self._log_bytes(name) > _LOG_BYTES_MAX:
             past = path.with_suffix(".log.1")
             try:
                 shutil.copyfile(path, past)
             except OSError:  # the disk is full, so free space matters more than the copy
                 past.unlink(missing_ok=True)
             os.truncate(path, 0)
+            self._log_starts[name] = 0
 
     async def ready(self, machine: MachineSettings) -> None:
         """Wait until the machine's replica serves. Raises ProcessError if the replica or the agent has ended."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
@@ -16,12 +16,16 @@ from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
 from controlplane.local.programs import environment
 from controlplane.machine.api_address import AddressHolder
+from controlplane.machine.cluster import JoinedReplica
 from controlplane.machine.routes import remove_network
 from controlplane.machine.running import AGENT, COMMAND, REPLICA, MachineProcesses, processes_of
 from controlplane.machine.settings import MachineSettings, flag_value
 from controlplane.machine.unit import remove_unit
+from controlplane.pb.etcd.rpc_pb2 import Member
+from controlplane.raft.disk import RealDisk
+from controlplane.raft.log import WAL_DIR, identity_on_disk
 
-__all__ = ["delete_data", "stop_machine"]
+__all__ = ["delete_data", "member_of", "own_files", "stop_machine"]
 
 #: Everything that Quarterdeck creates in a machine's folder. The settings come last, so that an interrupted removal
 #: can be repeated.
@@ -36,6 +40,23 @@ _STOP_S: Final = 30.0
 _HELPERS: Final = frozenset({("-m", "controlplane.manager"), ("-m", "node.ingress")})
 _HELPERS_S: Final = 5.0
 _CLEANUP_S: Final = 300.0
+
+
+def member_of(folder: Path, machine: MachineSettings, members: Sequence[Member]) -> Member | None:
+    """Return the member whose data is in the folder. The address does not identify a stopped replica: the machine may
+    have moved, and a replacement may have its address.
+
+    Raises:
+        ConfigError, CorruptStateError: the replica's log cannot be read.
+    """
+    here = [one for one in members if JoinedReplica.of(one).peer == machine.peer]
+    if processes_of(folder).pid(REPLICA) is not None:  # it listens at that address, and has locked its log
+        return next(iter(here), None)
+    if (folder / REPLICA / WAL_DIR).is_dir():
+        with closing(RealDisk(folder / REPLICA)) as disk:
+            if (owner := identity_on_disk(disk)) is not None:
+                return next((one for one in members if owner.member_id == one.ID), None)
+    return next((one for one in here if not one.clientURLs), None)  # it has joined, and never started
 
 
 def stop_machine(folder: Path, machine: MachineSettings, say: Callable[[str], None]) -> None:
@@ -93,15 +114,22 @@ def _remove_pods(state: Path, machine: MachineSettings) -> None:
         raise ConfigError(f"the pods in {state} cannot be removed: {done.stderr.strip()}")
 
 
+def own_files(folder: Path) -> list[Path]:
+    """Return the entries that :func:`delete_data` deletes. A linked or mounted subfolder is not searched, because other
+    machines and clusters may keep their backups on the same disk."""
+    found = (path for pattern in _OURS for path in sorted(folder.glob(pattern)))
+    return [one for one in found if one.parent == folder or not (one.parent.is_symlink() or one.parent.is_mount())]
+
+
 def delete_data(folder: Path) -> list[Path]:
-    """Delete the machine's files, and the folder if it is empty then. Return the entries that belong to others. Links
-    are not followed. A file system that is mounted below ``node`` is unmounted, and keeps its files.
+    """Delete the machine's files, and the folder if it is empty then. Return the remaining entries. Links are not
+    followed, and mounted file systems keep their files. Those below ``node`` are unmounted.
 
     Raises:
         ConfigError: a file cannot be deleted.
     """
     try:
-        for path in (path for pattern in _OURS for path in sorted(folder.glob(pattern))):
+        for path in own_files(folder):
             if path.is_symlink() or not path.is_dir():
                 path.unlink()
                 continue

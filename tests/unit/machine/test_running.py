@@ -315,7 +315,7 @@ async def test_systemd_is_told_not_to_start_a_machine_again_that_was_removed(
 
 
 async def test_who_was_removed_is_told_so_and_not_started_again(tmp_path: Path) -> None:
-    words = "replica m2 stopped: member m2 (2ef4) was removed from the cluster at index 30"
+    words = "quarterdeck: replica m2 stopped: member m2 (2ef4) was removed from the cluster at index 30"
     said: list[str] = []
     with MachineProcesses(tmp_path, say=said.append) as running:
         running._start("replica", [sys.executable, "-c", f"import sys; sys.exit({words!r})"])

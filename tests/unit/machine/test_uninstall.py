@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import shutil
 import sys
 from dataclasses import replace
 from functools import partial
@@ -10,9 +12,11 @@ from pathlib import Path
 import pytest
 
 from controlplane.base import identity
+from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.members_client import MembersClient
 from controlplane.local.pki import Pki
+from controlplane.local.processes import ProcessError
 from controlplane.local.programs import environment
 from controlplane.machine import running, uninstall
 from controlplane.machine.backups import save_keys
@@ -20,10 +24,23 @@ from controlplane.machine.removed import MachineRemovedError
 from controlplane.machine.running import AGENT, REPLICA, MachineProcesses, processes_of
 from controlplane.machine.settings import MachineSettings
 from controlplane.machine.unit import NAME, remove_unit, unit_text
+from controlplane.pb.etcd.rpc_pb2 import Member
+from controlplane.raft.log import LogOwner
 from tests.unit.cli.commands import qd
 
 MACHINE = MachineSettings("m1", "127.0.0.1", cluster_cidr="127.128.0.0/16")
 SLEEP = ["sleep", "600"]
+TOLD = "quarterdeck: replica m1 stopped: member m1 (2e) was removed from the cluster at index 30"
+
+
+class Timeless(SystemClock):
+    """A clock on which every process ends soon after its start."""
+
+    def monotonic(self) -> float:
+        return 0.0
+
+    async def sleep(self, seconds: float) -> None:
+        await super().sleep(0.01)
 
 
 @pytest.fixture
@@ -69,6 +86,22 @@ def test_files_of_others_are_kept(folder: Path, tmp_path: Path) -> None:
     assert {path for path in tmp_path.rglob("*") if path.is_file()} == {*theirs, tmp_path / NAME}
 
 
+@pytest.mark.parametrize("kind", ["link", "mount"])
+def test_backups_on_another_disk_are_kept(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    """Regression: the snapshots of all clusters in a linked or mounted folder were deleted."""
+    disk = folder / "backups"
+    if kind == "link":
+        disk = disk.rename(tmp_path / "disk")
+        (folder / "backups").symlink_to(disk)
+    else:
+        monkeypatch.setattr(Path, "is_mount", lambda path: path == disk)
+    before = sorted(disk.rglob("*"))
+    assert qd("uninstall", "--data-dir", str(folder), "--yes").exit_code == 0
+    assert sorted(disk.rglob("*")) == before
+
+
 def test_a_folder_without_a_machine_is_left_alone(folder: Path) -> None:
     (folder / "machine.json").unlink()
     assert "contains no machine" in qd("uninstall", "--data-dir", str(folder), "--yes").output
@@ -86,6 +119,58 @@ def test_a_replica_that_cannot_leave_its_cluster_keeps_its_data(folder: Path, mo
     assert sorted(folder.rglob("*")) == before
 
 
+def member(number: int, address: str) -> Member:
+    return Member(ID=number, peerURLs=[f"https://{address}:7412"], clientURLs=[f"https://{address}:7410"])
+
+
+@pytest.fixture
+def members(folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[Member]:
+    """The members of the cluster. The folder has the log of member 1, which is stopped."""
+    found: list[Member] = []
+
+    async def listed(_client: object) -> list[Member]:
+        return list(found)
+
+    async def remove(_client: object, member_id: int) -> None:
+        found[:] = [one for one in found if member_id != one.ID]
+
+    monkeypatch.setattr(MembersClient, "members", listed)
+    monkeypatch.setattr(MembersClient, "remove", remove)
+    monkeypatch.setattr(uninstall, "identity_on_disk", lambda _disk: LogOwner(0xC1, 1))
+    replace(MACHINE, node=False, endpoints=("127.0.0.1:1",)).save(folder)
+    return found
+
+
+def test_a_replica_that_has_moved_leaves_and_its_successor_at_the_address_stays(
+    folder: Path, members: list[Member]
+) -> None:
+    """Regression: the member at the machine's address was removed, and its own member stayed without data."""
+    members += [member(1, "127.0.0.7"), member(2, MACHINE.address)]
+    assert qd("uninstall", "--data-dir", str(folder), "--yes").exit_code == 0
+    assert [one.ID for one in members] == [2]
+
+
+def test_the_last_replica_asks_again_if_it_had_promised_others(folder: Path, members: list[Member]) -> None:
+    members.append(member(1, MACHINE.address))
+    assert "ALL OBJECTS" in qd("uninstall", "--data-dir", str(folder), stdin="y\nn\n").output
+    assert (folder / "replica").exists()
+
+
+def test_an_interrupted_removal_can_be_repeated(
+    folder: Path, members: list[Member], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupted(path: Path) -> None:
+        shutil.rmtree(path)
+        if path.name == "pki":
+            raise OSError(errno.EIO, "input/output error")
+
+    members += [member(1, MACHINE.address), member(2, "127.0.0.2")]
+    monkeypatch.setattr(uninstall, "remove_tree", interrupted)
+    assert "run this command again" in qd("uninstall", "--data-dir", str(folder), "--yes").output
+    assert qd("uninstall", "--data-dir", str(folder), "--yes").exit_code == 0
+    assert not folder.exists()
+
+
 def test_with_force_the_commands_for_the_cluster_are_printed(folder: Path) -> None:
     replace(MACHINE, endpoints=("127.0.0.1:1",)).save(folder)
     said = qd("uninstall", "--data-dir", str(folder), "--yes", "--force").output
@@ -100,7 +185,7 @@ def private_keys(folder: Path) -> list[Path]:
 async def test_a_removed_machine_starts_no_agent_deletes_its_keys_and_stays_stopped(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told = [sys.executable, "-c", "raise SystemExit('member m1 (2e) was removed from the cluster at index 30')"]
+    told = [sys.executable, "-c", f"raise SystemExit({TOLD!r})"]
     monkeypatch.setattr(running, "replica_argv", lambda *_: told)
     monkeypatch.setattr(running, "check_ports", lambda *_, **__: None)
     for _ in range(2):
@@ -109,3 +194,15 @@ async def test_a_removed_machine_starts_no_agent_deletes_its_keys_and_stays_stop
             await processes.watch()
         assert not processes_of(folder).log_path(AGENT).exists()
         assert private_keys(folder) == []
+
+
+@pytest.mark.parametrize(("earlier", "now"), [(TOLD, "the disk is full"), ("", f"WARNING refused name={TOLD!r}")])
+async def test_an_old_or_quoted_message_is_no_removal(folder: Path, earlier: str, now: str) -> None:
+    """Regression: a replica that ended with these words near the end of its log cost the machine its keys."""
+    (folder / "log").mkdir()
+    processes_of(folder).log_path(REPLICA).write_text(f"{earlier}\n")
+    with MachineProcesses(folder, say=print, clock=Timeless()) as processes:
+        processes._start(REPLICA, ["echo", now])
+        with pytest.raises(ProcessError, match="the replica has ended"):
+            await processes.watch()
+    assert (folder / "pki" / "ca.key").exists()
