@@ -214,6 +214,10 @@ async def restore_cluster(
             "is lost, give the old cluster's --cluster-cidr and --service-cidr"
         )
     if new_authority:
+        if pki_of(folder).exists:
+            raise ConfigError(
+                f"{pki_of(folder).folder} has a certificate authority: remove it, or use another --data-dir"
+            )
         keys = ClusterKeys(keys.options, {})
     machine = choose_settings({**keys.options, **options}, HostFacts.inspect())
     async with snapshot_file(source) as snapshot:

@@ -177,7 +177,7 @@ def _copied_files(place: Path) -> list[str]:
 
 async def fetch_copy(folder: Path, ask: Callable[[Mapping[str, Any]], Awaitable[Any]]) -> None:
     """Make this machine's backups equal to the replica's outbox. Older copies are removed only after the new ones are
-    complete, and never if the outbox has no snapshot.
+    complete, and only if the outbox has a snapshot of their cluster.
 
     Args:
         ask: sends a request to :func:`read_outbox` on the replica's machine.
@@ -193,8 +193,10 @@ async def fetch_copy(folder: Path, ask: Callable[[Mapping[str, Any]], Awaitable[
     keys = {KEYS_FILE + AGE_SUFFIX} & offered.keys() if missing else set()  # this file changes under the same name
     for name in sorted({*missing, *keys}):
         await _fetch_file(place / name, name, offered[name], ask)
-    for name in sorted(set(_copied_files(place)) - offered.keys() - {KEYS_FILE + AGE_SUFFIX}, reverse=True):
-        (place / name).unlink()
+    replaced = {Path(name).parent for name in offered if name.endswith(".json")}
+    for name in sorted(set(_copied_files(place)) - offered.keys(), reverse=True):
+        if Path(name).parent in replaced:
+            (place / name).unlink()
 
 
 async def _fetch_file(path: Path, name: str, size: int, ask: Callable[[Mapping[str, Any]], Awaitable[Any]]) -> None:

@@ -2,8 +2,8 @@
 
 A machine that reaches no replica sends a UDP broadcast to the number of the client port. Each machine with a replica of
 that cluster answers with the address of its join server. Answers are not trusted: an address counts only if it presents
-a replica's certificate. Broadcasts do not pass routers, so a machine in another network must be given one address, with
-``qd join ADDRESS``.
+a replica's certificate for that address. Broadcasts do not pass routers, so a machine in another network must be given
+one address, with ``qd join ADDRESS``.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ async def _verified(entrances: Iterable[str], machine: MachineSettings, folder: 
 
     async def verify(entrance: str) -> None:
         try:
-            other, digest = await locate(entrance, folder)
+            other, digest = await locate(entrance, folder, check_address=True)
         except QuarterdeckError as error:
             log.warning("event=answer_ignored address=%r reason=%r", entrance, str(error))
         else:
@@ -107,14 +107,16 @@ async def _verified(entrances: Iterable[str], machine: MachineSettings, folder: 
     return found
 
 
-async def locate(entrance: str, folder: Path) -> tuple[MachineSettings, str]:
+async def locate(entrance: str, folder: Path, *, check_address: bool = False) -> tuple[MachineSettings, str]:
     """Return the replica at the address of a join server, and its ``cluster_digest``, which older releases leave empty.
+    With ``check_address``, a host that forwards connections to a replica is refused.
 
     Raises:
         JoinError, ConfigError: no replica with a certificate of this machine's authority answers there.
     """
     host, port = split_address(entrance)
-    name, digest = await identify(entrance, pki_of(folder).ca.read_text())
+    MachineSettings("unknown", host, port).validate()  # the address may be any text
+    name, digest = await identify(entrance, pki_of(folder).ca.read_text(), check_address=check_address)
     other = MachineSettings(name, host, port)
     other.validate()
     return other, digest

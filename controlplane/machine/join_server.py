@@ -41,7 +41,7 @@ from controlplane.base.http import ObservabilityServer
 from controlplane.base.identity import IdentityKind
 from controlplane.base.options import split_address
 from controlplane.base.pki import Authority, read_certificate
-from controlplane.machine.backups import read_outbox, without_default_backups
+from controlplane.machine.backups import BACKUP_KEY, read_outbox, without_default_backups
 from controlplane.machine.cluster import JoinableCluster
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import served_names
@@ -276,8 +276,11 @@ class JoinServer:
         if there is None:  # otherwise an earlier request was interrupted
             async with self._changing:
                 await self._add(machine.peer)
+        # The operator's copy of this key must still open the backups when the new replica is the only one.
+        backup_key = self._ca.with_name(BACKUP_KEY)
         return {
             "ca_key": self._ca.with_suffix(".key").read_text(),
+            "backup_key": backup_key.read_text() if backup_key.is_file() else "",
             "cluster_flags": without_default_backups(await self._cluster.flags(), self._folder),
         }
 

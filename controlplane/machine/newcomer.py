@@ -27,6 +27,7 @@ from controlplane.base.identity import IdentityKind
 from controlplane.base.options import split_address
 from controlplane.base.pki import KeyPair, write_private, write_public
 from controlplane.base.rand import Rand
+from controlplane.machine.backups import BACKUP_KEY
 from controlplane.machine.cluster_settings import ClusterSettings
 from controlplane.machine.requirements import HostFacts, check_machine
 from controlplane.machine.routes import is_loopback
@@ -132,6 +133,8 @@ async def join(
             write_public(pki.revoked, answer["revoked"].encode())
         if machine.replica:
             write_private(pki.ca.with_suffix(".key"), answer["ca_key"].encode())
+            if backup_key := answer.get("backup_key"):
+                write_private(pki.folder / BACKUP_KEY, backup_key.encode())
             pki.issue(identity.user("admin", (identity.ADMINS,)))
         else:
             _save(answer, pki.files(identity.node(machine.name)))
@@ -181,10 +184,12 @@ async def ask_replicas(entrances: Sequence[str], files: TlsFiles, path: str, req
     raise failures[0] if failures else JoinError("no other machine is known")
 
 
-async def identify(entrance: str, authorities: str) -> tuple[str, str]:
+async def identify(entrance: str, authorities: str, *, check_address: bool) -> tuple[str, str]:
     """Return the name in the certificate of the replica at a join server, and its ``cluster_digest``. Raises JoinError
-    if no replica of these authorities answers."""
-    async with _connected(entrance, _of_authority(authorities)) as (reader, writer):
+    if no replica of these authorities answers. With ``check_address``, the certificate must name that address."""
+    context = _of_authority(authorities)
+    context.check_hostname = check_address
+    async with _connected(entrance, context) as (reader, writer):
         name = _replica_name(entrance, writer)
         return name, str((await _call(entrance, reader, writer, "GET /v1/ca")).get("cluster", ""))
 

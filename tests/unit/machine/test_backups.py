@@ -101,6 +101,14 @@ async def test_a_restore_can_replace_a_stolen_authority(old: Path, tmp_path: Pat
     assert pki_of(tmp_path / "n1").ca.read_bytes() != pki_of(old).ca.read_bytes()
 
 
+@pytest.mark.usefixtures("state")
+async def test_a_new_authority_is_refused_in_a_folder_that_has_the_old_one(old: Path) -> None:
+    """Regression: the restore said that machines need new certificates, and kept the stolen authority."""
+    with pytest.raises(ConfigError, match="has a certificate authority"):
+        await restore_cluster(Source(str(backups_of(old))), None, NEW, old, new_authority=True)
+    assert not (old / "replica").exists()
+
+
 async def test_a_restore_that_would_lose_the_address_ranges_is_refused(old: Path, state: Life, tmp_path: Path) -> None:
     file, new = state.snapshot_file(tmp_path / "alone.qdsnap"), tmp_path / "n1"
     with pytest.raises(ConfigError, match="--cluster-keys"):
@@ -145,6 +153,16 @@ async def test_a_node_keeps_two_copies_also_if_the_replica_has_lost_its_own(
     assert [path.name for path in kept] == [f"{name}.age" for name in sorted(state.repository.snapshots())[-2:]]
     await copy(tmp_path / "empty", node)
     assert sorted(node.rglob("*.qdsnap.age")) == kept
+
+
+@pytest.mark.usefixtures("state")
+async def test_a_node_keeps_the_copies_of_another_cluster(old: Path, tmp_path: Path) -> None:
+    """Regression: after a restore from an older snapshot, nodes deleted the newest snapshot of the lost cluster."""
+    lost = backups_of(tmp_path / "m2") / "00000000000000aa" / "snapshots" / "1-1.qdsnap.age"
+    lost.parent.mkdir(parents=True)
+    lost.touch()
+    await copy(old, tmp_path / "m2")
+    assert lost.exists()
 
 
 @pytest.mark.parametrize("name", ["../pki/ca.key", "../backups/cluster-keys.json", 7])

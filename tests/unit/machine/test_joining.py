@@ -124,7 +124,9 @@ async def joined(token: JoinToken, folder: Path, machine: MachineSettings, host:
 async def test_a_replica_gets_the_authority_the_settings_and_a_place(
     cluster: Cluster, token: JoinToken, first: Path, tmp_path: Path
 ) -> None:
+    (first / "pki" / "backup.key").write_text("the key that the operator has copied")
     made = await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
+    assert (tmp_path / "m2" / "pki" / "backup.key").read_text() == "the key that the operator has copied"
     assert cluster.added == [f"{SECOND}:{PORT + 3}"]
     assert (made.cluster_token, made.cluster_cidr) == ("t", "240.42.0.0/16")
     assert (made.service_cidr, made.cluster) == ("10.43.0.0/16", SHARED)
@@ -139,13 +141,15 @@ async def test_a_replica_gets_the_authority_the_settings_and_a_place(
 
 @pytest.mark.usefixtures("entrance")
 async def test_a_node_gets_a_certificate_and_never_the_authoritys_key(
-    cluster: Cluster, token: JoinToken, tmp_path: Path
+    cluster: Cluster, token: JoinToken, first: Path, tmp_path: Path
 ) -> None:
     cluster.allows = (NODE,)
+    (first / "pki" / "backup.key").write_text("secret")
     made = await joined(token, tmp_path / "n1", MachineSettings("n1", SECOND, replica=False))
     assert cluster.added == []
     assert made.cluster == SHARED
     assert not has_authority_key(tmp_path / "n1")
+    assert not (tmp_path / "n1" / "pki" / "backup.key").exists()
     files = pki_of(tmp_path / "n1").files(identity.node("n1"))
     before = files.cert.read_bytes()
     assert identity_of(before) == identity.node("n1")

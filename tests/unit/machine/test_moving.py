@@ -7,7 +7,7 @@ import socket
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 from unittest.mock import Mock
 
 import pytest
@@ -28,7 +28,7 @@ from tests.unit.machine.test_joining import Cluster
 
 
 class NoWait(SystemClock):
-    """Lets the event loop answer a datagram, which loopback delivers at once."""
+    """Lets the event loop answer a datagram, which loopback usually delivers at once."""
 
     async def sleep(self, seconds: float) -> None:
         for _ in range(5):
@@ -40,7 +40,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """One folder for all machines of the cluster."""
     monkeypatch.setattr("controlplane.machine.newcomer._CONNECT_S", 60.0)
     pki = Pki.create(tmp_path / "pki")
-    pki.issue(identity.member("m1"), ["m1"])
+    pki.issue(identity.member("m1"), ["m1", "127.0.0.1"])
     pki.issue(identity.node("m2"), ["m2", "192.0.2.2"])
     return tmp_path
 
@@ -69,11 +69,33 @@ async def test_a_broadcast_finds_only_replicas_of_the_same_cluster_and_authority
     monkeypatch.setattr(MachineSettings, "client", property(lambda self: f"{self.address}:{port}"))
     Pki.create(folder / "stranger" / "pki")
     async with answering(first):
-        assert await find_replicas(second(first), folder, NoWait()) == {
-            "m1": MachineSettings("m1", first.address, first.port)
-        }
+        found: dict[str, MachineSettings] = {}
+        for _ in range(1000):  # a busy kernel may deliver a datagram late
+            if found := await find_replicas(second(first), folder, NoWait()):
+                break
+        assert found == {"m1": MachineSettings("m1", first.address, first.port)}
         assert await find_replicas(replace(second(first), cluster_token="other"), folder, NoWait()) == {}
         assert await find_replicas(second(first), folder / "stranger", NoWait()) == {}
+
+
+async def test_a_damaged_answer_and_an_address_that_is_not_the_replicas_are_ignored(
+    first: MachineSettings, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: a null byte ended `qd server`, and a host that forwards to a replica was taken for that replica."""
+
+    async def answers(*_: object) -> set[str]:
+        return {"127.0.0.1\0:1", "", "127.0.0.3:1"}
+
+    connect = asyncio.open_connection
+
+    async def forward(host: str, port: int, **options: Any) -> object:
+        if host == "127.0.0.3":
+            return await connect(first.address, first.port, server_hostname=host, **options)
+        return await connect(host, port, **options)
+
+    monkeypatch.setattr("controlplane.machine.discovery._broadcast", answers)
+    monkeypatch.setattr(asyncio, "open_connection", forward)
+    assert await find_replicas(second(first), folder, NoWait()) == {}
 
 
 async def test_join_with_an_address_tells_the_replica_where_its_peer_is(first: MachineSettings, folder: Path) -> None:
