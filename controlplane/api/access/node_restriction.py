@@ -51,7 +51,12 @@ def why_restricted(node: str, kind: Kind, new: Any, old: Any) -> str:
 def _why_not_new_pod(node: str, new: Pod) -> str:
     if new.spec.imagePullSecrets:
         return f'node "{node}" cannot create pods that refer to Secrets'
-    return why_no_mirror(node, new)
+    if why := why_no_mirror(node, new):
+        return why
+    # A ReplicaSet would adopt a pod without a controller, and delete one of its real pods.
+    if not any(owner.controller for owner in new.metadata.ownerReferences):
+        return f'node "{node}" can create only pods whose controller is its Node'
+    return ""
 
 
 def _why_not_pod(node: str, new: Pod, old: Pod) -> str:

@@ -112,10 +112,13 @@ async def test_a_kubelet_changes_only_the_status_of_its_own_pods(site: KubeletSi
 
 
 async def test_a_kubelet_creates_only_mirror_pods_that_refer_to_nothing(site: KubeletSite) -> None:
-    meta = {"name": "static", "annotations": {"kubernetes.io/config.mirror": "1"}}
+    owner = {"apiVersion": "v1", "kind": "Node", "name": "a", "uid": "1", "controller": True}
+    meta = {"name": "static", "annotations": {MIRROR_ANNOTATION: "1"}, "ownerReferences": [owner]}
     spec = {"nodeName": "a", "containers": [{"name": "a", "image": "a"}]}
     for refused in (
-        {"metadata": {"name": "plain"}, "spec": spec},
+        {"metadata": {**meta, "annotations": {}}, "spec": spec},
+        {"metadata": {**meta, "ownerReferences": []}, "spec": spec},
+        {"metadata": {**meta, "ownerReferences": [{**owner, "controller": False}]}, "spec": spec},
         {"metadata": meta, "spec": {**spec, "nodeName": "b"}},
         {"metadata": meta, "spec": {**spec, "volumes": [{"name": "s", "secret": {"secretName": "theirs"}}]}},
         {"metadata": meta, "spec": {**spec, "imagePullSecrets": [{"name": "theirs"}]}},
