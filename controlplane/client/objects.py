@@ -17,6 +17,7 @@ __all__ = [
     "TaintKey",
     "amounts",
     "node_is_ready",
+    "node_is_simulated",
     "node_is_suspect",
     "node_relays",
     "node_serves",
@@ -66,6 +67,11 @@ def node_is_ready(node: Node) -> bool:
 def node_is_suspect(node: Node) -> bool:
     """Whether the session of the node broke or its heartbeat is late, but the node does not count as dead yet."""
     return _condition_status(node, SUSPECT_CONDITION) == "True"
+
+
+def node_is_simulated(node: Node) -> bool:
+    """Whether the node has the annotation with which KWOK selects its nodes."""
+    return "kwok.x-k8s.io/node" in node.metadata.annotations
 
 
 def node_serves(node: Node) -> bool:

@@ -7,13 +7,12 @@ from typing import Final
 
 from controlplane.api.nodes.podcidr import PodCIDRs
 from controlplane.client.interface import ApiError, NotFoundError
+from controlplane.client.objects import node_is_simulated
 from controlplane.controllers.base import Controller, Environment
 from controlplane.pb.k8s.core_v1_pb2 import Node
 
 __all__ = ["NodeIpam"]
 
-#: The annotation of KWOK's nodes. They would use up the ranges of real nodes, and KWOK has its own range for pods.
-_SIMULATED: Final = "kwok.x-k8s.io/node"
 #: When all ranges are in use, no node asks again for this time.
 _EXHAUSTED_S: Final = 30.0
 
@@ -40,7 +39,8 @@ class NodeIpam(Controller):
 
     async def reconcile(self, key: str) -> float | None:
         node = self._nodes.get(key)
-        if node is None or _SIMULATED in node.metadata.annotations:
+        # Simulated nodes would use up the ranges of real nodes, and KWOK has its own range for pods.
+        if node is None or node_is_simulated(node):
             return None
         if node.spec.podCIDR:
             await self._cidrs.reserve(key, node.spec.podCIDR, self._exists)

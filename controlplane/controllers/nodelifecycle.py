@@ -19,7 +19,7 @@ from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.base.rate import TokenBucket
 from controlplane.client.interface import ApiError, FencedError, NotFoundError
-from controlplane.client.objects import node_is_ready
+from controlplane.client.objects import node_is_ready, node_is_simulated
 from controlplane.controllers import nodelifecycle_metrics as metrics
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_NODE
@@ -151,16 +151,21 @@ class NodeLifecycle(Controller):
         return beat_s
 
     def _divide(self, nodes: Sequence[Node], now_s: float) -> tuple[list[Node], list[float]]:
-        """The nodes with an agent, and the last renewals of the other nodes' Leases (see ``decide``)."""
+        """The nodes with an agent, and the last renewals of the other nodes' Leases (see ``decide``). Simulated nodes
+        are no witnesses, because the simulator may run on the machines of the control plane."""
         with_agent: list[Node] = []
         renewals: list[float] = []
         for node in nodes:
             name = node.metadata.name
             lease = self._leases.of(name) if self._leases is not None else None
-            if has_agent(node, self._table.contact(name), lease, now_s):
+            contact = self._table.contact(name)
+            if has_agent(node, contact, lease, now_s):
                 self._table.expect(name, now_s)
                 with_agent.append(node)
-            elif lease is not None and lease.renewed_after_s is not None and node_is_ready(node):
+                continue
+            if contact is not None:
+                self._table.forget(name)  # the silence of a former agent says nothing about this node
+            if lease and lease.renewed_after_s is not None and node_is_ready(node) and not node_is_simulated(node):
                 renewals.append(lease.renewed_after_s)
         return with_agent, renewals
 

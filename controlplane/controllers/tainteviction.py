@@ -26,6 +26,7 @@ from controlplane.client.objects import node_is_suspect, pod_is_finished
 from controlplane.client.tolerations import TaintKey, tolerated_s, tolerates
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_NODE
+from controlplane.controllers.kubelet_lifecycle_decide import ready_condition
 from controlplane.controllers.nodelifecycle_decide import NOT_READY_TAINT, UNREACHABLE_TAINT
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Disruption
@@ -37,7 +38,7 @@ log = logging.getLogger("quarterdeck.tainteviction")
 _DISRUPTION: Final = Disruption(
     reason="DeletionByTaintManager", message="Taint manager: deleting due to NoExecute taint"
 )
-#: How long a pod without its own toleration stays on a node that is not ready.
+#: How long a pod without its own toleration stays on a node that is not ready or unreachable.
 _NOT_READY_S: Final = 300
 
 
@@ -108,7 +109,7 @@ class TaintEviction(Controller):
 
 
 def _stays_s(pod: Pod, taint: TaintKey) -> float:
-    if (taint[0], taint[2]) == NOT_READY_TAINT and not tolerates(pod.spec.tolerations, taint):
+    if (taint[0], taint[2]) in (NOT_READY_TAINT, UNREACHABLE_TAINT) and not tolerates(pod.spec.tolerations, taint):
         return _NOT_READY_S
     if (taint[0], taint[2]) == UNREACHABLE_TAINT and _has_default_tolerations(pod):
         return _NOT_READY_S
@@ -122,9 +123,10 @@ def _has_default_tolerations(pod: Pod) -> bool:
 
 
 def _driving(node: Node | None) -> list[TaintKey]:
-    """The taints that evict pods, except that of a silent agent, which the node lifecycle controller handles."""
+    """The taints that evict pods. The taint ``unreachable`` counts only while a kubelet is silent. The node lifecycle
+    controller handles silent agents, and a node that has returned keeps the taint until the next write."""
     if node is None:
         return []
     taints = [(taint.key, taint.value, taint.effect) for taint in node.spec.taints]
-    handled = UNREACHABLE_TAINT if node_is_suspect(node) else None
-    return [t for t in taints if t[2] == "NoExecute" and (t[0], t[2]) != handled]
+    is_silent_kubelet = ready_condition(node).status == "Unknown" and not node_is_suspect(node)
+    return [t for t in taints if t[2] == "NoExecute" and (is_silent_kubelet or (t[0], t[2]) != UNREACHABLE_TAINT)]

@@ -27,7 +27,7 @@ from controlplane.controllers.node_ipam import NodeIpam
 from controlplane.controllers.node_leases import LeaseRenewal
 from controlplane.controllers.nodelifecycle import NodeLifecycle
 from controlplane.controllers.nodelifecycle_decide import LifecycleConfig
-from controlplane.controllers.tainteviction import TaintEviction
+from controlplane.controllers.tainteviction import TaintEviction, _stays_s
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1.api_pb2 import Fence, Unstructured
@@ -72,6 +72,16 @@ class Leader:
         await self.client.create(Node(metadata=ObjectMeta(name=name)))
         await self.post(name, "True")
         self.kubelets.add(name)
+
+    async def add_impatient_pod(self, node: str) -> None:
+        """Create a pod that has its own toleration of 0 s for an unreachable node."""
+        pod = Pod(metadata=ObjectMeta(name="p", namespace="default"))
+        pod.spec.nodeName = node
+        pod.spec.containers.add(name="main", image="web")
+        pod.spec.tolerations.add(
+            key="node.kubernetes.io/unreachable", operator="Exists", effect="NoExecute", tolerationSeconds=0
+        )
+        await self.client.create(pod)
 
     async def post(self, name: str, ready: str) -> None:
         status = {"conditions": [{"type": "Ready", "status": ready, "reason": "Mine", "lastHeartbeatTime": self.now()}]}
@@ -154,16 +164,25 @@ async def test_a_silent_kubelet_is_unreachable_after_50_seconds_and_loses_its_po
 
 async def test_a_pod_with_its_own_toleration_leaves_a_silent_kubelet_earlier() -> None:
     async with leader("k1", "k2") as c:
-        pod = Pod(metadata=ObjectMeta(name="p", namespace="default"))
-        pod.spec.nodeName = "k1"
-        pod.spec.containers.add(name="main", image="web")
-        pod.spec.tolerations.add(
-            key="node.kubernetes.io/unreachable", operator="Exists", effect="NoExecute", tolerationSeconds=0
-        )
-        await c.client.create(pod)
+        await c.add_impatient_pod("k1")
         c.kubelets.remove("k1")
         await c.live(70)
         assert (await c.pod()).metadata.HasField("deletionTimestamp")
+
+
+def test_a_pod_of_an_earlier_release_has_no_toleration_and_stays_5_minutes_on_an_unreachable_node() -> None:
+    assert _stays_s(Pod(), ("node.kubernetes.io/unreachable", "", "NoExecute")) == 300
+
+
+async def test_a_returned_agent_keeps_its_pods_until_its_taint_is_removed() -> None:
+    """The lifecycle controller writes the conditions first, and the taints in a second write."""
+    async with leader(lifecycle=False) as c:
+        await c.add_agent("a1")
+        await c.add_impatient_pod("a1")
+        taint = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute"}
+        await c.client.patch(Node, "a1", {"spec": {"taints": [taint]}})
+        await c.live(5)
+        assert not (await c.pod()).metadata.HasField("deletionTimestamp")
 
 
 async def test_the_taints_follow_the_conditions_that_a_kubelet_posts() -> None:
@@ -249,6 +268,19 @@ async def test_an_agent_keeps_its_pods_when_the_kubelets_fall_silent_too() -> No
         assert (await c.pod()).spec.nodeName == "a1"
 
 
+async def test_simulated_nodes_do_not_prove_that_a_silent_agent_is_dead() -> None:
+    """KWOK often runs beside the control plane, so it is heard while all real nodes are cut off."""
+    async with leader("k1", "k2") as c:
+        for name in sorted(c.kubelets):
+            await c.client.patch(Node, name, {"metadata": {"annotations": {"kwok.x-k8s.io/node": "fake"}}})
+        await c.add_agent("a1")
+        await c.rig.bound_pod("p", "a1")
+        await c.live(10)
+        await c.agents.pop("a1").hang_up()
+        await c.live(20)
+        assert (await c.pod()).spec.nodeName == "a1"
+
+
 async def test_a_kubelet_can_take_over_the_name_of_a_dead_agent() -> None:
     async with leader("k1", "k2") as c:
         await c.add_agent("n")
@@ -260,6 +292,13 @@ async def test_a_kubelet_can_take_over_the_name_of_a_dead_agent() -> None:
         await c.post("n", "True")
         await c.live(10)
         assert await c.state("n") == ("True", "Mine", [])
+        # Without a Lease, the old session of the agent must not count again.
+        await c.rig.bound_pod("p", "n")
+        c.kubelets.remove("n")
+        await c.client.delete(LEASE, "n", namespace=NAMESPACE)
+        await c.live(15)
+        assert await c.state("n") == ("True", "Mine", [])
+        assert (await c.pod()).spec.nodeName == "n"
 
 
 async def test_nodes_that_register_themselves_get_ranges_that_no_other_node_has() -> None:
