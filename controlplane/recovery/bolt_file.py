@@ -73,11 +73,20 @@ class BoltReader:
 
     def bucket(self, name: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The keys and values of a bucket at the top level, in the order of the keys."""
-        for key, value in self._tree(self._root, set(), 0):
+        for key, value in self._limited(self._tree(self._root, set(), 0)):
             if key == name:
                 root, _ = _BUCKET.unpack_from(value)
-                return self._tree(root, set(), 0) if root else _leaf(value, _BUCKET.size)
+                return self._limited(self._tree(root, set(), 0) if root else _leaf(value, _BUCKET.size))
         raise ValueError(f"it has no bucket {name.decode()!r}")
+
+    def _limited(self, entries: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        """Refuse more bytes than the file has. Entries that overlap could cost any amount of time and memory."""
+        left = len(self._data)
+        for key, value in entries:
+            left -= _LEAF_ENTRY.size + len(key) + len(value)
+            if left < 0:
+                raise ValueError("its entries overlap")
+            yield key, value
 
     def _tree(self, page: int, visited: set[int], depth: int) -> Iterator[tuple[bytes, bytes]]:
         at = page * self._page_bytes

@@ -37,6 +37,7 @@ _OF_KUBE_APISERVER: Final = (b"/registry/masterleases/", b"/registry/peerserverl
 _NO_DEFAULTS: Final = (b"/quarterdeck/roles", b"/quarterdeck/storage-class", b"/quarterdeck/ingress-class")
 #: A key of etcd's bucket is a revision of this size. One more byte marks a deletion.
 _REVISION_BYTES: Final = 17
+_REVISION_MAX: Final = 2**62
 
 
 def convert_etcd_snapshot(source: Path, target: Path) -> list[str]:
@@ -73,6 +74,8 @@ def _newest_state(database: BoltReader) -> tuple[dict[bytes, KeyValue], dict[int
     try:
         for place, value in database.bucket(b"key"):
             revision, kv = int.from_bytes(place[:8], "big"), KeyValue.FromString(value)
+            if revision > _REVISION_MAX:
+                raise ValueError(f"it has the impossible revision {revision}")
             if len(place) > _REVISION_BYTES:
                 keys.pop(kv.key, None)
             else:

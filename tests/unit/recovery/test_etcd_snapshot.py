@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from hashlib import sha256
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.internal.v1.state_pb2 import LeaseRecord
 from controlplane.raft.snapshots import read_snapshot_file
+from controlplane.recovery.bolt_file import open_bolt_file
 from controlplane.recovery.etcd_snapshot import convert_etcd_snapshot
 from controlplane.recovery.restore import plan_of
 from controlplane.recovery.snapshot_file import contents
@@ -102,6 +104,7 @@ def test_a_snapshot_without_kubernetes_objects_is_refused(tmp_path: Path) -> Non
         (lambda data: data.replace(b"value", b"VALUE"), "checksum"),
         (lambda data: data[:8192], "cut short"),
         (lambda data: data[:8192] + bytes(len(data) - 8192 - 32), "no part of a tree"),
+        (lambda data: data[:-32].replace(bytes(7) + b"\x02_", b"\xff" * 8 + b"_"), "impossible revision"),
     ],
 )
 def test_a_damaged_snapshot_is_refused(tmp_path: Path, damage, why: str) -> None:
@@ -109,3 +112,10 @@ def test_a_damaged_snapshot_is_refused(tmp_path: Path, damage, why: str) -> None
     source.write_bytes(damage(source.read_bytes()))
     with pytest.raises(CorruptStateError, match=why):
         convert_etcd_snapshot(source, tmp_path / "out")
+
+
+def test_entries_that_overlap_cannot_yield_more_bytes_than_the_file_has(tmp_path: Path) -> None:
+    data = bolt({b"key": {b"%03d" % n: b"1234567" for n in range(100)}})
+    (tmp_path / "db").write_bytes(data.replace(struct.pack("<II", 3, 7), struct.pack("<II", 3, 1000)))
+    with pytest.raises(CorruptStateError, match="overlap"), open_bolt_file(tmp_path / "db") as database:
+        list(database.bucket(b"key"))
