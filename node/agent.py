@@ -56,6 +56,7 @@ from node.pod_scope import WorkerDeps
 from node.pod_sources import ApiSources
 from node.podips import PodIPs, RuntimeIPs
 from node.pods import NodePods
+from node.policy.enforcer import PolicyEnforcer, limitation
 from node.probes import RealProber
 from node.proxy import nftables
 from node.proxy.follower import ServiceProxy
@@ -195,6 +196,7 @@ class Agent:
                 upstreams=lambda: [(address, PORT) for address in host_resolver().nameservers],
                 handover=self._layout.root / "dns.sock" if proxy.works_alone else None,
             )
+        self._policies = self._make_enforcer(rand)
         self._stop = asyncio.Event()
         self._told_to_stop = False
         self._leave_pods = config.leave_pods
@@ -344,6 +346,7 @@ class Agent:
                 self._ingress.run() if self._config.proxy else self._stop_asked(),
                 self._keep_certificate(),
                 *([self._network.run()] if self._network is not None else []),
+                *([self._policies.run()] if self._policies is not None else []),
                 self._stop_asked(),
             )
             await self._end_pods(session)
@@ -423,6 +426,8 @@ class Agent:
             await self._dns.stop(hand_over=self._replaced)
         if self._proxy is not None:
             await self._proxy.stop(leave=self._leave_pods)
+        if self._policies is not None:  # an agent that failed to start must not remove the table of running pods
+            await self._policies.stop(leave=self._leave_pods or not (self._adopted and self._stop.is_set()))
         for closer in closers:
             await closer
         if self._lock_fd >= 0:
@@ -445,6 +450,21 @@ class Agent:
             place=place,
             pods=lambda: self._ips.cidr,
             containers=self._images,
+        )
+
+    def _make_enforcer(self, rand: Rand) -> PolicyEnforcer | None:
+        """Create the enforcer of NetworkPolicies. None if this agent does not use nftables."""
+        if not self._config.proxy or self._config.proxy_mode != "nftables":
+            log.info("event=policies-not-enforced reason='NetworkPolicies need --proxy-mode nftables'")
+            return None
+        return PolicyEnforcer(
+            self._client,
+            self._config.name,
+            self._layout.root,
+            clock=self._clock,
+            rand=rand,
+            report=lambda pod, why: self._events.event(pod, "Warning", "NetworkPolicyNotEnforced", why),
+            limitation=lambda: limitation(containers=self._images),
         )
 
     # -- inside --------------------------------------------------------------------------------------------------

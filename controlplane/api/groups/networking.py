@@ -62,6 +62,8 @@ KINDS: Final = (
         "networking.k8s.io/v1", "NetworkPolicy", "networkpolicies", ("netpol",),
         fill=plain_defaults.network_policy,
         acted_on=False,
+        why_unused="only network plugins and agents with --proxy-mode nftables enforce them, and agents filter only "
+        "incoming connections from other machines for pods that run as processes",
         readers="view", writers="edit",
         columns=(text("Pod-Selector", selector("spec", "podSelector")), AGE),
     ),

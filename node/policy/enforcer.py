@@ -1,0 +1,195 @@
+"""Keeps a node's nftables table in line with the NetworkPolicies of the cluster.
+
+While no policy exists, the enforcer watches only the policies. The table stays as it is while the API is unreachable,
+and when the agent leaves its pods to the next agent. A file in the state directory records that the table may exist.
+
+A pod is isolated as soon as the API has its address, which can be a moment after its containers have started.
+Established connections continue when a policy changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from controlplane.base.clock import Clock, run_until_first, wait_event
+from controlplane.base.programs import run_program
+from controlplane.base.rand import Rand
+from controlplane.client.informer import Informer
+from controlplane.client.interface import ApiClient, ObjT
+from controlplane.client.labels import Labels
+from controlplane.client.network_policies import NETWORK_POLICIES, UNFINISHED, as_network_policy
+from controlplane.network.plan import policy_table
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
+from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from node.policy.rules import Ruleset, ruleset
+from node.proxy.nft_rules import remove_table
+
+__all__ = ["PolicyEnforcer", "limitation"]
+
+log = logging.getLogger("quarterdeck.policy")
+
+_RECORD: Final = "policy-table"
+_BRIDGE_FILTER: Final = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
+#: The shortest time between two updates. It limits the work for many changes.
+_PAUSE_S: Final = 0.2
+#: The longest pause between two attempts. Replicas of earlier releases refuse these watches.
+_RETRY_S: Final = 10.0
+#: The interval at which the table is loaded again, because another program may have removed it.
+_RELOAD_S: Final = 30.0
+_TIMEOUT_S: Final = 30.0
+
+
+def limitation(*, containers: bool) -> str:
+    """Return which traffic of its pods this node cannot filter, as a text for users. Empty if it filters all."""
+    if not containers:
+        return "the pod runs as a process, so only its incoming connections from other machines are filtered"
+    if _BRIDGE_FILTER.exists() and _BRIDGE_FILTER.read_text().strip() == "1":
+        return ""
+    return (
+        "traffic between pods on one network bridge is not filtered; on the node, run "
+        "modprobe br_netfilter and sysctl net.bridge.bridge-nf-call-iptables=1"
+    )
+
+
+class PolicyEnforcer:
+    """Enforces NetworkPolicies for the pods of ``node``.
+
+    Args:
+        report: is called once for an isolated pod whose policies are not fully enforced, with the reason.
+        limitation: returns which traffic the node cannot filter.
+        enter: a prefix for commands. Tests use it to filter on another host.
+    """
+
+    def __init__(
+        self,
+        client: ApiClient,
+        node: str,
+        state_dir: Path,
+        *,
+        clock: Clock,
+        rand: Rand,
+        report: Callable[[Pod, str], None],
+        limitation: Callable[[], str],
+        enter: Sequence[str] = (),
+    ) -> None:
+        self._client = client
+        self._node = node
+        self._record = state_dir / _RECORD
+        self._clock = clock
+        self._rand = rand
+        self._report = report
+        self._limitation = limitation
+        self._enter = enter
+        self._changed = asyncio.Event()
+        self._policies: Informer[Unstructured] = self._informer(NETWORK_POLICIES)
+        #: The commands that were loaded last, and when.
+        self._loaded, self._loaded_s = "", 0.0
+        self._reported: set[tuple[str, str]] = set()
+        self._logged: set[str] = set()
+
+    async def run(self) -> None:
+        """Enforce the policies until cancelled. Call :meth:`stop` afterwards."""
+        while True:
+            try:
+                await run_until_first(self._policies.run(), self._follow_policies())
+            except Exception:  # no policy may stop the agent
+                log.exception("event=policies-not-enforced")
+            await self._clock.sleep(_RETRY_S)
+
+    async def stop(self, *, leave: bool = False) -> None:
+        """Remove the table, unless ``leave`` is true because the pods keep running."""
+        try:
+            if not leave:
+                await self._load("")
+        except OSError as error:
+            log.warning("event=policy-table-kept reason=%s", error)
+
+    def _informer(self, kind: type[ObjT], field_selector: str = "") -> Informer[ObjT]:
+        informer = Informer(
+            self._client,
+            kind,
+            field_selector=field_selector,
+            clock=self._clock,
+            rand=self._rand,
+            backoff_cap_s=_RETRY_S,
+        )
+        informer.on_change(lambda _old, _new: self._changed.set())
+        return informer
+
+    async def _follow_policies(self) -> None:
+        await self._policies.wait_synced()
+        while True:
+            self._changed.clear()
+            if len(self._policies):
+                pods, namespaces = self._informer(Pod, UNFINISHED), self._informer(Namespace)
+                await run_until_first(pods.run(), namespaces.run(), self._follow_peers(pods, namespaces))
+            else:
+                await self._load("")
+                await self._changed.wait()
+
+    async def _follow_peers(self, pods: Informer[Pod], namespaces: Informer[Namespace]) -> None:
+        """Update the table until no policy is left."""
+        await pods.wait_synced()
+        await namespaces.wait_synced()
+        while len(self._policies):
+            self._changed.clear()
+            labels = {one.metadata.name: one.metadata.labels for one in namespaces.list()}
+            rules, problems = await asyncio.to_thread(self._rules, self._policies.list(), pods.list(), labels)
+            try:
+                await self._load(rules.text)
+                why = self._limitation()
+            except OSError as error:
+                why = f"the node cannot load the rules: {error}"
+            self._tell(rules.isolated, why, problems)
+            await self._clock.sleep(_PAUSE_S)
+            await wait_event(self._changed, self._clock, _RELOAD_S)
+
+    def _rules(
+        self, stored: Sequence[Unstructured], pods: Sequence[Pod], namespaces: Mapping[str, Labels]
+    ) -> tuple[Ruleset, set[str]]:
+        """Return the rules, and the problems of single policies. This runs in a thread, because it may take long."""
+        policies, problems = [], set()
+        for one in stored:
+            try:
+                policies.append(as_network_policy(one))
+            except ValueError as error:
+                problems.add(f"{one.metadata.namespace}/{one.metadata.name} is ignored: {error}")
+        rules = ruleset(self._node, policies, pods, namespaces)
+        return rules, problems | {f"{name} is too large, so its last rules allow nothing" for name in rules.too_large}
+
+    async def _load(self, text: str) -> None:
+        """Replace the table, or remove it if ``text`` is empty. Raises OSError."""
+        if not text:
+            self._loaded = ""
+            if self._record.exists():
+                await _nft(remove_table(policy_table(self._node)), self._enter)
+                self._record.unlink()
+        elif text != self._loaded or self._clock.monotonic() >= self._loaded_s + _RELOAD_S:
+            self._record.touch()
+            self._loaded = ""
+            await _nft(text, self._enter)
+            self._loaded, self._loaded_s = text, self._clock.monotonic()
+
+    def _tell(self, isolated: Sequence[Pod], why: str, problems: set[str]) -> None:
+        """Report each problem once while it lasts."""
+        for problem in sorted(problems - self._logged):
+            log.warning("event=policy-not-enforced reason=%r", problem)
+        affected = {(pod.metadata.uid, why): pod for pod in isolated if why}
+        for key in affected.keys() - self._reported:
+            self._report(affected[key], why)
+        self._logged, self._reported = problems, set(affected)
+
+
+async def _nft(text: str, enter: Sequence[str]) -> None:
+    """Apply the commands in one transaction. Raises OSError."""
+    try:
+        async with asyncio.timeout(_TIMEOUT_S):
+            code, reason = await run_program((*enter, "nft", "-f", "-"), stdin=text.encode())
+    except TimeoutError:
+        code, reason = 1, "took too long"
+    if code != 0:
+        raise OSError(f"nft: {reason[:200]}")

@@ -1,0 +1,214 @@
+"""Creates the nftables table that enforces NetworkPolicies for the pods of one node. The module has no side effects.
+
+A map leads from the address of an isolated pod to its chain, which tries the chain of each policy that selects the pod,
+and then drops the packet. Ingress and egress have separate base chains, so a connection must pass both. These chains
+run after Service addresses are translated, and before source addresses are replaced.
+
+As in Kubernetes, replies and traffic between a pod and its own node are always allowed. Pods that run as processes
+send from the node's addresses. So only their incoming connections from other machines are filtered.
+
+All values from objects are parsed and formatted again, so no text from users is passed to ``nft``. An invalid peer or
+port allows nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv4Network
+from typing import Final
+
+from controlplane.client.labels import Labels, compile_selector
+from controlplane.network.plan import policy_table
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.networking_v1_pb2 import (
+    IPBlock,
+    NetworkPolicy,
+    NetworkPolicyPeer,
+    NetworkPolicyPort,
+    NetworkPolicySpec,
+)
+from node.proxy.nft_rules import remove_table
+from node.proxy.table import is_ipv4
+
+__all__ = ["Ruleset", "ruleset"]
+
+#: The limit for the rules of one policy in one direction. Further rules of the policy allow nothing.
+POLICY_BYTES_MAX = 1024**2
+_PROTOCOLS: Final = {"": "tcp", "TCP": "tcp", "UDP": "udp", "SCTP": "sctp"}
+#: For each direction, the address of the isolated pod and the address of its peer.
+_ADDRESSES: Final = {"Ingress": ("daddr", "saddr"), "Egress": ("saddr", "daddr")}
+_HOOKS: Final = (("forward", "Egress"), ("forward", "Ingress"), ("input", "Ingress"))
+
+#: The first and the last address of a range.
+_Range = tuple[int, int]
+_Rule = tuple[Sequence[NetworkPolicyPeer], Sequence[NetworkPolicyPort]]
+
+
+@dataclass(frozen=True, slots=True)
+class Ruleset:
+    """The rules of a node.
+
+    Attributes:
+        text: the commands for ``nft -f`` that replace the table; empty: no pod of the node is isolated.
+        isolated: the pods of the node that a policy selects.
+        too_large: the policies whose rules exceed the limit, as ``namespace/name``.
+    """
+
+    text: str
+    isolated: Sequence[Pod]
+    too_large: Sequence[str]
+
+
+def ruleset(
+    node: str, policies: Iterable[NetworkPolicy], pods: Iterable[Pod], namespaces: Mapping[str, Labels]
+) -> Ruleset:
+    """Return the rules for the pods of ``node``. ``pods`` are the unfinished pods of the whole cluster."""
+    peers = _Peers(pods, namespaces)
+    chains: dict[str, list[str]] = {}
+    jumps: dict[str, dict[str, list[str]]] = {direction: {} for direction in _ADDRESSES}
+    isolated: dict[str, Pod] = {}
+    too_large = []
+    for number, policy in enumerate(sorted(policies, key=lambda one: (one.metadata.namespace, one.metadata.name))):
+        namespace, selects = policy.metadata.namespace, compile_selector(policy.spec.podSelector)
+        own = [pod for pod in peers.of(namespace) if pod.spec.nodeName == node and selects(pod.metadata.labels)]
+        for direction, rules in _directions(policy.spec) if own else ():
+            name = f"{direction}/policy{number}"
+            if not _add_policy(chains, name, direction, rules, namespace=namespace, own=own, peers=peers):
+                too_large.append(f"{namespace}/{policy.metadata.name}")
+            for pod in own:
+                isolated[pod.status.podIP] = pod
+                jumps[direction].setdefault(pod.status.podIP, []).append(f"jump {name}")
+    if not isolated:
+        return Ruleset("", (), ())
+    for direction, of_pods in jumps.items():
+        for ip, lines in sorted(of_pods.items()):
+            # A pod can always connect to itself, also through a Service.
+            chains[f"{direction}/{ip}"] = [f"ip {_ADDRESSES[direction][1]} {ip} accept", *lines, "drop"]
+    for hook, direction in _HOOKS:
+        lines = [f"type filter hook {hook} priority filter", "ct state established,related accept", 'iif "lo" accept']
+        if targets := ", ".join(f"{ip} : goto {direction}/{ip}" for ip in sorted(jumps[direction])):
+            lines.append(f"ip {_ADDRESSES[direction][0]} vmap {{ {targets} }}")
+        chains[f"{hook}_{direction}"] = lines
+    table = policy_table(node)
+    body = "".join(
+        f"  chain {name} {{\n" + "".join(f"    {line}\n" for line in lines) + "  }\n" for name, lines in chains.items()
+    )
+    return Ruleset(f"{remove_table(table)}table ip {table} {{\n{body}}}\n", list(isolated.values()), too_large)
+
+
+class _Peers:
+    """The pods that have an address of their own, and the labels of their namespaces."""
+
+    def __init__(self, pods: Iterable[Pod], namespaces: Mapping[str, Labels]) -> None:
+        self._namespaces = namespaces
+        self._pods: dict[str, list[Pod]] = {}
+        self.all = [pod for pod in pods if not pod.spec.hostNetwork and is_ipv4(pod.status.podIP)]
+        for pod in self.all:
+            self._pods.setdefault(pod.metadata.namespace, []).append(pod)
+
+    def of(self, namespace: str) -> Sequence[Pod]:
+        return self._pods.get(namespace, ())
+
+    def ranges(self, peer: NetworkPolicyPeer, namespace: str) -> list[_Range]:
+        """Return the addresses of a peer in a policy of ``namespace``."""
+        if peer.HasField("ipBlock"):
+            return _block(peer.ipBlock)
+        names = [namespace] if peer.HasField("podSelector") else []
+        if peer.HasField("namespaceSelector"):
+            selects = compile_selector(peer.namespaceSelector)
+            names = [name for name, labels in self._namespaces.items() if selects(labels)]
+        selects = compile_selector(peer.podSelector)
+        pods = (pod for name in names for pod in self.of(name) if selects(pod.metadata.labels))
+        return [(int(IPv4Address(pod.status.podIP)),) * 2 for pod in pods]
+
+
+def _directions(spec: NetworkPolicySpec) -> Iterator[tuple[str, list[_Rule]]]:
+    """Yield the directions in which a policy isolates pods, each with its rules."""
+    types = spec.policyTypes or (["Ingress", "Egress"] if spec.egress else ["Ingress"])
+    if "Ingress" in types:
+        yield "Ingress", [(getattr(rule, "from"), rule.ports) for rule in spec.ingress]
+    if "Egress" in types:
+        yield "Egress", [(rule.to, rule.ports) for rule in spec.egress]
+
+
+def _add_policy(
+    chains: dict[str, list[str]],
+    name: str,
+    direction: str,
+    rules: Iterable[_Rule],
+    *,
+    namespace: str,
+    own: Sequence[Pod],
+    peers: _Peers,
+) -> bool:
+    """Add the chain ``name``, which matches peers, and a chain with the ports of each rule. Return whether all rules
+    are within the limit."""
+    chains[name], size = [], 0
+    servers = own if direction == "Ingress" else peers.all
+    for number, (rule_peers, ports) in enumerate(rules):
+        jump = f"jump {name}/{number}"
+        if rule_peers:
+            addresses = _merged(one for peer in rule_peers for one in peers.ranges(peer, namespace))
+            if not addresses:
+                continue
+            jump = f"ip {_ADDRESSES[direction][1]} {{ {addresses} }} {jump}"
+        lines = [f"{match} accept" for port in ports if (match := _port(port, servers))] if ports else ["accept"]
+        size += len(jump) + sum(map(len, lines))
+        if size > POLICY_BYTES_MAX:
+            return False
+        chains[name].append(jump)
+        chains[f"{name}/{number}"] = lines
+    return True
+
+
+def _port(port: NetworkPolicyPort, servers: Iterable[Pod]) -> str:
+    """Return the match for a port, or an empty string if nothing matches. Each server resolves a name for itself."""
+    protocol = _PROTOCOLS.get(port.protocol)
+    if protocol is None:
+        return ""
+    if not port.HasField("port"):
+        return f"meta l4proto {protocol}"
+    if port.port.strVal:
+        found = {
+            f"{pod.status.podIP} . {one.containerPort}"
+            for pod in servers
+            for container in (*pod.spec.containers, *pod.spec.initContainers)
+            for one in container.ports
+            if one.name == port.port.strVal and _PROTOCOLS.get(one.protocol) == protocol
+            if 0 < one.containerPort < 65_536
+        }
+        return f"meta l4proto {protocol} ip daddr . th dport {{ {', '.join(sorted(found))} }}" if found else ""
+    first, last = port.port.intVal, port.endPort or port.port.intVal
+    if not 0 < first <= last < 65_536:
+        return ""
+    return f"meta l4proto {protocol} th dport {first}" + (f"-{last}" if last > first else "")
+
+
+def _block(block: IPBlock) -> list[_Range]:
+    """Return the ranges of a block without its exceptions. Invalid blocks and those of IPv6 have none."""
+    try:
+        (start, end), holes = _range(block.cidr), sorted(map(_range, getattr(block, "except")))
+    except ValueError:
+        return []
+    ranges = []
+    for first, last in holes:
+        ranges.append((start, min(first - 1, end)))
+        start = max(start, last + 1)
+    return [(first, last) for first, last in (*ranges, (start, end)) if first <= last]
+
+
+def _range(cidr: str) -> _Range:
+    network = IPv4Network(cidr, strict=False)
+    return int(network.network_address), int(network.broadcast_address)
+
+
+def _merged(ranges: Iterable[_Range]) -> str:
+    """Return the elements of a set with these ranges. ``nft`` does not allow overlaps."""
+    merged: list[_Range] = []
+    for first, last in sorted(set(ranges)):
+        if merged and first <= merged[-1][1] + 1:
+            merged[-1] = (merged[-1][0], max(last, merged[-1][1]))
+        else:
+            merged.append((first, last))
+    return ", ".join(f"{IPv4Address(a)}-{IPv4Address(b)}" if a < b else str(IPv4Address(a)) for a, b in merged)

@@ -1,0 +1,66 @@
+"""Agents enforce NetworkPolicies for containers, on one bridge and across machines."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from controlplane.local import containerd
+from controlplane.local.containerd_image import IMAGE
+from tests.e2e.machines import PATIENCE_S, Machines
+from tests.e2e.subnets import subnets
+from tests.e2e.support import wait_until
+from tests.e2e.test_machine_network import Cluster, _containerd, _pod
+from tests.unit.node.policy.support import app, manifest
+
+pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.hosts, pytest.mark.timeout(1200)]
+
+#: Prints for each round whether the Service and the pod's address answer.
+_KNOCK = """
+while sleep 1; do
+  echo $(for to in 'echo 80' '{} 8080'; do nc -w 2 $to -e true 2> /dev/null; echo $?; done)
+done
+"""
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    with subnets(("m1",), ("m2",), network=336) as hosts:
+        machines = Machines(tmp_path, hosts)
+        try:
+            yield Cluster(machines, hosts)
+        finally:
+            for name in hosts.names:
+                machines.die(name)
+
+
+@pytest.mark.skipif(containerd.missing() is not None, reason=str(containerd.missing()))
+def test_only_the_selected_containers_reach_an_isolated_one(cluster: Cluster) -> None:
+    machines = cluster.machines
+
+    def expect(**allowed: bool) -> None:
+        for name, passes in allowed.items():
+            for node in ("m1", "m2"):
+                logs = *machines.command("m1"), "logs", f"{name}-{node}", "--tail", "1"
+                wanted = "0 0" if passes else "1 1"
+                wait_until(lambda: machines.ask("m1", *logs).stdout.strip() == wanted, PATIENCE_S)  # noqa: B023
+
+    with _containerd(cluster, "m1") as first, _containerd(cluster, "m2") as second:
+        cluster.found(*first)
+        cluster.join("m2", "--node", *second)
+        cluster.serve(("m2",), IMAGE, "nc", "-ll", "-p", "8080", "-e", "true")
+        wait_until(lambda: cluster.get("pod", "echo-m2")["status"].get("podIP"), PATIENCE_S)
+        knock = _KNOCK.format(cluster.get("pod", "echo-m2")["status"]["podIP"])
+        cluster.apply(*(_pod(name, node, IMAGE, "sh", "-c", knock) for name in ("web", "job") for node in ("m1", "m2")))
+        expect(web=True, job=True)
+
+        cluster.apply(manifest("echo", ingress=[{"from": [app("web")], "ports": [{"port": 8080}]}]))
+        expect(job=False, web=True)
+        cluster.apply(manifest("web", policyTypes=["Egress"]))
+        expect(web=False)
+
+        cluster.apply(*(manifest(name, **app("absent")) for name in ("echo", "web")))
+        expect(web=True, job=True)
+        assert "-policy" not in cluster.hosts.run("m2", "nft", "list", "tables")

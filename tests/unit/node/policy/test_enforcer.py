@@ -1,0 +1,99 @@
+"""The enforcer follows the API, and does nothing while no policy exists."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from controlplane.client.network_policies import NETWORK_POLICIES
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from node.policy.enforcer import PolicyEnforcer
+from tests.unit.api.support import Cluster
+from tests.unit.node.ingress.support import Api
+from tests.unit.node.policy.support import app, manifest, running
+
+
+class Rig(Api):
+    """An enforcer whose calls of ``nft`` are recorded."""
+
+    def __init__(self, cluster: Cluster, folder: Path) -> None:
+        super().__init__(cluster)
+        self.folder = folder
+        self.loaded: list[str] = []
+        self.reports: list[str] = []
+        self.code = 0
+        self.enforcer = self.new_enforcer()
+
+    def new_enforcer(self) -> PolicyEnforcer:
+        return PolicyEnforcer(
+            self.client,
+            "node",
+            self.folder,
+            clock=self.clock,
+            rand=self.rand,
+            report=lambda pod, why: self.reports.append(f"{pod.metadata.name}: {why}"),
+            limitation=lambda: "",
+        )
+
+    async def nft(self, _command: Sequence[str], *, stdin: bytes) -> tuple[int, str]:
+        self.loaded.append(stdin.decode())
+        return self.code, "no memory"
+
+    async def start_pod(self, pod: Pod) -> None:
+        made = await self.client.create(pod)
+        made.status.podIP = pod.status.podIP
+        await self.client.update_status(made)
+
+    def has(self, text: str) -> bool:
+        return bool(self.loaded) and text in self.loaded[-1]
+
+
+@pytest.fixture
+async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
+    rig = Rig(await Cluster().start(), tmp_path)
+    monkeypatch.setattr("node.policy.enforcer.run_program", rig.nft)
+    await rig.start_pod(running("db", "10.0.0.1"))
+    task = asyncio.create_task(rig.enforcer.run())
+    yield rig
+    assert not task.done()
+    task.cancel()
+    await asyncio.wait([task])
+
+
+async def test_without_policies_no_pods_are_read_and_nft_is_not_run(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    informers: list[object] = []
+    monkeypatch.setattr("node.policy.enforcer.Informer", lambda *args, **_: informers.append(args))
+    await rig.pass_time(1, 60, 60)
+    await rig.enforcer.stop()
+    assert (informers, rig.loaded) == ([], [])
+
+
+async def test_the_table_follows_policies_pods_and_namespaces(rig: Rig) -> None:
+    here = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "default"}}}
+    await rig.client.apply(manifest("db", ingress=[{"from": [app("web") | here]}]))
+    await rig.until(lambda: rig.has("drop"))
+    await rig.start_pod(running("web", "10.0.1.1", "kubelet"))
+    await rig.until(lambda: rig.has("10.0.1.1"))
+    await rig.client.delete(NETWORK_POLICIES, "db", namespace="default")
+    await rig.until(lambda: not rig.has("chain"))
+    assert rig.has("delete table ip quarterdeck_node-policy")
+    assert list(rig.folder.iterdir()) == rig.reports == []
+
+
+async def test_the_next_agent_removes_a_table_that_was_left(rig: Rig) -> None:
+    await rig.client.apply(manifest("db"))
+    await rig.until(lambda: rig.has("drop"))
+    await rig.enforcer.stop(leave=True)
+    assert rig.has("drop")
+    await rig.new_enforcer().stop()
+    assert not rig.has("chain")
+
+
+async def test_refused_rules_are_reported_once_and_tried_again(rig: Rig) -> None:
+    rig.code = 1
+    await rig.client.apply(manifest("db"))
+    await rig.until(lambda: len(rig.loaded) > 2, step_s=10)
+    assert rig.reports == ["db: the node cannot load the rules: nft: no memory"]
