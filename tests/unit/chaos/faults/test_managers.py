@@ -23,14 +23,22 @@ from controlplane.base.rand import SeededRand
 from controlplane.local.procfs import stat_of
 from tests.unit.chaos.faults import rig
 
-#: A fake replica with two children, one of which has the manager's name. Both children print a line when they receive a
-#: signal.
-REPLICA = """
+#: Prints a line when it starts, and one for each signal. A signal handler could not do this: it may be called while the
+#: program is still printing the previous line.
+CHILD = """
+import signal
+signal.signal(signal.SIGUSR2, lambda *_: None)  # the fault waits until the manager has a handler
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR2})
+print("up", flush=True)
+while signal.sigwait({signal.SIGUSR2}):
+    print("signal", flush=True)
+"""
+#: A fake replica with two children, one of which has the manager's name.
+REPLICA = f"""
 import subprocess, sys
-child = "import signal, sys; signal.signal(signal.SIGUSR2, lambda *_: print('signal', flush=True)); print('up', flush=True)\\nwhile 1: signal.pause()"
-subprocess.Popen([sys.executable, "-c", child, "another"])
-subprocess.Popen([sys.executable, "-c", child, "controlplane.manager"]).wait()
-"""  # noqa: E501
+subprocess.Popen([sys.executable, "-c", {CHILD!r}, "another"])
+subprocess.Popen([sys.executable, "-c", {CHILD!r}, "controlplane.manager"]).wait()
+"""
 
 
 class Replica:
