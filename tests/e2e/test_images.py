@@ -148,8 +148,7 @@ def test_an_image_from_a_private_registry_runs(qd: Qd, registry: PrivateRegistry
         return found
 
     wait_until(lambda: status("web").get("phase") == "Running", PATIENCE_S)
-    events = qd.ok("events").stdout
-    assert f'Successfully pulled image "{image}" in ' in events
+    wait_until(lambda: f'Successfully pulled image "{image}" in ' in qd.ok("events").stdout, PATIENCE_S)
     wait_until(lambda: "authentication required" in json.dumps(status("denied")), PATIENCE_S)
     assert status("denied")["containerStatuses"][0]["state"]["waiting"]["reason"] in (
         "ErrImagePull",

@@ -241,6 +241,7 @@ NAME READY UP-TO-DATE AVAILABLE AGE
 deployment.apps/web 2/2 2 2 …
 NAME DESIRED CURRENT READY AGE
 replicaset.apps/web-… 2 2 2 …
+$ until [ $(kubectl logs -l app=web | wc -l) -ge 2 ]; do sleep 0.1; done
 $ kubectl logs deployment/web --tail=1
 Found 2 pods, using pod/web-…
 here
@@ -408,6 +409,7 @@ one 1/1 Running 0 …
 $ kubectl get pod one -o wide
 NAME READY STATUS RESTARTS AGE IP NODE NOMINATED NODE READINESS GATES
 one 1/1 Running 0 … 127.… node-… <none> <none>
+$ until [ $(kubectl logs one | wc -l) -ge 2 ]; do sleep 0.1; done
 $ kubectl logs one
 first
 second

@@ -18,8 +18,13 @@ from tests.e2e.test_kubectl import Kubectl
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.needs("kubectl", "kubernetes-client")]
 
 BIG_BYTES = 50_000_000
-#: Serves the files of its folder, and prints a line for each request.
-SERVE = f"head -c {BIG_BYTES} /dev/zero > big && echo hello > small && exec python3 -m http.server -b $POD_IP 8080"
+#: Serves the files of its folder, and prints a line for each request. With its default backlog of five connections, the
+#: kernel would drop the others whenever the server has to wait for a processor.
+SERVER = (
+    "import runpy, socketserver; socketserver.TCPServer.request_queue_size = 128; "
+    "runpy.run_module('http.server', run_name='__main__')"
+)
+SERVE = f'head -c {BIG_BYTES} /dev/zero > big && echo hello > small && exec python3 -c "{SERVER}" -b $POD_IP 8080'
 READY = {"tcpSocket": {"port": 8080}}
 FILES = [
     {

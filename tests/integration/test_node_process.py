@@ -74,6 +74,7 @@ async def test_kill_9_of_the_agent_stops_no_pod_and_the_next_one_adopts_it(
         first.kill()
         await first.wait()
     assert alive(pid)
+    await eventually(lambda: not replica.sessions)  # a status of the killed agent may still be on its way
     replica.statuses.clear()
     async with an_agent(state_dir, replica) as second:
         await eventually(lambda: replica.ready("uid-a"))
