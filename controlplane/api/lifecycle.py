@@ -20,7 +20,7 @@ from controlplane.api.kind import Kind, Warn, invalid
 from controlplane.api.pod_resize import RESIZE, with_new_size
 from controlplane.api.rules.names import GENERATED_SUFFIX_CHARS, check_name_subdomain, check_path_segment
 from controlplane.api.rules.validation import validate_meta
-from controlplane.api.rules.validation_pod import forgive_stored
+from controlplane.api.rules.validation_pod import forgive_stored, validate_mirror_update
 from controlplane.api.rules.validation_served import is_made_by_controller
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
@@ -194,6 +194,8 @@ def _take_metadata(kind: Kind, merged: Any, new: Any, old: Any) -> None:
         validate_meta(merged.metadata, faults)
         forgive_stored(faults, lambda before: validate_meta(old.metadata, before))
         _check_finalizers(merged, old, faults)
+        if kind.qualified == "pods":
+            validate_mirror_update(merged, old, faults)
         if faults.causes:
             raise invalid(kind, old.metadata.name, faults)
 
