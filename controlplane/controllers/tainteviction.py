@@ -119,7 +119,8 @@ def _stays_s(pod: Pod, taint: TaintKey) -> float:
 def _has_default_tolerations(pod: Pod) -> bool:
     """Whether the pod has the pair of tolerations that the API adds if a pod has no own ones for failed nodes."""
     limits = [(t.key, t.tolerationSeconds if t.HasField("tolerationSeconds") else None) for t in pod.spec.tolerations]
-    return ((NOT_READY_TAINT[0], _NOT_READY_S), (UNREACHABLE_TAINT[0], 0)) in pairwise(limits)
+    default = (NOT_READY_TAINT[0], _NOT_READY_S), (UNREACHABLE_TAINT[0], 0)
+    return any(pair == default for pair in pairwise(limits))
 
 
 def _driving(node: Node | None) -> list[TaintKey]:
