@@ -159,7 +159,10 @@ class PolicyEnforcer:
             except ValueError as error:
                 problems.add(f"{one.metadata.namespace}/{one.metadata.name} is ignored: {error}")
         rules = ruleset(self._node, policies, pods, namespaces)
-        return rules, problems | {f"{name} is too large, so its last rules allow nothing" for name in rules.too_large}
+        problems.update(
+            f"{name} allows less than it says: its namespace has too many rules" for name in rules.too_large
+        )
+        return rules, problems
 
     async def _load(self, text: str) -> None:
         """Replace the table, or remove it if ``text`` is empty. Raises OSError."""

@@ -9,18 +9,24 @@ send from the node's addresses. So only their incoming connections from other ma
 
 All values from objects are parsed and formatted again, so no text from users is passed to ``nft``. An invalid peer or
 port allows nothing.
+
+Each namespace has a budget for its rules, so that it cannot delay the policies of the others. Rules beyond the budget
+allow nothing, and their pods stay isolated.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 from controlplane.client.labels import Labels, compile_selector
 from controlplane.network.plan import policy_table
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 from controlplane.pb.k8s.networking_v1_pb2 import (
     IPBlock,
     NetworkPolicy,
@@ -33,8 +39,10 @@ from node.proxy.table import is_ipv4
 
 __all__ = ["Ruleset", "ruleset"]
 
-#: The limit for the rules of one policy in one direction. Further rules of the policy allow nothing.
-POLICY_BYTES_MAX = 1024**2
+#: The budget of one namespace on one node. A byte of a rule costs 1, and so does a comparison with a label.
+NAMESPACE_COST_MAX = 4_000_000
+#: The additional cost of each rule. ``nft`` loads many small rules much more slowly than one large set.
+_RULE_COST: Final = 1000
 _PROTOCOLS: Final = {"": "tcp", "TCP": "tcp", "UDP": "udp", "SCTP": "sctp"}
 #: For each direction, the address of the isolated pod and the address of its peer.
 _ADDRESSES: Final = {"Ingress": ("daddr", "saddr"), "Egress": ("saddr", "daddr")}
@@ -43,6 +51,8 @@ _HOOKS: Final = (("forward", "Egress"), ("forward", "Ingress"), ("input", "Ingre
 #: The first and the last address of a range.
 _Range = tuple[int, int]
 _Rule = tuple[Sequence[NetworkPolicyPeer], Sequence[NetworkPolicyPort]]
+#: For a protocol and the name of a port, the elements of a set of addresses and port numbers.
+_NamedPorts = Mapping[tuple[str, str], str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +62,7 @@ class Ruleset:
     Attributes:
         text: the commands for ``nft -f`` that replace the table; empty: no pod of the node is isolated.
         isolated: the pods of the node that a policy selects.
-        too_large: the policies whose rules exceed the limit, as ``namespace/name``.
+        too_large: the policies whose rules exceed the budget of their namespace, as ``namespace/name``.
     """
 
     text: str
@@ -68,17 +78,24 @@ def ruleset(
     chains: dict[str, list[str]] = {}
     jumps: dict[str, dict[str, list[str]]] = {direction: {} for direction in _ADDRESSES}
     isolated: dict[str, Pod] = {}
+    budgets: dict[str, _Budget] = defaultdict(_Budget)
     too_large = []
     for number, policy in enumerate(sorted(policies, key=lambda one: (one.metadata.namespace, one.metadata.name))):
         namespace, selects = policy.metadata.namespace, compile_selector(policy.spec.podSelector)
         own = [pod for pod in peers.of(namespace) if pod.spec.nodeName == node and selects(pod.metadata.labels)]
         for direction, rules in _directions(policy.spec) if own else ():
             name = f"{direction}/policy{number}"
-            if not _add_policy(chains, name, direction, rules, namespace=namespace, own=own, peers=peers):
+            ports = _named_ports(own) if direction == "Ingress" else peers.named_ports
+            try:
+                _add_policy(
+                    chains, name, direction, rules, namespace=namespace, named=ports, peers=peers,
+                    budget=budgets[namespace],
+                )  # fmt: skip
+            except _OverBudgetError:
                 too_large.append(f"{namespace}/{policy.metadata.name}")
             for pod in own:
                 isolated[pod.status.podIP] = pod
-                jumps[direction].setdefault(pod.status.podIP, []).append(f"jump {name}")
+                jumps[direction].setdefault(pod.status.podIP, []).extend([f"jump {name}"] if name in chains else [])
     if not isolated:
         return Ruleset("", (), ())
     for direction, of_pods in jumps.items():
@@ -87,6 +104,8 @@ def ruleset(
             chains[f"{direction}/{ip}"] = [f"ip {_ADDRESSES[direction][1]} {ip} accept", *lines, "drop"]
     for hook, direction in _HOOKS:
         lines = [f"type filter hook {hook} priority filter", "ct state established,related accept", 'iif "lo" accept']
+        if hook == "input":  # a pod's status may wrongly name the machine's address, which must stay reachable
+            lines.append("fib daddr . iif type local accept")
         if targets := ", ".join(f"{ip} : goto {direction}/{ip}" for ip in sorted(jumps[direction])):
             lines.append(f"ip {_ADDRESSES[direction][0]} vmap {{ {targets} }}")
         chains[f"{hook}_{direction}"] = lines
@@ -97,27 +116,55 @@ def ruleset(
     return Ruleset(f"{remove_table(table)}table ip {table} {{\n{body}}}\n", list(isolated.values()), too_large)
 
 
+class _OverBudgetError(Exception):
+    """The rules of a namespace cost more than its budget."""
+
+
+class _Budget:
+    """The work that is left for the rules of one namespace. The methods raise _OverBudgetError."""
+
+    def __init__(self) -> None:
+        self._left = NAMESPACE_COST_MAX
+
+    def pay_for_rule(self, text: str) -> None:
+        self._spend(_RULE_COST + len(text))
+
+    def pay_for_selecting(self, selector: LabelSelector, candidates: int) -> None:
+        self._spend(candidates * max(1, len(selector.matchLabels) + len(selector.matchExpressions)))
+
+    def _spend(self, cost: int) -> None:
+        self._left -= cost
+        if self._left < 0:
+            raise _OverBudgetError
+
+
 class _Peers:
     """The pods that have an address of their own, and the labels of their namespaces."""
 
     def __init__(self, pods: Iterable[Pod], namespaces: Mapping[str, Labels]) -> None:
         self._namespaces = namespaces
         self._pods: dict[str, list[Pod]] = {}
-        self.all = [pod for pod in pods if not pod.spec.hostNetwork and is_ipv4(pod.status.podIP)]
-        for pod in self.all:
+        self._all = [pod for pod in pods if not pod.spec.hostNetwork and is_ipv4(pod.status.podIP)]
+        for pod in self._all:
             self._pods.setdefault(pod.metadata.namespace, []).append(pod)
+
+    @cached_property
+    def named_ports(self) -> _NamedPorts:
+        return _named_ports(self._all)
 
     def of(self, namespace: str) -> Sequence[Pod]:
         return self._pods.get(namespace, ())
 
-    def ranges(self, peer: NetworkPolicyPeer, namespace: str) -> list[_Range]:
+    def ranges(self, peer: NetworkPolicyPeer, namespace: str, budget: _Budget) -> list[_Range]:
         """Return the addresses of a peer in a policy of ``namespace``."""
         if peer.HasField("ipBlock"):
             return _block(peer.ipBlock)
         names = [namespace] if peer.HasField("podSelector") else []
         if peer.HasField("namespaceSelector"):
+            budget.pay_for_selecting(peer.namespaceSelector, len(self._namespaces))
             selects = compile_selector(peer.namespaceSelector)
             names = [name for name, labels in self._namespaces.items() if selects(labels)]
+        budget.pay_for_selecting(peer.podSelector, sum(len(self.of(name)) for name in names))
         selects = compile_selector(peer.podSelector)
         pods = (pod for name in names for pod in self.of(name) if selects(pod.metadata.labels))
         return [(int(IPv4Address(pod.status.podIP)),) * 2 for pod in pods]
@@ -139,46 +186,50 @@ def _add_policy(
     rules: Iterable[_Rule],
     *,
     namespace: str,
-    own: Sequence[Pod],
+    named: _NamedPorts,
     peers: _Peers,
-) -> bool:
-    """Add the chain ``name``, which matches peers, and a chain with the ports of each rule. Return whether all rules
-    are within the limit."""
-    chains[name], size = [], 0
-    servers = own if direction == "Ingress" else peers.all
+    budget: _Budget,
+) -> None:
+    """Add the chain ``name``, which matches peers, and a chain with the ports of each rule. Without rules that allow
+    something, it adds no chain. Raises _OverBudgetError, and keeps the rules that it has added until then."""
     for number, (rule_peers, ports) in enumerate(rules):
         jump = f"jump {name}/{number}"
         if rule_peers:
-            addresses = _merged(one for peer in rule_peers for one in peers.ranges(peer, namespace))
+            addresses = _merged(one for peer in rule_peers for one in peers.ranges(peer, namespace, budget))
             if not addresses:
                 continue
             jump = f"ip {_ADDRESSES[direction][1]} {{ {addresses} }} {jump}"
-        lines = [f"{match} accept" for port in ports if (match := _port(port, servers))] if ports else ["accept"]
-        size += len(jump) + sum(map(len, lines))
-        if size > POLICY_BYTES_MAX:
-            return False
-        chains[name].append(jump)
+        budget.pay_for_rule(jump)
+        lines = [] if ports else ["accept"]
+        for port in ports:
+            if match := _port(port, named):
+                budget.pay_for_rule(match)
+                lines.append(f"{match} accept")
+        chains.setdefault(name, []).append(jump)
         chains[f"{name}/{number}"] = lines
-    return True
 
 
-def _port(port: NetworkPolicyPort, servers: Iterable[Pod]) -> str:
-    """Return the match for a port, or an empty string if nothing matches. Each server resolves a name for itself."""
+def _named_ports(servers: Iterable[Pod]) -> _NamedPorts:
+    """Return the ports that the servers declare. A name may have another number in each pod."""
+    found: dict[tuple[str, str], set[str]] = defaultdict(set)
+    for pod in servers:
+        for container in (*pod.spec.containers, *pod.spec.initContainers):
+            for port in container.ports:
+                if port.protocol in _PROTOCOLS and 0 < port.containerPort < 65_536:
+                    found[_PROTOCOLS[port.protocol], port.name].add(f"{pod.status.podIP} . {port.containerPort}")
+    return {key: ", ".join(sorted(elements)) for key, elements in found.items()}
+
+
+def _port(port: NetworkPolicyPort, named: _NamedPorts) -> str:
+    """Return the match for a port, or an empty string if nothing matches."""
     protocol = _PROTOCOLS.get(port.protocol)
     if protocol is None:
         return ""
     if not port.HasField("port"):
         return f"meta l4proto {protocol}"
     if port.port.strVal:
-        found = {
-            f"{pod.status.podIP} . {one.containerPort}"
-            for pod in servers
-            for container in (*pod.spec.containers, *pod.spec.initContainers)
-            for one in container.ports
-            if one.name == port.port.strVal and _PROTOCOLS.get(one.protocol) == protocol
-            if 0 < one.containerPort < 65_536
-        }
-        return f"meta l4proto {protocol} ip daddr . th dport {{ {', '.join(sorted(found))} }}" if found else ""
+        found = named.get((protocol, port.port.strVal))
+        return f"meta l4proto {protocol} ip daddr . th dport {{ {found} }}" if found else ""
     first, last = port.port.intVal, port.endPort or port.port.intVal
     if not 0 < first <= last < 65_536:
         return ""

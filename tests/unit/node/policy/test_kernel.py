@@ -59,6 +59,7 @@ def hosts() -> Iterator[Hosts]:
 def enforce(hosts: Hosts, selected: str, **spec: Any) -> None:
     """Load the rules of a policy. They answer instead of dropping, so that no test has to wait for silence."""
     pods = [running("db", DB), running("process", PROCESS), running("web", WEB, "kubelet")]
+    pods.append(running("impostor", hosts.address("node")))
     text = ruleset("node", [policy(selected, **spec)], pods, {"default": {}}).text
     run(hosts, "node", "nft", "-f", "-", text=text.replace(" drop\n", " reject with icmp type admin-prohibited\n"))
 
@@ -101,3 +102,8 @@ def test_a_process_is_protected_from_other_machines(hosts: Hosts) -> None:
     assert passes(hosts, "web", PROCESS, 80)
     assert not passes(hosts, "web", PROCESS, 81)
     assert passes(hosts, "node", PROCESS, 81)
+
+
+def test_a_pod_that_claims_the_address_of_its_machine_does_not_isolate_the_machine(hosts: Hosts) -> None:
+    enforce(hosts, "impostor")
+    assert passes(hosts, "web", hosts.address("node"), 22)

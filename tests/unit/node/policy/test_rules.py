@@ -83,9 +83,24 @@ def test_ports(port: dict[str, Any], match: str | None) -> None:
     assert found[found.index("chain Ingress/policy0/0 {") + 1] == (f"meta l4proto {match} accept" if match else "}")
 
 
-def test_rules_beyond_the_limit_allow_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.policy.rules.POLICY_BYTES_MAX", 1)
-    rules = ruleset("node", [policy("db", ingress=[{}])], PODS, NAMESPACES)
-    assert rules.too_large == ["default/db"]
-    assert "drop" in rules.text
-    assert "policy0/0" not in rules.text
+@pytest.mark.parametrize(
+    "rule",
+    [
+        pytest.param({"ports": [{"port": "http"}] * 4}, id="rules"),
+        pytest.param(
+            {"from": [{"podSelector": {"matchLabels": dict.fromkeys("abcdefghij", "")}}] * 550}, id="comparisons"
+        ),
+    ],
+)
+def test_the_policies_of_a_namespace_share_a_budget_and_fail_closed(
+    rule: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.policy.rules.NAMESPACE_COST_MAX", 6000)
+    large, further, other = policy("db", ingress=[rule]), policy("db", ingress=[{}]), policy("db", ingress=[{}])
+    further.metadata.name, other.metadata.namespace = "further", "shop"
+    pods = [running("db", "10.0.0.1"), running("db", "10.0.0.2", namespace="shop")]
+    rules = ruleset("node", [large, further, other], pods, NAMESPACES)
+    assert rules.too_large == ["default/further"]
+    assert "policy1" not in rules.text
+    assert "chain Ingress/10.0.0.1 {" in rules.text
+    assert "chain Ingress/policy2/0 {" in rules.text
