@@ -16,6 +16,7 @@ from chaos.cluster.kubelet_machine import CUT_OFF, KILL, RECONNECT, RESTART, Kub
 from controlplane.local.containerd_image import IMAGE
 from tests.e2e.machines import PATIENCE_S, machines_on
 from tests.e2e.support import wait_until
+from tests.unit.node.policy.support import app, manifest
 
 pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(600)]
 
@@ -52,6 +53,11 @@ class MixedCluster:
         self.apply(named("v1", "Pod", name, spec=spec))
         self.kubectl(f"wait pod/{name} --for=condition=Ready {WAIT}")
 
+    def route_to_agent(self) -> None:
+        """Give k1 the route to the pods of m1, as a network plugin would."""
+        m1 = self.get("node m1")
+        self.k1.ok(f"ip route replace {m1['spec']['podCIDR']} via {m1['status']['addresses'][0]['address']}")
+
 
 def named(api_version: str, kind: str, name: str, **fields: Any) -> dict[str, Any]:
     return {"apiVersion": api_version, "kind": kind, "metadata": {"name": name, "labels": {"app": name}}, **fields}
@@ -60,6 +66,13 @@ def named(api_version: str, kind: str, name: str, **fields: Any) -> dict[str, An
 def running(script: str, **more: Any) -> dict[str, Any]:
     """The spec of a pod on the kubelet's node."""
     return {**ON_KUBELET, "containers": [{"name": "main", "image": IMAGE, "command": ["sh", "-c", script], **more}]}
+
+
+def serving_on_agent(text: str) -> dict[str, Any]:
+    """The spec of a pod on the agent's node that serves ``text`` on port 8080."""
+    serve = f'echo {text} > index.html; exec busybox httpd -f -p "$IP:8080"'
+    own_ip = [{"name": "IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}]
+    return {"containers": [{"name": "main", "image": "host", "command": ["sh", "-c", serve], "env": own_ip}]}
 
 
 def workload(kind: str, name: str, pod: dict[str, Any], **more: Any) -> dict[str, Any]:
@@ -153,8 +166,8 @@ def test_the_kubelet_cannot_read_the_pods_and_secrets_of_another_node(cluster: M
 
 def test_services_and_dns_work_between_the_two_kinds_of_nodes(cluster: MixedCluster) -> None:
     """The kubelet's machine gets what it has in any cluster: routes of a network plugin, kube-proxy and CoreDNS."""
-    m1, k1 = cluster.get("node m1"), cluster.k1
-    k1.ok(f"ip route replace {m1['spec']['podCIDR']} via {m1['status']['addresses'][0]['address']}")
+    k1 = cluster.k1
+    cluster.route_to_agent()
     untuned = "--conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0"
     k1.ok(f"kube-proxy --kubeconfig {cluster.kubeconfig} --proxy-mode=nftables {untuned} > $MACHINE/proxy.log 2>&1 &")
     dns_ip = k1.ok("grep -A1 clusterDNS /var/lib/kubelet/config.yaml").split()[-1]
@@ -163,15 +176,12 @@ def test_services_and_dns_work_between_the_two_kinds_of_nodes(cluster: MixedClus
     k1.ok("coredns -conf $MACHINE/Corefile > $MACHINE/coredns.log 2>&1 &")
     dns = {"ports": [{"port": 1053, "protocol": "UDP"}], "addresses": [{"ip": k1.ok("echo $ADDRESS").strip()}]}
     ports = [{"port": 80, "targetPort": 8080}]
-    serve = 'echo on-agent > index.html; exec busybox httpd -f -p "$IP:8080"'
-    own_ip = [{"name": "IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}]
     cluster.apply(
         named("v1", "Service", "dns", spec={"clusterIP": dns_ip, "ports": [{**dns["ports"][0], "port": 53}]}),
         named("v1", "Endpoints", "dns", subsets=[dns]),
         *(named("v1", "Service", name, spec={"selector": {"app": name}, "ports": ports}) for name in NEIGHBORS),
     )
-    host = {"name": "main", "image": "host", "command": ["sh", "-c", serve], "env": own_ip}
-    cluster.start("on-agent", {"containers": [host]})
+    cluster.start("on-agent", serving_on_agent("on-agent"))
     cluster.start("on-kubelet", running(WEB))
 
     def reaches(client: str, server: str) -> bool:
@@ -180,6 +190,24 @@ def test_services_and_dns_work_between_the_two_kinds_of_nodes(cluster: MixedClus
 
     wait_until(lambda: reaches(*NEIGHBORS), PATIENCE_S)
     wait_until(lambda: reaches(*reversed(NEIGHBORS)), PATIENCE_S)
+
+
+def test_a_policy_on_an_agents_pod_admits_only_the_selected_pod_of_the_kubelet(cluster: MixedCluster) -> None:
+    cluster.route_to_agent()
+    cluster.start("guarded", serving_on_agent("guarded"))
+    for name in ("friend", "stranger"):
+        cluster.start(name, running(WEB))
+    fetch = f"timeout 5 busybox wget -qO- http://{cluster.get('pod guarded')['status']['podIP']}:8080"
+
+    def reaches(client: str) -> bool:
+        return cluster.run(f"exec {client} -- {fetch}").stdout == "guarded\n"
+
+    wait_until(lambda: reaches("friend") and reaches("stranger"), PATIENCE_S)
+    cluster.apply(manifest("guarded", ingress=[{"from": [app("friend")]}]))
+    wait_until(lambda: not reaches("stranger") and reaches("friend"), PATIENCE_S)
+    assert not reaches("stranger")
+    cluster.kubectl("delete networkpolicy guarded")
+    wait_until(lambda: reaches("stranger"), PATIENCE_S)
 
 
 @pytest.mark.parametrize(
