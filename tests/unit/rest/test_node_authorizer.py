@@ -127,8 +127,8 @@ async def test_a_kubelet_creates_only_mirror_pods_that_refer_to_nothing(site: Ku
     assert await site.codes("POST", [PODS], {"metadata": meta, "spec": spec}) == [201]
 
 
-@pytest.mark.parametrize("who", [KUBELET, AGENT])
-async def test_a_node_cannot_turn_a_mirror_pod_into_a_pod_with_secrets(site: KubeletSite, who: str) -> None:
+@pytest.mark.parametrize("who", [KUBELET, AGENT, ROOT])
+async def test_a_status_update_cannot_turn_a_mirror_pod_into_a_pod_with_secrets(site: KubeletSite, who: str) -> None:
     mirror = pod("static", node="a")
     mirror.metadata.annotations[MIRROR_ANNOTATION] = "1"
     mirror.spec.imagePullSecrets.add(name="theirs")
