@@ -217,7 +217,12 @@ def _patient(chosen: Iterable[Experiment], slack: float) -> list[Experiment]:
 
 def _rates(writes: float, slack: float) -> Rates:
     usual = Rates(writes=writes)
-    return replace(usual, answer_s=slack * usual.answer_s, http_timeout_s=slack * usual.http_timeout_s)
+    return replace(
+        usual,
+        answer_s=slack * usual.answer_s,
+        http_timeout_s=slack * usual.http_timeout_s,
+        http_retry_after_s=slack * usual.http_retry_after_s,
+    )
 
 
 def _of_the_set(only: Sequence[str]) -> list[Experiment]:

@@ -21,11 +21,21 @@ from controlplane.client import etcd_client as etcd
 from controlplane.client.endpoints import EndpointPool
 from controlplane.pb.etcd import rpc_pb2
 
-__all__ = ["AcknowledgedKeys", "KeyValue", "KeyWatcher", "Reader", "ServiceClient", "Writer", "fetch", "read_prefix"]
+__all__ = [
+    "RETRY_AFTER_S",
+    "AcknowledgedKeys",
+    "KeyValue",
+    "KeyWatcher",
+    "Reader",
+    "ServiceClient",
+    "Writer",
+    "fetch",
+    "read_prefix",
+]
 
 _PAGE: Final = 2_000
 _RESUME_PAUSE_S: Final = 0.02
-_RETRY_AFTER_S: Final = 0.05
+RETRY_AFTER_S: Final = 0.05
 
 
 class KeyValue(Protocol):
@@ -230,13 +240,23 @@ class KeyWatcher:
 
 class ServiceClient:
     """Sends requests to a Service, each on a new connection. A failed attempt is retried once after a short pause, as
-    clients of any service do. Without the pause, the retry could reach the same failing machine."""
+    clients of any service do. Without the pause, the retry could reach the same failing machine: a killed process
+    accepts connections until the kernel has removed it, which takes longer on a busy machine."""
 
-    def __init__(self, number: int, address: tuple[str, int], recorder: Recorder, pace: Pace, timeout_s: float) -> None:
+    def __init__(
+        self,
+        number: int,
+        address: tuple[str, int],
+        recorder: Recorder,
+        pace: Pace,
+        timeout_s: float,
+        retry_after_s: float = RETRY_AFTER_S,
+    ) -> None:
         self._address = address
         self._process = Process(f"h{number}", recorder)
         self._pace = pace
         self._timeout_s = timeout_s
+        self._retry_after_s = retry_after_s
 
     async def run(self, stopping: asyncio.Event) -> None:
         """Send requests until ``stopping`` is set."""
@@ -252,7 +272,7 @@ class ServiceClient:
             failures: list[str] = []
             for attempt in range(2):
                 if attempt:
-                    await asyncio.sleep(_RETRY_AFTER_S)
+                    await asyncio.sleep(self._retry_after_s)
                 failure = await fetch(*self._address, timeout_s=self._timeout_s)
                 if failure is None:
                     break

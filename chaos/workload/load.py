@@ -11,7 +11,7 @@ from chaos.cluster.observe import processes_by_node
 from chaos.history import Listing, Recorder, Stalled
 from chaos.workload import AcknowledgedKeys, KeyWatcher, Reader, ServiceClient, Writer
 from chaos.workload.deploy import Rollouts
-from chaos.workload.fresh import read_prefix
+from chaos.workload.fresh import RETRY_AFTER_S, read_prefix
 from chaos.workload.leases import LeaseHolder, LockUser
 from chaos.workload.pace import Pace
 from chaos.workload.shared import ListAppender, Lists, NewestRevisions, RegisterClient
@@ -52,6 +52,7 @@ class Rates:
     http_clients: int = 4
     http_timeout_s: float = 1.0
     answer_s: float = 10.0
+    http_retry_after_s: float = RETRY_AFTER_S
 
 
 class Load:
@@ -108,7 +109,7 @@ class Load:
         ]
         each = rates.requests / rates.http_clients
         self._http = [
-            ServiceClient(n, service, recorder, Pace(each, clock), rates.http_timeout_s)
+            ServiceClient(n, service, recorder, Pace(each, clock), rates.http_timeout_s, rates.http_retry_after_s)
             for n in range(1, rates.http_clients + 1)
         ]
         self._watcher = KeyWatcher(prefix, self._client(endpoints, endpoints[0]), recorder, clock)

@@ -13,7 +13,7 @@ from chaos.judge.checks import check_all
 from chaos.judge.findings import Verdict
 from chaos.workload import AcknowledgedKeys, Pace, Reader, ServiceClient, Writer, fetch, read_prefix
 from chaos.workload import fresh as workload
-from controlplane.base.clock import ManualClock
+from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.client import etcd_client as etcd
@@ -259,3 +259,12 @@ async def test_a_request_is_tried_twice_and_both_are_counted(
             await ServiceClient(1, address, recorder, Pace(10, ManualClock()), 60.0).request()
     (op,) = load(path).ops
     assert (op.kind, op.outcome, op.attempts_failed) == ("http", outcome, attempts_failed)
+
+
+async def test_the_retry_waits_as_long_as_the_client_is_told(tmp_path: Path) -> None:
+    path = tmp_path / "h.jsonl"
+    with Recorder(path, Header("run", PREFIX, "now", ENDPOINTS), SystemClock()) as recorder:
+        async with HttpServer(b"", GOOD) as address:
+            await ServiceClient(1, address, recorder, Pace(10, ManualClock()), 60.0, retry_after_s=0.2).request()
+    (op,) = load(path).ops
+    assert op.return_ns - op.call_ns > 150_000_000
