@@ -126,8 +126,9 @@ class Browser:
 
     def complaints(self) -> Sequence[str]:
         """New messages in the browser's console since the last call: errors, and violations of the content security
-        policy."""
-        return [entry["message"] for entry in self.call("POST", "/se/log", {"type": "browser"})]
+        policy. The browser's own start page is left out, which reports a slow network on a busy machine."""
+        messages = [entry["message"] for entry in self.call("POST", "/se/log", {"type": "browser"})]
+        return [message for message in messages if not message.startswith("chrome://")]
 
 
 @contextmanager

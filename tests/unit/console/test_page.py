@@ -134,13 +134,17 @@ def _check_trouble(window: Browser, rig: Rig) -> None:
 
 def _check_pause(window: Browser, rig: Rig) -> None:
     """A console that stalls reports its own pause, and does not show it as a pause of the cluster."""
+    began_s = time.monotonic()
     rig.loop.call_soon_threadsafe(time.sleep, 5)
-    window.until("return document.querySelector('main').hasAttribute('data-old')")
-    said = window.run("return document.querySelector('#connection').textContent")
+    is_old = "document.querySelector('main').hasAttribute('data-old')"
+    said = window.until(f"return {is_old} && document.querySelector('#connection').textContent")
     assert said.startswith("As of ")
     assert said.endswith("The console does not answer.")
     window.until("return document.querySelector('#connection').textContent === 'Live'")
-    window.until("return document.querySelector('#marks').textContent.includes('this console was suspended for 5 s')")
+    # The console measures from its last look before the pause to its first one after it, so it may report more.
+    pause = r"/this console was suspended for ([5-9]|\d\d) s/"
+    pause_s = int(window.until(f"return document.querySelector('#marks').textContent.match({pause})?.[1]"))
+    assert pause_s < time.monotonic() - began_s + 1.5
     assert float(window.run("return document.querySelector('#longest .figure').textContent").split()[0]) < 4
 
 
