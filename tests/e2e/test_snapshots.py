@@ -20,6 +20,7 @@ from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.raft import snapshots
 from controlplane.raft.snapshots import encode_snapshot_file, read_snapshot_file
 from tests.e2e.support import PATIENCE_S, QD, Qd, wait_until
+from tests.e2e.test_kubectl import Kubectl
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -198,9 +199,13 @@ def test_a_namespace_and_an_object_come_back_and_the_rest_stays(qd: Qd) -> None:
     refused(qd, "--dry-run needs --namespace or --object", file, "--dry-run", code=2)
 
 
+@pytest.mark.needs("kubectl", "kubernetes-client")
 def test_what_differs_is_exported_and_imported(qd: Qd) -> None:
     namespace = "apiVersion: v1\nkind: Namespace\nmetadata: {name: moved}\n---\n"
     apply(qd, namespace, config_map("kept", "old", "moved"), config_map("lost", "there", "moved"))
+    # Controllers add these objects to a new namespace. If they came after the snapshot, they would be differences.
+    added = ("serviceaccount/default", "configmap/kube-root-ca.crt")
+    wait_until(lambda: Kubectl(qd).run("get", *added, "-n", "moved").returncode == 0, PATIENCE_S)
     file = str(saved(qd, "moved.qdsnap"))
     same = qd.run("diff", file)
     assert (same.returncode, same.stdout) == (0, "")
@@ -290,7 +295,7 @@ def test_what_is_not_restored_is_refused_with_its_reason_and_nothing_changes(
     assert "no replica answers (127.0.0.1:1)" in nobody.stderr
     for name in "r1", "r2", "r3":
         qd.ok("local", "start", name)
-    wait_until(lambda: qd.run("get", "configmap", "stays").returncode == 0, 60)
+    wait_until(lambda: all(replica["healthy"] for replica in qd.status()["replicas"]), PATIENCE_S)
     assert found(qd, "stays") == "new"
 
     done = qd.ok("snapshot", "restore", str(foreign), "--yes", "--force")
