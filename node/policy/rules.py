@@ -145,6 +145,7 @@ class _Peers:
         self._namespaces = namespaces
         self._pods: dict[str, list[Pod]] = {}
         self._all = [pod for pod in pods if not pod.spec.hostNetwork and is_ipv4(pod.status.podIP)]
+        self._ranges = {pod.status.podIP: (int(IPv4Address(pod.status.podIP)),) * 2 for pod in self._all}
         for pod in self._all:
             self._pods.setdefault(pod.metadata.namespace, []).append(pod)
 
@@ -167,7 +168,7 @@ class _Peers:
         budget.pay_for_selecting(peer.podSelector, sum(len(self.of(name)) for name in names))
         selects = compile_selector(peer.podSelector)
         pods = (pod for name in names for pod in self.of(name) if selects(pod.metadata.labels))
-        return [(int(IPv4Address(pod.status.podIP)),) * 2 for pod in pods]
+        return [self._ranges[pod.status.podIP] for pod in pods]
 
 
 def _directions(spec: NetworkPolicySpec) -> Iterator[tuple[str, list[_Rule]]]:
