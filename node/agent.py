@@ -325,6 +325,8 @@ class Agent:
                 if self._proxy is not None:
                     await self._proxy.start()
             self._adopted = True
+            if self._policies is None:
+                log.info("event=policies-not-enforced reason='NetworkPolicies need --proxy-mode nftables'")
             if self._image_server is not None:
                 await self._image_server.start()
             await self._work()
@@ -455,7 +457,6 @@ class Agent:
     def _make_enforcer(self, rand: Rand) -> PolicyEnforcer | None:
         """Create the enforcer of NetworkPolicies. None if this agent does not use nftables."""
         if not self._config.proxy or self._config.proxy_mode != "nftables":
-            log.info("event=policies-not-enforced reason='NetworkPolicies need --proxy-mode nftables'")
             return None
         return PolicyEnforcer(
             self._client,
