@@ -37,7 +37,6 @@ _QUICK_FOLDERS = {"unit", "tidy", "sim"}
 _LONG_CLUSTERS = {
     "test_bench.py",
     "test_chaos.py",
-    "test_chaos_set.py",
     "test_demo.py",
     "test_machine_upgrade.py",
     "test_machines.py",

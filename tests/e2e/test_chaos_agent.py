@@ -83,7 +83,7 @@ async def _write(cluster: TestCluster) -> None:
         await cluster.patiently(lambda: cluster.kv.put(b"/test", b"kept"))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(480)
 async def test_faults_are_orders_and_whoever_orders_may_vanish(qd: Qd) -> None:
     local = LocalCluster.open(qd.root)

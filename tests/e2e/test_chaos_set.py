@@ -11,7 +11,7 @@ import pytest
 
 from tests.e2e.support import SLACK, WEB, Qd
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 PORT_BASE = 13650
 NAMES = ["container-kill", "leader-kill", "leader-stop"]
