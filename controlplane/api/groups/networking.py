@@ -6,7 +6,7 @@ from typing import Final
 
 from controlplane.api.columns import some_of
 from controlplane.api.kind import Kind
-from controlplane.api.rules import plain_defaults
+from controlplane.api.rules import network_policy_rules, plain_defaults
 from controlplane.api.stored_columns import AGE, Values, at, field, listed, selector, text
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressClass
 
@@ -61,6 +61,7 @@ KINDS: Final = (
     Kind(
         "networking.k8s.io/v1", "NetworkPolicy", "networkpolicies", ("netpol",),
         fill=plain_defaults.network_policy,
+        validate=network_policy_rules.validate,
         acted_on=False,
         why_unused="only network plugins and agents with --proxy-mode nftables enforce them, and agents filter only "
         "incoming connections from other machines for pods that run as processes",
