@@ -43,6 +43,7 @@ async def api_address(context: click.Context, host: str | None, remove: bool) ->
         before = await load_address(client)
         if remove:
             await store_address(client, "")
+            err.print(f"removed; replace the kubeconfigs that use {before}" if before else "the cluster has no address")
             return
         if host is None:
             if not before:
@@ -57,12 +58,19 @@ async def api_address(context: click.Context, host: str | None, remove: bool) ->
         if is_movable(chosen.client) and chosen.client != before:
             await _check_free(host, port)
         await store_address(client, chosen.client)
-        if is_movable(chosen.client) and not await _is_served(host, port, credentials):
-            await store_address(client, before)
-            fail(
-                f"no machine took {host}, so nothing was changed. The leader's `qd server` must run as root, with nft, "
-                "in that network; its output has the reason (event=api_address_not_moved)"
-            )
+        if is_movable(chosen.client):
+            err.print(f"waiting up to {_SERVED_S:.0f} s for the leader's machine to take {host}")
+            served = False
+            try:
+                served = await _is_served(host, port, credentials)
+            finally:  # also after Ctrl-C
+                if not served:
+                    await store_address(client, before)
+            if not served:
+                fail(
+                    f"no machine took {host}, so nothing was changed. The leader's `qd server` must run as root, with "
+                    "nft, in that network; its output has the reason (event=api_address_not_moved)"
+                )
     err.print(f"new kubeconfigs use {chosen.client}: qd certs issue user NAME --kubeconfig FILE")
 
 

@@ -1,0 +1,57 @@
+"""`qd api-address` keeps an IPv4 address only if a machine serves it."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+
+from controlplane.cli import api_address as command
+from controlplane.machine.api_address import load_address, store_address
+from tests.unit.cli.commands import qd
+from tests.unit.machine.test_api_address import Store
+
+BEFORE = "api.example:7410"
+
+
+async def served(*_: object) -> bool:
+    return True
+
+
+async def not_served(*_: object) -> bool:
+    return False
+
+
+async def interrupted(*_: object) -> None:
+    signal.raise_signal(signal.SIGINT)
+    await asyncio.Event().wait()
+
+
+@pytest.fixture
+def store(monkeypatch: pytest.MonkeyPatch) -> Store:
+    made = Store()
+    asyncio.run(store_address(made, BEFORE))
+    settings = SimpleNamespace(resolve_endpoints=lambda: ["192.0.2.1:7410"], credentials=object)
+    monkeypatch.setattr(command, "settings_of", lambda _: settings)
+    monkeypatch.setattr(command, "EtcdClient", lambda *_, **__: nullcontext(made))
+    monkeypatch.setattr(command, "_check_free", lambda *_: asyncio.sleep(0))
+    return made
+
+
+@pytest.mark.parametrize(
+    ("wait", "code", "after"), [(served, 0, "192.0.2.100:7410"), (not_served, 1, BEFORE), (interrupted, 130, BEFORE)]
+)
+def test_the_old_address_stays_unless_the_new_one_is_served(store, monkeypatch, wait, code, after) -> None:
+    monkeypatch.setattr(command, "_is_served", wait)
+    done = qd("api-address", "192.0.2.100")
+    assert (done.exit_code, asyncio.run(load_address(store))) == (code, after)
+    assert "waiting up to 60 s" in done.output
+
+
+def test_removing_the_address_says_what_happens_to_kubeconfigs(store: Store) -> None:
+    assert f"kubeconfigs that use {BEFORE}" in qd("api-address", "--remove").output
+    assert asyncio.run(load_address(store)) == ""
+    assert "has no address" in qd("api-address", "--remove").output
