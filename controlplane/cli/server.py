@@ -38,6 +38,7 @@ from controlplane.machine.settings import (
 )
 from controlplane.machine.tokens import NODE, REPLICA
 from controlplane.machine.unit import EXIT_REMOVED, check_unit, install, speaks_to_journal
+from controlplane.recovery.object_store import is_url
 from controlplane.transport.tls import Reloader
 
 __all__ = [
@@ -202,6 +203,8 @@ async def restore_cluster(
     source: Source, keys_file: Path | None, options: dict[str, Any], folder: Path, *, new_authority: bool
 ) -> MachineSettings:
     """Create the first machine of a cluster from backups. Raises ConfigError, or an error of ``snapshot_file``."""
+    if not is_url(source.url) and not Path(source.url).exists():
+        raise ConfigError(f"{source.url} does not exist: give --restore a folder of backups, a snapshot or a URL")
     beside = (Path(source.url) / name for name in (KEYS_FILE, f"{KEYS_FILE}.age"))
     keys_file = keys_file or next(filter(Path.is_file, beside), None)
     if keys_file is not None:

@@ -119,6 +119,11 @@ async def test_a_restore_that_would_lose_the_address_ranges_is_refused(old: Path
     assert not new.exists()
 
 
+async def test_a_restore_from_a_mistyped_path_says_that_it_does_not_exist(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="bakups does not exist"):
+        await restore_cluster(Source(str(tmp_path / "bakups")), None, NEW, tmp_path / "n1", new_authority=False)
+
+
 def test_a_restore_never_replaces_a_machine(old: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controlplane.cli.server.log_what_matters", lambda: None)
     OLD.save(old)
