@@ -115,10 +115,13 @@ def main() -> None:
     parser.add_argument("--cache", type=Path, default=Path(sys.prefix) / "debian", help="folder for Debian's packages")
     options = parser.parse_args()
     os.umask(0o022)  # every user of a container must be able to read the files
+    print("building the image; this takes about a minute", file=sys.stderr)
     try:
         build_image(options.output, options.cache, options.name)
     except BuildError as error:
         sys.exit(f"Error: {error}")
+    except KeyboardInterrupt:
+        sys.exit("Error: interrupted")
     print(f"{options.output}: {options.name}, {options.output.stat().st_size // 1_000_000} MB")
     print("load it with `ctr images import`, `docker load -i` or `podman load -i`")
 
