@@ -34,7 +34,7 @@ _MORE_PATHS = ("/usr/local/sbin", "/usr/sbin", "/sbin")
 _QUICK_FOLDERS = {"unit", "tidy", "sim"}
 
 #: About half of the tests that start whole clusters. Those with the same ports are in the same half.
-_LONG_CLUSTERS = {
+_FIRST_HALF = {
     "test_bench.py",
     "test_chaos.py",
     "test_demo.py",
@@ -111,7 +111,7 @@ def _group(item: pytest.Item) -> str:
     """Name the tests that one worker runs one after the other."""
     if not _times_clusters(item):
         return str(item.path)
-    return "long clusters" if _LONG_CLUSTERS.intersection(item.path.parts) else "clusters"
+    return "first half" if _FIRST_HALF.intersection(item.path.parts) else "second half"
 
 
 def _times_clusters(item: pytest.Item) -> bool:

@@ -14,6 +14,7 @@ import pytest
 
 from chaos.cluster.kubelet_machine import CUT_OFF, KILL, RECONNECT, RESTART, KubeletMachine, missing
 from controlplane.local.containerd_image import IMAGE
+from tests.conftest import not_run
 from tests.e2e.machines import PATIENCE_S, machines_on
 from tests.e2e.support import wait_until
 from tests.unit.node.policy.support import app, manifest
@@ -84,7 +85,7 @@ def workload(kind: str, name: str, pod: dict[str, Any], **more: Any) -> dict[str
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MixedCluster]:
     folder = tmp_path_factory.mktemp("kubeadm")
     if why := missing(folder, "kubectl", "kube-proxy", "coredns"):
-        pytest.skip(f"{why} (conda-forge: kubernetes-node, kubernetes-server, coredns)")
+        not_run(f"{why} (conda-forge: kubernetes-node, kubernetes-server, coredns)")
     with machines_on(folder, ["m1", "k1"], network=378) as machines, ExitStack() as stack:
         k1 = KubeletMachine(folder / "k1", machines.hosts, "k1")
         stack.callback(k1.halt)

@@ -20,6 +20,7 @@ from controlplane.base.directories import unmount_below
 from controlplane.local import containerd
 from controlplane.local.containerd_image import IMAGE, find_busybox, write_archive
 from controlplane.network.plan import TUNNEL_PORT
+from tests.conftest import not_run
 from tests.e2e.machines import PATIENCE_S, Machines, release
 from tests.e2e.subnets import Subnets, subnets
 from tests.e2e.support import REPOSITORY, wait_until
@@ -271,6 +272,8 @@ def test_upgrading_the_machines_interrupts_no_connection_to_a_service(cluster: C
 @contextmanager
 def _containerd(cluster: Cluster, name: str) -> Iterator[list[str]]:
     """Run a containerd without a CNI network on a host. Yield the options with which the machine uses it."""
+    if why := containerd.missing():
+        not_run(why)
     with tempfile.TemporaryDirectory() as short:  # the path of a socket has a limited length
         folder = Path(short)
         runtime = containerd.Containerd(folder, network=0)
@@ -296,7 +299,6 @@ def _containerd(cluster: Cluster, name: str) -> Iterator[list[str]]:
                 unmount_below(folder)
 
 
-@pytest.mark.skipif(containerd.missing() is not None, reason=str(containerd.missing()))
 def test_containers_reach_services_across_two_routers(cluster: Cluster) -> None:
     hosts = cluster.hosts
     untouched = hosts.settings("m3")

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.local import containerd
 from controlplane.local.containerd_image import IMAGE
 from tests.e2e.machines import PATIENCE_S, Machines
 from tests.e2e.subnets import subnets
@@ -36,7 +35,6 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
                 machines.die(name)
 
 
-@pytest.mark.skipif(containerd.missing() is not None, reason=str(containerd.missing()))
 def test_only_the_selected_containers_reach_an_isolated_one(cluster: Cluster) -> None:
     machines = cluster.machines
 
