@@ -101,6 +101,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MixedCluster]:
 
 def test_the_node_has_a_pod_range_and_renews_its_lease(cluster: MixedCluster) -> None:
     assert cluster.get("node k1")["spec"]["podCIDR"] != cluster.get("node m1")["spec"]["podCIDR"]
+    # A kubelet creates its Lease only after its Node, and tries every 10 s.
+    cluster.kubectl(f"wait lease/k1 -n kube-node-lease --for=create {WAIT}")
     first = cluster.get("lease k1 -n kube-node-lease")["spec"]["renewTime"]
     wait_until(lambda: cluster.get("lease k1 -n kube-node-lease")["spec"]["renewTime"] > first, PATIENCE_S)
 
