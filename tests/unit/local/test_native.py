@@ -11,6 +11,7 @@ import pytest
 
 from controlplane.local import native
 from controlplane.local.cluster import LocalCluster
+from controlplane.local.procfs import stat_of
 from controlplane.local.programs import environment
 from controlplane.local.spec import plan
 from tests.unit.local.support import script, until
@@ -102,7 +103,5 @@ def test_a_cluster_that_goes_down_takes_the_compiler_with_it(tmp_path: Path) -> 
 
 
 def runs(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
-        return False
+    stat = stat_of(pid)
+    return stat is not None and stat.alive

@@ -504,6 +504,11 @@ async def test_a_download_that_cannot_be_continued_ends(node: Node, registry: Fa
     assert len(registry.cut_at) > 40
 
 
+def received(node: Node, blob: bytes) -> int:
+    """Bytes of this unfinished blob on the disk. The files of other blobs are left alone: a thread may move them."""
+    return sum(path.stat().st_size for path in (node.folder / "pulled/partial").glob(f"{digest(blob)[7:]}-*"))
+
+
 async def test_the_next_agent_goes_on_with_a_download(node: Node, registry: FakeRegistry) -> None:
     data = layer(file=random.Random(2).randbytes(3 << 20))
     registry.push("web:1", Made([data]))
@@ -511,8 +516,7 @@ async def test_the_next_agent_goes_on_with_a_download(node: Node, registry: Fake
     registry.hold_at, registry.held = 2 << 20, begun
     asking = asyncio.create_task(node.ensure(f"{registry.address}/web:1"))
     await begun.wait()
-    partial = node.folder / "pulled" / "partial"
-    await eventually(lambda: any(path.stat().st_size >= 1 << 20 for path in partial.iterdir()))
+    await eventually(lambda: received(node, data) >= 1 << 20)
     node.store = await node.restarted()
     await asyncio.gather(asking, return_exceptions=True)
     registry.hold_at = 0
@@ -531,8 +535,7 @@ async def test_an_agent_that_stops_asks_no_further_registry(node: Node, registry
     registry.hold_at, registry.held = 3 << 19, asyncio.Event()
     asking = asyncio.create_task(node.ensure(f"{registry.address}/web:1"))
     await registry.held.wait()
-    partial = node.folder / "pulled" / "partial"
-    await eventually(lambda: any(path.stat().st_size >= 1 << 20 for path in partial.iterdir()))
+    await eventually(lambda: received(node, data) >= 1 << 20)
     await node.store.close()
     await asyncio.gather(asking, return_exceptions=True)
     registry.go_on.set()

@@ -304,7 +304,7 @@ async def test_without_an_agent_a_network_ends_after_its_last_program(host: Host
     helper = host.helper(FIRST)
     await host.runtime.close()
     os.kill(info.pid, signal.SIGKILL)
-    await eventually(lambda: not is_there(helper) or Path(f"/proc/{helper}/stat").read_text().split()[2] == "Z")
+    await eventually(lambda: procs.identity_of(helper) is None)
     host.runtime = host.an_agent()
     await host.runtime.start()
 
