@@ -32,11 +32,11 @@ SOURCES := controlplane node chaos quarterdeck tests deploy
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-long test-native check fix lint types layers gen gen-check sim clients conformance kubernetes transcripts bench dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-long test-native check fix lint types layers gen gen-check sim clients conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-11s %s\n", $$1, $$2}'
-	@echo; echo "  Variables: REPLICAS=$(REPLICAS) NODES=$(NODES) PORT_BASE=$(PORT_BASE) STORE=$(STORE)|etcd TLS=$(TLS)|off HOSTS=$(HOSTS)|links|netns (make cluster, make demo), RUNTIME=$(RUNTIME)|cri (make cluster), SEED= SEEDS=$(SEEDS) (make sim), BENCH=--quick or BENCH='--budget 25' (make bench)"
+	@echo; echo "  Variables: REPLICAS=$(REPLICAS) NODES=$(NODES) PORT_BASE=$(PORT_BASE) STORE=$(STORE)|etcd TLS=$(TLS)|off HOSTS=$(HOSTS)|links|netns (make cluster, make demo), RUNTIME=$(RUNTIME)|cri (make cluster), SEED= SEEDS=$(SEEDS) (make sim), BENCH=--quick or BENCH='--budget 25' (make bench), NODES=100 PODS=1000 SCALE=--help (make scale)"
 	@echo "  NATIVE=auto: clusters run compiled modules if they are of these sources, and make cluster compiles them in the"
 	@echo "    background the first time (not where CI is set); on: compile before; off: never use nor make them"
 
@@ -62,7 +62,7 @@ native: $(VENV)/.runtime ## Compile what every write passes, if these sources ar
 	@$(BIN)/python deploy/native.py
 
 ifeq ($(NATIVE),on)
-cluster demo chaos soak dr-drill: native
+cluster demo chaos soak scale dr-drill: native
 else ifneq ($(NATIVE),auto)
 export QD_NATIVE := off
 endif
@@ -143,6 +143,9 @@ ifneq ($(QD_NATIVE),off)
 	@$(BIN)/python deploy/native.py --if-possible
 endif
 	@$(BIN)/python -m chaos.bench --out docs/benchmarks.md $(BENCH)
+
+scale: setup ## Grow a cluster of NODES simulated nodes and PODS pods, kill its leader, with a verdict
+	@$(BIN)/python -m chaos.bench.scale $(call said,NODES,--nodes $(NODES)) $(if $(PODS),--pods $(PODS)) $(call said,PORT_BASE,--port-base $(PORT_BASE)) $(SCALE)
 
 dr-drill: setup-dev ## Lose everything on purpose and bring it back, beside a real etcd; a few minutes
 	@$(BIN)/python -m chaos.drill $(DRILL)

@@ -15,7 +15,7 @@ import time
 import urllib.request
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,8 +26,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from chaos.bench.peers import BenchCluster
 from controlplane.base.errors import ConfigError
 from controlplane.local import etcd
+from controlplane.local.kubeconfig import kubeconfig_of, save
 
-__all__ = ["PROGRAM", "ApiFront", "find_program", "kube_apiserver", "of_replicas"]
+__all__ = ["PROGRAM", "ApiFront", "find_program", "kube_apiserver", "of_replicas", "serving"]
 
 PROGRAM: Final = "kube-apiserver"
 _TOKEN: Final = "benchmark"  # noqa: S105 - token of a temporary server on loopback
@@ -46,12 +47,29 @@ class ApiFront:
     #: Name of the API server's own process, if it is separate from the members of the store.
     process: str = ""
 
+    @property
+    def urls(self) -> list[str]:
+        """The URL of each server."""
+        return [etcd.client_url(endpoint, tls=self.tls is not None) for endpoint in self.endpoints]
+
+    async def follower_url(self) -> str:
+        """Return the URL of a server that is not the leader of the store."""
+        leader = self.peer.endpoints[await self.peer.leader()]
+        return next(url for url, endpoint in zip(self.urls, self.endpoints, strict=True) if endpoint != leader)
+
+    def kubeconfig(self, url: str) -> Path:
+        """Write a kubeconfig for the administrator and the server at ``url``, and return its path."""
+        cluster = self.peer.cluster
+        path = cluster.root.resolve() / "kubeconfig"
+        files = cluster.pki.admin if cluster.spec.tls else None
+        save(path, kubeconfig_of("admin", files, {"bench": {"server": url}}, current="bench"))
+        return path
+
     async def read(self, path: str) -> Any:
         """Read a path and return the decoded JSON."""
 
         def ask() -> Any:
-            scheme = "http" if self.tls is None else "https"
-            request = urllib.request.Request(f"{scheme}://{self.endpoints[0]}{path}")  # noqa: S310 - on loopback
+            request = urllib.request.Request(self.urls[0] + path)  # noqa: S310 - on loopback
             for line in self.fields.splitlines():
                 request.add_header(*line.split(": ", 1))
             with urllib.request.urlopen(request, timeout=30, context=self.tls) as answer:  # noqa: S310
@@ -70,7 +88,8 @@ class ApiFront:
 
 def of_replicas(ours: BenchCluster) -> ApiFront:
     """Return the endpoints of our replicas. Each replica serves the API on its client port."""
-    return ApiFront(ours, tuple(ours.clients))
+    credentials = ours.cluster.credentials()
+    return ApiFront(ours, tuple(ours.clients), None if credentials is None else credentials.client)
 
 
 def find_program(asked: str | None) -> str | None:
@@ -102,7 +121,7 @@ async def kube_apiserver(program: str, store: BenchCluster, port: int) -> AsyncI
         # The server has just created a self-signed certificate.
         tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
         front = ApiFront(store, (endpoint,), tls, f"Authorization: Bearer {_TOKEN}\r\n", PROGRAM)
-        await _serving(front)
+        await serving(front)
         yield front
     finally:
         await asyncio.to_thread(store.cluster.processes.stop, [PROGRAM])
@@ -138,14 +157,20 @@ def _flags(folder: Path, store: BenchCluster, port: int) -> list[str]:
     ]  # fmt: skip
 
 
-async def _serving(front: ApiFront) -> None:
-    """Wait until objects can be created in the default namespace."""
+async def serving(front: ApiFront) -> None:
+    """Wait until every server knows the default namespace.
+
+    Raises:
+        RuntimeError: that takes too long; the message has the end of a log.
+    """
+    names = [front.process] if front.process else list(front.peer.endpoints)
     end = time.monotonic() + _SERVING_S
     while time.monotonic() < end:
-        front.peer.cluster.check_alive([PROGRAM])
+        front.peer.cluster.check_alive(names)
         with suppress(OSError):  # urllib's errors are subclasses of OSError
-            await front.read("/api/v1/namespaces/default")
+            for endpoint in front.endpoints:
+                await replace(front, endpoints=(endpoint,)).read("/api/v1/namespaces/default")
             return
         await asyncio.sleep(0.2)
-    said = front.peer.cluster.processes.log_tail(PROGRAM)
-    raise RuntimeError(f"{PROGRAM} does not serve after {_SERVING_S:g} s; its last output:\n{said}")
+    said = front.peer.cluster.processes.log_tail(names[0])
+    raise RuntimeError(f"{names[0]} does not serve after {_SERVING_S:g} s; its last output:\n{said}")

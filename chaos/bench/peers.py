@@ -1,8 +1,8 @@
 """Starts and controls the two systems under test with the same interface: three replicas of our store, and an etcd
 cluster with three members.
 
-Commands that are still running are stopped when the benchmark ends. Both systems run on loopback with default settings,
-fsync on and no TLS, as is usual for `etcdctl check perf`.
+Commands that are still running are stopped when the benchmark ends. Both systems run on loopback with default settings
+and fsync on. Unless a case asks for TLS, they run without it, as is usual for `etcdctl check perf`.
 """
 
 from __future__ import annotations
@@ -25,15 +25,16 @@ import psutil
 
 from chaos.bench.h2client import CallFailedError, connect
 from chaos.bench.looplag import LoopLag
+from controlplane.base.errors import ConfigError
 from controlplane.client import OperatorClient
-from controlplane.local import etcd
+from controlplane.local import etcd, ports
 from controlplane.local.cluster import FOLDER, LocalCluster
 from controlplane.local.hosts import Hosts
 from controlplane.local.restore import restore_replicas
-from controlplane.local.spec import ClusterSpec, plan
+from controlplane.local.spec import ARCHIVE, ClusterSpec, plan
 from controlplane.pb.etcd import rpc_pb2
 
-__all__ = ["OURS", "PEER", "PUT", "RANGE", "BenchCluster", "etcdctl", "started"]
+__all__ = ["OURS", "PEER", "PUT", "RANGE", "BenchCluster", "etcdctl", "started", "tls_for_grpc"]
 
 OURS: Final = "quarterdeck"
 PEER: Final = "etcd"
@@ -47,7 +48,8 @@ _SERVING_S: Final = 300.0
 
 class BenchCluster:
     """One cluster of three members. ``kind`` is :data:`OURS` or :data:`PEER`. With ``hosts``, each member runs in its
-    own network namespace. ``tls`` enables TLS on all links, but only for our store."""
+    own network namespace. ``tls`` enables TLS on all links. ``archive`` enables the backups of our store.
+    `make cluster` enables both."""
 
     def __init__(
         self,
@@ -58,11 +60,12 @@ class BenchCluster:
         replica_args: tuple[str, ...] = (),
         *,
         tls: bool = False,
+        archive: bool = False,
     ) -> None:
         self.kind = kind
         replicas = 3 if kind == OURS else 1  # a plan needs at least one replica; for etcd it is never started
         store = "embedded" if kind == OURS else "etcd"
-        spec = plan(replicas=replicas, nodes=0, port_base=port_base, store=store, tls=tls and kind == OURS)
+        spec = plan(replicas=replicas, nodes=0, port_base=port_base, store=store, tls=tls, archive=ARCHIVE * archive)
         spec = dataclasses.replace(spec, extra_replica_args=replica_args)
         if hosts is not None:
             spec = _on_hosts(spec, hosts)
@@ -72,6 +75,7 @@ class BenchCluster:
         members = spec.replicas if kind == OURS else spec.store
         #: Name of a member -> its client endpoint.
         self.endpoints: dict[str, str] = {member.name: member.client for member in members}
+        self._client_tls = tls_for_grpc(self.cluster)
 
     @property
     def clients(self) -> list[str]:
@@ -80,12 +84,7 @@ class BenchCluster:
 
     def client_tls(self) -> ssl.SSLContext | None:
         """Return the TLS settings for clients, or None without TLS."""
-        credentials = self.cluster.credentials()
-        if credentials is None:
-            return None
-        context = credentials.client
-        context.set_alpn_protocols(["h2"])
-        return context
+        return self._client_tls
 
     # -- starting and stopping -----------------------------------------------------------------------------------
 
@@ -123,6 +122,10 @@ class BenchCluster:
             await self.serving(via=name)
 
     async def stop(self) -> None:
+        """Stop all processes, including those that a case has added, and delete the folder."""
+        processes = self.cluster.processes
+        added = [name for name in processes.names() if name not in self.cluster.names]
+        await asyncio.to_thread(processes.stop, added, signum=signal.SIGKILL)
         await asyncio.to_thread(self.cluster.down)
         self.cluster.destroy()
 
@@ -179,8 +182,7 @@ class BenchCluster:
         if self.kind == OURS:
             self.cluster.start(name)
             return
-        member = next(m for m in self.cluster.spec.store if m.name == name)
-        argv = etcd.member_argv(member, self.cluster.spec, self.cluster.store_dir(name).resolve())
+        argv = self.cluster.argv(name)
         for flag in ("--heartbeat-interval", "--election-timeout", "--snapshot-count"):
             at = argv.index(flag)
             del argv[at : at + 2]
@@ -247,16 +249,39 @@ class BenchCluster:
 
 @asynccontextmanager
 async def started(
-    kind: str, folder: Path, port_base: int, hosts: Hosts | None = None, replica_args: tuple[str, ...] = ()
+    kind: str,
+    folder: Path,
+    port_base: int,
+    hosts: Hosts | None = None,
+    replica_args: tuple[str, ...] = (),
+    *,
+    tls: bool = False,
+    archive: bool = False,
 ) -> AsyncIterator[BenchCluster]:
-    """Start a new cluster, wait until every member serves, and delete the cluster at the end."""
-    peer = BenchCluster(kind, folder, port_base, hosts, replica_args)
+    """Start a new cluster, wait until every member serves, and delete the cluster at the end.
+
+    Raises:
+        ConfigError: another program uses one of its ports.
+    """
+    peer = BenchCluster(kind, folder, port_base, hosts, replica_args, tls=tls, archive=archive)
     try:
+        if hosts is None and (busy := [address for address in peer.clients if not ports.is_free(address)]):
+            raise ConfigError(f"another program uses {', '.join(busy)}; choose other ports with --port-base")
         await peer.start()
         await peer.whole()
         yield peer
     finally:
         await peer.stop()
+
+
+def tls_for_grpc(cluster: LocalCluster) -> ssl.SSLContext | None:
+    """Return the administrator's TLS settings for gRPC, or None without TLS."""
+    credentials = cluster.credentials()
+    if credentials is None:
+        return None
+    context = credentials.client
+    context.set_alpn_protocols(["h2"])
+    return context
 
 
 def _on_hosts(spec: ClusterSpec, hosts: Hosts) -> ClusterSpec:

@@ -1,0 +1,125 @@
+"""A client of Kubernetes' HTTP API that works with our replicas and with kube-apiserver, and survives a dead server."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager
+from itertools import cycle
+from typing import Any, Final
+
+import aiohttp
+
+from chaos.bench.apiserver import ApiFront
+
+__all__ = ["KubeClient", "RequestFailedError", "kube_client"]
+
+#: Time limit for a request, including its retries.
+_REQUEST_S: Final = 60.0
+_RETRY_S: Final = 0.01
+_PAGE: Final = 500
+_CREATORS: Final = 8
+_ALREADY_EXISTS: Final = 409
+_TOO_MANY_REQUESTS: Final = 429
+
+
+class RequestFailedError(RuntimeError):
+    """The server refused a request, or no server answered in time."""
+
+
+class KubeClient:
+    """Sends each attempt to the next server, in turn."""
+
+    def __init__(self, session: aiohttp.ClientSession, urls: Iterable[str]) -> None:
+        self._session = session
+        self._urls = cycle(urls)
+
+    async def get(self, path: str, **query: str) -> Any:
+        """Read an object or a list."""
+        return json.loads(await self.request("GET", path, query=query))
+
+    async def items(self, path: str) -> AsyncIterator[Any]:
+        """Yield all objects of a collection, page by page."""
+        query = {"limit": str(_PAGE)}
+        while True:
+            page = await self.get(path, **query)
+            for item in page["items"]:
+                yield item
+            if not (token := page["metadata"].get("continue")):
+                return
+            query["continue"] = token
+
+    async def create(self, path: str, objects: Iterable[Mapping[str, Any]]) -> None:
+        """Create objects, a few at a time."""
+        waiting = iter(objects)
+
+        async def create_next() -> None:
+            for body in waiting:
+                await self.request("POST", path, body)
+
+        await asyncio.gather(*(create_next() for _ in range(_CREATORS)))
+
+    async def request(
+        self, method: str, path: str, body: Mapping[str, Any] | None = None, query: Mapping[str, str] | None = None
+    ) -> bytes:
+        """Send a request until a server answers it, and return the answer. If a repeated create finds its object, an
+        earlier attempt has succeeded.
+
+        Raises:
+            RequestFailedError: the request was refused, or was not answered in time.
+        """
+        trouble = ""
+        try:
+            async with asyncio.timeout(_REQUEST_S):
+                while True:
+                    url = next(self._urls) + path
+                    try:
+                        async with self._session.request(method, url, json=body, params=query) as answer:
+                            text = await answer.read()
+                    except aiohttp.ClientError as error:
+                        trouble = f"{type(error).__name__}: {error}"
+                    else:
+                        if answer.ok or (trouble and answer.status == _ALREADY_EXISTS):
+                            return text
+                        trouble = f"status {answer.status}: {text[:300].decode(errors='replace')}"
+                        if answer.status < 500 and answer.status != _TOO_MANY_REQUESTS:
+                            raise RequestFailedError(f"{method} {path} was refused with {trouble}")
+                    await asyncio.sleep(_RETRY_S)
+        except TimeoutError as error:
+            raise RequestFailedError(f"{method} {path} got no answer in {_REQUEST_S:g} s. {trouble}".strip()) from error
+
+    async def watch(self, path: str) -> AsyncIterator[tuple[str, Any]]:
+        """Yield the type and the object of all events, starting with the existing objects. A broken watch continues on
+        the next server. It starts again with the existing objects if its revision was compacted."""
+        version = ""
+        while True:
+            try:
+                query = {"watch": "1", "resourceVersion": version}
+                async with self._session.get(next(self._urls) + path, params=query, raise_for_status=True) as answer:
+                    async for line in answer.content:
+                        if not line.endswith(b"\n"):
+                            break
+                        event = json.loads(line)
+                        if event["type"] == "ERROR":
+                            version = "" if event["object"].get("code") == 410 else version
+                            break
+                        version = event["object"]["metadata"]["resourceVersion"]
+                        yield event["type"], event["object"]
+            except aiohttp.ClientResponseError as error:
+                version = "" if error.status == 410 else version
+            except aiohttp.ClientError:
+                pass  # the server has died, so ask the next one
+            await asyncio.sleep(10 * _RETRY_S)
+
+
+@asynccontextmanager
+async def kube_client(front: ApiFront) -> AsyncIterator[KubeClient]:
+    """Connect to the servers of ``front``."""
+    async with aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(ssl=front.tls or False),
+        headers={name: value for name, _, value in (line.partition(": ") for line in front.fields.splitlines())},
+        skip_auto_headers=["Accept-Encoding"],
+        timeout=aiohttp.ClientTimeout(),
+    ) as session:
+        yield KubeClient(session, front.urls)
