@@ -191,11 +191,19 @@ def identity_of(certificate: bytes) -> Identity:
         raise IdentityError(str(error)) from error
 
 
+#: Maximum number of cached certificates. Parsing a certificate takes longer than many calls.
+#: Each takes about two kilobytes.
+_REMEMBERED_MAX = 8_192
+
+
 def auth_context_of(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> Mapping[str, Sequence[bytes]]:
     """The caller's certificate in the form of grpcio's ``auth_context()``, or an empty mapping without TLS."""
     der = ssl_object.getpeercert(binary_form=True) if ssl_object is not None else None
-    if der is None:
-        return {}
+    return {} if der is None else _auth_context(der)
+
+
+@functools.lru_cache(maxsize=_REMEMBERED_MAX)
+def _auth_context(der: bytes) -> Mapping[str, Sequence[bytes]]:
     found = _read_certificate(der)
     return {
         "transport_security_type": [b"ssl"],
@@ -417,11 +425,6 @@ def _stamp(files: TlsFiles) -> object:
         else:
             found.append((state.st_mtime_ns, state.st_ino, state.st_size))
     return tuple(found)
-
-
-#: Maximum number of cached certificates. Parsing a certificate takes longer than many calls.
-#: Each takes about a kilobyte.
-_REMEMBERED_MAX = 4_096
 
 
 class HasAuthContext(Protocol):

@@ -108,6 +108,15 @@ async def test_both_sides_know_who_the_other_is(pki: TestPki, who: Identity) -> 
     assert seen.callers == [who]
 
 
+async def test_a_certificate_is_not_parsed_again_for_each_request(pki: TestPki, monkeypatch) -> None:
+    context = client_context(pki.files(user("alice")))
+    async with serving(server_context(pki.files(member("r1")))) as (port, seen):
+        await ask(port, context)
+        monkeypatch.setattr("controlplane.base.pki.read_certificate", None)
+        await ask(port, context)
+    assert seen.callers == [user("alice")] * 2
+
+
 async def test_without_a_good_certificate_nothing_is_read(pki: TestPki, tmp_path: Path) -> None:
     other = TestPki(tmp_path, "other-ca")
     no_certificate = ssl.create_default_context(cafile=pki.ca)
