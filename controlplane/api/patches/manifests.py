@@ -63,12 +63,14 @@ def patched(kind: Kind, old: Any, request: api_pb2.PatchRequest, warnings: Reque
         raise _options_invalid("force: Forbidden: may not be specified for non-apply patch")
     patch = load_json(request.patch, warnings.repeated)
     rest = kind.message()
-    if request.type == api_pb2.PatchRequest.MERGE and kind.is_typed and isinstance(patch, dict):
-        # Most patches change only metadata or the status. Fields that the patch does not name stay the same, so they
-        # need no conversion to JSON and back.
-        old, rest = _parted(old, {"metadata", *patch})
+    # Most patches change only metadata or the status. The other fields need no conversion to JSON and back.
+    names = _patched_fields(request, patch) if kind.is_typed else None
+    if names is not None:
+        old, rest = _parted(old, names)
     # Patches of other types may refer to fields that must exist.
     before = to_dict(old) if request.type == api_pb2.PatchRequest.MERGE else as_answered(old)
+    if names is not None:
+        before = {name: value for name, value in before.items() if name in names}
     if request.type == api_pb2.PatchRequest.JSON:
         after = json_patch(before, patch)
     elif request.type == api_pb2.PatchRequest.MERGE:
@@ -93,6 +95,14 @@ def patched(kind: Kind, old: Any, request: api_pb2.PatchRequest, warnings: Reque
     warnings.check(kind)
     new.MergeFrom(rest)
     return _checked_version(kind, new, old)
+
+
+def _patched_fields(request: api_pb2.PatchRequest, patch: Any) -> Container[str] | None:
+    """The top-level fields that are needed to apply a patch. None: the patch may concern any field."""
+    if request.type == api_pb2.PatchRequest.JSON or not isinstance(patch, dict):
+        return None
+    has_directive = any(name.startswith("$") for name in patch)
+    return None if has_directive else {"apiVersion", "kind", "metadata", *patch}
 
 
 def _parted(obj: Any, names: Container[str]) -> tuple[Any, Any]:
