@@ -3,6 +3,7 @@ work."""
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final
 
 from prometheus_client import Counter, Gauge, Histogram
@@ -21,7 +22,9 @@ __all__ = [
     "WATCH_EVENTS",
     "WEBHOOK_FAILURES_IGNORED",
     "WEBHOOK_SECONDS",
+    "count_request",
     "http_code",
+    "inflight",
     "labels_of",
 ]
 
@@ -70,6 +73,26 @@ _HTTP: Final = {
 def http_code(code: Code) -> str:
     """The HTTP code that kube-apiserver would have returned."""
     return str(_HTTP.get(code, 500))
+
+
+def count_request(labels: tuple[str, ...], dry_run: str, code: Code, took_s: float) -> None:
+    """Record a finished request. ``labels`` come from :func:`labels_of`."""
+    requests, seconds, sli_seconds = _series(labels, dry_run, code)
+    requests.inc()
+    seconds.observe(took_s)
+    sli_seconds.observe(took_s)
+
+
+@lru_cache(maxsize=4_096)  # finding a series by its labels takes longer than changing it
+def _series(labels: tuple[str, ...], dry_run: str, code: Code) -> tuple[Counter, Histogram, Histogram]:
+    requests = REQUESTS.labels(*labels, dry_run, http_code(code))
+    return requests, REQUEST_SECONDS.labels(*labels), REQUEST_SLI_SECONDS.labels(*labels)
+
+
+@lru_cache(maxsize=2)
+def inflight(*, writes: bool) -> Gauge:
+    """The series that counts the running requests that write, or those that only read."""
+    return INFLIGHT.labels("mutating" if writes else "readOnly")
 
 
 def labels_of(verb: str, subresource: str, kind: Kind | None, *, one: bool) -> tuple[str, ...]:

@@ -163,7 +163,7 @@ class ResourceService:
         dry_run = "All" if hasattr(message, "options") and message.options.dry_run else ""
         begin_s = self._clock.monotonic()
         code = Code.INTERNAL
-        with metrics.INFLIGHT.labels("mutating" if call.writes else "readOnly").track_inprogress():
+        with metrics.inflight(writes=call.writes).track_inprogress():
             try:
                 request.begin_step("authorization")
                 check_node_request(request.identity, path, message)
@@ -186,10 +186,7 @@ class ResourceService:
                 raise
             finally:
                 request.begin_step("answer")
-                metrics.REQUESTS.labels(*labels, dry_run, metrics.http_code(code)).inc()
-                took_s = self._clock.monotonic() - begin_s
-                metrics.REQUEST_SECONDS.labels(*labels).observe(took_s)
-                metrics.REQUEST_SLI_SECONDS.labels(*labels).observe(took_s)
+                metrics.count_request(labels, dry_run, code, self._clock.monotonic() - begin_s)
 
     def _asked(self, request: Request, path: str, message: Any) -> Iterable[Attributes]:
         """Return the operations that roles must allow. For an HTTP request, this is the operation in its URL, even if

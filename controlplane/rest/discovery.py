@@ -27,6 +27,7 @@ __all__ = [
     "release",
     "resources",
     "rows",
+    "serves",
     "subresources",
     "versions",
 ]
@@ -48,6 +49,11 @@ def rows(kinds: ServedKinds, api_version: str) -> list[tuple[Kind, tuple[str, ..
 def group_versions(kinds: ServedKinds) -> tuple[str, ...]:
     """All served API versions, such as ``v1`` and ``apps/v1``."""
     return tuple(dict.fromkeys((*kinds.group_versions, *(kind.api_version for kind, _ in _ANSWERED))))
+
+
+def serves(kinds: ServedKinds, api_version: str) -> bool:
+    """Whether an API version is one of :func:`group_versions`."""
+    return api_version in kinds.group_versions or any(kind.api_version == api_version for kind, _ in _ANSWERED)
 
 
 def subresources(kind: Kind) -> Iterable[tuple[str, str, str, tuple[str, ...]]]:

@@ -284,7 +284,7 @@ class KubernetesApi:
         if top == "apis" and self.refresh is not None and not self._knows(api_version, parts):
             await self._check_stranger(request)
             await self.refresh()
-        if api_version not in discovery.group_versions(self.kinds) or (top == "api") != ("/" not in api_version):
+        if not discovery.serves(self.kinds, api_version) or (top == "api") != ("/" not in api_version):
             return _no_such_path()
         if not parts:
             return json_response(discovery.resources(self.kinds, api_version))
@@ -360,7 +360,7 @@ class KubernetesApi:
     def _knows(self, api_version: str, parts: Sequence[str]) -> bool:
         if parts:
             return target_of(self.kinds, api_version, parts) is not None
-        return api_version in discovery.group_versions(self.kinds)
+        return discovery.serves(self.kinds, api_version)
 
     # -- one call ---------------------------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
@@ -62,6 +62,14 @@ class _WrongValueError(Exception):
 
 
 def _time_from(value: Any, message: Any, *, micro: bool) -> None:
+    seconds, nanos = _cached_time(value) if isinstance(value, str) else _parsed_time(value)
+    message.seconds = seconds
+    if micro:
+        message.nanos = nanos
+
+
+def _parsed_time(value: Any) -> tuple[int, int]:
+    """Return the seconds since 1970, and the nanoseconds rounded down to microseconds."""
     match = _RFC3339.fullmatch(value) if isinstance(value, str) else None
     if match is None:
         raise _WrongValueError(f"must be an RFC 3339 time such as 2006-01-02T15:04:05Z, not {_shown(value)}")
@@ -70,11 +78,14 @@ def _time_from(value: Any, message: Any, *, micro: bool) -> None:
         at = datetime.fromisoformat(f"{day}T{clock}{'+00:00' if zone in 'Zz' else zone}")
     except ValueError as error:
         raise _WrongValueError(f"is no such time: {value} ({error})") from error
-    message.seconds = (at - _EPOCH) // timedelta(seconds=1)
-    if micro:
-        message.nanos = int((fraction or "0").ljust(9, "0")) // 1000 * 1000
+    return (at - _EPOCH) // timedelta(seconds=1), int((fraction or "0").ljust(9, "0")) // 1000 * 1000
 
 
+#: Most times in a status are the same, and they are also those of the other objects of that second.
+_cached_time: Final = lru_cache(1_024)(_parsed_time)
+
+
+@lru_cache(1_024)
 def time_text(seconds: int) -> str:
     """Format a time as ``2026-01-31T08:00:00Z``. Raises OverflowError if it is outside the range of the calendar."""
     return f"{(_EPOCH + timedelta(seconds=seconds)).isoformat()[:19]}Z"
@@ -228,7 +239,7 @@ class MessageReader:
 
         Errors are added to ``self.faults``; this method does not raise them.
         """
-        if not isinstance(values, Mapping):
+        if not _is_mapping(values):
             self._fault(path, f"must be a mapping, not {_shown(values)}")
             return
         if depth > DEPTH_MAX:
@@ -294,7 +305,7 @@ class MessageReader:
                 self._fault(f"{at}[{index}]", str(error))
 
     def _map(self, known: _Field, value: Any, target: Any, at: str, depth: int) -> None:
-        if not isinstance(value, Mapping):
+        if not _is_mapping(value):
             raise _WrongValueError(f"must be a mapping, not {_shown(value)}")
         for key, item in value.items():
             self._values_left -= 1
@@ -316,6 +327,10 @@ class MessageReader:
     def _fault(self, at: str, message: str, reason: str = "FieldValueTypeInvalid") -> None:
         if len(self.faults) < FAULTS_MAX:
             self.faults.append(FieldCause(at or "(document)", message, reason))
+
+
+def _is_mapping(value: Any) -> bool:
+    return isinstance(value, dict) or isinstance(value, Mapping)  # noqa: SIM101 - the first test is ten times faster
 
 
 def _unknown(name: str, fields: Mapping[str, _Field]) -> str:
@@ -400,60 +415,49 @@ def to_json(message: Message) -> dict[str, Any]:
 
 
 def _write(message: Any, into: dict[str, Any]) -> None:
-    writers = _writers_of(message.DESCRIPTOR)
     for descriptor, value in message.ListFields():
-        name, write, always = writers[descriptor.number]
-        if write is None:
-            if always or value != "":
-                into[name] = _plain(value) if isinstance(value, bytes) else value
-        elif name:
-            plain = write(value)
-            if plain is not None:
-                into[name] = plain
-        else:
+        how = _WRITERS.get(descriptor) or _WRITERS.setdefault(descriptor, _FieldWriter(descriptor))
+        if how.is_scalar:
+            if how.has_presence or value != "":
+                into[how.name] = _plain(value) if isinstance(value, bytes) else value
+        elif how.is_inlined:
             _write(value, into)
+        elif how.is_map:
+            into[how.name] = {key: how.plain(value[key]) for key in sorted(value)}
+        elif how.is_repeated:
+            into[how.name] = [how.plain(item) for item in value[:]]  # a slice is faster than an iterator
+        elif (plain := how.plain(value)) is not None:
+            into[how.name] = plain
 
 
-@cache
-def _writers_of(descriptor: Descriptor) -> dict[int, tuple[str, Callable[[Any], Any] | None, bool]]:
-    """Return how to write each field of a message, by field number.
+class _FieldWriter:
+    """How a field is written. The fields of an inlined message become fields of its parent."""
 
-    The result contains the JSON name (empty for an inlined message), the function that converts the value (None if no
-    conversion is necessary), and whether an empty string has a meaning.
-    """
-    found: dict[int, tuple[str, Callable[[Any], Any] | None, bool]] = {}
-    for d in descriptor.fields:
-        message = d.message_type
-        if is_inlined(d):
-            found[d.number] = "", to_json, True
-            continue
-        is_map = message is not None and bool(message.GetOptions().map_entry)
-        write = _writer_of(message.fields_by_name["value"] if is_map and message is not None else d)
-        if is_map:
-            write = partial(_written_map, write or _plain)
-        elif d.is_repeated:
-            write = partial(_written_list, write or _plain)
-        found[d.number] = d.json_name, write, has_presence(d)
-    return found
+    def __init__(self, descriptor: FieldDescriptor) -> None:
+        message = descriptor.message_type
+        self.name: str = descriptor.json_name
+        self.has_presence = has_presence(descriptor)
+        self.is_inlined = is_inlined(descriptor)
+        self.is_repeated = bool(descriptor.is_repeated)
+        self.is_scalar = message is None and not self.is_repeated
+        self.is_map = message is not None and bool(message.GetOptions().map_entry)
+        if self.is_map and message is not None:
+            message = message.fields_by_name["value"].message_type
+        self._has_messages = message is not None
+        self._special = None if message is None else _SPECIAL.get(message.full_name)
 
-
-def _writer_of(field: FieldDescriptor) -> Callable[[Any], Any] | None:
-    """Return the function that converts one value of a field to plain values.
-
-    The result is None if only bytes need a conversion.
-    """
-    if field.message_type is None:
-        return None
-    special = _SPECIAL.get(field.message_type.full_name)
-    return to_json if special is None else special.write
+    def plain(self, value: Any) -> Any:
+        """Convert the value of the field, or one of its items."""
+        if self._special is not None:
+            return self._special.write(value)
+        if not self._has_messages:
+            return _plain(value)
+        written: dict[str, Any] = {}
+        _write(value, written)
+        return written
 
 
-def _written_map(write: Callable[[Any], Any], value: Any) -> dict[str, Any]:
-    return {key: write(value[key]) for key in sorted(value)}
-
-
-def _written_list(write: Callable[[Any], Any], value: Any) -> list[Any]:
-    return [write(item) for item in value]
+_WRITERS: Final[dict[Any, _FieldWriter]] = {}
 
 
 # -- fields that are written although they are empty ----------------------------------------------------------------

@@ -34,7 +34,8 @@ def validate_pod_status(pod: Pod, faults: FieldErrors) -> None:
     listed = ((f"status.podIPs[{index}].ip", item.ip) for index, item in enumerate(status.podIPs))
     for path, address in (("status.podIP", status.podIP), *listed):
         try:
-            ipaddress.IPv4Address(address or "0.0.0.0")
+            if address:
+                ipaddress.IPv4Address(address)
         except ValueError:
             faults.invalid(path, address, "must be a valid IPv4 address (e.g. 10.9.8.7)")
 
