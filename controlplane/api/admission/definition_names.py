@@ -1,0 +1,36 @@
+"""Refuses a CustomResourceDefinition whose kind another definition of its group has.
+
+An object names only its API version and its kind, so two such definitions could not be told apart. Kubernetes stores
+the second definition and never serves it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from controlplane.api.encoding.unstructured import text_at
+from controlplane.api.field_errors import FieldErrors
+from controlplane.api.kinds import ServedKinds
+from controlplane.api.registry import invalid
+from controlplane.api.stored.objects import ObjectStore
+from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+
+__all__ = ["DEFINITIONS", "check_kind_is_free"]
+
+DEFINITIONS: Final = ServedKinds().of_resource("customresourcedefinitions")
+_KIND: Final = text_at("spec", "names", "kind")
+
+
+async def check_kind_is_free(definition: Unstructured, served: ServedKinds, store: ObjectStore) -> None:
+    """Raise InvalidError if the kind of a new definition is taken. Definitions that this replica does not serve yet are
+    not considered."""
+    name = definition.metadata.name
+    group = name.partition(".")[2]
+    others = {row.qualified: row.kind for row in served if row.group == group and row.qualified != name}
+    wanted = _KIND(definition) if others else ""
+    for other, kind in others.items():
+        # The other definition may have been deleted a moment ago.
+        if kind == wanted and (await store.find(DEFINITIONS, "", other))[0] is not None:
+            faults = FieldErrors()
+            faults.invalid("spec.names.kind", kind, f"is already in use by {other}")
+            raise invalid(DEFINITIONS, name, faults)
