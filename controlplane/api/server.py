@@ -37,7 +37,8 @@ from controlplane.api.request_warnings import RequestWarnings
 from controlplane.api.rules.rbac import Attributes
 from controlplane.api.stored.listing import Page, list_page
 from controlplane.api.stored.objects import ObjectStore, Stored, attempt_id
-from controlplane.api.stored.selectors import parse_selectors
+from controlplane.api.stored.pods_by_node import PodsByNode
+from controlplane.api.stored.selectors import parse_selectors, required_value
 from controlplane.api.stored.watching import open_watch
 from controlplane.api.writes import ATTEMPTS_MAX, Change, WriteResult, Writes, record
 from controlplane.base.clock import Clock, SystemClock
@@ -82,6 +83,7 @@ class ApiServer:
         self._clock = clock or SystemClock()
         self._rand = rand = rand or SystemRand()
         self._store = ObjectStore(kv, rand)
+        self._pods_by_node = PodsByNode(kv, self._clock)
         self._addresses = ServiceAddresses(kv, rand, service_cidr)
         self._pod_accounts = PodAccounts(self._store, self._clock)
         self.served_kinds = ServedKinds()
@@ -160,11 +162,17 @@ class ApiServer:
     async def page(self, request: api_pb2.ListRequest) -> Page:
         """The page of :meth:`list`, in its stored form."""
         kind = self.served_kinds.of_resource(request.resource)
+        matches = parse_selectors(kind, request.label_selector, request.field_selector)
+        node = required_value(request.field_selector, "spec.nodeName") if kind is _PODS else ""
+        if node and matches is not None and not request.continue_token:
+            page = await self._pods_by_node.page(node, request.namespace, matches, serializable=request.serializable)
+            if page is not None and (not request.limit or len(page.items) <= request.limit):
+                return page
         return await list_page(
             self._kv,
             kind,
             request.namespace,
-            matches=parse_selectors(kind, request.label_selector, request.field_selector),
+            matches=matches,
             limit=request.limit,
             continue_token=request.continue_token,
             serializable=request.serializable,

@@ -15,13 +15,14 @@ from controlplane.api.errors import bad_request
 from controlplane.api.registry import Kind
 from controlplane.api.rules.names import check_label_key, check_label_value
 
-__all__ = ["Predicate", "parse_field_selector", "parse_label_selector", "parse_selectors"]
+__all__ = ["Predicate", "parse_field_selector", "parse_label_selector", "parse_selectors", "required_value"]
 
 Predicate = Callable[[Any], bool]
 _LabelTest = Callable[[Mapping[str, str]], bool]
 
 _SET: Final = re.compile(r"(\S+)\s+(in|notin)\s*\(([^()]*)\)")
 _EQUAL: Final = re.compile(r"([^=!\s]+)\s*(==|=|!=)\s*([^=!\s]*)")
+_FIELD: Final = re.compile(r"([^=!]+?)\s*(==|=|!=)\s*(.*)")
 _COMPARED: Final = re.compile(r"([^=!<>\s]+)\s*([<>])\s*([^=!<>\s]*)")
 _NUMBER: Final = re.compile(r"[+-]?[0-9]{1,18}")
 _COMMA_OUTSIDE_PARENTHESES: Final = re.compile(r",(?![^()]*\))")
@@ -104,8 +105,14 @@ def parse_field_selector(kind: Kind, text: str) -> Predicate:
     return lambda obj: all(test(obj) for test in tests)
 
 
+def required_value(field_selector: str, path: str) -> str:
+    """The value that a field selector requires of a field. Empty if it allows several values."""
+    terms = (_FIELD.fullmatch(term.strip()) for term in field_selector.split(","))
+    return next((term[3] for term in terms if term is not None and term[1] == path and term[2] != "!="), "")
+
+
 def _field_term(term: str, whole: str, kind: Kind, readers: Mapping[str, Callable[[Any], str]]) -> Predicate:
-    match = re.fullmatch(r"([^=!]+?)\s*(==|=|!=)\s*(.*)", term)
+    match = _FIELD.fullmatch(term)
     if match is None:
         raise bad_request(
             f"unable to parse field selector {whole!r}: {term!r} is not of the form path=value or path!=value"
