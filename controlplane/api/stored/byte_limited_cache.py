@@ -7,6 +7,7 @@ value: a microsecond per kilobyte, and less if the value is the same Python obje
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
@@ -25,7 +26,8 @@ class ByteLimitedCache(Generic[_T]):
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._bytes = 0
-        self._made: dict[Hashable, tuple[_T, int]] = {}
+        # A plain dictionary would search its first entry among the slots of all evicted ones.
+        self._made: OrderedDict[Hashable, tuple[_T, int]] = OrderedDict()
 
     def get(self, key: Hashable) -> _T | None:
         """The cached result for a key, or None."""
@@ -39,5 +41,5 @@ class ByteLimitedCache(Generic[_T]):
         self._made[key] = made, size
         self._bytes += size - (0 if before is None else before[1])
         while self._bytes > self._bytes_max:
-            self._bytes -= self._made.pop(next(iter(self._made)))[1]
+            self._bytes -= self._made.popitem(last=False)[1][1]
         return made
