@@ -8,7 +8,7 @@ may try to claim the same range; the transaction lets only one succeed.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
 from controlplane.api.errors import ApiError
@@ -31,6 +31,10 @@ class PodCIDRs:
     def __init__(self, kv: KVStore, cluster_cidr: str) -> None:
         self._kv = kv
         self._network = ipaddress.IPv4Network(cluster_cidr)
+        self._claims = 0  # in progress
+        #: The ranges that these claims have tried to take, with their nodes. Without this, all nodes that join at the
+        #: same time would compete for the first free range.
+        self._tried: dict[str, str] = {}
 
     async def claim(self, node: str, exists: NodeExists) -> str:
         """The range of a node. If the node has none, it claims one.
@@ -39,19 +43,32 @@ class PodCIDRs:
             ApiError: RESOURCE_EXHAUSTED: existing nodes have claimed all ranges.
             StatusError: the store could not be reached. It is safe to call again.
         """
-        while True:
-            held = await self._held()
-            for cidr, entry in held.items():
-                if entry.value == node.encode():
+        self._claims += 1
+        try:
+            while (cidr := await self._try_claim(node, exists)) is None:
+                pass
+            return cidr
+        finally:
+            self._claims -= 1
+            if not self._claims:
+                self._tried.clear()
+
+    async def _try_claim(self, node: str, exists: NodeExists) -> str | None:
+        """Read the claims, and take a range. Returns None if other nodes were faster."""
+        held, name = await self._held(), node.encode()
+        for cidr, entry in held.items():
+            if entry.value == name and _is_range(cidr):
+                return cidr
+        first_free = None
+        for cidr in self._ranges():
+            if cidr not in held:
+                first_free = first_free or cidr
+                if self._tried.setdefault(cidr, node) == node and await self._take(cidr, node, mod_revision=0):
                     return cidr
-            free = next((c for c in self._ranges() if c not in held), None)
-            if free is not None:
-                if await self._take(free, node, mod_revision=0):
-                    return free
-                continue  # another replica claimed this range first, so look again
-            taken = await self._take_over(node, held, exists)
-            if taken is not None:
-                return taken
+        if first_free is None:
+            return await self._take_over(node, {c: kv for c, kv in held.items() if _is_range(c)}, exists)
+        # Other claims have tried all free ranges, but they may have failed.
+        return first_free if await self._take(first_free, node, mod_revision=0) else None
 
     async def reserve(self, node: str, cidr: str, exists: NodeExists) -> None:
         """Claim a range that the node got elsewhere, for example before a migration, so that no other node gets it.
@@ -79,26 +96,32 @@ class PodCIDRs:
         )
 
     async def _held(self) -> dict[str, kv_pb2.KeyValue]:
+        """The claims by range. Any client may write other keys here, so some of them may be no ranges."""
         prefix = PODCIDR_PREFIX.encode()
         end = prefix[:-1] + bytes([prefix[-1] + 1])
         response = await self._kv.range(rpc_pb2.RangeRequest(key=prefix, range_end=end))
-        held = {kv.key.decode(errors="replace").removeprefix(PODCIDR_PREFIX): kv for kv in response.kvs}
-        return {cidr: kv for cidr, kv in held.items() if _is_range(cidr)}  # any client may write other keys here
+        return {kv.key.decode(errors="replace").removeprefix(PODCIDR_PREFIX): kv for kv in response.kvs}
 
     async def _take(self, cidr: str, node: str, *, mod_revision: int) -> bool:
+        """Claim a range if its key has this mod revision. Returns whether the node has the range afterwards, which is
+        also the case if another replica has just claimed it for the same node."""
         key = (PODCIDR_PREFIX + cidr).encode()
         compare = rpc_pb2.Compare(
             key=key, target=rpc_pb2.Compare.MOD, result=rpc_pb2.Compare.EQUAL, mod_revision=mod_revision
         )
         put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=node.encode()))
-        response = await self._kv.txn(rpc_pb2.TxnRequest(compare=[compare], success=[put]))
-        return response.succeeded
+        get = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key))
+        response = await self._kv.txn(rpc_pb2.TxnRequest(compare=[compare], success=[put], failure=[get]))
+        return response.succeeded or any(kv.value == node.encode() for kv in response.responses[0].response_range.kvs)
 
-    def _ranges(self) -> list[str]:
+    def _ranges(self) -> Iterator[str]:
         if self._network.prefixlen >= _NODE_PREFIX_LEN:
-            return [str(self._network)]
+            yield str(self._network)
+            return
+        first = int(self._network.network_address) >> 8
         # The first range is not used, because other programs often use addresses such as 127.128.0.1.
-        return [str(n) for n in self._network.subnets(new_prefix=_NODE_PREFIX_LEN)][1:]
+        for number in range(first + 1, first + (self._network.num_addresses >> 8)):
+            yield f"{number >> 16}.{number >> 8 & 255}.{number & 255}.0/{_NODE_PREFIX_LEN}"
 
 
 def _is_range(text: str) -> bool:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from typing import Any
+
 import pytest
 
 from controlplane.api.errors import ApiError
@@ -44,6 +47,43 @@ async def test_when_all_are_claimed_those_of_nodes_that_are_gone_are_taken_over(
     with pytest.raises(ApiError, match="no pod range is left for node 'n5': all 3 /24 ranges") as caught:
         await pool.claim("n5", everybody)
     assert caught.value.code is Code.RESOURCE_EXHAUSTED
+
+
+class SlowStore(LocalKV):
+    """Counts transactions, and lets other tasks run before each one."""
+
+    transactions = 0
+
+    async def txn(self, *args: Any, **kwargs: Any) -> Any:
+        self.transactions += 1
+        await asyncio.sleep(0)
+        return await super().txn(*args, **kwargs)
+
+
+def replicas(count: int, cluster_cidr: str) -> tuple[SlowStore, list[PodCIDRs]]:
+    store = Store(cluster_id=FakeRaft.CLUSTER_ID)
+    kv = SlowStore(FakeRaft(store), store)
+    return kv, [PodCIDRs(kv, cluster_cidr) for _ in range(count)]
+
+
+async def test_nodes_that_join_together_try_each_range_once_on_each_replica() -> None:
+    """All nodes competed for the first free range, so the number of transactions grew with the square of theirs."""
+    kv, pools = replicas(3, "10.0.0.0/8")
+    ranges = await asyncio.gather(*(pools[i % 3].claim(f"n{i}", everybody) for i in range(300)))
+    assert set(ranges) == {f"10.{i // 256}.{i % 256}.0/24" for i in range(1, 301)}
+    assert kv.transactions <= 3 * 300
+
+
+async def test_a_node_that_joins_through_two_replicas_at_once_gets_one_range() -> None:
+    _, pools = replicas(2, "10.0.0.0/8")
+    assert await asyncio.gather(*(pool.claim("n1", everybody) for pool in (*pools, *pools))) == ["10.0.1.0/24"] * 4
+
+
+async def test_more_nodes_than_ranges_that_join_together_use_up_all_ranges() -> None:
+    _, (pool,) = replicas(1, "10.0.0.0/22")
+    results = await asyncio.gather(*(pool.claim(f"n{i}", everybody) for i in range(5)), return_exceptions=True)
+    assert results[:3] == ["10.0.1.0/24", "10.0.2.0/24", "10.0.3.0/24"]
+    assert all(isinstance(result, ApiError) and result.reason == "NoPodCIDR" for result in results[3:])
 
 
 async def test_a_cluster_range_of_one_node_is_that_nodes() -> None:
