@@ -39,7 +39,7 @@ from controlplane.cloud.node_groups import (
     occupies,
     waits,
 )
-from controlplane.cloud.provider import CloudError, CloudProvider
+from controlplane.cloud.provider import CloudError, CloudProvider, NodeGroup, NodeGroups
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 
 __all__ = ["CloudControllers"]
@@ -239,6 +239,18 @@ class CloudControllers:
     async def _fit_groups(self, provider: CloudProvider) -> float:
         groups = provider.node_groups
         assert groups is not None
+        try:
+            async with asyncio.timeout(_CALL_S):
+                if found := await groups.list():
+                    await self._scale_groups(groups, found)
+                else:  # nothing is observed meanwhile
+                    self._waiting, self._idle, self._away = StableSince(), StableSince(), StableSince()
+        except (CloudError, TimeoutError) as error:
+            log.warning("event=groups_failed reason=%s", str(error) or "the cloud provider does not respond")
+        return _LOOK_S
+
+    async def _scale_groups(self, groups: NodeGroups, found: Sequence[NodeGroup]) -> None:
+        """Add and remove machines. This examines all pods and nodes."""
         now_s = self._clock.monotonic()
         pods, nodes = self._pods.list(), {node.metadata.name: node for node in self._nodes.list()}
         lasting = self._waiting.at_least(now_s, [pod.metadata.uid for pod in pods if waits(pod)], WAITED_S)
@@ -246,25 +258,19 @@ class CloudControllers:
         busy |= nodes_with_data(self._storage.volumes.values(), nodes)
         idle = self._idle.at_least(now_s, [name for name in nodes if name not in busy], IDLE_S)
         waiting = [pod for pod in pods if pod.metadata.uid in lasting]
-        try:
-            async with asyncio.timeout(_CALL_S):
-                found = await groups.list()
-                away = [name for group in found for name in absent(group, nodes)]
-                lost = frozenset(self._away.at_least(now_s, away, COMING_S))
-                for group in found:
-                    plan = decide(group, nodes, waiting, busy=busy, idle=frozenset(idle), lost=lost)
-                    for name in (*plan.close, *plan.open):
-                        await self._client.update(_marked(nodes[name], removal=name in plan.close))
-                    for name in plan.remove:
-                        log.info("event=group_shrinks group=%s node=%s", group.name, name)
-                        await groups.remove(group.name, nodes[name])
-                    if plan.grow:
-                        log.info("event=group_grows group=%s waiting_pods=%d", group.name, len(waiting))
-                        await groups.grow(group.name)
-                        break  # one new machine may be enough for all waiting pods
-        except (CloudError, TimeoutError) as error:
-            log.warning("event=groups_failed reason=%s", str(error) or "the cloud provider does not respond")
-        return _LOOK_S
+        away = [name for group in found for name in absent(group, nodes)]
+        lost = frozenset(self._away.at_least(now_s, away, COMING_S))
+        for group in found:
+            plan = decide(group, nodes, waiting, busy=busy, idle=frozenset(idle), lost=lost)
+            for name in (*plan.close, *plan.open):
+                await self._client.update(_marked(nodes[name], removal=name in plan.close))
+            for name in plan.remove:
+                log.info("event=group_shrinks group=%s node=%s", group.name, name)
+                await groups.remove(group.name, nodes[name])
+            if plan.grow:
+                log.info("event=group_grows group=%s waiting_pods=%d", group.name, len(waiting))
+                await groups.grow(group.name)
+                break  # one new machine may be enough for all waiting pods
 
     # -- Services ----------------------------------------------------------------------------------------------------
 

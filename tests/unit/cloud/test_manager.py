@@ -350,6 +350,26 @@ async def test_each_node_has_a_route_to_its_pods_and_one_that_is_gone_has_none(w
         await world.until(lambda: there == {"node-1": "10.1.1.0/24"})
 
 
+async def test_no_pod_is_examined_while_the_cloud_has_no_groups(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked: list[None] = []
+    examined: list[Pod] = []
+
+    class Fixed(shown()):
+        @property
+        def node_groups(self) -> Any:
+            return self
+
+        async def list(self) -> list[NodeGroup]:
+            asked.append(None)
+            return []
+
+    monkeypatch.setattr("controlplane.cloud.manager.waits", examined.append)
+    world.api.put(waiting())
+    async with at_work(world, Fixed):
+        await world.until(lambda: len(asked) == 2)
+    assert examined == []
+
+
 async def test_a_group_grows_while_pods_wait_and_shrinks_when_machines_are_idle(world: World) -> None:
     names = ["node-1"]
 
