@@ -55,7 +55,10 @@ def split_key(key: str) -> tuple[str, str]:
 
 
 def _condition_status(node: Node, condition_type: str) -> str:
-    return next((c.status for c in node.status.conditions if c.type == condition_type), "")
+    for condition in node.status.conditions:
+        if condition.type == condition_type:
+            return condition.status
+    return ""
 
 
 def node_is_ready(node: Node) -> bool:

@@ -11,6 +11,7 @@ from controlplane.base.cooperative import run_cooperatively
 from controlplane.client.objects import node_is_ready, queue_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.daemonset_decide import decide, new_pod
+from controlplane.controllers.gathering import delay_for_size_s, keeps_spec
 from controlplane.controllers.ownership import controller_of, is_a
 from controlplane.controllers.pod_control import PodControl, random_suffix
 from controlplane.controllers.readiness import ReadyTimes
@@ -56,7 +57,7 @@ class DaemonSetController(Controller):
 
     def _set_changed(self, old: Unstructured | None, new: Unstructured | None) -> None:
         if new is not None:
-            self.enqueue(queue_key(new))
+            self.enqueue(queue_key(new), delay_for_size_s(self._node_count) if keeps_spec(old, new) else 0.0)
         elif old is not None:
             self._control.expectations.forget(queue_key(old))
 

@@ -15,6 +15,7 @@ from controlplane.client.labels import Predicate, compile_selector
 from controlplane.client.objects import queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.disruption_decide import count, counts_replicas, fail
+from controlplane.controllers.indexes import BY_LABEL, label_key
 from controlplane.controllers.ownership import controller_of
 from controlplane.controllers.workload_objects import WorkloadObjects
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -77,9 +78,12 @@ class DisruptionController(Controller):
             return None
         namespace, _ = split_key(key)
         selects = _selector_of(budget)
-        pods = [
-            pod for pod in self._pods.list() if pod.metadata.namespace == namespace and selects(pod.metadata.labels)
-        ]
+        labelled = (
+            self._pods.by_index(BY_LABEL, label_key(namespace, name, value))
+            for name, value in budget.spec.selector.matchLabels.items()
+        )
+        candidates = min(labelled, key=len) if budget.spec.selector.matchLabels else self._pods.list()
+        pods = [pod for pod in candidates if pod.metadata.namespace == namespace and selects(pod.metadata.labels)]
         if not pods:
             self.env.events.event(budget, "Normal", "NoPods", "No matching pods found")
         before = budget.status.SerializeToString(deterministic=True)

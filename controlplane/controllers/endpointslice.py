@@ -8,15 +8,16 @@ serving, it immediately enqueues the Services of all pods on that node.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.client.interface import ApiError, NotFoundError
-from controlplane.client.objects import node_is_ready, node_relays, queue_key, split_key
+from controlplane.client.objects import node_is_ready, node_relays, pod_is_ready, queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.endpointslice_decide import SERVICE_NAME, decide
 from controlplane.controllers.expectations import Expectations
+from controlplane.controllers.gathering import Gathering, delay_for_size_s
 from controlplane.controllers.indexes import BY_LABEL, BY_NODE, BY_SERVICE, label_key
 from controlplane.controllers.pod_control import random_suffix
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
@@ -24,9 +25,6 @@ from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 
 __all__ = ["EndpointSliceController"]
 
-#: Delay before a reconcile for each pod of a large Service, so that changes of its pods are handled together.
-_GATHER_S_PER_POD: Final = 0.0002
-_GATHER_PODS_MIN: Final = 50
 #: Index of Services by ``label_key()`` of the first label, in sort order, of their selector.
 _BY_SELECTOR: Final = "selector"
 
@@ -35,6 +33,10 @@ def _a_selected_label(service: Service) -> Iterable[str]:
     """The index key of a Service. One label is enough to find it; the caller then checks the others."""
     first = min(service.spec.selector.items(), default=None)
     return () if first is None else (label_key(service.metadata.namespace, *first),)
+
+
+def _takes_traffic(pod: Pod) -> bool:
+    return pod_is_ready(pod) and not pod.metadata.HasField("deletionTimestamp")
 
 
 class EndpointSliceController(Controller):
@@ -50,6 +52,7 @@ class EndpointSliceController(Controller):
         self._expectations = Expectations(env.clock)
         #: Service → number of its pods at the last reconcile.
         self._sizes: dict[str, int] = {}
+        self._gathering = Gathering(env.clock)
         self._services.add_index(_BY_SELECTOR, _a_selected_label)
         self._services.on_change(self._service_changed)
         self._pods.on_change(self._pod_changed)
@@ -61,6 +64,7 @@ class EndpointSliceController(Controller):
 
     def on_lead(self) -> None:
         self._expectations.clear()
+        self._gathering.clear()
 
     # -- event handlers ----------------------------------------------------------------------------------------------
 
@@ -72,20 +76,26 @@ class EndpointSliceController(Controller):
             self._sizes.pop(queue_key(old), None)
 
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
-        for pod in (old, new):
-            if pod is not None:
-                self._wake_services(pod, gather=True)
+        # A pod without an address has no endpoint.
+        before, after = (set(self._services_of(pod)) if pod and pod.status.podIP else set() for pod in (old, new))
+        takes_traffic = new is not None and bool(after) and _takes_traffic(new)
+        for key in sorted(before | after):
+            if key in before and not (key in after and takes_traffic):  # traffic may go to a pod that cannot take it
+                self.enqueue(key, delay_for_size_s(self._sizes.get(key, 0)))
+            else:
+                self._gather(key)
 
-    def _wake_services(self, pod: Pod, *, gather: bool = False) -> None:
+    def _gather(self, key: str) -> None:
+        if not self._gathering.is_waiting(key):
+            self.enqueue(key, self._gathering.plan(key, self._sizes.get(key, 0)))
+
+    def _services_of(self, pod: Pod) -> Iterator[str]:
+        """The keys of the Services that select the pod."""
         namespace, labels = pod.metadata.namespace, pod.metadata.labels
         for name, value in labels.items():
             for service in self._services.by_index(_BY_SELECTOR, label_key(namespace, name, value)):
                 if all(labels.get(k) == v for k, v in service.spec.selector.items()):
-                    self.enqueue(queue_key(service), self._gather_s(queue_key(service)) if gather else 0.0)
-
-    def _gather_s(self, key: str) -> float:
-        pods = self._sizes.get(key, 0)
-        return _GATHER_S_PER_POD * pods if pods > _GATHER_PODS_MIN else 0.0
+                    yield queue_key(service)
 
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
         before = old is not None and (node_relays(old), node_is_ready(old))
@@ -93,7 +103,8 @@ class EndpointSliceController(Controller):
         node = new if new is not None else old
         if before != after and node is not None:
             for pod in self._pods.by_index(BY_NODE, node.metadata.name):
-                self._wake_services(pod)
+                for key in self._services_of(pod):
+                    self.enqueue(key)
 
     def _slice_changed(self, old: EndpointSlice | None, new: EndpointSlice | None) -> None:
         for slice_ in (old, new):
@@ -101,11 +112,15 @@ class EndpointSliceController(Controller):
             if slice_ is not None and name:
                 key = f"{slice_.metadata.namespace}/{name}"
                 self._expectations.creation_observed(key, slice_.metadata.name)
-                self.enqueue(key)
+                if old is not None and new is not None:  # usually the write of the previous reconcile
+                    self._gather(key)
+                else:
+                    self.enqueue(key)
 
     # -- reconciliation ----------------------------------------------------------------------------------------------
 
     async def reconcile(self, key: str) -> float | None:
+        self._gathering.begin(key)
         namespace, name = split_key(key)
         service = self._services.get(name, namespace)
         if service is None or service.metadata.HasField("deletionTimestamp"):

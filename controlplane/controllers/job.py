@@ -21,6 +21,7 @@ from controlplane.client.kinds import info_of
 from controlplane.client.labels import compile_selector
 from controlplane.client.objects import queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
+from controlplane.controllers.gathering import delay_for_size_s, keeps_spec
 from controlplane.controllers.indexes import BY_CONTROLLER
 from controlplane.controllers.job_count_decide import COUNTED_PER_STEP, FINALIZER, count, settle, to_count, uncounted
 from controlplane.controllers.job_decide import JobStep, condition_of, decide, expires_in_s, is_finished, new_pod
@@ -67,7 +68,8 @@ class JobController(Controller):
 
     def _job_changed(self, old: Unstructured | None, new: Unstructured | None) -> None:
         if new is not None:
-            self.enqueue(queue_key(new))
+            key = queue_key(new)
+            self.enqueue(key, delay_for_size_s(self._sizes.get(key, 0)) if keeps_spec(old, new) else 0.0)
         elif old is not None:
             self._control.expectations.forget(queue_key(old))
             self._sizes.pop(queue_key(old), None)

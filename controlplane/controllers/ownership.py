@@ -13,7 +13,10 @@ __all__ = ["controller_of", "controller_reference", "is_a", "selector_of"]
 
 def controller_of(meta: ObjectMeta) -> OwnerReference | None:
     """The reference to the controller that manages the object, if any."""
-    return next((ref for ref in meta.ownerReferences if ref.controller), None)
+    for reference in meta.ownerReferences:
+        if reference.controller:
+            return reference
+    return None
 
 
 def is_a(reference: OwnerReference, kind: type[Any]) -> bool:

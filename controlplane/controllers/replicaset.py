@@ -14,6 +14,7 @@ from controlplane.client.kinds import info_of
 from controlplane.client.labels import compile_selector
 from controlplane.client.objects import node_serves, queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
+from controlplane.controllers.gathering import Gathering, keeps_spec
 from controlplane.controllers.indexes import BY_NAMESPACE
 from controlplane.controllers.ownership import controller_of, is_a
 from controlplane.controllers.pod_control import PodControl, random_suffix
@@ -32,9 +33,6 @@ __all__ = ["ReplicaSetController"]
 
 log = logging.getLogger("quarterdeck.replicaset")
 
-#: Delay before a reconcile for each pod of a large set, so that status changes of its pods are handled together.
-_GATHER_S_PER_POD = 0.0002
-_GATHER_PODS_MIN = 50
 #: A pod name must be a DNS label of at most 63 characters, and the suffix needs 6 of them.
 _BASE_NAME_MAX = 57
 
@@ -53,6 +51,7 @@ class ReplicaSetController(Controller):
         self._control = PodControl(env)
         self._expectations = self._control.expectations
         self._ready = ReadyTimes(env.clock)
+        self._gathering = Gathering(env.clock)
         self._sets.on_change(self._set_changed)
         self._pods.on_change(self._pod_changed)
 
@@ -61,13 +60,18 @@ class ReplicaSetController(Controller):
 
     def on_lead(self) -> None:
         self._expectations.clear()
+        self._gathering.clear()
 
     # -- event handlers ----------------------------------------------------------------------------------------------
 
     def _set_changed(self, old: Any, new: Any) -> None:
         if new is None and old is not None:
             self._expectations.forget(queue_key(old))
-        if new is not None:
+        if new is None:
+            return
+        if keeps_spec(old, new):
+            self._gather(queue_key(new))
+        else:
             self.enqueue(queue_key(new))
 
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
@@ -86,11 +90,14 @@ class ReplicaSetController(Controller):
                 # Reconcile at once if pods may have to be created or deleted. If only the status
                 # changes, wait for more changes.
                 acts = (waited or lost) and not self._expectations.pending(key)
-                self.enqueue(key, 0.0 if acts else self._gather_s(key))
+                if acts:
+                    self.enqueue(key)
+                else:
+                    self._gather(key)
 
-    def _gather_s(self, key: str) -> float:
-        pods = self._size(key)
-        return _GATHER_S_PER_POD * pods if pods > _GATHER_PODS_MIN else 0.0
+    def _gather(self, key: str) -> None:
+        if not self._gathering.is_waiting(key):
+            self.enqueue(key, self._gathering.plan(key, self._size(key)))
 
     def _size(self, key: str) -> int:
         """The approximate number of pods of a set."""
@@ -115,6 +122,7 @@ class ReplicaSetController(Controller):
         return found
 
     async def reconcile(self, key: str) -> float | None:
+        self._gathering.begin(key)
         rs = self._find(key)
         if rs is None:
             self._expectations.forget(key)

@@ -1,0 +1,68 @@
+"""Delay reconciles that are not urgent, so that each one handles many changes of pods.
+
+Such a reconcile examines all pods of its object and usually ends with a write. One reconcile for each changed pod would
+cost more than the changes themselves. So there are two delays, and the longer one applies:
+
+- An object with many pods waits in proportion to their number.
+- All objects of a controller share a rate. It has a large burst, so it has no effect in a quiet cluster.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from controlplane.base.clock import Clock
+from controlplane.client.interface import K8sObject
+
+__all__ = ["Gathering", "delay_for_size_s", "keeps_spec"]
+
+_S_PER_POD: Final = 0.0002
+_PODS_MIN: Final = 50
+_RECONCILES_PER_S: Final = 20
+_BURST: Final = 100
+#: The shared rate delays no reconcile for longer than this.
+_SHARED_DELAY_S_MAX: Final = 2.0
+
+
+def delay_for_size_s(pods: int) -> float:
+    """The delay for an object with this number of pods."""
+    return _S_PER_POD * pods if pods > _PODS_MIN else 0.0
+
+
+def keeps_spec(old: K8sObject | None, new: K8sObject) -> bool:
+    """Whether a change of an object asks for nothing new. Usually it is the status that the previous reconcile wrote.
+    If that started the next reconcile at once, the controller would never pause while pods change."""
+    if old is None or new.metadata.HasField("deletionTimestamp"):
+        return False
+    return old.metadata.generation == new.metadata.generation
+
+
+class Gathering:
+    """The delays of one controller's keys."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        #: When the shared rate allows the next reconcile.
+        self._free_s = float("-inf")
+        self._waiting: set[str] = set()
+
+    def is_waiting(self, key: str) -> bool:
+        """Whether a reconcile of the key is planned and has not begun. It will see all changes until then."""
+        return key in self._waiting
+
+    def plan(self, key: str, pods: int) -> float:
+        """Plan a reconcile of an object with this number of pods, and return its delay. The caller enqueues the key."""
+        now_s = self._clock.monotonic()
+        self._free_s = max(self._free_s, now_s - _BURST / _RECONCILES_PER_S) + 1 / _RECONCILES_PER_S
+        self._free_s = min(self._free_s, now_s + _SHARED_DELAY_S_MAX)
+        self._waiting.add(key)
+        return max(self._free_s - now_s, delay_for_size_s(pods))
+
+    def begin(self, key: str) -> None:
+        """Note that a reconcile of the key begins."""
+        self._waiting.discard(key)
+
+    def clear(self) -> None:
+        """Start a new term: the plans from before it were not enqueued."""
+        self._free_s = float("-inf")
+        self._waiting.clear()
