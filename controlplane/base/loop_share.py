@@ -14,24 +14,26 @@ from collections import deque
 from typing import Final
 from weakref import WeakKeyDictionary
 
-__all__ = ["STEPS_A_PASS", "share_loop"]
+__all__ = ["STEPS_A_PASS", "LoopShare", "share_loop"]
 
 #: Number of steps that may begin in one iteration of the loop. A write takes about half a millisecond until it
 #: waits for the store.
 STEPS_A_PASS: Final = 16
 
 
-class _Share:
-    """The steps of one event loop."""
+class LoopShare:
+    """Lets at most ``steps`` steps begin in one iteration of an event loop, in the order of their arrival."""
 
-    def __init__(self) -> None:
+    def __init__(self, steps: int) -> None:
+        self._steps = steps
         self._begun = 0  # in this iteration
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def begin(self) -> None:
+        """Wait until the caller's step may begin."""
         if not self._begun:
             asyncio.get_running_loop().call_soon(self._renew)
-        if self._begun < STEPS_A_PASS:
+        if self._begun < self._steps:
             self._begun += 1
             return
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -40,7 +42,7 @@ class _Share:
 
     def _renew(self) -> None:
         """Begin the next iteration: continue the tasks that have waited longest."""
-        self._begun = min(STEPS_A_PASS, len(self._waiting))
+        self._begun = min(self._steps, len(self._waiting))
         for _ in range(self._begun):
             turn = self._waiting.popleft()
             if not turn.done():  # otherwise its task was cancelled
@@ -49,7 +51,7 @@ class _Share:
             asyncio.get_running_loop().call_soon(self._renew)
 
 
-_shares: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Share]] = WeakKeyDictionary()
+_shares: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, LoopShare]] = WeakKeyDictionary()
 
 
 async def share_loop() -> None:
@@ -57,5 +59,5 @@ async def share_loop() -> None:
     loop = asyncio.get_running_loop()
     share = _shares.get(loop)
     if share is None:
-        share = _shares[loop] = _Share()
+        share = _shares[loop] = LoopShare(STEPS_A_PASS)
     await share.begin()
