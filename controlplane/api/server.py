@@ -18,6 +18,7 @@ from controlplane.api.access.permissions import make_default_roles
 from controlplane.api.access.tokens import ServiceAccountTokens
 from controlplane.api.admission.addresses import DEFAULT_SERVICE_CIDR, ServiceAddresses
 from controlplane.api.admission.claims import ClaimClasses, make_local_class
+from controlplane.api.admission.definition_names import DEFINITIONS, check_kind_is_free
 from controlplane.api.admission.ingress_classes import IngressClasses
 from controlplane.api.admission.pod_account import PodAccounts
 from controlplane.api.admission.priorities import PodPriorities
@@ -240,6 +241,8 @@ class ApiServer:
             await self.claim_classes.complete(obj)
         elif kind.qualified == "ingresses.networking.k8s.io":
             await self._ingress_classes.complete(obj)
+        elif kind is DEFINITIONS:
+            await check_kind_is_free(obj, self.served_kinds, self._store)
 
     async def _sent(self, wrapped: api_pb2.Object) -> tuple[Kind, Any]:
         kind, obj = self.served_kinds.of_object(wrapped)

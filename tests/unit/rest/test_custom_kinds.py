@@ -46,6 +46,21 @@ async def test_a_kind_is_served_at_once_with_table_scale_and_status(site: Site):
     assert (after["spec"]["crew"], after["status"], after["metadata"]["generation"]) == (5, {"crew": 5}, 2)
 
 
+async def test_a_second_definition_of_a_kind_is_refused_until_the_first_is_gone(site: Site):
+    await site.ask("POST", DEFINITIONS, definition())
+    await site.ask("GET", SHIPS)
+    second = definition(names={"plural": "boats", "kind": "Ship"}) | {"metadata": {"name": "boats.sea.example.com"}}
+    status, told = await site.ask("POST", DEFINITIONS, second)
+    assert (status, told["details"]["causes"][0]["field"]) == (422, "spec.names.kind")
+    assert "is already in use by ships.sea.example.com" in told["message"]
+    assert (await site.ask("POST", DEFINITIONS, definition()))[1]["reason"] == "AlreadyExists"
+
+    first = f"{DEFINITIONS}/ships.sea.example.com"
+    await site.ask("DELETE", first)
+    await site.ask("PATCH", first, {"metadata": {"finalizers": None}}, "application/merge-patch+json")
+    assert (await site.ask("POST", DEFINITIONS, second))[0] == 201
+
+
 async def test_discovery_names_it_with_its_short_name_and_versions(site: Site):
     versions = [version(), version("v2", storage=False)]
     await site.ask("POST", DEFINITIONS, definition(versions=versions))
