@@ -81,6 +81,12 @@ class NodeLifecycle(Controller):
         self._config = config or LifecycleConfig()
         self._nodes = env.caches.of(Node)
         self._pods = env.caches.of(Pod)
+        #: The number of nodes in each zone, and the number of those that are not ready.
+        self._zone_sizes: Counter[str] = Counter()
+        self._zone_down: Counter[str] = Counter()
+        #: Ready nodes that are not simulated.
+        self._witnesses: set[str] = set()
+        self._by_name: dict[str, Node] = {}
         self._nodes.on_change(self._node_changed)
         self._revision = 0  # the store's revision when the current term began
         self._forget_term()
@@ -103,8 +109,21 @@ class NodeLifecycle(Controller):
         self._orphaned_nodes: set[str] = set()
 
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
-        if new is None and old is not None:
+        """Update the facts that each run needs, so that a run does not read the objects of all nodes."""
+        if old is not None and (counted := self._by_name.pop(old.metadata.name, None)) is not None:
+            self._count(counted, -1)
+            self._witnesses.discard(old.metadata.name)
+        if new is not None:
+            self._by_name[new.metadata.name] = new
+            self._count(new, 1)
+            if node_is_ready(new) and not node_is_simulated(new):
+                self._witnesses.add(new.metadata.name)
+        elif old is not None:
             self._table.forget(old.metadata.name)
+
+    def _count(self, node: Node, change: int) -> None:
+        self._zone_sizes[_zone(node)] += change
+        self._zone_down[_zone(node)] += 0 if node_is_ready(node) else change
 
     async def _begin(self) -> None:
         """Find out whether the cluster was restored from a snapshot since nodes last sent heartbeats, and whether
@@ -128,7 +147,7 @@ class NodeLifecycle(Controller):
                 "event=stalled: this process was stalled, so missed heartbeats of all nodes are counted from now"
             )
             self._table.arm(now_s)
-        with_agent, renewals = self._divide(nodes, now_s)
+        with_agent, renewals = self._divide(now_s)
         parts = decide(
             with_agent,
             self._table.contact,
@@ -150,13 +169,12 @@ class NodeLifecycle(Controller):
         self._next_beat_s = self.env.clock.monotonic() + beat_s
         return beat_s
 
-    def _divide(self, nodes: Sequence[Node], now_s: float) -> tuple[list[Node], list[float]]:
+    def _divide(self, now_s: float) -> tuple[list[Node], list[float]]:
         """The nodes with an agent, and the last renewals of the other nodes' Leases (see ``decide``). Simulated nodes
         are no witnesses, because the simulator may run on the machines of the control plane."""
         with_agent: list[Node] = []
         renewals: list[float] = []
-        for node in nodes:
-            name = node.metadata.name
+        for name, node in self._by_name.items():
             lease = self._leases.of(name) if self._leases is not None else None
             contact = self._table.contact(name)
             if has_agent(node, contact, lease, now_s):
@@ -165,7 +183,7 @@ class NodeLifecycle(Controller):
                 continue
             if contact is not None:
                 self._table.forget(name)  # the silence of a former agent says nothing about this node
-            if lease and lease.renewed_after_s is not None and node_is_ready(node) and not node_is_simulated(node):
+            if lease and lease.renewed_after_s is not None and name in self._witnesses:
                 renewals.append(lease.renewed_after_s)
         return with_agent, renewals
 
@@ -255,17 +273,16 @@ class NodeLifecycle(Controller):
         if now_s < self._next_orphan_scan_s:
             return
         self._next_orphan_scan_s = now_s + _ORPHAN_SCAN_S
-        orphans = [p for p in self._pods.list() if p.spec.nodeName and self._nodes.get(p.spec.nodeName) is None]
-        twice = [p for p in orphans if p.spec.nodeName in self._orphaned_nodes]
-        self._orphaned_nodes = {p.spec.nodeName for p in orphans}
+        missing = {name for name in self._pods.index_keys(BY_NODE) if name not in self._by_name}
+        twice = [pod for name in sorted(missing & self._orphaned_nodes) for pod in self._pods.by_index(BY_NODE, name)]
+        self._orphaned_nodes = missing
         await _all(self._delete(pod, "node no longer exists", metrics.NODE_DELETED) for pod in twice)
 
     # -- metrics and events ----------------------------------------------------------------------------------------
 
     def _note(self, decision: LifecycleDecision, nodes: Sequence[Node]) -> None:
-        sizes: Counter[str] = Counter(_zone(node) for node in nodes)
-        down: Counter[str] = Counter(_zone(node) for node in nodes if not node_is_ready(node))
-        for zone, size in sizes.items():
+        down = self._zone_down
+        for zone, size in (+self._zone_sizes).items():
             metrics.NODES.labels(zone).set(size)
             metrics.NODES_DOWN.labels(zone).set(down[zone])
             metrics.ZONE_HEALTH.labels(zone).set(100.0 * (size - down[zone]) / size)

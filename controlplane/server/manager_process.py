@@ -29,6 +29,7 @@ from prometheus_client import Counter, Gauge
 from controlplane.api.nodes.running import AgentCalls
 from controlplane.api.server import ApiServer
 from controlplane.base.clock import Clock, wait_event
+from controlplane.base.loop_share import LoopShare
 from controlplane.base.work_marks import EXIT_OUT_OF_MEMORY, MARK_BYTES, read_mark
 from controlplane.client.kinds import KindInfo
 from controlplane.client.socket_client import encode_error
@@ -55,6 +56,9 @@ _RESTART_S_MAX: Final = 10.0
 _STEADY_S: Final = 30.0
 #: Reasons for an end that the marked object may have caused.
 _OBJECTS_FAULT: Final = frozenset({"hung", "out_of_memory", "crashed"})
+#: Number of a manager's calls of one method that may begin in one iteration of the event loop. A manager sends
+#: hundreds of writes at once, and a client's request needs several iterations.
+_CALLS_A_PASS: Final = 4
 _AGENT: Final = node_pb2.DESCRIPTOR.services_by_name["Agent"]
 
 _UP: Final = Gauge("quarterdeck_manager_up", "1 if this replica's manager process reports to it.")
@@ -253,7 +257,10 @@ def watch_method(api: ApiServer) -> StreamMethod:
 
 
 def _method(request: type[Any], answer: Callable[[Any], Awaitable[Any]]) -> UnaryMethod:
+    share = LoopShare(_CALLS_A_PASS)
+
     async def method(payload: bytes) -> bytes:
+        await share.begin()
         result: bytes = (await answer(request.FromString(payload))).SerializeToString()
         return result
 

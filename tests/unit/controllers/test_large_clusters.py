@@ -1,0 +1,70 @@
+"""Periodic controllers and floods of writes leave time for requests, however large the cluster is."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from controlplane.base.rand import SeededRand
+from controlplane.client.informer import Informer
+from controlplane.controllers import nodelifecycle, nodelifecycle_metrics
+from controlplane.pb.k8s.core_v1_pb2 import Node
+from tests.fakes.socket_pair import socket_client
+from tests.unit.api.support import Cluster, config_map
+from tests.unit.controllers.test_node_leases import leader
+
+
+async def test_the_node_lifecycle_reads_neither_pods_nor_conditions_while_nothing_changes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Ten runs a second read the zone and the conditions of every node, and every five seconds a run read all pods."""
+    async with leader("k1", "k2") as cluster:
+        await cluster.add_impatient_pod("k1")
+        await cluster.live(10)
+        read: list[Node] = []
+        listed: set[str] = set()
+        list_all = Informer.list
+        monkeypatch.setattr(nodelifecycle, "node_is_ready", read.append)
+        monkeypatch.setattr(Informer, "list", lambda self: (listed.add(self._resource), list_all(self))[1])
+        await cluster.live(10)
+        assert read == []
+        assert "pods" not in listed
+
+
+async def test_the_metrics_of_a_zone_follow_its_nodes() -> None:
+    def counts() -> list[float]:
+        gauges = nodelifecycle_metrics.NODES, nodelifecycle_metrics.NODES_DOWN
+        return [gauge.labels("")._value.get() for gauge in gauges]
+
+    async with leader("k1", "k2", "k3") as cluster:
+        await cluster.post("k1", "False")
+        await cluster.live(5)
+        assert counts() == [3, 1]
+        cluster.kubelets.remove("k1")
+        await cluster.client.delete(Node, "k1")
+        await cluster.live(5)
+        assert counts() == [2, 0]
+
+
+async def test_a_replica_begins_only_a_few_writes_of_its_manager_in_one_iteration(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Hundreds of creations ran in a row, and each step of a client's request waited for all of them."""
+    cluster = await Cluster().start()
+    begun = [0]
+    create = cluster.api.create
+
+    async def counted(request: Any) -> Any:
+        begun[-1] += 1
+        return await create(request)
+
+    monkeypatch.setattr(cluster.api, "create", counted)
+    client = socket_client(cluster.api, clock=cluster.clock, rand=SeededRand(1))
+    writes = asyncio.gather(*(client.create(config_map(f"c{number}")) for number in range(64)))
+    while not writes.done():
+        await asyncio.sleep(0)
+        begun.append(0)
+    assert len(await writes) == 64
+    assert max(begun) <= 8
