@@ -59,7 +59,9 @@ class BoltReader:
 
     def __init__(self, data: mmap.mmap) -> None:
         self._data = data
-        if len(data) % _SECTOR_BYTES:
+        #: A file that was copied from etcd's data directory has no checksum.
+        self.has_checksum = bool(len(data) % _SECTOR_BYTES)
+        if self.has_checksum:
             with memoryview(data) as view:
                 digest = hashlib.sha256(view[:-_DIGEST_BYTES]).digest()
             if digest != data[-_DIGEST_BYTES:]:

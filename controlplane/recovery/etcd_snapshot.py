@@ -38,6 +38,7 @@ _NO_DEFAULTS: Final = (b"/quarterdeck/roles", b"/quarterdeck/storage-class", b"/
 #: A key of etcd's bucket is a revision of this size. One more byte marks a deletion.
 _REVISION_BYTES: Final = 17
 _REVISION_MAX: Final = 2**62
+_NO_CHECKSUM: Final = "the file has no checksum, so damage may go unnoticed; `etcdctl snapshot save` writes one"
 
 
 def convert_etcd_snapshot(source: Path, target: Path) -> list[str]:
@@ -49,22 +50,22 @@ def convert_etcd_snapshot(source: Path, target: Path) -> list[str]:
     """
     with open_bolt_file(source) as database:
         keys, ttls, revision = _newest_state(database)
-    if not any(key.startswith(storage.REGISTRY.encode()) for key in keys):
-        raise ConfigError(
-            f"the etcd snapshot {source} has no Kubernetes objects: no key begins with {storage.REGISTRY}"
-        )
-    if not any(key.startswith(_OURS) for key in keys):
-        keys = {key: kv for key, kv in keys.items() if not key.startswith(_OF_KUBE_APISERVER)}
-        for key, value in list(_our_keys(keys)):
-            revision += 1
-            keys[key] = KeyValue(key=key, value=value, create_revision=revision, mod_revision=revision, version=1)
+        if not any(key.startswith(storage.REGISTRY.encode()) for key in keys):
+            raise ConfigError(
+                f"the etcd snapshot {source} has no Kubernetes objects: no key begins with {storage.REGISTRY}"
+            )
+        if not any(key.startswith(_OURS) for key in keys):
+            keys = {key: kv for key, kv in keys.items() if not key.startswith(_OF_KUBE_APISERVER)}
+            for key, value in list(_our_keys(keys)):
+                revision += 1
+                keys[key] = KeyValue(key=key, value=value, create_revision=revision, mod_revision=revision, version=1)
     header = SnapshotHeader(
         index=1, term=1, revision=revision + 1, created_at_ms=int(source.stat().st_mtime * 1000),
         state_format_version=snapshot.FORMAT_VERSION,
     )  # fmt: skip
     with target.open("wb") as file:
         file.writelines(encode_snapshot_file(header, _state(keys, ttls, header)))
-    return _warnings(keys)
+    return [*([] if database.has_checksum else [_NO_CHECKSUM]), *_warnings(keys)]
 
 
 def _newest_state(database: BoltReader) -> tuple[dict[bytes, KeyValue], dict[int, int], int]:
@@ -73,13 +74,15 @@ def _newest_state(database: BoltReader) -> tuple[dict[bytes, KeyValue], dict[int
     revision = 0
     try:
         for place, value in database.bucket(b"key"):
-            revision, kv = int.from_bytes(place[:8], "big"), KeyValue.FromString(value)
-            if revision > _REVISION_MAX:
+            before, revision, kv = revision, int.from_bytes(place[:8], "big"), KeyValue.FromString(value)
+            if not before <= revision <= _REVISION_MAX:
                 raise ValueError(f"it has the impossible revision {revision}")
             if len(place) > _REVISION_BYTES:
                 keys.pop(kv.key, None)
-            else:
+            elif kv.key and kv.version > 0 and 0 < kv.create_revision <= kv.mod_revision <= revision:
                 keys[kv.key] = kv
+            else:
+                raise ValueError(f"the key of revision {revision} has no name, or impossible revisions")
         # LeaseRecord has the same fields as etcd's own message.
         ttls = {lease.id: lease.ttl_s for lease in (LeaseRecord.FromString(v) for _, v in database.bucket(b"lease"))}
     except DecodeError as error:
@@ -88,11 +91,15 @@ def _newest_state(database: BoltReader) -> tuple[dict[bytes, KeyValue], dict[int
 
 
 def _our_keys(keys: Mapping[bytes, KeyValue]) -> Iterator[tuple[bytes, bytes]]:
+    """The keys that our replicas expect beside the objects. Raises ValueError for a Service with a damaged address."""
     yield places.LAYOUT_KEY, places.MOVED
     yield from ((key, b"1") for key in _NO_DEFAULTS)
     for key, kv in keys.items():
         if key.startswith(storage.prefix_of(_SERVICES)) and not _problem(_SERVICES, kv):
-            yield from keys_held_by(storage.decode(_SERVICES, storage.read(_SERVICES, kv), kv.mod_revision)).items()
+            service = storage.decode(_SERVICES, storage.read(_SERVICES, kv), kv.mod_revision)
+            if not isinstance(service.spec.clusterIP, str):  # protobuf returns bytes for text that is not UTF-8
+                raise ValueError(f"the clusterIP in {key.decode(errors='replace')} is not text")
+            yield from keys_held_by(service).items()
 
 
 def _state(keys: Mapping[bytes, KeyValue], ttls: Mapping[int, int], file: SnapshotHeader) -> Iterator[bytes]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import struct
 from hashlib import sha256
 from pathlib import Path
@@ -105,6 +106,7 @@ def test_a_snapshot_without_kubernetes_objects_is_refused(tmp_path: Path) -> Non
         (lambda data: data[:8192], "cut short"),
         (lambda data: data[:8192] + bytes(len(data) - 8192 - 32), "no part of a tree"),
         (lambda data: data[:-32].replace(bytes(7) + b"\x02_", b"\xff" * 8 + b"_"), "impossible revision"),
+        (lambda data: data[:-32].replace(b"\x18\x02\x20\x01", b"\x18\x7f\x20\x01"), "impossible revisions"),
     ],
 )
 def test_a_damaged_snapshot_is_refused(tmp_path: Path, damage, why: str) -> None:
@@ -112,6 +114,39 @@ def test_a_damaged_snapshot_is_refused(tmp_path: Path, damage, why: str) -> None
     source.write_bytes(damage(source.read_bytes()))
     with pytest.raises(CorruptStateError, match=why):
         convert_etcd_snapshot(source, tmp_path / "out")
+
+
+def test_a_service_whose_address_is_not_text_is_refused(tmp_path: Path) -> None:
+    """Regression: AttributeError."""
+    source = etcd_snapshot(tmp_path, stored(service("web", "127.96.0.9")))
+    source.write_bytes(source.read_bytes()[:-32].replace(b"127.96", b"127.\xff6"))
+    with pytest.raises(CorruptStateError, match="the clusterIP in /registry/services/specs/default/web is not text"):
+        convert_etcd_snapshot(source, tmp_path / "out")
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_random_damage_without_a_checksum_is_refused_or_converted_with_a_warning(tmp_path: Path, seed: int) -> None:
+    source = etcd_snapshot(
+        tmp_path, stored(service("web", "127.96.0.9", 30_080)), (b"/registry/events/a/e", b"e"), (b"/a", b"1"),
+        (b"/a", None),
+    )  # fmt: skip
+    data, rand = source.read_bytes()[:-32], random.Random(seed)
+    used = [at for at in range(24, len(data)) if any(data[at - 4 : at + 5])]
+    refusals = []
+    for _ in range(150):
+        damaged = bytearray(data)
+        for at in rand.sample(used, rand.randint(1, 3)):
+            damaged[at] = rand.choice((0, 0xFF, rand.randrange(256)))
+        source.write_bytes(damaged)
+        try:
+            warnings = convert_etcd_snapshot(source, tmp_path / "out")
+        except (CorruptStateError, ConfigError) as error:
+            refusals.append(str(error))
+        else:
+            assert "no checksum" in warnings[0]
+            assert all(0 < kv.mod_revision < 2**63 and kv.version > 0 for kv in contents(tmp_path / "out"))
+    assert refusals
+    assert all(text.startswith(f"the etcd snapshot {source} ") for text in refusals)
 
 
 def test_entries_that_overlap_cannot_yield_more_bytes_than_the_file_has(tmp_path: Path) -> None:
