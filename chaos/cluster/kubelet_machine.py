@@ -88,7 +88,7 @@ sandbox_image = "{pause}"
 restrict_oom_score_adj = true
 [plugins."io.containerd.grpc.v1.cri".cni]
 bin_dir = "/usr/lib/cni"
-conf_template = "{folder}/cni.template"
+conf_template = "{template}"
 """
 #: containerd fills in the range that the kubelet reads from its Node.
 _CNI: Final = {
@@ -127,9 +127,10 @@ class KubeletMachine:
             "ADDRESS": hosts.address(name),
         }
 
-    def boot(self) -> None:
-        """Start the machine, and return when its containerd has the image ``containerd_image.IMAGE``."""
-        _write_files(self.folder, cgroup=self._namespace)
+    def boot(self, *, bridge: bool = True) -> None:
+        """Start the machine, and return when its containerd has the image ``containerd_image.IMAGE``. Without
+        ``bridge``, containerd has no network for pods until another program configures one."""
+        _write_files(self.folder, cgroup=self._namespace, bridge=bridge)
         for top in _hierarchies():
             (top / self._namespace).mkdir(exist_ok=True)
         unshare = ["unshare", "--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc"]
@@ -203,7 +204,7 @@ class KubeletMachine:
             time.sleep(0.2)
 
 
-def _write_files(folder: Path, *, cgroup: str) -> None:
+def _write_files(folder: Path, *, cgroup: str, bridge: bool) -> None:
     settings = {
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
@@ -218,7 +219,7 @@ def _write_files(folder: Path, *, cgroup: str) -> None:
     for path, text in {
         "bin/systemctl": _SYSTEMCTL,
         "cni.template": json.dumps(_CNI),
-        "containerd.toml": _CONTAINERD.format(pause=PAUSE, folder=folder),
+        "containerd.toml": _CONTAINERD.format(pause=PAUSE, template=folder / "cni.template" if bridge else ""),
         "kubelet.d/machine.conf": json.dumps(settings),
     }.items():
         (folder / path).parent.mkdir(parents=True, exist_ok=True)

@@ -30,7 +30,8 @@ _POLL_S: Final = 0.5
 @click.pass_context
 @coroutine
 async def api_address(context: click.Context, host: str | None, remove: bool) -> None:
-    """Show or set the address that `qd certs issue user --kubeconfig` gives to kubectl.
+    """Show or set the address that `qd certs issue user --kubeconfig` gives to kubectl, and
+    `qd token create --kubelet` to kubelets.
 
     HOST is a free IPv4 address in the replicas' network, which moves to the machine that leads. Or it is a name that
     you point at all replicas, or at a load balancer.

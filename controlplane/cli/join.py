@@ -37,10 +37,17 @@ __all__ = ["continue_as", "join", "survives"]
     "--token", envvar="QD_JOIN_TOKEN", show_envvar=True, help="The token that `qd server` or `qd token create` prints."
 )
 @click.option("--node/--no-node", "only", default=None, help="Run only a node, or only a replica. Default: both.")
+@click.option("--kubelet", is_flag=True, help="Run only the pod network, for a kubelet that joins afterwards.")
 @machine_options
 @coroutine
 async def join(
-    where: str | None, token: str | None, only: bool | None, config: Path | None, installs: bool, **options: Any
+    where: str | None,
+    token: str | None,
+    only: bool | None,
+    kubelet: bool,
+    config: Path | None,
+    installs: bool,
+    **options: Any,
 ) -> None:
     """Join the cluster of the machine at ADDRESS, and run a replica and a node here.
 
@@ -48,6 +55,8 @@ async def join(
     tells it where its cluster has moved.
     """
     folder, words = read_machine_settings(config, options)
+    if kubelet and only is False:
+        raise ConfigError("give either --kubelet or --no-node")
     if installs:
         check_unit(folder)
     shown = JoinToken.parse(token) if token is not None else None
@@ -55,6 +64,8 @@ async def join(
     with MachineProcesses(folder, say=err.print) as running:
         machine = MachineSettings.load(folder)
         if machine is not None:
+            if kubelet and not machine.kubelet:
+                raise ConfigError(f"{machine.name} has joined without --kubelet: first run `qd uninstall`")
             machine = await continue_as(machine.changed(words), folder, where, shown)
             err.print(f"this machine is already {machine.name} of a cluster, and continues as such; its data: {folder}")
             machine.save(folder)
@@ -65,7 +76,8 @@ async def join(
                 "ADDRESS and --token are missing: `qd server` on the first machine prints the whole command"
             )
         else:
-            machine = await until_stopped(_join(where, shown, only, words, folder))
+            own = {**words, "kubelet": True} if kubelet else words
+            machine = await until_stopped(_join(where, shown, kubelet or only, own, folder))
             if machine is None:
                 fail("interrupted before this machine had joined; run the same command again", EXIT_INTERRUPTED)
             if not installs:

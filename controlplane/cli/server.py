@@ -243,7 +243,8 @@ async def _install(machine: MachineSettings, folder: Path, *, founded: bool) -> 
 
 async def greet(machine: MachineSettings, _cluster: ClusterClient | None) -> None:
     """Print which parts of the machine are running."""
-    what = " and ".join(["a replica"] * machine.replica + ["a node"] * machine.node)
+    node = "the pod network of a kubelet" if machine.kubelet else "a node"
+    what = " and ".join(["a replica"] * machine.replica + [node] * machine.node)
     how = "" if speaks_to_journal() else ". Ctrl-C stops it"
     err.print(f"machine {machine.name} at {machine.address} runs: {what}{how}")
 

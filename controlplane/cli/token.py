@@ -19,6 +19,7 @@ from controlplane.cli.options import Seconds, output_option
 from controlplane.cli.server import join_command
 from controlplane.cli.tables import table
 from controlplane.client import EtcdClient
+from controlplane.machine.api_address import host_of, load_address, uncertified
 from controlplane.machine.tokens import NODE, REPLICA, TTL_S, JoinTokens
 
 __all__ = ["token"]
@@ -59,10 +60,15 @@ async def _kubelet_tokens(settings: CliSettings) -> AsyncIterator[KubeletTokens]
     help="For a machine that only runs a node. It never receives the authority's key.",
 )
 @click.option("--kubelet", "role", flag_value=_KUBELET, help="For a machine with Kubernetes' kubelet (`kubeadm join`).")
+@click.option(
+    "--pod-network",
+    is_flag=True,
+    help="With --kubelet: also print a command that gives its pods our network, Services, DNS and NetworkPolicies.",
+)
 @click.option("--ttl", "ttl_s", type=Seconds(), default=TTL_S, show_default="24h", help="How long the token is valid.")
 @click.pass_context
 @coroutine
-async def create(context: click.Context, role: str, ttl_s: float) -> None:
+async def create(context: click.Context, role: str, pod_network: bool, ttl_s: float) -> None:
     """Make a token, and print the command with which other machines join. The token cannot be shown again."""
     settings = settings_of(context)
     files = settings.tls_files()
@@ -70,15 +76,50 @@ async def create(context: click.Context, role: str, ttl_s: float) -> None:
         raise ConfigError(
             "this cluster has no certificates, so machines cannot join it automatically; use `qd member add`"
         )
-    if role == _KUBELET:
-        endpoint, authorities = settings.resolve_endpoints()[0], files.ca.read_bytes()
-        async with _kubelet_tokens(settings) as tokens:
-            click.echo(kubeadm_command(endpoint, await tokens.create(endpoint, authorities, ttl_s), authorities))
+    if pod_network and role != _KUBELET:
+        raise ConfigError("--pod-network needs --kubelet: our own agents always have the pod network")
+    authorities = files.ca.read_bytes()
+    if role != _KUBELET:
+        click.echo(await _qd_join(settings, authorities, role, ttl_s))
         return
+    endpoint = await _endpoint_for_kubelets(settings)
+    async with _kubelet_tokens(settings) as tokens:
+        kubeadm = kubeadm_command(endpoint, await tokens.create(endpoint, authorities, ttl_s), authorities)
+    if pod_network:
+        click.echo(f"{await _qd_join(settings, authorities, NODE, ttl_s)} --kubelet --install")
+    else:
+        err.print(
+            "the machine also needs a network plugin, kube-proxy and CoreDNS. For ours instead, add --pod-network"
+        )
+    click.echo(kubeadm)
+
+
+async def _qd_join(settings: CliSettings, authorities: bytes, role: str, ttl_s: float) -> str:
+    """Make a token for ``qd join``, and return that command."""
     async with _client(settings) as client:
-        made = await _tokens(client).create(files.ca.read_bytes(), (role,), ttl_s)
+        made = await _tokens(client).create(authorities, (role,), ttl_s)
     host, port = split_address(settings.resolve_endpoints()[0])
-    click.echo(join_command(f"{host}:{port - 1}", str(made), role))
+    return join_command(f"{host}:{port - 1}", str(made), role)
+
+
+async def _endpoint_for_kubelets(settings: CliSettings) -> str:
+    """Return the cluster's own address if it has one, and otherwise that of a replica. Warn if kubelets would depend on
+    some of the replicas."""
+    replicas = settings.resolve_endpoints()
+    async with _client(settings) as client:
+        address = await load_address(client)
+    if not address:
+        if len(replicas) > 1:
+            err.print(f"kubelets will depend on the replica at {replicas[0]}. To avoid that, first run qd api-address")
+        return replicas[0]
+    credentials, host = settings.credentials(), host_of(address)
+    assert credentials is not None, "the caller has checked that the cluster has certificates"
+    if late := await uncertified(replicas, host, credentials.client, SystemClock()):
+        err.print(
+            f"warning: kubelets will refuse {', '.join(late)}, because the certificate there is not valid for {host}. "
+            "Upgrade that machine. It or another one needs the authority's key, pki/ca.key"
+        )
+    return address
 
 
 @token.command("list")

@@ -65,8 +65,9 @@ async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, fo
 def _losses(folder: Path, machine: MachineSettings) -> str:
     volumes = len(list(folder.glob("node/volumes/*")))
     folders = [f"{path.relative_to(folder)}/" for path in own_files(folder) if path.is_dir()]
+    ends = "the network of the kubelet's pods" if machine.kubelet else "all pods here"
     lines = [
-        f"This ends all pods here, and deletes from {folder}:",
+        f"This ends {ends}, and deletes from {folder}:",
         f"  everything in {', '.join(folders)}",
         f"  {volumes} persistent volumes",
         "  the keys and the snapshots of this machine",

@@ -3,6 +3,9 @@
 The address is stored in the cluster. A host name is only written into kubeconfigs. An IPv4 address also moves: the
 machine of the leading replica adds it to its interface, announces it with ARP, and forwards its port to the replica.
 The kernel removes the address after some seconds unless it is renewed, so a killed command does not keep it.
+
+Kubeconfigs name the server ``kubernetes``, which every replica's certificate has. kubeadm cannot do that, so each
+machine also adds the address to the certificate of its replica.
 """
 
 from __future__ import annotations
@@ -12,10 +15,11 @@ import json
 import logging
 import os
 import socket
+import ssl
 import struct
 import subprocess
-from collections.abc import Awaitable, Callable
-from ipaddress import IPv4Address, IPv4Network
+from collections.abc import Awaitable, Callable, Sequence
+from ipaddress import IPv4Address, IPv4Network, ip_address
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -30,7 +34,16 @@ from controlplane.machine.settings import MachineSettings
 from controlplane.machine.tokens import done
 from controlplane.pb.etcd import rpc_pb2
 
-__all__ = ["AddressHolder", "device_for", "follow_leader", "is_movable", "load_address", "store_address"]
+__all__ = [
+    "AddressHolder",
+    "device_for",
+    "follow_leader",
+    "host_of",
+    "is_movable",
+    "load_address",
+    "store_address",
+    "uncertified",
+]
 
 log = logging.getLogger("quarterdeck.machine")
 
@@ -43,6 +56,8 @@ _POLL_S: Final = 1.0
 _UNUSED_POLL_S: Final = 3.0
 _ANSWER_S: Final = 3.0
 _COMMAND_S: Final = 10.0
+#: Machines need a few seconds to add a new address to their certificates, and replicas to load them.
+_CERTIFIED_S: Final = 20.0
 _ETHERTYPE_ARP: Final = 0x0806
 
 
@@ -69,6 +84,35 @@ async def store_address(client: AddressKeys, address: str) -> None:
     """Set the cluster's address. An empty one removes it. Raises ApiError."""
     cluster_id = (await client.get_prefix(KEY)).header.cluster_id
     done(await client.put(KEY, json.dumps({"address": address, "cluster_id": cluster_id}).encode()))
+
+
+def host_of(address: str) -> str:
+    """Return the host of ``host:port`` as a certificate names it. Raises ConfigError."""
+    host = split_address(address)[0]
+    try:
+        return str(ip_address(host))
+    except ValueError:
+        return host
+
+
+async def uncertified(replicas: Sequence[str], host: str, context: ssl.SSLContext, clock: Clock) -> list[str]:
+    """Wait until all replicas that answer show a certificate for ``host``. Return those that do not in time."""
+
+    async def is_refused(replica: str) -> bool:
+        try:
+            async with asyncio.timeout(_ANSWER_S):
+                _, writer = await asyncio.open_connection(*split_address(replica), ssl=context, server_hostname=host)
+        except OSError as error:  # a replica that is down gets its certificate when it starts
+            return isinstance(error, ssl.SSLCertVerificationError)
+        writer.close()
+        return False
+
+    deadline_s, left = clock.monotonic() + _CERTIFIED_S, list(replicas)
+    while True:
+        left = [replica for replica in left if await is_refused(replica)]
+        if not left or clock.monotonic() >= deadline_s:
+            return left
+        await clock.sleep(_POLL_S)
 
 
 def is_movable(address: str) -> bool:

@@ -70,6 +70,10 @@ class JoinableCluster(Protocol):
         """Return the flags with which a new replica gets the same settings as the others."""
         ...
 
+    async def api_address(self) -> str:
+        """Return the address of ``qd api-address``, or an empty string."""
+        ...
+
 
 class ClusterClient:
     """The implementation of :class:`JoinableCluster`. Close it when done."""

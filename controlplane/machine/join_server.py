@@ -41,6 +41,7 @@ from controlplane.base.http import ObservabilityServer
 from controlplane.base.identity import IdentityKind
 from controlplane.base.options import split_address
 from controlplane.base.pki import Authority, read_certificate
+from controlplane.machine.api_address import host_of
 from controlplane.machine.backups import BACKUP_KEY, read_outbox, without_default_backups
 from controlplane.machine.cluster import JoinableCluster
 from controlplane.machine.routes import is_loopback
@@ -328,8 +329,15 @@ class JoinServer:
                 )
             who = identity_of(shown)
             names = served_names(replace(self._machine, name=who.name, address=address), who)
+        if body.get("certificate") and identity_of(shown).kind is IdentityKind.MEMBER:
+            names = await self._with_api_address(names)
         renewed = self._signed(identity_of(shown), names) if body.get("certificate") else {}
         return {"endpoints": await self._endpoints(), "cluster_token": self._machine.cluster_token, **renewed}
+
+    async def _with_api_address(self, names: list[str]) -> list[str]:
+        """Return the names for a replica's certificate. Kubelets reach every replica at the cluster's address."""
+        address = await self._cluster.api_address()
+        return [*dict.fromkeys([*names, host_of(address)])] if address else names
 
     async def _backup(self, request: web.Request) -> Mapping[str, Any]:
         _machine_certificate(request)

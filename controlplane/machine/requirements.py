@@ -68,7 +68,12 @@ def check_machine(machine: MachineSettings, host: HostFacts) -> None:
             f"pods of this cluster have addresses in {machine.cluster_cidr}, which only root can configure: run this "
             "as root, or add --no-node. A container needs --privileged"
         )
-    if machine.cluster.proxy_mode != NFTABLES:
+    if machine.kubelet and (on_loopback := [*filter(is_loopback, (machine.cluster_cidr, machine.service_cidr))]):
+        raise ConfigError(
+            f"a kubelet's containers cannot reach this cluster's range {on_loopback[0]}: create the cluster as root "
+            "with nftables, or with a --cluster-cidr and a --service-cidr outside 127.0.0.0/8"
+        )
+    if machine.cluster.proxy_mode != NFTABLES and not machine.kubelet:
         return
     if host.no_nftables:
         raise ConfigError(f"this cluster serves Services with nftables, but {host.no_nftables}")

@@ -103,7 +103,14 @@ def replica_argv(
 
 
 def agent_argv(machine: MachineSettings, folder: Path, tls: TlsFiles) -> list[str]:
-    """Return the command line of the machine's agent."""
+    """Return the command line of the machine's agent, or of the process that takes its place beside a kubelet."""
+    if machine.kubelet:
+        return [
+            sys.executable, "-m", "node.kubelet_network", "--name", machine.name, "--address", machine.address,
+            "--endpoints", ",".join(machine.replicas), "--state-dir", str(folder / "node"),
+            "--cluster-cidr", machine.cluster_cidr, "--service-cidr", machine.service_cidr,
+            "--metrics-listen", machine.agent_http, *_tls(tls), *machine.node_args,
+        ]  # fmt: skip
     return [
         sys.executable, "-m", "node", "--name", machine.name, "--endpoints", ",".join(machine.replicas),
         "--state-dir", str(folder / "node"), "--listen", machine.agent, "--metrics-listen", machine.agent_http,

@@ -83,6 +83,7 @@ class MachineSettings:
         leave_pods: whether the agent leaves its pods running when it stops.
         replica_args, node_args: additional arguments for the command lines of the two processes.
         started: whether the replica has ever had data in its folder.
+        kubelet: Kubernetes' kubelet runs the node. In place of an agent, the machine runs only the pod network.
         cluster: the other settings of the cluster. To change one, the user gives it on every machine.
     """
 
@@ -101,6 +102,7 @@ class MachineSettings:
     node_args: tuple[str, ...] = ()
     started: bool = False
     cluster: ClusterSettings = field(default_factory=ClusterSettings)
+    kubelet: bool = False
 
     def at(self, offset: int) -> str:
         """Return ``host:port`` of one of the machine's ports."""
@@ -181,6 +183,8 @@ class MachineSettings:
             raise ConfigError(f"address {self.address}: must be the address that other machines connect to")
         if not self.replica and not self.node:
             raise ConfigError("this machine has neither a replica nor a node, so there is nothing to run")
+        if self.kubelet and self.leave_pods:
+            raise ConfigError("--leave-pods is for agents: the pods of a kubelet always keep running")
         if not 1 <= self.port <= 65_535 - _PORTS:
             raise ConfigError(f"port {self.port}: must be 1 to {65535 - _PORTS}; it is the first of {_PORTS}")
 
@@ -189,6 +193,8 @@ class MachineSettings:
     def save(self, folder: Path) -> None:
         """Save the settings in the folder. Raises ConfigError if the file cannot be written."""
         own = {key: value for key, value in asdict(self).items() if key != "cluster"}
+        if not self.kubelet:  # older releases refuse this key, and should do so only where they would start an agent
+            del own["kubelet"]
         write_private(folder / _SHARED_FILE, json.dumps(self.cluster.encode(), indent=1).encode())
         write_private(folder / "machine.json", json.dumps({"version": _FORMAT, **own}, indent=1).encode())
 

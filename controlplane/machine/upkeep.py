@@ -13,14 +13,16 @@ from controlplane.base import identity
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.options import split_address
+from controlplane.base.pki import read_certificate
 from controlplane.local.kubeconfig import kubeconfig_of, save
 from controlplane.local.pki import ADMIN
 from controlplane.machine import backups
+from controlplane.machine.api_address import host_of
 from controlplane.machine.cluster import ClusterClient, JoinedReplica
 from controlplane.machine.contexts import contexts_of
 from controlplane.machine.discovery import find_replicas, save_moved
 from controlplane.machine.newcomer import JoinError, ask_replicas, renew
-from controlplane.machine.running import MachineProcesses, certificate
+from controlplane.machine.running import MachineProcesses, certificate, served_names
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 
 __all__ = ["NodeUpkeep", "ReplicaUpkeep", "entrances_of"]
@@ -42,11 +44,13 @@ class ReplicaUpkeep:
         self._machine = machine
         self._cluster = cluster
         self._kubeconfig = ""
+        self._api_address = ""
 
     async def run(self, clock: Clock) -> None:
         """Repeat all steps until cancelled."""
         await run_until_first(
             _repeat(self.follow_members, _MEMBERS_S, "members_unknown", clock),
+            _repeat(self.certify_api_address, _MEMBERS_S, "api_address_not_certified", clock),
             _repeat(self.complete_backups, _BACKUPS_S, "backup_incomplete", clock),
             _repeat(self.renew_certificates, _CERTIFICATES_S, "not_renewed", clock),
         )
@@ -60,7 +64,8 @@ class ReplicaUpkeep:
             changed = replace(machine, endpoints=endpoints)
             changed.save(self._folder)
             self._machine = changed
-        self.write_kubeconfig(others, await self._cluster.api_address())
+        self._api_address = await self._cluster.api_address()
+        self.write_kubeconfig(others, self._api_address)
         await self._cluster.release_names({one.name for one in replicas})
 
     def write_kubeconfig(self, others: list[JoinedReplica], api_address: str) -> None:
@@ -71,6 +76,20 @@ class ReplicaUpkeep:
         if text != self._kubeconfig:
             save(self._folder / "kubeconfig", text)
             self._kubeconfig = text
+
+    async def certify_api_address(self) -> None:
+        """Add the cluster's address to the replica's certificate, for kubelets. Without the authority's key, ask
+        another machine."""
+        if not self._api_address:
+            return
+        pki, who, host = pki_of(self._folder), identity.member(self._machine.name), host_of(self._api_address)
+        files = pki.files(who)
+        if host in read_certificate(files.cert.read_bytes()).names:
+            return
+        if has_authority_key(self._folder):
+            pki.issue(who, [*served_names(self._machine, who), host])
+        else:
+            await renew(entrances_of(self._machine), files, certificate=True)
 
     async def complete_backups(self) -> None:
         """Add the cluster's keys to the backups. The only replica also prepares a copy for the other machines."""

@@ -47,7 +47,10 @@ _BLOCKED_TUNNEL: Final = (
 _BLOCKED_ROUTE: Final = (
     "the network or a firewall drops packets with addresses of pods. Allow them, or give the agents --always-tunnel"
 )
-_NO_TUNNEL: Final = "a node in another subnet needs a tunnel. Upgrade its agent, or give it --pod-network"
+_NO_TUNNEL: Final = (
+    "a node in another subnet needs a tunnel. Upgrade its agent, or give it --pod-network. After `qd join --kubelet`, "
+    f"annotate its Node with {ADDRESS_ANNOTATION}=ADDRESS/PREFIX-LENGTH"
+)
 _OUTSIDE: Final = (
     "the podCIDR {pods} of this Node is outside --pod-network {cluster}. Correct the flag, or delete the Node"
 )
@@ -76,7 +79,7 @@ class PodNetwork:
         cluster: the range of all pods.
         is_node: the machine runs pods. Then nothing changes before :meth:`assign` is called.
         always_tunnel: also use the tunnel within the subnet, because the network drops packets with addresses of pods.
-        containers, kernel_proxy: see :class:`NetworkPlan`.
+        containers, kernel_proxy, serves_dns: see :class:`NetworkPlan`.
     """
 
     def __init__(
@@ -92,6 +95,7 @@ class PodNetwork:
         always_tunnel: bool = False,
         containers: bool = False,
         kernel_proxy: bool = False,
+        serves_dns: bool = False,
         probe: Probe = answers,
     ) -> None:
         self._machine = machine
@@ -104,13 +108,20 @@ class PodNetwork:
         self._replicas = Informer(
             client, EndpointSlice, namespace=api_service.NAMESPACE, label_selector=of_api, clock=clock, rand=rand
         )
-        self._plan = NetworkPlan(self._uplink(), IPv4Network(cluster), containers=containers, kernel_proxy=kernel_proxy)
+        self._plan = NetworkPlan(
+            self._uplink(),
+            IPv4Network(cluster),
+            containers=containers,
+            kernel_proxy=kernel_proxy,
+            serves_dns=serves_dns,
+        )
         self._is_node = is_node
         self._assigned = asyncio.Event()
         if not is_node:
             self._assigned.set()
         self._changed = asyncio.Event()
         self._applied = asyncio.Event()
+        self._applied_once = asyncio.Event()
         self._range_problem = ""
         self._setup_problems: Sequence[str] = ()
         #: The number of consecutive failed probes of each peer.
@@ -142,6 +153,10 @@ class PodNetwork:
         """Run until cancelled. The settings stay in the kernel afterwards."""
         self._machine.record_problem(self.problem)
         await run_until_first(self._nodes.run(), self._replicas.run(), self._keep_settings(), self._keep_probing())
+
+    async def wait_applied(self) -> None:
+        """Wait for the end of the first attempt to apply the settings."""
+        await self._applied_once.wait()
 
     def _uplink(self) -> Uplink:
         found = self._machine.uplink(self._host)
@@ -188,6 +203,7 @@ class PodNetwork:
                 self._changed.clear()
                 self._setup_problems = [f"the network settings could not be applied: {error!r}"]
             self._applied.set()
+            self._applied_once.set()
             self._describe()
             await self._clock.sleep(_PAUSE_S)
             await wait_event(self._changed, self._clock, _RETRY_S if self._setup_problems else _REPAIR_S)

@@ -34,6 +34,7 @@ __all__ = [
     "Route",
     "Uplink",
     "cni_config",
+    "dns_address",
     "filter_rules",
     "mac_of",
     "peers_of",
@@ -77,7 +78,7 @@ class NetworkPeer:
     Attributes:
         pods: the range that is routed to it. It is a single address if the machine has only a replica.
         direct: it shares a subnet with this machine.
-        has_tunnel: false for agents of earlier releases and for kubelets.
+        has_tunnel: false for agents of earlier releases, and for kubelets unless an administrator annotates them.
     """
 
     name: str
@@ -103,6 +104,7 @@ class NetworkPlan:
         services: the range of Services; None: the machine is no node.
         containers: a container runtime connects the pods to a bridge. Otherwise pods bind addresses of this machine.
         kernel_proxy: nftables rules forward the connections to Services, so no process listens at their addresses.
+        serves_dns: a process of this machine answers at :func:`dns_address`, unless a Service has that address.
     """
 
     uplink: Uplink
@@ -113,6 +115,7 @@ class NetworkPlan:
     containers: bool = False
     kernel_proxy: bool = False
     replicas: tuple[IPv4Address, ...] = ()
+    serves_dns: bool = False
 
     @property
     def tunneled(self) -> list[NetworkPeer]:
@@ -199,6 +202,11 @@ def _pod_range(text: str, cluster: IPv4Network) -> IPv4Network | None:
     return found if found.subnet_of(cluster) and found.num_addresses > 1 else None
 
 
+def dns_address(services: IPv4Network) -> IPv4Address:
+    """Return the address at which the pods of kubelets expect DNS. By convention, it is the tenth Service address."""
+    return services.network_address + 10
+
+
 def proxy_table(node: str) -> str:
     """Return the name of the nftables table of an agent's Service proxy. Each agent on a machine has its own table."""
     return "quarterdeck_" + "".join(c if c.isascii() and c.isalnum() else "_" for c in node)
@@ -249,7 +257,9 @@ def filter_rules(plan: NetworkPlan) -> str:
     refuse = ""
     if plan.kernel_proxy and plan.services is not None:
         new = f"ip daddr {plan.services} ct state new"
-        refuse = f"    {new} meta l4proto tcp reject with tcp reset\n    {new} reject\n"
+        if plan.serves_dns:
+            refuse = f"    ip daddr {dns_address(plan.services)} meta l4proto {{ tcp, udp }} th dport 53 accept\n"
+        refuse += f"    {new} meta l4proto tcp reject with tcp reset\n    {new} reject\n"
     return f"""\
 add table ip {FILTER_TABLE}
 delete table ip {FILTER_TABLE}

@@ -3,100 +3,50 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from chaos.cluster.kubelet_machine import CUT_OFF, KILL, RECONNECT, RESTART, KubeletMachine, missing
+from chaos.cluster.kubelet_machine import CUT_OFF, KILL, RECONNECT, RESTART
 from controlplane.local.containerd_image import IMAGE
-from tests.conftest import not_run
+from tests.e2e.kubelets import (
+    WAIT,
+    WEB,
+    MixedCluster,
+    booted,
+    named,
+    need_kubelets,
+    running,
+    serving_on_agent,
+    workload,
+)
 from tests.e2e.machines import PATIENCE_S, machines_on
 from tests.e2e.support import wait_until
 from tests.unit.node.policy.support import app, manifest
 
 pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(600)]
 
-ON_KUBELET = {"nodeSelector": {"kubernetes.io/hostname": "k1"}, "terminationGracePeriodSeconds": 5}
-WEB = "mkdir /www; hostname > /www/index.html; echo serving; trap exit TERM; httpd -f -p 8080 -h /www & wait"
-WAIT = f"--timeout={PATIENCE_S}s"
 NEIGHBORS = ("on-agent", "on-kubelet")
-
-
-@dataclass
-class MixedCluster:
-    """The machine m1 has a replica and an agent, and k1 has a kubelet. kubectl runs on k1."""
-
-    k1: KubeletMachine
-    kubeconfig: Path
-
-    def run(self, words: str) -> subprocess.CompletedProcess[str]:
-        return self.k1.run(f"kubectl --kubeconfig {self.kubeconfig} --cache-dir /run/kubectl {words}")
-
-    def kubectl(self, words: str) -> str:
-        done = self.run(words)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
-
-    def get(self, words: str) -> Any:
-        return json.loads(self.kubectl(f"get {words} -o json"))
-
-    def apply(self, *objects: dict[str, Any]) -> None:
-        file = self.k1.folder / "objects.json"
-        file.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
-        self.kubectl(f"apply --validate=false -f {file}")
-
-    def start(self, name: str, spec: dict[str, Any]) -> None:
-        self.apply(named("v1", "Pod", name, spec=spec))
-        self.kubectl(f"wait pod/{name} --for=condition=Ready {WAIT}")
-
-    def route_to_agent(self) -> None:
-        """Give k1 the route to the pods of m1, as a network plugin would."""
-        m1 = self.get("node m1")
-        self.k1.ok(f"ip route replace {m1['spec']['podCIDR']} via {m1['status']['addresses'][0]['address']}")
-
-
-def named(api_version: str, kind: str, name: str, **fields: Any) -> dict[str, Any]:
-    return {"apiVersion": api_version, "kind": kind, "metadata": {"name": name, "labels": {"app": name}}, **fields}
-
-
-def running(script: str, **more: Any) -> dict[str, Any]:
-    """The spec of a pod on the kubelet's node."""
-    return {**ON_KUBELET, "containers": [{"name": "main", "image": IMAGE, "command": ["sh", "-c", script], **more}]}
-
-
-def serving_on_agent(text: str) -> dict[str, Any]:
-    """The spec of a pod on the agent's node that serves ``text`` on port 8080."""
-    serve = f'echo {text} > index.html; exec busybox httpd -f -p "$IP:8080"'
-    own_ip = [{"name": "IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}]
-    return {"containers": [{"name": "main", "image": "host", "command": ["sh", "-c", serve], "env": own_ip}]}
-
-
-def workload(kind: str, name: str, pod: dict[str, Any], **more: Any) -> dict[str, Any]:
-    template = {"metadata": {"labels": {"app": name}}, "spec": pod}
-    return named("apps/v1", kind, name, spec={"selector": {"matchLabels": {"app": name}}, "template": template, **more})
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MixedCluster]:
     folder = tmp_path_factory.mktemp("kubeadm")
-    if why := missing(folder, "kubectl", "kube-proxy", "coredns"):
-        not_run(f"{why} (conda-forge: kubernetes-node, kubernetes-server, coredns)")
-    with machines_on(folder, ["m1", "k1"], network=378) as machines, ExitStack() as stack:
-        k1 = KubeletMachine(folder / "k1", machines.hosts, "k1")
-        stack.callback(k1.halt)
-        k1.boot()
+    need_kubelets(folder, "kube-proxy", "coredns")
+    with machines_on(folder, ["m1", "k1"], network=378) as machines, booted(machines, "k1") as k1:
         machines.type("m1", "server")
         machines.wait_said("m1", " --node")
         assert "This node has joined the cluster" in k1.ok(machines.qd("m1", "token", "create", "--kubelet"))
         made = MixedCluster(k1, folder / "m1" / "kubeconfig")
-        made.kubectl(f"wait node/k1 --for=create {WAIT}")
-        made.kubectl(f"wait node/k1 --for=condition=Ready {WAIT}")
+        made.wait_ready("k1")
         yield made
+
+
+def route_to_agent(cluster: MixedCluster) -> None:
+    """Give k1 the route to the pods of m1, as a network plugin would."""
+    m1 = cluster.get("node m1")
+    cluster.k1.ok(f"ip route replace {m1['spec']['podCIDR']} via {m1['status']['addresses'][0]['address']}")
 
 
 def test_the_node_has_a_pod_range_and_renews_its_lease(cluster: MixedCluster) -> None:
@@ -170,7 +120,7 @@ def test_the_kubelet_cannot_read_the_pods_and_secrets_of_another_node(cluster: M
 def test_services_and_dns_work_between_the_two_kinds_of_nodes(cluster: MixedCluster) -> None:
     """The kubelet's machine gets what it has in any cluster: routes of a network plugin, kube-proxy and CoreDNS."""
     k1 = cluster.k1
-    cluster.route_to_agent()
+    route_to_agent(cluster)
     untuned = "--conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0"
     k1.ok(f"kube-proxy --kubeconfig {cluster.kubeconfig} --proxy-mode=nftables {untuned} > $MACHINE/proxy.log 2>&1 &")
     dns_ip = k1.ok("grep -A1 clusterDNS /var/lib/kubelet/config.yaml").split()[-1]
@@ -196,7 +146,7 @@ def test_services_and_dns_work_between_the_two_kinds_of_nodes(cluster: MixedClus
 
 
 def test_a_policy_on_an_agents_pod_admits_only_the_selected_pod_of_the_kubelet(cluster: MixedCluster) -> None:
-    cluster.route_to_agent()
+    route_to_agent(cluster)
     cluster.start("guarded", serving_on_agent("guarded"))
     for name in ("friend", "stranger"):
         cluster.start(name, running(WEB))

@@ -20,6 +20,7 @@ PROGRAMS: dict[str, click.Command] = {
     "python -m controlplane.cloud": import_module("controlplane.cloud.__main__").main,
     "python -m node": import_module("node.__main__").main,
     "python -m node.edge": import_module("node.edge").main,
+    "python -m node.kubelet_network": import_module("node.kubelet_network").main,
 }
 HELP = {"-h", "--help"}
 

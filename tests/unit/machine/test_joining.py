@@ -19,7 +19,7 @@ from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.identity import IdentityKind
-from controlplane.base.pki import Authority
+from controlplane.base.pki import Authority, read_certificate
 from controlplane.base.rand import SeededRand
 from controlplane.local.pki import Pki
 from controlplane.machine import newcomer
@@ -50,6 +50,10 @@ class Cluster:
         self.added: list[str] = []
         self.claimed: dict[str, str] = {}
         self.shown: list[JoinToken] = []
+        self.address = ""
+
+    async def api_address(self) -> str:
+        return self.address
 
     async def known(self, token: JoinToken) -> StoredToken | None:
         self.shown.append(token)
@@ -137,6 +141,17 @@ async def test_a_replica_gets_the_authority_the_settings_and_a_place(
     assert ours.ca.read_bytes() == theirs.ca.read_bytes()
     assert has_authority_key(tmp_path / "m2")
     assert ours.ca.with_suffix(".key").stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.usefixtures("entrance")
+@pytest.mark.parametrize(("who", "more"), [(identity.member("m2"), ["192.0.2.100"]), (identity.node("m2"), [])])
+async def test_only_a_replicas_renewed_certificate_gets_the_address_of_the_api(
+    cluster: Cluster, first: Path, who: identity.Identity, more: list[str]
+) -> None:
+    cluster.address, pki = "192.0.2.100:7410", pki_of(first)
+    pki.issue(who, ["m2"])
+    await renew([f"{FIRST}:{PORT}"], pki.files(who), certificate=True)
+    assert read_certificate(pki.files(who).cert.read_bytes()).names == ("m2", *more)
 
 
 @pytest.mark.usefixtures("entrance")

@@ -9,12 +9,14 @@ from typing import cast
 import pytest
 import yaml
 
+from controlplane.base import identity
+from controlplane.base.pki import read_certificate
 from controlplane.cli import server, status
 from controlplane.cli.common import CliSettings
 from controlplane.cli.diagnosis import ReplicaAnswer
 from controlplane.local.pki import Pki
 from controlplane.machine.cluster import ClusterClient, JoinedReplica
-from controlplane.machine.running import MachineProcesses
+from controlplane.machine.running import MachineProcesses, certificate
 from controlplane.machine.settings import MachineSettings
 from controlplane.machine.tokens import JoinToken, authority_digest
 from controlplane.machine.upkeep import ReplicaUpkeep
@@ -28,12 +30,13 @@ class Cluster:
 
     def __init__(self, *_: object, **__: object) -> None:
         self.tokens = self
+        self.address = ""
 
     async def replicas(self) -> Sequence[JoinedReplica]:
         return [JoinedReplica(f"m{number}", "", f"192.0.2.{number}:7410") for number in (1, 2)]
 
     async def api_address(self) -> str:
-        return ""
+        return self.address
 
     async def release_names(self, members: Collection[str]) -> None:
         pass
@@ -58,6 +61,22 @@ async def test_the_saved_replicas_and_the_kubeconfig_follow_the_members(folder: 
     config = yaml.safe_load((folder / "kubeconfig").read_text())
     assert ([one["name"] for one in config["contexts"]], config["current-context"]) == (["m1", "m2"], "m1")
     assert "client-key-data" in config["users"][0]["user"]
+
+
+async def test_the_replicas_certificate_follows_the_address_of_the_api(folder: Path) -> None:
+    """kubeadm checks the address against the certificate."""
+    cluster, file = Cluster(), certificate(folder, MACHINE, identity.member("m1")).cert
+    upkeep = ReplicaUpkeep(MachineProcesses(folder, say=print), MACHINE, cast("ClusterClient", cluster))
+    own = set(read_certificate(file.read_bytes()).names)
+    for address, host in (("192.0.2.100:7410", "192.0.2.100"), ("[2001:DB8::1]:7410", "2001:db8::1"), ("a.b:1", "a.b")):
+        cluster.address = address
+        await upkeep.follow_members()
+        await upkeep.certify_api_address()
+        issued = file.read_bytes()
+        assert set(read_certificate(issued).names) == own | {host}
+        await upkeep.certify_api_address()
+        certificate(folder, MACHINE, identity.member("m1"))  # as at the next start
+        assert file.read_bytes() == issued
 
 
 async def test_status_does_not_count_a_removed_replica(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

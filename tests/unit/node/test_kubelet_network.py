@@ -1,0 +1,94 @@
+"""The pod network of a kubelet waits for the range of its Node, and stays in the kernel when the process ends."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from ipaddress import IPv4Network
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from controlplane.base.clock import ManualClock
+from controlplane.base.rand import SeededRand
+from controlplane.network.plan import filter_rules
+from node.dns_server import DnsServer
+from node.kubelet_network import KubeletNetwork, KubeletNetworkSettings, main
+from tests.fakes.api import FakeApi
+from tests.unit.network.test_follower import FakeMachine
+from tests.unit.network.test_plan import CLUSTER, node
+
+
+class Rig:
+    """The network of the node m1. It records the commands for ``nft``, and the starts of the DNS server."""
+
+    def __init__(self, folder: Path) -> None:
+        self.api, self.clock, self.machine = FakeApi(), ManualClock(), FakeMachine(folder)
+        settings = KubeletNetworkSettings("m1", "10.0.1.1", folder, CLUSTER, IPv4Network("10.43.0.0/16"))
+        self.network = KubeletNetwork(settings, self.api, self.machine, clock=self.clock, rand=SeededRand(1))
+        self.loaded: list[str] = []
+        self.dns_starts = 0
+
+    async def nft(self, _command: Sequence[str], *, stdin: bytes) -> tuple[int, str]:
+        self.loaded.append(stdin.decode())
+        return 0, ""
+
+    async def start_dns(self) -> None:
+        self.dns_starts += 1
+
+    async def live(self) -> None:
+        for _ in range(3):
+            self.clock.advance(1)
+            for _ in range(40):
+                await asyncio.sleep(0)
+
+
+@pytest.fixture
+async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
+    async def at_once(function: Callable[..., Any], *arguments: Any) -> Any:
+        return function(*arguments)
+
+    made = Rig(tmp_path)
+    monkeypatch.setattr(asyncio, "to_thread", at_once)
+    monkeypatch.setattr("node.proxy.nftables.run_program", made.nft)
+    monkeypatch.setattr(DnsServer, "start", made.start_dns)
+    assert made.network.why_not_ready()
+    await made.api.create(node(2, "10.0.1.2/24"))
+    running = asyncio.create_task(made.network.run())
+    await made.live()
+    yield made
+    assert not running.done()
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+    count = len(made.loaded)
+    await made.network.stop(replaced=False)
+    assert len(made.loaded) == count, "the Services must keep working for the kubelet's pods"
+
+
+async def test_the_process_is_ready_before_the_kubelet_joins_and_then_takes_its_range(rig: Rig) -> None:
+    assert rig.network.why_not_ready() is None
+    assert (rig.machine.plans, rig.dns_starts) == ([], 0)
+    await rig.api.create(node(1, "10.0.1.1/24"))
+    await rig.live()
+    plan = rig.machine.plans[-1]
+    assert (str(plan.pods), plan.containers, rig.dns_starts) == ("240.42.1.0/24", True, 1)
+    assert any("ip saddr 240.42.1.0/24" in text for text in rig.loaded)
+    rules = filter_rules(plan)
+    assert rules.index("ip daddr 10.43.0.10 meta l4proto { tcp, udp } th dport 53 accept") < rules.index("reject")
+
+
+async def test_a_range_outside_the_cluster_gets_no_route(rig: Rig) -> None:
+    wrong = node(1, "10.0.1.1/24")
+    wrong.spec.podCIDR = "10.0.0.0/8"
+    await rig.api.create(wrong)
+    await rig.live()
+    assert rig.machine.plans == []
+    assert "10.0.0.0/8" in rig.machine.recorded_problem()
+
+
+@pytest.mark.parametrize("text", ["127.96.0.0/16", "10.43.0.0/30", "10.43.0.1/16", "x"])
+def test_an_unusable_range_is_refused(text: str) -> None:
+    done = CliRunner().invoke(main, ["--service-cidr", text])
+    assert (done.exit_code, "Invalid value for '--service-cidr'" in done.output) == (2, True)
