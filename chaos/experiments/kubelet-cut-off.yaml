@@ -1,6 +1,6 @@
 title: a kubelet is cut off from the replicas
 description: >-
-  Two machines join with kubeadm. The first kubelet loses its connections for 90 s, so its Lease expires and its pod is
+  Two machines join with kubeadm. The first kubelet loses its connections, so its Lease expires and its pod is
   replaced on the second machine. The kubelet then returns and stops the old pod. The agents' pods are not affected.
 tags: [kubelet]
 steady-state-hypothesis:
@@ -33,7 +33,13 @@ method:
     provider: {type: python, module: chaos.ctk.actions, func: kubelet_add}
   - type: action
     name: a kubelet is cut off from the replicas
-    provider: {type: python, module: chaos.ctk.actions, func: kubelet_cut_off, arguments: {for_s: 90}}
+    provider: {type: python, module: chaos.ctk.actions, func: kubelet_cut_off}
+  - type: probe
+    name: the pod is replaced when the Lease has expired, and not earlier
+    provider: {type: python, module: chaos.ctk.probes, func: kubelet_pod_replaced}
+  - type: action
+    name: the kubelet returns
+    provider: {type: python, module: chaos.ctk.actions, func: heal, arguments: {fault: kubelet-cut-off}}
   - type: probe
     name: the pod runs only on the other kubelet
     provider: {type: python, module: chaos.ctk.probes, func: kubelet_pod_moved, arguments: {within_s: 120}}
@@ -58,3 +64,8 @@ rollbacks:
       type: python
       module: chaos.ctk.actions
       func: heal
+extensions:
+  - name: quarterdeck
+    budgets: {replaced_s: 90.0}
+    # Kubelets and containerd take processor time from the load. In the usual 2 s, it may write too little for a verdict.
+    steady_s: 10

@@ -27,11 +27,11 @@ from controlplane.local.hosts import Hosts
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
-__all__ = ["FAULTS", "has_moved"]
+__all__ = ["FAULTS", "FIRST", "has_moved", "is_given_up", "is_replaced"]
 
-_FIRST, _SECOND = "kubelet-1", "kubelet-2"
+FIRST, _SECOND = "kubelet-1", "kubelet-2"
 #: The numbers of the machines' hosts. They are above those of all nodes.
-_HOSTS: Final = {_FIRST: 249, _SECOND: 250}
+_HOSTS: Final = {FIRST: 249, _SECOND: 250}
 _WORKLOAD: Final = "on-kubelets"
 _JOIN_S: Final = 300.0
 _POLL_S: Final = 0.5
@@ -58,7 +58,7 @@ class KubeletAdd(KubeletFault):
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
-        names, says = tuple(_HOSTS), f"{_FIRST} and {_SECOND} join"
+        names, says = tuple(_HOSTS), f"{FIRST} and {_SECOND} join"
         return Injection(self.name, names, {}, (Undo(self.name, {}),), quorum_lost=False, says=says, excused=names)
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
@@ -67,9 +67,9 @@ class KubeletAdd(KubeletFault):
         token = await KubeletTokens(client, clock=cluster.clock, rand=cluster.rand).create(endpoint, authorities, 900)
         command = kubeadm_command(endpoint, token, authorities)
         await run_in_thread(_hosts(cluster).ensure)
-        await _join(cluster, _FIRST, command)
+        await _join(cluster, FIRST, command)
         await client.create(_deployment())
-        await _wait(cluster, lambda: _runs_only_on(client, _FIRST), f"the pod on {_FIRST}")
+        await _wait(cluster, lambda: _runs_only_on(client, FIRST), f"the pod on {FIRST}")
         await _join(cluster, _SECOND, command)
         return {}
 
@@ -100,15 +100,15 @@ class KubeletFailure(KubeletFault):
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
-        undo, says = (Undo(self.name, {}),), f"{_FIRST} is {self._what}"
-        return Injection(self.name, (_FIRST,), {}, undo, quorum_lost=False, says=says, excused=(_FIRST,))
+        undo, says = (Undo(self.name, {}),), f"{FIRST} is {self._what}"
+        return Injection(self.name, (FIRST,), {}, undo, quorum_lost=False, says=says, excused=(FIRST,))
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        await run_in_thread(_machine(cluster, _FIRST).ok, self._begin)
+        await run_in_thread(_machine(cluster, FIRST).ok, self._begin)
         return {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
-        if (machine := _machine(cluster, _FIRST)).is_up:
+        if (machine := _machine(cluster, FIRST)).is_up:
             await run_in_thread(machine.ok, self._end)
 
 
@@ -121,7 +121,17 @@ FAULTS: Final[tuple[Fault, ...]] = (
 
 async def has_moved(client: ApiClient) -> bool:
     """Report whether the first node is Ready without its pod, and the replacement is Ready on the second node."""
-    return await _is_ready(client, _FIRST) and await _runs_only_on(client, _SECOND)
+    return await _is_ready(client, FIRST) and await _runs_only_on(client, _SECOND)
+
+
+async def is_given_up(client: ApiClient) -> bool:
+    """Report whether the first node is no longer Ready. Raises ApiError."""
+    return not node_is_ready(await client.get(Node, FIRST))
+
+
+async def is_replaced(client: ApiClient) -> bool:
+    """Report whether a pod is Ready on the second node. Raises ApiError."""
+    return any(pod.spec.nodeName == _SECOND and pod_is_ready(pod) for pod in await _pods(client))
 
 
 def _hosts(cluster: TestCluster) -> Hosts:

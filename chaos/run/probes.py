@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from chaos.cluster.cluster import NAMESPACE, WORKLOAD
 from chaos.cluster.undo import JSON, DeviationError
-from chaos.faults.kubelets import has_moved
+from chaos.faults import kubelets
 from chaos.judge.claims import BINDS_IN_FLIGHT
 from chaos.run.manager_probes import controllers_work, one_manager_works
 from chaos.run.trial import Trial
@@ -38,6 +38,7 @@ PROBE_KEYS: Final = (b"/chaos/probe", b"/chaos/probe-during")
 _HASH_TRIES: Final = 300
 _PATIENCE_S: Final = 5.0
 _POLL_S: Final = 0.1
+_KUBELET_POLL_S: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,9 +304,32 @@ async def _new_nodes_ready(trial: Trial, within_s: float = 30.0) -> bool:
     return True
 
 
+async def _kubelet_pod_replaced(trial: Trial, not_before_s: float = 30.0, within_s: float = 180.0) -> bool:
+    """Wait until the pod of the silent kubelet is replaced. A kubelet renews its Lease every 10 s, and its node stays
+    Ready for 50 s after that. So an earlier verdict on the node is a deviation, too."""
+
+    async def wait(holds: Callable[[ApiClient], Awaitable[bool]], what: str) -> float:
+        async def paced() -> bool:
+            await trial.cluster.clock.sleep(_KUBELET_POLL_S)
+            return await trial.cluster.patiently(lambda: holds(trial.cluster.client))
+
+        await trial.until(paced, within_s, what)
+        return trial.now_s() - trial.last_fault_s
+
+    given_up_s = await wait(kubelets.is_given_up, f"{kubelets.FIRST} is no longer Ready")
+    if given_up_s < not_before_s:
+        raise DeviationError(
+            f"{kubelets.FIRST} was given up after {given_up_s:.0f} s, but must stay Ready for {not_before_s:g} s"
+        )
+    took_s = await wait(kubelets.is_replaced, "the replacement is Ready on the second kubelet")
+    trial.cluster.say(f"{kubelets.FIRST} was given up after {given_up_s:.0f} s; its pod is replaced")
+    trial.observed |= {"node": kubelets.FIRST, "pods_killed": 1, "replaced_s": round(took_s, 4)}
+    return True
+
+
 async def _kubelet_pod_moved(trial: Trial, within_s: float = 120.0) -> bool:
     what = "the first kubelet has removed its pod, and the replacement is Ready on the second"
-    await trial.until(lambda: has_moved(trial.cluster.client), within_s, what)
+    await trial.until(lambda: kubelets.has_moved(trial.cluster.client), within_s, what)
     return True
 
 
@@ -360,6 +384,10 @@ PROBES: Final[Mapping[str, Probe]] = {
         {"count": "how many", "times": "or a factor for the number at the beginning", **_WITHIN},
     ),
     "new_nodes_ready": Probe("wait for nodes that joined", _new_nodes_ready, _WITHIN),
+    "kubelet_pod_replaced": Probe(
+        "wait until the pod of a silent kubelet is replaced; measures replaced_s", _kubelet_pod_replaced,
+        {"not_before_s": "seconds for which the node must stay Ready", **_WITHIN},
+    ),
     "kubelet_pod_moved": Probe("wait until the pod of kubelet-add has moved", _kubelet_pod_moved, _WITHIN),
     **dict.fromkeys(
         ("bound_by_next_manager", "bound_by_next_leader"),  # experiments of earlier releases use the second name

@@ -46,6 +46,7 @@ BUILDS: Final = {
         Build("forgets_the_tail", "power-cut", "no acknowledged write lost"),
         Build("stale_reads", "leader-isolated", "revisions follow real time"),
         Build("replaces_at_once", "stateful-cut-off", NEVER_TWO),
+        Build("impatient_with_kubelets", "kubelet-kill", "the cluster did what the experiment expects"),
     )
 }
 

@@ -9,9 +9,14 @@ from typing import Any
 import pytest
 
 from chaos.cluster import kubelet_machine
+from chaos.cluster.undo import DeviationError
 from chaos.faults import fault_named
 from chaos.faults.kubelets import has_moved
+from chaos.run.probes import PROBES
+from chaos.run.trial import Trial
+from controlplane.base.rand import SeededRand
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from tests.unit.chaos.fakes import JumpingClock
 from tests.unit.chaos.faults.test_objects import rig
 
 
@@ -46,3 +51,37 @@ async def test_a_pod_has_moved_when_the_old_one_is_gone(first_is_ready: str, pod
             return SimpleNamespace(items=[Pod(spec={"nodeName": on}, status=ready(said)) for on, said in pods.items()])
 
     assert await has_moved(FakeApi()) is moved  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("given_up_s", "replaced_s", "deviation"),
+    [
+        (45, 50, ""),
+        (12, 50, "given up after 12 s"),
+        (999, 999, "not within 180 s: kubelet-1 is no longer Ready"),
+        (45, 999, "not within 180 s: the replacement is Ready"),
+    ],
+)
+async def test_a_pod_must_be_replaced_neither_early_nor_never(given_up_s: int, replaced_s: int, deviation: str) -> None:
+    clock = JumpingClock()
+    began_s = clock.monotonic()
+
+    def ready(holds: bool) -> Any:
+        return {"conditions": [{"type": "Ready", "status": str(holds)}]}
+
+    class FakeApi:
+        async def get(self, *_: Any) -> Node:
+            return Node(status=ready(clock.monotonic() - began_s < given_up_s))
+
+        async def list(self, *_: Any, **_options: Any) -> Any:
+            status = ready(clock.monotonic() - began_s >= replaced_s)
+            return SimpleNamespace(items=[Pod(spec={"nodeName": "kubelet-2"}, status=status)])
+
+    cluster: Any = SimpleNamespace(clock=clock, client=FakeApi(), patiently=lambda call: call(), say=print)
+    trial = Trial(cluster, cluster, "kubelet-kill", 1, SeededRand(1), wanted=0, by="test", last_fault_s=began_s)
+    if deviation:
+        with pytest.raises(DeviationError, match=deviation):
+            await PROBES["kubelet_pod_replaced"].ask(trial)
+    else:
+        await PROBES["kubelet_pod_replaced"].ask(trial)
+        assert trial.observed["replaced_s"] == pytest.approx(replaced_s, abs=1)
