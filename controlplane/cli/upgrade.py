@@ -23,6 +23,7 @@ import click
 import psutil
 
 from controlplane.api.columns import node_status
+from controlplane.api.nodes.node_kinds import has_kubelet
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.pki import write_private
@@ -254,7 +255,8 @@ class _Run:
         """
         found = await gather(self.settings)
         learners = {member.name for member in await self.members.members() if member.isLearner}
-        nodes = {node.metadata.name: node for node in (await self.api.list(Node)).items}
+        # A kubelet reports the version of Kubernetes, so it would never count as upgraded.
+        nodes = {node.metadata.name: node for node in (await self.api.list(Node)).items if not has_kubelet(node)}
         replicas = {replica.name: replica for replica in found.replicas}
         parts = []
         for name in dict.fromkeys([*replicas, *nodes]):

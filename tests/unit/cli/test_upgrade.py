@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -24,9 +25,10 @@ from controlplane.cli.upgrade import _agent_alone, _Begun, _command_of, _Run, _t
 from controlplane.machine.running import COMMAND, processes_of
 from controlplane.machine.settings import MachineSettings
 from controlplane.machine.upgrade import MachineState, UpgradeStep
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.rest.discovery import release as kubernetes_release
 from tests.e2e.support import wait_until
+from tests.fakes.api import FakeApi
 from tests.unit.cli.commands import qd
 from tests.unit.local.support import script as executable
 from tests.unit.node.virtual import VirtualClock
@@ -92,6 +94,20 @@ async def test_the_steps_are_done_in_one_turn_and_the_next_machine_is_named(
     await run.replica_and_agent(dry_run=False)
     assert run.done == ["take", "TRY", "SNAPSHOT", "REPLACE", "WAIT", "give back"]
     assert capsys.readouterr().out == f"m2 runs {NEW}\nnext: m3, then m1 (the leader)\n"
+
+
+async def test_a_kubelet_is_no_machine_to_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: every upgrade ended with "next: k1"."""
+    run, api = Run(tmp_path, VirtualClock()), FakeApi()
+    of_kubelets = {"volumes.kubernetes.io/controller-managed-attach-detach": "true"}
+    await api.create(Node(metadata={"name": "k1", "annotations": of_kubelets}))
+    await api.create(Node(metadata={"name": "m4"}))
+    status = SimpleNamespace(replicas=[], problems=[], leader="")
+    monkeypatch.setattr(upgrade, "gather", lambda _: asyncio.sleep(0, status))
+    monkeypatch.setattr(run, "api", api)
+    monkeypatch.setattr(run, "members", SimpleNamespace(members=lambda: asyncio.sleep(0, [])))
+    parts, _ = await _Run._look(run)
+    assert [part.name for part in parts] == ["m4"]
 
 
 def test_of_the_snapshots_saved_before_upgrades_the_two_newest_stay(tmp_path: Path) -> None:
