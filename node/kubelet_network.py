@@ -78,7 +78,7 @@ class KubeletNetwork:
         self._events = EventRecorder(client, "kubelet-network", host=settings.name, clock=clock, rand=rand)
         self._network = PodNetwork(
             client, machine, settings.address, str(settings.cluster), clock=clock, rand=rand,
-            always_tunnel=settings.always_tunnel, containers=True, kernel_proxy=True, serves_dns=True,
+            always_tunnel=settings.always_tunnel, containers=True, kernel_proxy=True, kubelet=True,
         )  # fmt: skip
         self._proxy = nftables.NftablesProxy(
             client,

@@ -79,7 +79,7 @@ class PodNetwork:
         cluster: the range of all pods.
         is_node: the machine runs pods. Then nothing changes before :meth:`assign` is called.
         always_tunnel: also use the tunnel within the subnet, because the network drops packets with addresses of pods.
-        containers, kernel_proxy, serves_dns: see :class:`NetworkPlan`.
+        containers, kernel_proxy, kubelet: see :class:`NetworkPlan`.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class PodNetwork:
         always_tunnel: bool = False,
         containers: bool = False,
         kernel_proxy: bool = False,
-        serves_dns: bool = False,
+        kubelet: bool = False,
         probe: Probe = answers,
     ) -> None:
         self._machine = machine
@@ -113,7 +113,7 @@ class PodNetwork:
             IPv4Network(cluster),
             containers=containers,
             kernel_proxy=kernel_proxy,
-            serves_dns=serves_dns,
+            kubelet=kubelet,
         )
         self._is_node = is_node
         self._assigned = asyncio.Event()

@@ -120,7 +120,8 @@ class MachineNetwork:
                 self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
                 self._enable_forwarding()
             if plan.pods is not None and plan.containers:
-                self._write_cni(cni_config(plan.pods, plan.uplink.pod_mtu, self._folder / "addresses"))
+                addresses = self._folder / "addresses"
+                self._write_cni(cni_config(plan.pods, plan.uplink.pod_mtu, addresses, host_ports=plan.kubelet))
         except (NetworkError, OSError) as error:
             problems.append(f"packets of pods cannot be forwarded: {error}")
         try:

@@ -104,7 +104,7 @@ class NetworkPlan:
         services: the range of Services; None: the machine is no node.
         containers: a container runtime connects the pods to a bridge. Otherwise pods bind addresses of this machine.
         kernel_proxy: nftables rules forward the connections to Services, so no process listens at their addresses.
-        serves_dns: a process of this machine answers at :func:`dns_address`, unless a Service has that address.
+        kubelet: a kubelet runs the pods. They expect DNS at :func:`dns_address`, and host ports from their CNI network.
     """
 
     uplink: Uplink
@@ -115,7 +115,7 @@ class NetworkPlan:
     containers: bool = False
     kernel_proxy: bool = False
     replicas: tuple[IPv4Address, ...] = ()
-    serves_dns: bool = False
+    kubelet: bool = False
 
     @property
     def tunneled(self) -> list[NetworkPeer]:
@@ -257,7 +257,7 @@ def filter_rules(plan: NetworkPlan) -> str:
     refuse = ""
     if plan.kernel_proxy and plan.services is not None:
         new = f"ip daddr {plan.services} ct state new"
-        if plan.serves_dns:
+        if plan.kubelet:
             refuse = f"    ip daddr {dns_address(plan.services)} meta l4proto {{ tcp, udp }} th dport 53 accept\n"
         refuse += f"    {new} meta l4proto tcp reject with tcp reset\n    {new} reject\n"
     return f"""\
@@ -286,9 +286,9 @@ table ip {FILTER_TABLE} {{
 """
 
 
-def cni_config(pods: IPv4Network, mtu: int, addresses: Path) -> str:
+def cni_config(pods: IPv4Network, mtu: int, addresses: Path, *, host_ports: bool = False) -> str:
     """Return the CNI network of a node's containers. The runtime records their addresses in the folder
-    ``addresses``."""
+    ``addresses``. With ``host_ports``, the network also forwards these ports, which an agent does itself."""
     ipam = {
         "type": "host-local",
         "dataDir": str(addresses),
@@ -296,4 +296,5 @@ def cni_config(pods: IPv4Network, mtu: int, addresses: Path) -> str:
         "routes": [{"dst": "0.0.0.0/0"}],
     }
     bridge = {"type": "bridge", "bridge": BRIDGE, "isGateway": True, "hairpinMode": True, "mtu": mtu, "ipam": ipam}
-    return json.dumps({"cniVersion": "0.4.0", "name": "quarterdeck", "plugins": [bridge]}, indent=2)
+    plugins = [bridge, *([{"type": "portmap", "capabilities": {"portMappings": True}}] if host_ports else [])]
+    return json.dumps({"cniVersion": "0.4.0", "name": "quarterdeck", "plugins": plugins}, indent=2)

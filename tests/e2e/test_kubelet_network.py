@@ -86,6 +86,12 @@ def test_a_kubelets_pod_reaches_the_api_and_its_node_serves_node_ports(cluster: 
     wait_until(lambda: cluster.run(f"exec on-c1 -- timeout 5 wget -qO- {url}").stdout == "on-m1\n", PATIENCE_S)
 
 
+def test_a_kubelets_node_serves_host_ports(cluster: MixedCluster) -> None:
+    cluster.start("exposed", running(WEB, ports=[{"containerPort": 8080, "hostPort": 8081}]))
+    url = f"http://{cluster.get('node k1')['status']['addresses'][0]['address']}:8081"
+    wait_until(lambda: cluster.run(f"exec on-c1 -- timeout 5 wget -qO- {url}").stdout == "exposed\n", PATIENCE_S)
+
+
 @pytest.mark.parametrize(
     ("server", "friend", "stranger"),
     [("on-k1", "on-c1", "on-k2"), ("on-k2", "on-k1", "on-c1"), ("on-m1", "on-k2", "on-k1")],

@@ -121,6 +121,11 @@ def test_service_addresses_are_closed_unless_a_process_serves_them(kernel_proxy:
     assert ("reject" in filter_rules(plan)) == kernel_proxy
 
 
+def test_the_network_of_a_kubelet_forwards_host_ports() -> None:
+    _, last = json.loads(cni_config(IPv4Network("240.42.1.0/24"), 1450, Path("/a"), host_ports=True))["plugins"]
+    assert last == {"type": "portmap", "capabilities": {"portMappings": True}}
+
+
 def test_packets_of_containers_fit_into_the_tunnel() -> None:
     (bridge,) = json.loads(cni_config(IPv4Network("240.42.1.0/24"), UPLINK.pod_mtu, Path("/a")))["plugins"]
     assert (bridge["mtu"], bridge["ipam"]["ranges"]) == (1450, [[{"subnet": "240.42.1.0/24"}]])
