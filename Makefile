@@ -36,7 +36,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-11s %s\n", $$1, $$2}'
-	@echo; echo "  Variables: REPLICAS=$(REPLICAS) NODES=$(NODES) PORT_BASE=$(PORT_BASE) STORE=$(STORE)|etcd TLS=$(TLS)|off HOSTS=$(HOSTS)|links|netns (make cluster, make demo), RUNTIME=$(RUNTIME)|cri (make cluster), SEED= SEEDS=$(SEEDS) (make sim), BENCH=--quick or BENCH='--budget 25' (make bench), NODES=100 PODS=1000 SCALE=--help (make scale)"
+	@echo; echo "  Variables: REPLICAS=$(REPLICAS) NODES=$(NODES) PORT_BASE=$(PORT_BASE) STORE=$(STORE)|etcd TLS=$(TLS)|off HOSTS=$(HOSTS)|links|netns (make cluster, make demo), RUNTIME=$(RUNTIME)|cri (make cluster), SEED= SEEDS=$(SEEDS) (make sim), BENCH=--quick|--goals or BENCH='--budget 40' (make bench), NODES=100 PODS=1000 SCALE=--help (make scale)"
 	@echo "  NATIVE=auto: clusters run compiled modules if they are of these sources, and make cluster compiles them in the"
 	@echo "    background the first time (not where CI is set); on: compile before; off: never use nor make them"
 

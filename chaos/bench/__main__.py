@@ -1,19 +1,21 @@
 """`make bench`: compare our store with a three-member etcd on this machine, and write docs/benchmarks.md.
 
-Without options, this takes about an hour and a quarter. ``--budget 25`` reduces all measurements, so that they take 25
-minutes. The results are written to the file after every case. Ctrl-C adds the results of the current case so far, and
-stops both clusters.
+Without options, this takes about an hour and a half. ``--goals`` measures only the rows of the page, in at most 22
+minutes. ``--budget 40`` reduces all measurements, so that they take 40 minutes. Every case has a time limit, and the
+results are written to the file after it. Ctrl-C adds the results of the current case so far, and stops all clusters.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 import signal
 import sys
 import tempfile
 import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -22,9 +24,10 @@ import click
 import uvloop
 
 from chaos.bench.apiserver import find_program
-from chaos.bench.budget import NAMES, BenchProgress, BenchSettings, expected, fit
+from chaos.bench.budget import GOAL_NAMES, NAMES, BenchProgress, BenchSettings, affordable, expected, fit
 from chaos.bench.cases import CASES, OWN_CLUSTERS
 from chaos.bench.context import BenchContext
+from chaos.bench.kwok import find_kwok
 from chaos.bench.peers import OURS, PEER, started
 from chaos.bench.report import page, raw_file, results, write
 from controlplane.base.errors import ConfigError
@@ -33,7 +36,11 @@ from controlplane.local.programs import compiled
 
 _NAMES = click.Choice(NAMES)
 _ASKED = BenchSettings()
-_QUICK = BenchSettings(rounds=1, trials=3, seconds=2.0, sizes=(1_000,))
+_QUICK = BenchSettings(
+    rounds=1, trials=3, seconds=2.0, sizes=(1_000,), pods=200, pod_nodes=20, node_steps=(10, 20), growth=0.05
+)
+_GOALS = BenchSettings(seconds=2.0, sizes=(20_000, 1_000_000), goals=True)
+_GOALS_MINUTES = 21.5
 #: Distance between the first ports of the two clusters that run at the same time. All ports start at the base.
 _PORTS_APART = 500
 #: Exit codes for an incomplete measurement, and for an interrupted run as in shells.
@@ -71,8 +78,13 @@ _INCOMPLETE, _INTERRUPTED = 1, 130
               help="First of 1,000 ports for the clusters.")  # fmt: skip
 @click.option("--kube-apiserver", metavar="PATH", help="kube-apiserver program for the comparison of Kubernetes' "
                                                        "API; default: the one on PATH. conda-forge's package "
-                                                       "kubernetes-server contains it. Without it, only our own "
-                                                       "figures are measured.")  # fmt: skip
+                                                       "kubernetes-server contains it, and the other stock programs. "
+                                                       "Without them, only our own figures are measured.")  # fmt: skip
+@click.option("--kwok", metavar="PATH", help="KWOK program for the cases pods and nodes, with stage-fast.yaml in its "
+                                             "folder; default: the one on PATH.")  # fmt: skip
+@click.option(
+    "--goals", is_flag=True, help=f"Measure only the rows of the page, in {_GOALS_MINUTES:g} minutes or --budget."
+)
 @click.option(
     "--quick", is_flag=True, help="One round, three trials, small sizes: only to test that the benchmark works."
 )
@@ -87,15 +99,25 @@ def main(
     out: Path | None,
     port_base: int,
     kube_apiserver: str | None,
+    kwok: str | None,
+    goals: bool,
     quick: bool,
 ) -> None:
-    names = [name for name in NAMES if (not only or name in only) and name not in without]
-    base = _QUICK if quick else _ASKED
-    settings = BenchSettings(rounds or base.rounds, trials or base.trials, seconds or base.seconds, keys or base.sizes)
+    names = [name for name in NAMES if name in (only or (GOAL_NAMES if goals else NAMES)) and name not in without]
+    wanted = names
+    base = _QUICK if quick else _GOALS if goals else _ASKED
+    settings = replace(
+        base, rounds=rounds or base.rounds, trials=trials or base.trials, seconds=seconds or base.seconds,
+        sizes=keys or base.sizes, goals=goals,
+    )  # fmt: skip
     try:
         program("etcd"), program("etcdctl")
         kube_apiserver = find_program(kube_apiserver)
-        if budget is not None:
+        kwok = kwok and find_kwok(kwok)
+        if goals:
+            budget = budget or _GOALS_MINUTES
+        elif budget is not None:
+            names = names if only else affordable(names, settings, budget * 60)
             settings = fit(names, settings, budget * 60)
     except ConfigError as error:
         click.echo(f"error: {error}", err=True)
@@ -107,7 +129,8 @@ def main(
     began, failures = time.time(), dict[str, str]()
     interrupted = False
     with tempfile.TemporaryDirectory(prefix="quarterdeck-bench-", ignore_cleanup_errors=True) as folder:
-        context = BenchContext(None, Path(folder), settings, progress, _say, port_base, kube_apiserver)
+        context = BenchContext(None, Path(folder), settings, progress, _say, port_base, kube_apiserver, kwok)
+        context.skipped.update({name: "the budget is too short for it" for name in wanted if name not in names})
 
         def measured(left: Mapping[str, str]) -> dict[str, Any]:
             return results(context, {**failures, **left}, _command_line(), began, time.time())
@@ -165,19 +188,29 @@ def _while_same(names: Sequence[str], own: bool) -> Sequence[str]:
 
 async def _run(names: Sequence[str], context: BenchContext, failures: dict[str, str], save: Callable[[], None]) -> None:
     for name in names:
-        await context.begin(name)
+        limit_s = await context.begin(name)
+        limit = asyncio.timeout(limit_s)
         try:
-            await CASES[name](context)
+            async with limit:
+                await CASES[name](context)
         except Exception as error:  # noqa: BLE001 - the other cases can still be measured
             # The report and the exit code say that this case was not measured.
             traceback.print_exc()
-            failures[name] = f"{type(error).__name__}: {error}"
+            over = limit.expired()
+            failures[name] = (
+                f"its time limit of {limit_s:.0f} s was over" if over else f"{type(error).__name__}: {error}"
+            )
             _say(f"{name} failed: {failures[name]}")
         save()
+        if name in failures:
+            for peer in context.running or ():
+                await peer.start()  # the case may have left a member dead
+                await peer.whole()
 
 
 def _command_line() -> str:
-    return " ".join(["python -m chaos.bench", *sys.argv[1:]])
+    """Return the command line, without the folders of programs on this machine."""
+    return re.sub(r"(--(?:kube-apiserver|kwok)[ =])\S+", r"\1PATH", " ".join(["python -m chaos.bench", *sys.argv[1:]]))
 
 
 def _say(text: str) -> None:

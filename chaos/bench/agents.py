@@ -119,11 +119,11 @@ def room_for(nodes: int) -> tuple[str, ...]:
     return "--cluster-cidr", f"10.0.0.0/{min(16, 24 - nodes.bit_length())}"
 
 
-def start_agents(ours: BenchCluster, nodes: int) -> None:
-    """Start the process that simulates this number of nodes."""
+def start_agents(ours: BenchCluster, numbers: range, process: str = PROCESS) -> None:
+    """Start a process that simulates the nodes with these numbers."""
     cluster = ours.cluster
-    argv = [cluster.python, "-m", __name__, str(cluster.root.resolve()), str(nodes)]
-    cluster.processes.start(PROCESS, argv, env=programs.environment(), cwd=Path(__file__).parents[2])
+    argv = [cluster.python, "-m", __name__, str(cluster.root.resolve()), str(numbers.start), str(numbers.stop)]
+    cluster.processes.start(process, argv, env=programs.environment(), cwd=Path(__file__).parents[2])
 
 
 async def _hold_session(agent: SimulatedAgent, endpoint: str, tls: ssl.SSLContext | None) -> None:
@@ -155,8 +155,8 @@ async def _keep_session(agent: SimulatedAgent, endpoints: Sequence[str], tls: ss
             await asyncio.sleep(random.random() * MOVE_JITTER_S)  # noqa: S311
 
 
-async def _simulate(cluster: LocalCluster, nodes: int) -> None:
-    tls, numbers = tls_for_grpc(cluster), iter(range(nodes))
+async def _simulate(cluster: LocalCluster, nodes: range) -> None:
+    tls, numbers = tls_for_grpc(cluster), iter(nodes)
 
     async def join() -> None:
         for number in numbers:
@@ -170,4 +170,4 @@ async def _simulate(cluster: LocalCluster, nodes: int) -> None:
 
 
 if __name__ == "__main__":
-    uvloop.run(_simulate(LocalCluster.open(Path(sys.argv[1])), int(sys.argv[2])))
+    uvloop.run(_simulate(LocalCluster.open(Path(sys.argv[1])), range(int(sys.argv[2]), int(sys.argv[3]))))

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from itertools import count
 from typing import Final
@@ -34,6 +34,7 @@ __all__ = [
     "patches",
     "pod",
     "watched",
+    "watching",
 ]
 
 _CLIENTS: Final = 10
@@ -124,7 +125,7 @@ async def _fronts(context: BenchContext) -> AsyncIterator[dict[str, ApiFront]]:
             "no kube-apiserver is on PATH, so there is nothing to compare with; conda-forge's package "
             "kubernetes-server contains it"
         )
-        context.cautions[f"Kubernetes' API: {why}, and --kube-apiserver names it"] = None
+        context.skipped["api"] = f"{why}, and --kube-apiserver names it"
         yield fronts
         return
     async with kube_apiserver(context.kube_apiserver, peer, context.port_base + _PORT) as front:
@@ -134,9 +135,11 @@ async def _fronts(context: BenchContext) -> AsyncIterator[dict[str, ApiFront]]:
 async def _turn(context: BenchContext, front: ApiFront, turn: str) -> None:
     """Run every load once on one API server."""
     made: list[str] = []
+    goals = context.settings.goals
+    seconds = context.settings.seconds if goals else context.settings.seconds / 2
 
     def names() -> Iterator[str]:
-        for number in count():
+        for number in count(len(made)):
             made.append(f"{turn}-{number}")
             yield made[-1]
 
@@ -144,21 +147,24 @@ async def _turn(context: BenchContext, front: ApiFront, turn: str) -> None:
         what = f"Kubernetes' API, {what}"
         context.step(f"{what}: {front.peer.kind}")
         spent_s = front.cpu_s()
-        sample = await closed_loop(front, clients, context.settings.seconds / 2, requests)
+        sample = await closed_loop(front, clients, seconds, requests)
         context.note_sample(front.peer, what, sample, front.cpu_s() - spent_s)
 
     await load("creates by 10 clients", creates("default", names()))
-    await load("gets by 10 clients", on_each("GET", "default", _again_and_again(made)))
-    await load("merge patches by 10 clients", patches("default", _again_and_again(made)))
-    await load("deletes by 10 clients", on_each("DELETE", "default", made))
+    if not goals:
+        await load("gets by 10 clients", on_each("GET", "default", _again_and_again(made)))
+        await load("merge patches by 10 clients", patches("default", _again_and_again(made)))
+        await load("deletes by 10 clients", on_each("DELETE", "default", made))
     await load("one create after another", creates("default", names()), 1)
     await load("lists of 2,000 pods as JSON", lists(), 1)
+    if goals:
+        return
     await load("lists of 2,000 pods as a Table", lists(_TABLE), 1)
 
     what = "Kubernetes' API, 1,000 watches"
     context.step(f"{what}: {front.peer.kind}")
     spent_s = front.cpu_s()
-    sample = await watched(front, turn, context.settings.seconds / 2)
+    sample = await watched(front, turn, seconds)
     per_event_us = 1e6 * (front.cpu_s() - spent_s) / len(sample.latencies_s)
     context.note(front.peer, f"{what}: events", sample.per_second, "/s", more_is_better=True)
     context.note(front.peer, f"{what}: p99 delay", percentile(sample.latencies_s, 0.99) * 1000, "ms")
@@ -233,6 +239,22 @@ async def closed_loop(front: ApiFront, clients: int, seconds: float, requests: I
             async with asyncio.timeout(seconds + _WAIT_S):
                 await asyncio.gather(*map(ask, connections))
     return sample
+
+
+@asynccontextmanager
+async def watching(front: ApiFront, paths: Sequence[str]) -> AsyncIterator[None]:
+    """Keep a watch open for each path, and ignore its events. Raises RuntimeError if one is refused."""
+    statuses: asyncio.Queue[int] = asyncio.Queue()
+    waiting = iter(paths)
+
+    def watch(client: Http1Client) -> None:
+        client.watch(next(waiting), lambda status, _count: statuses.put_nowait(status), lambda _events: None)
+
+    async with _connected(front, len(paths), watch):
+        for _ in paths:
+            if (status := await statuses.get()) != 200:
+                raise RuntimeError(f"a watch was answered {status}")
+        yield
 
 
 async def watched(front: ApiFront, name: str, seconds: float, watches: int = _WATCHES) -> Sample:

@@ -7,14 +7,19 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
-from chaos.bench import checkperf, load
+from chaos.bench import checkperf, large, load
 from chaos.bench.api import api
+from chaos.bench.apiserver import of_replicas, working
 from chaos.bench.budget import check_perf_rounds
 from chaos.bench.context import BenchContext
 from chaos.bench.faults import cut_links, gaps
 from chaos.bench.figures import percentile
-from chaos.bench.peers import OURS, BenchCluster, started
+from chaos.bench.goals import TLS_CHECK_PERF
+from chaos.bench.growth import growth
+from chaos.bench.idle import idle
+from chaos.bench.peers import OURS, PEER, BenchCluster, started
 from chaos.bench.sizes import sizes
+from controlplane.local import etcdctl
 
 __all__ = ["CASES", "OWN_CLUSTERS"]
 
@@ -26,7 +31,7 @@ _WATCHED_RATE: Final = 20
 
 async def writes(context: BenchContext) -> None:
     """Measure writes of 256-byte values in closed loops of 1, 64 and 500 clients."""
-    for clients in (1, 64, 500):
+    for clients in (1, 500) if context.settings.goals else (1, 64, 500):
         what = f"writes, {clients} client{'s' * (clients > 1)}"
         for peer in context.turns():
             context.step(f"{what}: {peer.kind}")
@@ -48,7 +53,7 @@ async def steady_writes(context: BenchContext) -> None:
 
 async def reads(context: BenchContext) -> None:
     """Measure 64 clients that read random keys."""
-    for serializable in (False, True):
+    for serializable in (False,) if context.settings.goals else (False, True):
         what = f"{'serializable' if serializable else 'linearizable'} reads, 64 clients"
         for peer in context.turns():
             context.step(f"{what}: {peer.kind}")
@@ -76,6 +81,20 @@ async def check_perf(context: BenchContext) -> None:
         found = await checkperf.check_perf(peer.clients, "l", "--prefix=/bench-check-perf/")
         context.note(peer, "etcdctl check perf, load l: writes", found.writes_per_s, "/s", more_is_better=True)
         context.note(peer, "etcdctl check perf, load l: slowest", found.slowest_s * 1000, "ms")
+
+
+async def check_perf_with_tls(context: BenchContext) -> None:
+    """Run the same load on new clusters with TLS on all links. Ours also writes backups, as with `make cluster`."""
+    for turn in range(check_perf_rounds(context.settings)):
+        for kind in (OURS, PEER) if turn % 2 == 0 else (PEER, OURS):
+            context.step(f"etcdctl check perf --load=l with TLS: {kind}")
+            async with started(kind, context.folder / "tls", context.port_base, tls=True, archive=True) as peer:
+                if kind == OURS:
+                    await working(of_replicas(peer))
+                flags = etcdctl.flags(*peer.clients, tls=peer.cluster.pki.admin)
+                found = await checkperf.check_perf([], "l", *flags)
+            context.note(peer, f"{TLS_CHECK_PERF}: writes", found.writes_per_s, "/s", more_is_better=True)
+            context.note(peer, f"{TLS_CHECK_PERF}: slowest", found.slowest_s * 1000, "ms")
 
 
 async def fan_out(context: BenchContext) -> None:
@@ -139,7 +158,12 @@ CASES: Final[Mapping[str, Callable[[BenchContext], Awaitable[None]]]] = {
     "api": api,
     "stalls": stalls,
     "cut-links": cut_links,
+    "check-perf-tls": check_perf_with_tls,
+    "idle": idle,
+    "pods": large.pods,
+    "nodes": large.nodes,
+    "growth": growth,
     "sizes": sizes,
 }
 #: Cases that start their own clusters. They run while no other cluster is running.
-OWN_CLUSTERS: Final = frozenset({"stalls", "sizes", "cut-links"})
+OWN_CLUSTERS: Final = frozenset({"stalls", "cut-links", "check-perf-tls", "idle", "pods", "nodes", "growth", "sizes"})

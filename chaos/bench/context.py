@@ -50,8 +50,11 @@ class BenchContext:
         folder: folder for clusters that a case starts itself.
         port_base: first port of the clusters.
         kube_apiserver: path of that program. If it is None, Kubernetes' API is measured only on our store.
+        kwok: path of that program, if it was named.
         generator: processor use of the load generator, one figure for each load.
         cautions: reasons to doubt a figure.
+        skipped: case -> the reason why all or a part of it was left out, such as a missing program.
+        remarks: situation -> its memory and its busiest process.
     """
 
     running: tuple[BenchCluster, BenchCluster] | None
@@ -61,17 +64,21 @@ class BenchContext:
     say: Callable[[str], None]
     port_base: int
     kube_apiserver: str | None = None
+    kwok: str | None = None
     figures: Figures = field(default_factory=Figures)
     generator: Figures = field(default_factory=Figures)
     conditions: list[Conditions] = field(default_factory=list)
     cautions: dict[str, None] = field(default_factory=dict)
+    skipped: dict[str, str] = field(default_factory=dict)
+    remarks: dict[str, str] = field(default_factory=dict)
 
-    async def begin(self, case: str) -> None:
-        """Start a case, and first record how busy the machine is."""
+    async def begin(self, case: str) -> float:
+        """Start a case, and first record how busy the machine is. Return the time limit of the case in seconds."""
         self.progress.begin(case)
         psutil.cpu_percent()
         await asyncio.sleep(_LOOK_S)
         self.conditions.append(Conditions(case, os.getloadavg()[0], psutil.cpu_percent() / 100))
+        return self.progress.limit_s()
 
     def step(self, text: str) -> None:
         """Start the next step of the case, and print it with the remaining time."""

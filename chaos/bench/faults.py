@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from chaos.bench.budget import FAULTS, NO_FAULT
+from chaos.bench.budget import NO_FAULT, trial_of
 from chaos.bench.context import BenchContext
 from chaos.bench.gap import longest_gap
 from chaos.bench.peers import OURS, PEER, BenchCluster, started
@@ -31,15 +31,17 @@ async def gaps(context: BenchContext) -> None:
     for each member.
 
     The two clusters take turns after each trial, and so do the faults. So a run that ends early has the same number of
-    trials for each.
+    trials for each. If only the goals are measured, the only fault is kill -9, and the peer has fewer trials.
     """
     trials = context.settings.trials
     for trial in range(trials):
         if context.progress.time_is_up():
             context.say(f"the budget is used up after {trial} trials of each fault")
             return
-        for fault in FAULTS:
-            for peer in context.pair if trial % 2 == 0 else reversed(context.pair):
+        faults, with_peer = trial_of(context.settings, trial)
+        peers = context.pair if with_peer else context.pair[:1]
+        for fault in faults:
+            for peer in peers if trial % 2 == 0 else reversed(peers):
                 context.step(f"write gap, {fault}, trial {trial + 1}/{trials}: {peer.kind}")
                 _note(context, peer, fault, await _gap(peer, fault))
 
@@ -49,9 +51,11 @@ async def _gap(peer: BenchCluster, fault: str) -> float:
     if fault == NO_FAULT:
         return await longest_gap(peer.clients, lambda: None)
     leader = await peer.leader()
-    gap = await longest_gap(peer.clients, lambda: peer.signal(leader, _SIGNALS[fault]))
-    if fault == "SIGSTOP":
+    try:
+        gap = await longest_gap(peer.clients, lambda: peer.signal(leader, _SIGNALS[fault]))
+    finally:
         peer.signal(leader, signal.SIGCONT)
+    if fault == "SIGSTOP":
         await peer.serving(via=leader)
     else:
         await peer.gone(leader)

@@ -10,7 +10,7 @@ from typing import NotRequired, TypedDict
 
 from chaos.bench.targets import FigureTarget
 
-__all__ = ["Figure", "Figures", "Result", "Spread", "percentile", "table"]
+__all__ = ["Figure", "Figures", "Result", "Spread", "number", "percentile", "table"]
 
 _DIGITS = 5
 
@@ -128,13 +128,14 @@ def _rounded(value: float) -> float:
 def _cell(spread: Spread | None, unit: str, ranges: bool) -> str:
     if spread is None:
         return "-"
-    middle = f"{_number(spread['median'])} {unit}"
+    middle = f"{number(spread['median'])} {unit}"
     if spread["n"] == 1 or not ranges:
         return middle
-    return f"{middle} ({_number(spread['min'])} to {_number(spread['max'])})"
+    return f"{middle} ({number(spread['min'])} to {number(spread['max'])})"
 
 
-def _number(value: float) -> str:
-    if value >= 100:
+def number(value: float) -> str:
+    """Return a value with about three digits."""
+    if value >= 100 or value == 0:
         return f"{value:,.0f}"
     return f"{value:.1f}" if value >= 10 else f"{value:.2f}" if value >= 0.1 else f"{value:.4f}"

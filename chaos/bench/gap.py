@@ -20,6 +20,8 @@ __all__ = ["longest_gap"]
 _WATCH_MIN_S: Final = 2.0
 _STEADY_S: Final = 1.0
 _STEADY_GAP_S: Final = 0.25
+#: A fault waits for this number of acknowledged writes.
+_WRITES_BEFORE: Final = 10
 
 
 async def longest_gap(
@@ -37,6 +39,11 @@ async def longest_gap(
     tasks = [asyncio.create_task(_write_on(endpoint, i, acknowledged, stop)) for i, endpoint in enumerate(endpoints)]
     try:
         await asyncio.sleep(before_s)
+        end = time.perf_counter() + max_s
+        while len(acknowledged) < _WRITES_BEFORE:
+            if time.perf_counter() > end:
+                raise RuntimeError("too few writes before the fault, so this trial measured nothing")
+            await asyncio.sleep(0.05)
         struck = time.perf_counter()
         result = strike()
         if asyncio.iscoroutine(result):
@@ -48,8 +55,6 @@ async def longest_gap(
         stop.set()
         await asyncio.gather(*tasks)
     before = [t for t in acknowledged if t <= struck]
-    if len(before) < 10:
-        raise RuntimeError("too few writes before the fault, so this trial measured nothing")
     times = [before[-1], *(t for t in acknowledged if struck < t <= end), end]
     return max(later - earlier for earlier, later in itertools.pairwise(times))
 

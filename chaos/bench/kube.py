@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from itertools import cycle
 from typing import Any, Final
@@ -89,7 +89,7 @@ class KubeClient:
         except TimeoutError as error:
             raise RequestFailedError(f"{method} {path} got no answer in {_REQUEST_S:g} s. {trouble}".strip()) from error
 
-    async def watch(self, path: str) -> AsyncIterator[tuple[str, Any]]:
+    async def watch(self, path: str) -> AsyncGenerator[tuple[str, Any], None]:
         """Yield the type and the object of all events, starting with the existing objects. A broken watch continues on
         the next server. It starts again with the existing objects if its revision was compacted."""
         version = ""

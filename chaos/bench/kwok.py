@@ -18,8 +18,8 @@ from controlplane.local import etcd
 __all__ = ["LATE_S", "PROCESS", "add_nodes", "find_kwok", "oldest_heartbeat_s", "start_kwok"]
 
 PROCESS: Final = "kwok"
-#: A node renews its Lease every 10 s. A Lease of this age has missed a whole renewal.
-LATE_S: Final = 20.0
+#: A node renews its Lease every 10 s. A Lease that is older than this is late.
+LATE_S: Final = 15.0
 _LEASE_S: Final = 40
 _STAGES: Final = "stage-fast.yaml"
 #: By default KWOK sends four requests of each kind at a time. Real nodes do not wait for each other.

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mappin
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
-from chaos.bench.apiserver import ApiFront, serving
+from chaos.bench.apiserver import ApiFront
 from chaos.bench.kube import KubeClient, kube_client
 
 __all__ = ["PODS", "ClusterObserver", "deployments", "is_ready", "observed"]
@@ -21,7 +21,7 @@ _REPLICAS: Final = 100
 _DEPLOYMENTS_MAX: Final = 50
 _GET_PAUSE_S: Final = 0.02
 _COUNT_PAUSE_S: Final = 0.25
-_CHECK_PAUSE_S: Final = 0.05
+_CHECK_PAUSE_S: Final = 0.1
 
 
 def is_ready(item: Mapping[str, Any]) -> bool:
@@ -29,12 +29,12 @@ def is_ready(item: Mapping[str, Any]) -> bool:
     return any((c["type"], c["status"]) == ("Ready", "True") for c in item.get("status", {}).get("conditions") or ())
 
 
-def deployments(pods: int) -> Iterator[dict[str, Any]]:
+def deployments(pods: int, prefix: str) -> Iterator[dict[str, Any]]:
     """Yield Deployments that have this number of pods together."""
     size = max(_REPLICAS, math.ceil(pods / _DEPLOYMENTS_MAX))
     container = {"name": "main", "image": "simulated", "resources": {"requests": {"cpu": "100m", "memory": "128Mi"}}}
     for first in range(0, pods, size):
-        labels = {"app": f"app-{first // size}"}
+        labels = {"app": f"{prefix}-{first // size}"}
         template = {"metadata": {"labels": labels}, "spec": {"containers": [container]}}
         spec = {"replicas": min(size, pods - first), "selector": {"matchLabels": labels}, "template": template}
         yield {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": labels["app"]}, "spec": spec}
@@ -90,10 +90,10 @@ class ClusterObserver:
         """Keep observing for this time."""
         await self.until(lambda: False, seconds)
 
-    async def start_pods(self, pods: int) -> None:
-        """Create the Deployments, and count their ready pods from now on."""
-        self.spawn(self._count_pods())
-        await self.client.create(_DEPLOYMENTS, deployments(pods))
+    async def start_pods(self, pods: int, prefix: str = "app") -> None:
+        """Create Deployments whose names have this prefix, and count their ready pods from now on."""
+        self.spawn(self._count_pods(prefix))
+        await self.client.create(_DEPLOYMENTS, deployments(pods, prefix))
 
     def node_changed(self, event: str, node: Mapping[str, Any]) -> None:
         """Record a watch event of a Node."""
@@ -115,9 +115,10 @@ class ClusterObserver:
             self.gets_s.append(time.perf_counter() - began)
             await asyncio.sleep(_GET_PAUSE_S)
 
-    async def _count_pods(self) -> None:
+    async def _count_pods(self, prefix: str) -> None:
         while True:
-            found = (await self.client.get(_DEPLOYMENTS))["items"]
+            listed = (await self.client.get(_DEPLOYMENTS))["items"]
+            found = [item for item in listed if item["metadata"]["name"].startswith(f"{prefix}-")]
             self.ready_pods = sum(item.get("status", {}).get("readyReplicas", 0) for item in found)
             await asyncio.sleep(_COUNT_PAUSE_S)
 
@@ -125,7 +126,6 @@ class ClusterObserver:
 @asynccontextmanager
 async def observed(front: ApiFront, *processes: str) -> AsyncIterator[ClusterObserver]:
     """Observe the cluster behind ``front``. ``processes`` must keep running meanwhile."""
-    await serving(front)
     async with kube_client(front) as client:
         observer = ClusterObserver(client, lambda: front.peer.cluster.check_alive(processes))
         try:

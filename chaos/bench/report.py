@@ -19,6 +19,7 @@ import psutil
 
 from chaos.bench.context import BenchContext
 from chaos.bench.figures import table
+from chaos.bench.goals import goal_rows, goal_table
 from chaos.bench.targets import ELSEWHERE, TARGETS
 from controlplane.local.programs import compiled
 
@@ -42,6 +43,10 @@ _METHOD: Final = """\
 Both systems ran in turn on one machine, which also ran the load generator: three members each, fsync on, no TLS.
 Figures are medians. For Kubernetes' API, the column "etcd" is a kube-apiserver on that etcd, over TLS.
 """
+_GOALS: Final = """\
+"Stock" is etcd, kube-apiserver, kube-controller-manager and kube-scheduler, with client limits of 5,000 requests/s.
+With TLS or KWOK, and when idle, both systems use TLS, and ours writes backups, as with `make cluster`.
+"""
 #: Explains the file of results to its readers.
 _NOTES: Final = (
     "quarterdeck, etcd: median, min and max of n rounds or trials; ratio: quarterdeck / etcd, of the medians",
@@ -63,6 +68,7 @@ def results(
         asked: the command line.
         began_s, ended_s: wall-clock times.
     """
+    figures = context.figures.results(TARGETS)
     return {
         "began": f"{datetime.fromtimestamp(began_s, UTC):%Y-%m-%d %H:%M} UTC",
         "minutes": round((ended_s - began_s) / 60),
@@ -72,9 +78,11 @@ def results(
         "command": asked,
         "settings": str(context.settings),
         "notes": list(_NOTES),
-        "not_measured": dict(failures),
+        "not_measured": {**context.skipped, **failures},
         "cautions": list(context.cautions),
-        "results": context.figures.results(TARGETS),
+        "goals": goal_rows(figures, context.settings),
+        "remarks": [f"{situation}: {text}" for situation, text in context.remarks.items()],
+        "results": figures,
         "load_generator": context.generator.results({}),
         "conditions": [
             {"case": c.case, "load_average": round(c.load_average, 1), "busy": round(c.busy, 2)}
@@ -90,17 +98,21 @@ def page(results: Mapping[str, Any], link: str | None) -> str:
         link: the file with all results. Without one, the page itself shows every result.
     """
     figures, before = results["results"], []
+    goals = results.get("goals", [])
     if link is None:
         shown = table([*figures, *results["load_generator"]])
         before = [f"{c['case']}: load average {c['load_average']}, busy {c['busy']:.0%}" for c in results["conditions"]]
     else:
-        shown = table([f for f in figures if f["name"] in HEADLINES] or figures, ranges=False)
+        headlines = [f for f in figures if f["name"] in HEADLINES]
+        shown = table(headlines or figures, ranges=False)
     missed = [f"{f['name']} ({f['target']})" for f in figures if f.get("met") is False]
     lines = [
         "# Benchmarks: quarterdeck beside etcd",
         "",
         "`make bench` writes this page" + ("." if link is None else f" and [all results]({link})."),
         _METHOD,
+        *([goal_table(goals), "", _GOALS] if goals else []),
+        *(_list("Memory and processor use (busiest process)", results.get("remarks", []))),
         shown,
         "",
         *([f"Missed targets: {'; '.join(missed)}.", ""] if missed else []),

@@ -25,7 +25,7 @@ import click
 import uvloop
 
 from chaos.bench import agents, kwok
-from chaos.bench.apiserver import of_replicas
+from chaos.bench.apiserver import of_replicas, working
 from chaos.bench.observer import PODS, ClusterObserver, is_ready, observed
 from chaos.bench.peers import OURS, BenchCluster, started
 from chaos.bench.scale_verdict import HEADER, ScaleOutcome, figures_line, judge
@@ -91,8 +91,8 @@ def main(
     try:
         if pods > (room := int(agents.CAPACITY["pods"])) * nodes:
             raise ConfigError(f"{pods:,} pods need at least {-(-pods // room):,} nodes, because a node runs {room}")
-        _allow_open_files(nodes + _OTHER_FILES)
         plan = ScalePlan(nodes, pods, None if program is None else kwok.find_kwok(program), kill, timeout, stall)
+        _allow_open_files(nodes + _OTHER_FILES)
         with tempfile.TemporaryDirectory(prefix="quarterdeck-scale-") as folder:
             outcome = uvloop.run(_run(plan, Path(folder), port_base, logs))
     except (KeyboardInterrupt, asyncio.CancelledError):
@@ -128,8 +128,9 @@ async def _run(plan: ScalePlan, folder: Path, port_base: int, logs: Path | None)
     async with started(OURS, folder, port_base, None, agents.room_for(plan.nodes), tls=True, archive=True) as ours:
         try:
             front = of_replicas(ours)
+            await working(front)
             if plan.kwok is None:
-                agents.start_agents(ours, plan.nodes)
+                agents.start_agents(ours, range(plan.nodes))
             else:
                 kwok.start_kwok(plan.kwok, front, await front.follower_url())
             async with observed(front, plan.simulator) as observer:

@@ -14,13 +14,15 @@ from chaos.bench.peers import OURS, PEER, BenchCluster, started
 __all__ = ["sizes"]
 
 _VALUE_BYTES: Final = 1_000
+#: Up to this size, a restart is so short that it is measured in every round.
+_REPEATED_KEYS_MAX: Final = 100_000
 
 
 async def sizes(context: BenchContext) -> None:
     """Measure one size after another, alternately on new clusters of our store and of the peer.
 
     Raises:
-        RuntimeError: a restored cluster lacks keys, or the budget was used up before the last size.
+        RuntimeError: a restarted or restored cluster lacks keys, or the budget was used up before the last size.
     """
     for turn, keys in enumerate(context.settings.sizes):
         if not context.progress.fits(2):
@@ -40,29 +42,37 @@ async def _size(context: BenchContext, peer: BenchCluster, keys: int) -> None:
     context.note(peer, f"{what}: written in transactions of 100", rate, "keys/s", more_is_better=True)
     per_key = (peer.memory_bytes() - empty) / len(peer.clients) / keys
     context.note(peer, f"{what}: memory per key and member", per_key, "bytes")
-    served_s, counted_s = await _restart_one(peer)
-    context.note(peer, f"{what}: one killed, restarted, first write through it", served_s, "s")
-    context.note(peer, f"{what}: one killed, restarted, first write that needs it", counted_s, "s")
+    for _ in range(context.settings.rounds if keys <= _REPEATED_KEYS_MAX else 1):
+        context.note(peer, f"{what}: one killed, restarted, first write through it", await _restart_one(peer), "s")
+    if not context.settings.goals:
+        context.note(
+            peer, f"{what}: one killed, restarted, first write that needs it", await _restart_needed(peer), "s"
+        )
     context.note(peer, f"{what}: all killed, restarted, first write", await _restart(peer), "s")
     await peer.whole()
-    context.note(peer, f"{what}: disks lost, restored, first write", await _restore(peer), "s")
-    await peer.whole()
+    if not context.settings.goals:
+        context.note(peer, f"{what}: disks lost, restored, first write", await _restore(peer), "s")
+        await peer.whole()
     found = await load.count(peer.clients[0], b"fill/")
     if found != keys:
-        raise RuntimeError(f"{peer.kind} has {found:,} of {keys:,} keys after the restore")
+        raise RuntimeError(f"{peer.kind} has {found:,} of {keys:,} keys in the end")
 
 
-async def _restart_one(peer: BenchCluster) -> tuple[float, float]:
-    """Measure the restart of a killed member in two situations. Return the seconds from its start to the first write
-    through it, and the seconds from its start to the first write that needs it, because another member was lost at the
-    same time."""
+async def _restart_one(peer: BenchCluster) -> float:
+    """Kill a follower. Return the seconds from its start to the first write through it."""
     leader = await peer.leader()
-    one, another = (name for name in peer.endpoints if name != leader)
+    one = next(name for name in peer.endpoints if name != leader)
     peer.signal(one, signal.SIGKILL)
     await peer.gone(one)
     begin = time.perf_counter()
     await peer.restart(one)
-    served_s = time.perf_counter() - begin
+    return time.perf_counter() - begin
+
+
+async def _restart_needed(peer: BenchCluster) -> float:
+    """Kill both followers. Return the seconds from the start of one to the first write, which needs it."""
+    leader = await peer.leader()
+    one, another = (name for name in peer.endpoints if name != leader)
     for name in (one, another):
         peer.signal(name, signal.SIGKILL)
         await peer.gone(name)
@@ -70,7 +80,7 @@ async def _restart_one(peer: BenchCluster) -> tuple[float, float]:
     await peer.restart(one, via=leader)
     counted_s = time.perf_counter() - begin
     await peer.restart(another)
-    return served_s, counted_s
+    return counted_s
 
 
 async def _restart(peer: BenchCluster) -> float:

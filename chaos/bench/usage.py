@@ -45,6 +45,8 @@ def usage_of(cluster: LocalCluster, *, without: Collection[str] = ()) -> Cluster
             for process in (parent, *parent.children(recursive=True)):
                 key = f"manager of {name}" if process is not parent and name in replicas else name
                 times = process.cpu_times()
-                cpu_s[key] = cpu_s.get(key, 0.0) + times.user + times.system
+                cpu_s[key] = (
+                    cpu_s.get(key, 0.0) + times.user + times.system + times.children_user + times.children_system
+                )
                 memory += process.memory_info().rss
     return ClusterUsage(time.monotonic(), cpu_s, memory)

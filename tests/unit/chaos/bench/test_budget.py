@@ -4,25 +4,31 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.bench.budget import NAMES, BenchProgress, BenchSettings, expected, fit
+from chaos.bench.budget import NAMES, BenchProgress, BenchSettings, affordable, expected, fit
 from controlplane.base.errors import ConfigError
 
 
-def cost_s(names: tuple[str, ...], settings: BenchSettings) -> float:
+def cost_s(names: list[str], settings: BenchSettings) -> float:
     return sum(sum(expected(name, settings)) for name in names)
 
 
 @pytest.mark.parametrize("minutes", [15, 22, 25, 30, 45])
 def test_what_was_chosen_fits_and_uses_most_of_the_budget(minutes: int) -> None:
-    chosen = fit(NAMES, BenchSettings(), minutes * 60)
-    assert 0.6 * minutes * 60 < cost_s(NAMES, chosen) < 0.9 * minutes * 60
+    names = affordable(NAMES, BenchSettings(), minutes * 60)
+    chosen = fit(names, BenchSettings(), minutes * 60)
+    assert 0.6 * minutes * 60 < cost_s(names, chosen) < 0.9 * minutes * 60
     assert chosen.trials >= 3
 
 
 def test_a_larger_budget_never_measures_less() -> None:
-    chosen = [fit(NAMES, BenchSettings(), minutes * 60) for minutes in (20, 30, 60, 120)]
+    chosen = [fit(NAMES, BenchSettings(), minutes * 60) for minutes in (25, 30, 60, 120)]
     assert [len(s.sizes) for s in chosen] == sorted(len(s.sizes) for s in chosen)
     assert [s.rounds * s.seconds for s in chosen] == sorted(s.rounds * s.seconds for s in chosen)
+
+
+def test_only_a_short_budget_leaves_out_whole_cases() -> None:
+    assert affordable(NAMES, BenchSettings(), 3600) == list(NAMES)
+    assert {"nodes", "writes"} & set(affordable(NAMES, BenchSettings(), 15 * 60)) == {"writes"}
 
 
 def test_nothing_is_measured_more_often_than_asked() -> None:
@@ -31,7 +37,7 @@ def test_nothing_is_measured_more_often_than_asked() -> None:
 
 
 def test_the_largest_sizes_are_left_out_last_of_all() -> None:
-    chosen = fit(NAMES, BenchSettings(), 9 * 60)
+    chosen = fit(affordable(NAMES, BenchSettings(), 9 * 60), BenchSettings(), 9 * 60)
     assert chosen.sizes == BenchSettings().sizes[: len(chosen.sizes)] != BenchSettings().sizes
     assert chosen.rounds == 1
 
@@ -95,3 +101,13 @@ def test_without_a_budget_time_is_never_up() -> None:
     clock.now_s += 1e6
     assert not progress.time_is_up()
     assert progress.fits(1)
+
+
+def test_a_slow_case_leaves_time_for_the_cases_behind_it() -> None:
+    clock, settings = Clock(), BenchSettings(rounds=1, seconds=9.0)
+    progress = BenchProgress(("writes", "mixed"), settings, clock, budget_s=100)
+    progress.begin("writes")
+    assert progress.limit_s() == 90
+    clock.now_s += 90
+    progress.begin("mixed")
+    assert progress.limit_s() == 10
