@@ -37,6 +37,7 @@ from controlplane.api.request import CONTROL_PLANE, AuthenticatedCaller, Request
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.api.rules.rbac import Attributes
 from controlplane.api.stored.listing import Page, list_page
+from controlplane.api.stored.node_watches import NodeWatches
 from controlplane.api.stored.objects import ObjectStore, Stored, attempt_id
 from controlplane.api.stored.pods_by_node import PodsByNode
 from controlplane.api.stored.selectors import parse_selectors, required_value
@@ -85,6 +86,7 @@ class ApiServer:
         self._rand = rand = rand or SystemRand()
         self._store = ObjectStore(kv, rand)
         self._pods_by_node = PodsByNode(kv, self._clock)
+        self._node_watches = NodeWatches(kv, self._clock)
         self._addresses = ServiceAddresses(kv, rand, service_cidr)
         self._pod_accounts = PodAccounts(self._store, self._clock)
         self.served_kinds = ServedKinds()
@@ -189,6 +191,12 @@ class ApiServer:
     def watch_bytes(self, request: api_pb2.WatchRequest) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
         """Watch objects as :meth:`watch` does, but yield serialized ``WatchEvent`` messages."""
         kind = self.served_kinds.of_resource(request.resource)
+        node = (
+            required_value(request.field_selector, "spec.nodeName") if kind is _PODS and not request.namespace else ""
+        )
+        existing = api_pb2.ListRequest(
+            resource=request.resource, label_selector=request.label_selector, field_selector=request.field_selector
+        )
         watch = open_watch(
             self._kv,
             kind,
@@ -198,6 +206,8 @@ class ApiServer:
             bookmarks=request.bookmarks,
             clock=self._clock,
             converter=self._store.converter,
+            source=partial(self._node_watches.watch, node) if node else None,
+            first_page=partial(self.page, existing) if node else None,
         )
         return self.served_kinds.until_definition_changes(kind, watch) if kind.is_custom else watch
 

@@ -6,8 +6,9 @@ passed on as they are stored, without encoding them again.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from functools import partial
 from typing import Final
 
 from controlplane.api.errors import ApiError, ExpiredError, UnavailableError, UnreadableError, bad_request
@@ -15,7 +16,7 @@ from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
 from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
 from controlplane.api.stored.conversion import Converter
-from controlplane.api.stored.listing import list_page
+from controlplane.api.stored.listing import Page, list_page
 from controlplane.api.stored.objects import kv_errors, read_listed
 from controlplane.api.stored.places import ObjectKeys, moved_at
 from controlplane.api.stored.selectors import Predicate
@@ -35,6 +36,10 @@ _SEEN: Final = ByteLimitedCache[tuple[Kind, kv_pb2.Event, bytes | None]](4 << 20
 #: A watch that covers old and new keys also gets the events of keys between them. After this many events it is opened
 #: again, because the objects may have moved by then, and the new keys are enough.
 _WIDE_EVENTS: Final = 1_000
+
+
+#: Opens a watch as ``KVStore.watch`` does.
+_Source = Callable[[etcd.WatchCreateRequest], AbstractAsyncContextManager[AsyncIterator[etcd.WatchResponse]]]
 
 
 def parse_resource_version(text: str) -> int:
@@ -61,21 +66,28 @@ async def open_watch(
     bookmarks: bool,
     clock: Clock | None = None,
     converter: Converter | None = None,
+    source: _Source | None = None,
+    first_page: Callable[[], Awaitable[Page]] | None = None,
 ) -> AsyncIterator[AsyncIterator[bytes]]:
     """Watch the changes after ``resource_version``. If it is empty or "0", the watch starts with the existing objects
-    as ADDED events and a bookmark. Custom kinds need a ``converter``.
+    as ADDED events and a bookmark. Custom kinds need a ``converter``. ``source`` replaces the store's watch, and may
+    leave out events of objects that do not match. ``first_page`` replaces the list of the existing objects.
 
     The iterator raises ExpiredError if the revision is compacted, and UnavailableError if the store ends the watch.
     """
     since = parse_resource_version(resource_version)
     clock = clock or SystemClock()
     await CooperativeLoop(clock).give()  # after a restart, thousands of clients open their watches at the same time
-    async with aclosing(_events(kv, kind, namespace, matches, since, bookmarks, clock, converter)) as events:
+    first_page = first_page or partial(list_page, kv, kind, namespace, matches=matches, converter=converter)
+    events = _events(kv, source or kv.watch, first_page, kind, namespace, matches, since, bookmarks, clock, converter)
+    async with aclosing(events):
         yield events
 
 
 async def _events(
     kv: KVStore,
+    source: _Source,
+    first_page: Callable[[], Awaitable[Page]],
     kind: Kind,
     namespace: str,
     matches: Predicate | None,
@@ -86,7 +98,7 @@ async def _events(
 ) -> AsyncGenerator[bytes, None]:
     turns = CooperativeLoop(clock)
     if not since:
-        page = await list_page(kv, kind, namespace, matches=matches, converter=converter)
+        page = await first_page()
         for raw, revision in page.items:
             await turns.give()
             yield storage.watch_event_bytes(WatchEvent.ADDED, storage.object_bytes(kind, raw, revision), revision)
@@ -99,7 +111,7 @@ async def _events(
             key=low, range_end=high, start_revision=since + 1, prev_kv=True, progress_notify=bookmarks
         )
         with kv_errors():
-            async with kv.watch(request) as responses:
+            async with source(request) as responses:
                 async for response in responses:
                     if response.canceled:
                         raise _ended(since, response)

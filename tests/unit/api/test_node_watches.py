@@ -1,0 +1,184 @@
+"""Watches of one node's pods share a watch of the store, and report the same events as watches of their own."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+
+import pytest
+
+from controlplane.api.errors import ExpiredError
+from controlplane.api.registry import kind_of_resource
+from controlplane.api.stored import node_watches, storage
+from controlplane.api.stored.selectors import parse_selectors
+from controlplane.api.stored.watching import open_watch
+from controlplane.base.rand import SeededRand
+from controlplane.pb.etcd import rpc_pb2 as etcd
+from controlplane.pb.quarterdeck.v1 import api_pb2
+from tests.unit.api.support import Cluster, config_map, pod
+
+PODS = kind_of_resource("pods")
+Watch = AbstractAsyncContextManager[AsyncIterator[bytes]]
+
+
+async def settle() -> None:
+    for _ in range(30):
+        await asyncio.sleep(0)
+
+
+class Client:
+    """Reads a watch while ``reading`` is set."""
+
+    def __init__(self, watch: Watch) -> None:
+        self.events: list[api_pb2.WatchEvent] = []
+        self.reading = asyncio.Event()
+        self.reading.set()
+        self.task = asyncio.create_task(self._read(watch))
+
+    async def _read(self, watch: Watch) -> None:
+        async with watch as events:
+            async for event in events:
+                self.events.append(api_pb2.WatchEvent.FromString(event))
+                await self.reading.wait()
+
+    @property
+    def names(self) -> list[str]:
+        return [event.object.pod.metadata.name for event in self.events if event.HasField("object")]
+
+
+class Rig:
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.clients: list[Client] = []
+
+    def shared(self, node: str, since: int, *, bookmarks: bool = False) -> Client:
+        request = api_pb2.WatchRequest(
+            resource="pods", field_selector=f"spec.nodeName={node}", resource_version=str(since), bookmarks=bookmarks
+        )
+        self.clients.append(Client(self.cluster.api.watch_bytes(request)))
+        return self.clients[-1]
+
+    def own(self, node: str, since: int) -> Client:
+        matches, kv, clock = parse_selectors(PODS, "", f"spec.nodeName={node}"), self.cluster.kv, self.cluster.clock
+        watch = open_watch(kv, PODS, "", matches=matches, resource_version=str(since), bookmarks=False, clock=clock)
+        self.clients.append(Client(watch))
+        return self.clients[-1]
+
+
+@asynccontextmanager
+async def rig() -> AsyncIterator[Rig]:
+    made = Rig(await Cluster().start())
+    yield made
+    for client in made.clients:
+        client.task.cancel()
+    await asyncio.gather(*(client.task for client in made.clients), return_exceptions=True)
+    await settle()
+    assert len(made.cluster.store.watches) == 0
+
+
+async def test_the_change_of_a_pod_is_read_for_its_own_node_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every kubelet's watch decoded every change of every pod."""
+    async with rig() as r:
+        clients = [r.shared(f"n{number}", r.cluster.kv.revision) for number in range(50)]
+        await settle()
+        reads: list[bytes] = []
+        read = storage.read
+        monkeypatch.setattr(storage, "read", lambda kind, kv: (reads.append(kv.key), read(kind, kv))[1])
+        await r.cluster.create(pod("web", node="n7"))
+        await settle()
+        assert [client.names for client in clients] == [["web"] if number == 7 else [] for number in range(50)]
+        assert reads.count(storage.storage_key(PODS, "default", "web")) == 2
+        assert len(r.cluster.store.watches) == 1
+
+
+@pytest.mark.parametrize("unread_bytes_max", [1, 1 << 20])
+@pytest.mark.parametrize("seed", range(3))
+async def test_late_and_slow_readers_get_the_same_events_as_with_their_own_watches(
+    seed: int, unread_bytes_max: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_watches, "_UNREAD_BYTES_MAX", unread_bytes_max)
+    rand = SeededRand(seed)
+
+    def one_of(*choices: str) -> str:
+        return choices[int(rand.random() * len(choices))]
+
+    async with rig() as r:
+        cluster, pairs = r.cluster, []
+        for _ in range(120):
+            name, node = one_of("a", "b", "c"), one_of("n0", "n1")
+            key = storage.storage_key(PODS, "default", name)
+            match one_of("put", "put", "put", "delete", "damage", "watch", "pause", "resume", "wait"):
+                case "put":
+                    await cluster.put_raw(key, storage.encode(PODS, pod(name, node=one_of(node, node, "")))[0])
+                case "delete":
+                    await cluster.kv.delete_range(etcd.DeleteRangeRequest(key=key))
+                case "damage":
+                    await cluster.put_raw(key, b"no pod")
+                case "watch":
+                    since = cluster.kv.revision + int(one_of("-9", "-1", "0", "3"))
+                    pairs.append((r.shared(node, since), r.own(node, since)))
+                case "pause" if pairs:
+                    pairs[-1][0].reading.clear()
+                case "resume" if pairs:
+                    pairs[-1][0].reading.set()
+                case "wait":
+                    cluster.clock.advance(11)
+                    await settle()
+        for shared, _ in pairs:
+            shared.reading.set()
+        await settle()
+        assert any(own.events for _, own in pairs)
+        for shared, own in pairs:
+            assert shared.events == own.events
+
+
+async def test_a_watch_without_a_revision_starts_with_the_existing_pods() -> None:
+    async with rig() as r:
+        await r.cluster.create(pod("old", node="n1"))
+        await r.cluster.create(pod("other", node="n2"))
+        client = r.shared("n1", 0)
+        await settle()
+        await r.cluster.create(pod("new", node="n1"))
+        await settle()
+        assert client.names == ["old", "new"]
+
+
+async def test_a_node_without_changes_gets_bookmarks() -> None:
+    async with rig() as r:
+        client = r.shared("n1", r.cluster.kv.revision, bookmarks=True)
+        await settle()
+        other = await r.cluster.create(pod("other", node="n2"))
+        await settle()
+        r.cluster.clock.advance(11)
+        await settle()
+        (event,) = client.events
+        assert (event.type, event.resource_version) == (api_pb2.WatchEvent.BOOKMARK, other.metadata.resourceVersion)
+
+
+async def test_a_compacted_revision_ends_only_the_watch_that_asks_for_it() -> None:
+    async with rig() as r:
+        old = r.cluster.kv.revision
+        for name in ("a", "b"):
+            await r.cluster.create(config_map(name))
+        await r.cluster.kv.compact(etcd.CompactionRequest(revision=r.cluster.kv.revision))
+        late, current = r.shared("n1", old), r.shared("n1", r.cluster.kv.revision)
+        await settle()
+        await r.cluster.create(pod("web", node="n1"))
+        await settle()
+        assert isinstance(late.task.exception(), ExpiredError)
+        assert current.names == ["web"]
+
+
+async def test_readers_continue_after_the_shared_watch_has_ended() -> None:
+    async with rig() as r:
+        client = r.shared("n1", r.cluster.kv.revision)
+        await settle()
+        shared = r.cluster.api._node_watches._shared
+        assert shared is not None
+        shared.cancel()
+        for name in ("a", "b"):
+            await r.cluster.create(pod(name, node="n1"))
+            await settle()
+        assert client.names == ["a", "b"]
+        assert len(r.cluster.store.watches) == 1
