@@ -10,6 +10,7 @@ Invariants:
 * Several events of one transaction share a revision, and a stream may break between them. So the informer resumes from
   the last revision that is known to be *complete*: that of a bookmark or a list, or the one before the latest event.
   Events that arrive twice for that reason are recognized by the resource version of the object and dropped.
+* Other tasks run while a long list is stored. Until then, the cache has some objects in their earlier state.
 * If an object is deleted and created again with the same name, handlers get a deletion and an addition. This is also
   the case if both happened while the stream was interrupted.
 """
@@ -22,6 +23,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Generic
 
 from controlplane.base.clock import Clock
+from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code
 from controlplane.base.limits import LIST_PAGE_MAX
 from controlplane.base.long_steps import works_on
@@ -207,9 +209,12 @@ class Informer(Generic[ObjT]):
             if not token:
                 break
         metrics.INFORMER_RELISTS.labels(self._resource).inc()
+        turns = CooperativeLoop(self._clock)
         for key in [k for k in self._objects if k not in fresh]:
+            await turns.give()
             self._remove(key)
         for obj in fresh.values():
+            await turns.give()
             self._store(obj, even_older=True)
         again = self._complete > 0
         self._complete = int(page.resource_version)

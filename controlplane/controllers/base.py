@@ -14,13 +14,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
 from controlplane.client.caches import Caches, EventSink, KindSource, TypedKinds
 from controlplane.client.fenced import FencedClient
 
-__all__ = ["Controller", "Environment"]
+__all__ = ["NO_KEY", "Controller", "Environment"]
+
+#: ``keys()`` may yield this for an object that needs no work, so that other tasks can run during a long search.
+NO_KEY: Final = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from controlplane.client.caches import Cache
 from controlplane.client.interface import NotFoundError
 from controlplane.client.kinds import KindInfo
 from controlplane.client.objects import queue_key, split_key
-from controlplane.controllers.base import Controller, Environment
+from controlplane.controllers.base import NO_KEY, Controller, Environment
 from controlplane.controllers.gc_decide import (
     FOREGROUND,
     ORPHAN,
@@ -74,8 +74,7 @@ class GarbageCollector(Controller):
         for row in self._rows.values():
             cache = self._caches.get(row.resource)  # the caller iterates slowly, and the kind may disappear meanwhile
             for obj in cache.list() if cache is not None else ():
-                if self._needs_work(obj.metadata):
-                    yield _key(row, obj)
+                yield _key(row, obj) if self._needs_work(obj.metadata) else NO_KEY
 
     # -- event handlers ----------------------------------------------------------------------------------------------
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from itertools import pairwise
 
 import pytest
 
@@ -70,6 +71,21 @@ async def test_first_list_fills_the_cache_and_tells_it_as_additions(rig: Rig) ->
     assert rig.informer.synced.is_set()
     assert rig.changes == [(None, "a@3"), (None, "b@5")]
     assert rig.api.watched_from == ["10"]
+
+
+async def test_other_tasks_run_while_a_long_list_is_stored() -> None:
+    """A manager that stored tens of thousands of pods did not report for seconds, and was killed as hung."""
+    rig = Rig(ListResult([pod(f"p{number}", 3) for number in range(100)], "10"))
+    rig.informer.on_change(lambda _old, _new: rig.clock.advance(0.001))
+    task = asyncio.create_task(rig.informer.run())
+    sizes = [0]
+    while not rig.informer.synced.is_set():
+        await asyncio.sleep(0)
+        sizes.append(len(rig.informer))
+    task.cancel()
+    await asyncio.wait([task])
+    assert sizes[-1] == 100
+    assert max(after - before for before, after in pairwise(sizes)) <= 15
 
 
 async def test_events_change_the_cache(rig: Rig) -> None:
