@@ -15,6 +15,7 @@ from controlplane.api.calls import ResourceCalls
 from controlplane.api.errors import ApiError, ConflictError, NotFoundError, UnavailableError, UnreadableError
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
+from controlplane.base.loop_share import LoopShare
 from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 
@@ -24,6 +25,8 @@ log = logging.getLogger("quarterdeck.sessions")
 
 #: Number of concurrent writes for one batch. They share a log entry anyway, and more would slow down other clients.
 _PARALLEL: Final = 32
+#: Number of reports of all sessions that may begin in one iteration of the event loop.
+_REPORTS_A_PASS: Final = 4
 _RETRY_S: Final = 0.1
 #: Conditions that a pod has only while its agent reports them.
 _REMOVED_BY_AGENTS: Final = ("PodResizePending", "PodResizeInProgress")
@@ -33,6 +36,7 @@ class PodStatusWriter:
     def __init__(self, api: ResourceCalls, clock: Clock) -> None:
         self._api = api
         self._clock = clock
+        self._share = LoopShare(_REPORTS_A_PASS)
 
     async def store(self, node_name: str, reports: Iterable[node_pb2.PodStatusReport]) -> None:
         """Store the reports. Returns when each report is stored or has proven invalid (the pod is gone, was replaced,
@@ -51,6 +55,9 @@ class PodStatusWriter:
                 group.create_task(one(report))
 
     async def _store_one(self, node_name: str, report: node_pb2.PodStatusReport) -> None:
+        await self._share.begin()
+        if not report.terminated and await self._update_at_once(node_name, report):
+            return
         while True:
             try:
                 if report.terminated:
@@ -72,9 +79,22 @@ class PodStatusWriter:
                 log.error("status refused node=%s pod=%s/%s reason=%s", node_name, report.namespace, report.name, error)
                 return
 
-    async def _read(self, node_name: str, report: node_pb2.PodStatusReport) -> core_v1_pb2.Pod | None:
+    async def _update_at_once(self, node_name: str, report: node_pb2.PodStatusReport) -> bool:
+        """Try to write the status without a quorum round for the read, because the write compares the revision that
+        was read. Returns whether it was written. Any other outcome may result from a stale read."""
+        try:
+            return await self._update(node_name, report, serializable=True)
+        except ApiError as error:
+            log.debug("status tried again node=%s pod=%s/%s reason=%s", node_name, report.namespace, report.name, error)
+            return False
+
+    async def _read(
+        self, node_name: str, report: node_pb2.PodStatusReport, *, serializable: bool = False
+    ) -> core_v1_pb2.Pod | None:
         """The pod that a report is about; None if it is another pod or on another node."""
-        request = api_pb2.GetRequest(resource="pods", namespace=report.namespace, name=report.name)
+        request = api_pb2.GetRequest(
+            resource="pods", namespace=report.namespace, name=report.name, serializable=serializable
+        )
         pod = (await self._api.get(request)).pod
         return pod if pod.metadata.uid == report.uid and pod.spec.nodeName == node_name else None
 
@@ -99,15 +119,17 @@ class PodStatusWriter:
             if await self._read(node_name, report) is not None:
                 raise
 
-    async def _update(self, node_name: str, report: node_pb2.PodStatusReport) -> None:
-        pod = await self._read(node_name, report)
+    async def _update(self, node_name: str, report: node_pb2.PodStatusReport, *, serializable: bool = False) -> bool:
+        """Write the status if it is new. Returns whether it was written."""
+        pod = await self._read(node_name, report, serializable=serializable)
         if pod is None:
-            return
+            return False
         status = merged_status(pod.status, report.status)
         if status == pod.status:
-            return
+            return False
         wanted = core_v1_pb2.Pod(metadata=pod.metadata, spec=pod.spec, status=status)
         await self._api.update_status(api_pb2.UpdateRequest(object=api_pb2.Object(pod=wanted)))
+        return True
 
 
 def merged_status(stored: core_v1_pb2.PodStatus, reported: core_v1_pb2.PodStatus) -> core_v1_pb2.PodStatus:

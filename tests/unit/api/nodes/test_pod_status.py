@@ -30,6 +30,33 @@ async def test_one_that_somebody_holds_says_how_it_ended() -> None:
     assert (held.status.phase, held.metadata.HasField("deletionTimestamp")) == ("Succeeded", True)
 
 
+async def report_phase(cluster: Cluster, uid: str, phase: str) -> None:
+    report = PodStatusReport(namespace="default", name="one", uid=uid, status=PodStatus(phase=phase))
+    await PodStatusWriter(cluster.api, cluster.clock).store("n1", [report])
+
+
+async def test_a_new_status_needs_no_quorum_round_before_its_write() -> None:
+    cluster = await Cluster().start()
+    made = await cluster.create(pod("one", node="n1"))
+    barriers = cluster.raft.barriers
+    await report_phase(cluster, made.metadata.uid, "Running")
+    assert cluster.raft.barriers == barriers
+    assert (await cluster.get("pods", "one")).status.phase == "Running"
+
+
+async def test_a_replica_that_is_behind_loses_no_status() -> None:
+    leader = Cluster()
+    follower = Cluster(join=leader, name="r2", seed=2)
+    await leader.start()
+    follower.raft.lags = True
+    uid = (await leader.create(pod("one", node="n1"))).metadata.uid
+    await report_phase(follower, uid, "Running")  # the follower does not have the pod yet
+    assert (await leader.get("pods", "one")).status.phase == "Running"
+    await report_phase(leader, uid, "Unknown")
+    await report_phase(follower, uid, "Running")  # in the follower's store, the pod has this status already
+    assert (await leader.get("pods", "one")).status.phase == "Running"
+
+
 def test_the_conditions_of_a_resize_end_when_the_agent_no_longer_reports_them() -> None:
     types = ("PodScheduled", "PodResizePending", "PodResizeInProgress")
     stored = PodStatus(conditions=[PodCondition(type=one, status="True") for one in types])
