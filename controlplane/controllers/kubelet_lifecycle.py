@@ -18,12 +18,13 @@ from controlplane.controllers.indexes import BY_NODE
 from controlplane.controllers.kubelet_lifecycle_decide import (
     Outage,
     awaits_eviction,
+    is_healthy,
     outage_of,
     ready_condition,
     wanted_status,
     wanted_taints,
 )
-from controlplane.controllers.nodelifecycle_decide import has_agent
+from controlplane.controllers.nodelifecycle_decide import LEASE_GRACE_S, has_agent
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
 __all__ = ["KubeletLifecycle"]
@@ -51,6 +52,7 @@ class KubeletLifecycle(Controller):
         self._pods = env.caches.of(Pod)
         #: Node -> when it was created or last posted its status, as far as this process has seen.
         self._posted_s: dict[str, float] = {}
+        self._healthy: set[str] = set()
         self._evictions = TokenBucket(1, _EVICTIONS_PER_S)
         self._nodes.on_change(self._node_changed)
 
@@ -61,9 +63,14 @@ class KubeletLifecycle(Controller):
         if new is None:
             if old is not None:
                 self._posted_s.pop(old.metadata.name, None)
+                self._healthy.discard(old.metadata.name)
             return
         if old is None or ready_condition(old).lastHeartbeatTime != ready_condition(new).lastHeartbeatTime:
             self._posted_s[new.metadata.name] = self.env.clock.monotonic()
+        if is_healthy(new):
+            self._healthy.add(new.metadata.name)
+            return
+        self._healthy.discard(new.metadata.name)
         if not self._has_agent(new) and wanted_taints(new, evict=not awaits_eviction(new), wall_ms=0) is not None:
             self.enqueue(_ALL, _SOON_S)
 
@@ -94,6 +101,8 @@ class KubeletLifecycle(Controller):
         lease = self._leases.of(name)
         since_s, read_s = observed
         heard_s = max(since_s, self._posted_s.get(name, since_s), (lease.renewed_s if lease else None) or since_s)
+        if name in self._healthy and read_s - heard_s <= LEASE_GRACE_S:
+            return
         status = wanted_status(node, silent_s=read_s - heard_s, wall_ms=wall_ms)
         if status is not None:
             # The taints follow in the next run, which counts this node among those that are not ready.

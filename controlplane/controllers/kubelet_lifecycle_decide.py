@@ -16,7 +16,7 @@ from controlplane.client.objects import SUSPECT_CONDITION, SUSPECT_TAINT, node_i
 from controlplane.controllers.nodelifecycle_decide import LEASE_GRACE_S, NOT_READY_TAINT, UNREACHABLE_TAINT
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, NodeStatus, Taint
 
-__all__ = ["Outage", "awaits_eviction", "outage_of", "ready_condition", "wanted_status", "wanted_taints"]
+__all__ = ["Outage", "awaits_eviction", "is_healthy", "outage_of", "ready_condition", "wanted_status", "wanted_taints"]
 
 #: How long a new node may take to post its first status.
 _STARTUP_GRACE_S: Final = 60.0
@@ -84,6 +84,15 @@ def wanted_status(node: Node, *, silent_s: float, wall_ms: int) -> NodeStatus | 
         condition.status = "Unknown"
         condition.lastTransitionTime.seconds = wall_ms // 1000
     return status
+
+
+def is_healthy(node: Node) -> bool:
+    """Whether the node is ready, and needs no change as long as its Lease is renewed."""
+    return (
+        node_is_ready(node)
+        and wanted_status(node, silent_s=0.0, wall_ms=0) is None
+        and wanted_taints(node, evict=False, wall_ms=0) is None
+    )
 
 
 def awaits_eviction(node: Node) -> bool:

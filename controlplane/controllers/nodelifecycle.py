@@ -31,6 +31,7 @@ from controlplane.controllers.nodelifecycle_decide import (
     NodeHealth,
     decide,
     has_agent,
+    is_marked_alive,
     judge,
     marked,
     pods_to_evict,
@@ -47,7 +48,7 @@ log = logging.getLogger("quarterdeck.nodelifecycle")
 _ALL: Final = "nodes"
 _BEAT_S_MIN: Final = 0.1
 _BEAT_S_MAX: Final = 0.5
-_BEAT_S_PER_NODE: Final = 0.0001
+_BEAT_S_PER_NODE: Final = 0.0003
 #: If a periodic run starts this much too late, the process was stalled and could not receive heartbeats.
 _LATE_S: Final = 0.5
 #: Maximum number of concurrent writes. Writes in flight at the same time share a log entry.
@@ -86,6 +87,7 @@ class NodeLifecycle(Controller):
         self._zone_down: Counter[str] = Counter()
         #: Ready nodes that are not simulated.
         self._witnesses: set[str] = set()
+        self._marked_alive: set[str] = set()
         self._by_name: dict[str, Node] = {}
         self._nodes.on_change(self._node_changed)
         self._revision = 0  # the store's revision when the current term began
@@ -113,11 +115,14 @@ class NodeLifecycle(Controller):
         if old is not None and (counted := self._by_name.pop(old.metadata.name, None)) is not None:
             self._count(counted, -1)
             self._witnesses.discard(old.metadata.name)
+            self._marked_alive.discard(old.metadata.name)
         if new is not None:
             self._by_name[new.metadata.name] = new
             self._count(new, 1)
             if node_is_ready(new) and not node_is_simulated(new):
                 self._witnesses.add(new.metadata.name)
+                if is_marked_alive(new):
+                    self._marked_alive.add(new.metadata.name)
         elif old is not None:
             self._table.forget(old.metadata.name)
 
@@ -158,6 +163,7 @@ class NodeLifecycle(Controller):
             moved=self._moved,
             is_upgrade=self._table.is_upgrade(now_s),
             renewals=renewals,
+            marked_alive=self._marked_alive,
         )
         decision = await run_cooperatively(parts, self.env.clock)
         if decision.cut_off:
@@ -178,7 +184,8 @@ class NodeLifecycle(Controller):
             lease = self._leases.of(name) if self._leases is not None else None
             contact = self._table.contact(name)
             if has_agent(node, contact, lease, now_s):
-                self._table.expect(name, now_s)
+                if contact is None:
+                    self._table.expect(name, now_s)
                 with_agent.append(node)
                 continue
             if contact is not None:

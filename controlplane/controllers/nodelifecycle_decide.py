@@ -39,7 +39,7 @@ Nodes whose pods were already replaced are ignored in all counts.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
@@ -69,6 +69,7 @@ __all__ = [
     "decide",
     "has_agent",
     "is_heard",
+    "is_marked_alive",
     "judge",
     "marked",
     "pods_to_evict",
@@ -171,6 +172,9 @@ class NodeVerdict:
     suspect_s: float = 0.0
 
 
+_ALIVE: Final = NodeVerdict(NodeHealth.ALIVE, "the agent sends heartbeats")
+
+
 @dataclass(frozen=True, slots=True)
 class MarkNode:
     """Write this health into the Node object. ``evict`` adds the taint that evicts pods. ``restored`` means that the
@@ -220,7 +224,7 @@ def judge(contact: NodeContact | None, now_s: float, config: LifecycleConfig) ->
     if contact.open and contact.last_seen_s is not None and not _source_is_silent(contact, now_s, config):
         if contact.not_ready:
             return NodeVerdict(NodeHealth.NOT_READY, contact.not_ready)
-        return NodeVerdict(NodeHealth.ALIVE, "the agent sends heartbeats")
+        return _ALIVE
     return NodeVerdict(NodeHealth.UNSURE)
 
 
@@ -261,7 +265,7 @@ def _suspect_at(contact: NodeContact, now_s: float, config: LifecycleConfig) -> 
     return contact.last_seen_s + config.missed_s, Cause.SILENT
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Case:
     node: Node
     verdict: NodeVerdict
@@ -302,6 +306,7 @@ def decide(
     moved: bool = True,
     is_upgrade: bool = False,
     renewals: Sequence[float] = (),
+    marked_alive: Container[str] = (),
 ) -> Parts[LifecycleDecision]:
     """Decide what to do about all nodes. The evidence for all nodes is read at one moment; then this yields for each
     node, so that other tasks can run.
@@ -313,6 +318,7 @@ def decide(
         is_upgrade: whether a replica of an earlier release may lead next. Such a leader would immediately evict all
             pods from a node with the ``not-ready:NoExecute`` taint, instead of waiting until their toleration expires.
         renewals: for each ready node without an agent, a time after which it has renewed its Lease.
+        marked_alive: names of nodes for which :func:`is_marked_alive` is known to hold. This only saves time.
     """
     cases = []
     for node in nodes:
@@ -335,6 +341,8 @@ def decide(
     unable = sum(1 for case in open_cases if case.verdict.health is NodeHealth.NOT_READY)
     intents: list[Intent] = []
     for case in cases:
+        if case.verdict is _ALIVE and not case.restored and case.node.metadata.name in marked_alive:
+            continue
         yield
         awaited = moved and now_s < case.awaited_until(config.restore_grace_s)
         if case.verdict.health is NodeHealth.NOT_READY:
@@ -412,6 +420,11 @@ def marked(
             ready.reason, ready.message = statuses["Ready"][1], reason
     _set_taints(wanted, taints, wall_ms)
     return wanted
+
+
+def is_marked_alive(node: Node) -> bool:
+    """Whether the Node has the conditions and taints of a node that is alive."""
+    return marked(node, NodeHealth.ALIVE, reason="", evict=False, wall_ms=0) is None
 
 
 def _wanted(node: Node, health: NodeHealth, *, evict: bool) -> tuple[dict[str, tuple[str, str]], set[tuple[str, str]]]:

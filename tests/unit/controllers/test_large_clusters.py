@@ -9,9 +9,11 @@ import pytest
 
 from controlplane.base.rand import SeededRand
 from controlplane.client.informer import Informer
-from controlplane.controllers import nodelifecycle, nodelifecycle_metrics
+from controlplane.controllers import kubelet_lifecycle, nodelifecycle, nodelifecycle_decide, nodelifecycle_metrics
+from controlplane.controllers.gc import GarbageCollector
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from tests.fakes.socket_pair import socket_client
+from tests.fakes.world import world
 from tests.unit.api.support import Cluster, config_map
 from tests.unit.controllers.test_node_leases import leader
 
@@ -31,6 +33,39 @@ async def test_the_node_lifecycle_reads_neither_pods_nor_conditions_while_nothin
         await cluster.live(10)
         assert read == []
         assert "pods" not in listed
+
+
+async def test_conditions_and_taints_of_healthy_nodes_are_not_computed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with leader("k1") as cluster:
+        await cluster.add_agent("a1")
+        await cluster.live(10)
+        computed: list[Node] = []
+        monkeypatch.setattr(nodelifecycle_decide, "marked", lambda node, *_, **__: computed.append(node))
+        monkeypatch.setattr(kubelet_lifecycle, "wanted_taints", lambda node, **_: computed.append(node))
+        await cluster.live(10)
+        assert computed == []
+
+
+async def test_other_tasks_run_while_a_new_garbage_collector_examines_all_objects(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with world([GarbageCollector], nodes=0) as w:
+        for number in range(600):
+            w.api.put(config_map(f"c{number}"))
+        await w.settle()
+        examined = [0]
+
+        def needs_work(*_: object) -> bool:
+            examined[-1] += 1
+            return False
+
+        monkeypatch.setattr(GarbageCollector, "_needs_work", needs_work)
+        leading = asyncio.create_task(w.lead())
+        while not leading.done():
+            await asyncio.sleep(0)
+            examined.append(0)
+        assert sum(examined) >= 600
+        assert max(examined) <= 256
 
 
 async def test_the_metrics_of_a_zone_follow_its_nodes() -> None:
