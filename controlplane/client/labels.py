@@ -72,7 +72,10 @@ def compile_selector(selector: LabelSelector) -> Predicate:
     expressions = [compile_requirement(r) for r in selector.matchExpressions]
 
     def matches(labels: Labels) -> bool:
-        return all(labels.get(k) == v for k, v in wanted.items()) and all(e(labels) for e in expressions)
+        for key, value in wanted.items():
+            if labels.get(key) != value:
+                return False
+        return not expressions or all(e(labels) for e in expressions)
 
     return matches
 

@@ -20,6 +20,7 @@ from controlplane.client.objects import pod_is_finished, pod_is_ready
 from controlplane.controllers.ownership import controller_of, controller_reference, selector_of
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet, ReplicaSetStatus
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodTemplateSpec, ReplicationController, ReplicationControllerStatus
+from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 
 __all__ = [
     "BURST_REPLICAS",
@@ -197,7 +198,8 @@ def decide_status(
         failure: why creating or deleting pods just failed, or empty.
         now_s: the time in seconds since 1970, used as the transition time of a changed condition.
     """
-    matches_template = dict(rs.spec.template.metadata.labels)
+    matches_template = compile_selector(LabelSelector(matchLabels=rs.spec.template.metadata.labels))
+    min_ready_s = rs.spec.minReadySeconds
     status: Any = type(rs.status)(observedGeneration=rs.metadata.generation)
     terminating = 0
     recheck_s: float | None = None
@@ -209,13 +211,13 @@ def decide_status(
             terminating += 1
             continue
         status.replicas += 1
-        if all(pod.metadata.labels.get(k) == v for k, v in matches_template.items()):
+        if matches_template(pod.metadata.labels):
             status.fullyLabeledReplicas += 1
         if not pod_is_ready(pod):
             continue
         status.readyReplicas += 1
-        wait_s = rs.spec.minReadySeconds - ready_for_s(pod)
-        if rs.spec.minReadySeconds == 0 or wait_s <= 0:
+        wait_s = min_ready_s and min_ready_s - ready_for_s(pod)
+        if wait_s <= 0:
             status.availableReplicas += 1
         elif recheck_s is None or wait_s < recheck_s:
             recheck_s = wait_s
