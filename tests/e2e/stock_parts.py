@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from controlplane.local.ports import is_free
+from controlplane.local.spec import PORT_BASE_MAX
 from tests.e2e.support import Qd, wait_until
 from tests.e2e.test_kubectl import Kubectl
 
@@ -30,7 +31,8 @@ _CONTAINER = {"name": "main", "image": "host", "command": ["sh", "-c", "true && 
 
 def free_port_base() -> int:
     """A number below the ephemeral ports from which the next 120 ports are free."""
-    for base in random.sample(range(31_200, 32_640, 120), 12):
+    bases = range(31_200, PORT_BASE_MAX + 1, 120)
+    for base in random.sample(bases, len(bases)):
         if all(is_free(f"127.0.0.1:{port}") for port in range(base, base + 120)):
             return base
     raise AssertionError("no range of ports is free")
