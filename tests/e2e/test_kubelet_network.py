@@ -14,7 +14,17 @@ from typing import Any
 import pytest
 
 from controlplane.network.plan import ADDRESS_ANNOTATION
-from tests.e2e.kubelets import WEB, MixedCluster, booted, in_background, named, need_kubelets, running, serving_on_agent
+from tests.e2e.kubelets import (
+    WAIT,
+    WEB,
+    MixedCluster,
+    booted,
+    in_background,
+    named,
+    need_kubelets,
+    running,
+    serving_on_agent,
+)
 from tests.e2e.machines import PATIENCE_S, machines_on
 from tests.e2e.support import QD, wait_until
 from tests.unit.node.policy.support import app, manifest
@@ -60,6 +70,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MixedCluster]:
         for node, bits in (("k1", 24), ("k2", 32)):  # both ends of a tunnel need this
             made.kubectl(f"annotate node {node} {ADDRESS_ANNOTATION}={machines.hosts.address(node)}/{bits}")
         yield made
+        made.kubectl(f"delete pod on-c1 {WAIT}")  # its control groups are outside those that the machine removes
 
 
 @pytest.fixture
