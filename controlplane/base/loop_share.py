@@ -1,8 +1,11 @@
-"""Lets controllers and the scheduler share an event loop with other tasks.
+"""Lets many short steps share an event loop with other tasks.
 
-Many of their steps never wait: checking an object that needs no change, or preparing one of a thousand writes, takes
-less than a millisecond. But a thousand such steps in a row would delay heartbeats and requests. So each step calls
-:func:`share_loop` first, which lets only a few steps begin in one iteration of the loop.
+Checking an object that needs no change, or preparing one of a thousand writes, takes less than a millisecond. But a
+thousand such steps in a row would delay heartbeats and requests. So only a few begin in one iteration of the loop:
+
+- Controllers and the scheduler call :func:`share_loop` before each step.
+- A replica calls :func:`admit_write` before each write that it gets, so that floods of writes do not delay reads. A
+  linearizable read needs about ten iterations.
 
 The steps are counted, not timed. So the result is the same on a busy machine and in virtual time.
 """
@@ -10,54 +13,75 @@ The steps are counted, not timed. So the result is the same on a busy machine an
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import OrderedDict, deque
+from collections.abc import Hashable
 from typing import Final
 from weakref import WeakKeyDictionary
 
-__all__ = ["STEPS_A_PASS", "LoopShare", "share_loop"]
+__all__ = ["STEPS_A_PASS", "WRITES_A_PASS", "admit_write", "share_loop"]
 
 #: Number of steps that may begin in one iteration of the loop. A write takes about half a millisecond until it
 #: waits for the store.
 STEPS_A_PASS: Final = 16
+#: Number of writes that a replica begins in one iteration. With its answer and its watch events, each takes about a
+#: millisecond.
+WRITES_A_PASS: Final = 4
 
 
-class LoopShare:
-    """Lets at most ``steps`` steps begin in one iteration of an event loop, in the order of their arrival."""
+class _Share:
+    """Lets at most ``steps`` steps begin in one iteration of an event loop. The lanes take turns, and the steps of one
+    lane begin in the order of their arrival."""
 
     def __init__(self, steps: int) -> None:
         self._steps = steps
         self._begun = 0  # in this iteration
-        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._lanes: OrderedDict[Hashable, deque[asyncio.Future[None]]] = OrderedDict()
 
-    async def begin(self) -> None:
-        """Wait until the caller's step may begin."""
+    async def begin(self, lane: Hashable = None) -> None:
         if not self._begun:
             asyncio.get_running_loop().call_soon(self._renew)
         if self._begun < self._steps:
             self._begun += 1
             return
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.append(turn)
+        self._lanes.setdefault(lane, deque()).append(turn)
         await turn
 
     def _renew(self) -> None:
-        """Begin the next iteration: continue the tasks that have waited longest."""
-        self._begun = min(self._steps, len(self._waiting))
-        for _ in range(self._begun):
-            turn = self._waiting.popleft()
+        """Begin the next iteration: continue the next tasks that wait."""
+        self._begun = 0
+        while self._lanes and self._begun < self._steps:
+            lane, waiting = self._lanes.popitem(last=False)
+            turn = waiting.popleft()
+            if waiting:
+                self._lanes[lane] = waiting
             if not turn.done():  # otherwise its task was cancelled
                 turn.set_result(None)
+                self._begun += 1
         if self._begun:
             asyncio.get_running_loop().call_soon(self._renew)
 
 
-_shares: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, LoopShare]] = WeakKeyDictionary()
+LoopShare = _Share
+_Shares = WeakKeyDictionary[asyncio.AbstractEventLoop, _Share]
+_steps: Final = _Shares()
+_writes: Final = _Shares()
+
+
+def _of_loop(shares: _Shares, steps: int) -> _Share:
+    loop = asyncio.get_running_loop()
+    share = shares.get(loop)
+    if share is None:
+        share = shares[loop] = _Share(steps)
+    return share
 
 
 async def share_loop() -> None:
     """Return at once, or in a later iteration of the loop if enough steps have begun in this one."""
-    loop = asyncio.get_running_loop()
-    share = _shares.get(loop)
-    if share is None:
-        share = _shares[loop] = LoopShare(STEPS_A_PASS)
-    await share.begin()
+    await _of_loop(_steps, STEPS_A_PASS).begin()
+
+
+async def admit_write(lane: Hashable) -> None:
+    """Return at once, or in a later iteration of the loop if enough writes have begun in this one. ``lane`` names the
+    sort of write. Lanes take turns, so that a renewal of a Lease does not wait behind thousands of new pods."""
+    await _of_loop(_writes, WRITES_A_PASS).begin(lane)

@@ -15,7 +15,7 @@ from controlplane.api.calls import ResourceCalls
 from controlplane.api.errors import ApiError, ConflictError, NotFoundError, UnavailableError, UnreadableError
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
-from controlplane.base.loop_share import LoopShare
+from controlplane.base.loop_share import admit_write
 from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 
@@ -25,8 +25,6 @@ log = logging.getLogger("quarterdeck.sessions")
 
 #: Number of concurrent writes for one batch. They share a log entry anyway, and more would slow down other clients.
 _PARALLEL: Final = 32
-#: Number of reports of all sessions that may begin in one iteration of the event loop.
-_REPORTS_A_PASS: Final = 4
 _RETRY_S: Final = 0.1
 #: Conditions that a pod has only while its agent reports them.
 _REMOVED_BY_AGENTS: Final = ("PodResizePending", "PodResizeInProgress")
@@ -36,7 +34,6 @@ class PodStatusWriter:
     def __init__(self, api: ResourceCalls, clock: Clock) -> None:
         self._api = api
         self._clock = clock
-        self._share = LoopShare(_REPORTS_A_PASS)
 
     async def store(self, node_name: str, reports: Iterable[node_pb2.PodStatusReport]) -> None:
         """Store the reports. Returns when each report is stored or has proven invalid (the pod is gone, was replaced,
@@ -55,7 +52,7 @@ class PodStatusWriter:
                 group.create_task(one(report))
 
     async def _store_one(self, node_name: str, report: node_pb2.PodStatusReport) -> None:
-        await self._share.begin()
+        await admit_write(node_pb2.PodStatusReport)
         if not report.terminated and await self._update_at_once(node_name, report):
             return
         while True:
