@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, TypeVar
 
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.client.caches import Cache
@@ -30,11 +31,26 @@ log = logging.getLogger("quarterdeck.controllers")
 
 #: Characters for generated names, as in Kubernetes: no vowels, and no characters that look alike.
 _ALPHABET = "bcdfghjklmnpqrstvwxz2456789"
+#: Number of writes for one owner that may be in flight. The writes of other owners wait behind them in the replica.
+_IN_FLIGHT_MAX = 32
+
+T = TypeVar("T")
 
 
 def random_suffix(token: bytes) -> str:
     """A name suffix with one character for each byte of ``token``."""
     return "".join(_ALPHABET[b % len(_ALPHABET)] for b in token)
+
+
+def _limited(write: Callable[[Pod], Awaitable[T]], pods: Iterable[Pod]) -> list[Awaitable[T]]:
+    """An awaitable for the write of each pod. Only a limited number of them run at the same time."""
+    slots = asyncio.Semaphore(_IN_FLIGHT_MAX)
+
+    async def one(pod: Pod) -> T:
+        async with slots:
+            return await write(pod)
+
+    return [one(pod) for pod in pods]
 
 
 class PodControl:
@@ -118,7 +134,7 @@ class PodControl:
             begun += size
             for pod in batch:
                 self.expectations.expect_creation(key, pod.metadata.name)
-            failures = [f for f in await asyncio.gather(*(self._create_one(key, owner, p) for p in batch)) if f]
+            failures = [f for f in await asyncio.gather(*_limited(partial(self._create_one, key, owner), batch)) if f]
             if failures:
                 self._env.events.event(owner, "Warning", "FailedCreate", f"Error creating: {failures[0]}")
                 return failures[0]
@@ -141,7 +157,7 @@ class PodControl:
         """Delete pods. If some deletions fail, raise the first error after all were tried."""
         for pod in pods:
             self.expectations.expect_deletion(key, pod.metadata.name)
-        outcomes = await asyncio.gather(*(self._delete_one(key, owner, p) for p in pods), return_exceptions=True)
+        outcomes = await asyncio.gather(*_limited(partial(self._delete_one, key, owner), pods), return_exceptions=True)
         for outcome in outcomes:
             if isinstance(outcome, BaseException):
                 raise outcome

@@ -11,10 +11,12 @@ from controlplane.base.rand import SeededRand
 from controlplane.client.informer import Informer
 from controlplane.controllers import kubelet_lifecycle, nodelifecycle, nodelifecycle_decide, nodelifecycle_metrics
 from controlplane.controllers.gc import GarbageCollector
-from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.controllers.replicaset import ReplicaSetController
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from tests.fakes.socket_pair import socket_client
 from tests.fakes.world import world
 from tests.unit.api.support import Cluster, config_map
+from tests.unit.controllers.objects import replica_set
 from tests.unit.controllers.test_node_leases import leader
 
 
@@ -66,6 +68,24 @@ async def test_other_tasks_run_while_a_new_garbage_collector_examines_all_object
             examined.append(0)
         assert sum(examined) >= 600
         assert max(examined) <= 256
+
+
+async def test_a_large_set_has_a_limited_number_of_writes_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sixteen sets queued thousands of creations in the replica, and every other creation waited behind them."""
+    async with world([ReplicaSetController], nodes=0) as w:
+        await w.lead()
+        create, in_flight = w.api.create, [0]
+
+        async def slow(obj: Any, **options: Any) -> Any:
+            in_flight.append(in_flight[-1] + 1)
+            await asyncio.sleep(0)
+            in_flight.append(in_flight[-1] - 1)
+            return await create(obj, **options)
+
+        monkeypatch.setattr(w.api, "create", slow)
+        w.api.put(replica_set(127))
+        await w.settle()
+        assert (len(w.api.all(Pod)), max(in_flight)) == (127, 32)
 
 
 async def test_the_metrics_of_a_zone_follow_its_nodes() -> None:
