@@ -54,6 +54,8 @@ class SchedulingQueue:
         self._clock = clock
         self._rand = rand
         self._pods: dict[str, QueuedPod] = {}
+        #: The pods that a change of the cluster concerns: those that are unschedulable or in flight.
+        self._tried: dict[str, QueuedPod] = {}
         self._heap: list[tuple[tuple[int, int, int], str]] = []
         self._delayed: list[tuple[float, str]] = []
         self._sequence = 0
@@ -149,7 +151,7 @@ class SchedulingQueue:
             self._retry_now()
 
     def _gather_s(self) -> float:
-        waiting = self._count[_UNSCHEDULABLE] + self._count[_IN_FLIGHT]
+        waiting = len(self._tried)
         return _GATHER_S_PER_POD * waiting if waiting > _GATHER_PODS_MIN else 0.0
 
     def _retry_now(self) -> None:
@@ -157,14 +159,12 @@ class SchedulingQueue:
             return
         (event, only_related), self._retry_later = self._retry_later, None
         self._retried_s = self._clock.monotonic()
-        if not self._count[_UNSCHEDULABLE] + self._count[_IN_FLIGHT]:
-            return
-        for uid, queued in self._pods.items():
+        for uid, queued in list(self._tried.items()):
             if only_related and not queued.candidate.related:
                 continue
             if queued.where == _UNSCHEDULABLE:
                 self._activate(uid, queued, event)
-            elif queued.where == _IN_FLIGHT:
+            else:
                 queued.outdated = True
 
     def flush(self) -> float | None:
@@ -213,3 +213,7 @@ class SchedulingQueue:
                 if place in self._pending:
                     self._pending[place].set(self._count[place])
         queued.where = where
+        if where in (_UNSCHEDULABLE, _IN_FLIGHT):
+            self._tried[queued.candidate.facts.uid] = queued
+        else:
+            self._tried.pop(queued.candidate.facts.uid, None)

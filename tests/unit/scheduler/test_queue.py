@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from controlplane.base.clock import ManualClock
 from controlplane.base.rand import SeededRand
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -143,3 +145,13 @@ def test_a_new_term_tries_what_the_old_one_had_in_flight() -> None:
     take(queue)
     queue.put_back_now()
     assert take(queue) == ["a"]
+
+
+def test_a_change_of_the_cluster_examines_only_pods_that_were_tried(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each bound pod caused a pass over the whole queue."""
+    queue, _ = queue_of(*(pod(f"p{number}") for number in range(100)))
+    take(queue, 2)
+    examined: list[Candidate] = []
+    monkeypatch.setattr(Candidate, "related", property(examined.append))
+    queue.retry_unschedulable("AssignedPodAdd", only_related=True)
+    assert len(examined) == 2
