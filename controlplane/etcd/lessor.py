@@ -9,6 +9,8 @@ other replicas.
   replica still led *after* the renewal. So every later leader starts its timers after the renewal.
 - A renewal is not a log entry. Only if a checkpoint has lowered a lease's remaining TTL, the TTL is reset through the
   log before the answer, so that no later leader uses the old value.
+- Renewals that arrive together share one request to the leader and one confirmation. A renewal that needs more than
+  this, such as a log entry, is then repeated alone, so that it does not delay the others.
 - After the leader's process was suspended, it waits for renewals before it lets any lease expire.
 - An expiry is a command in the log that contains the leader's term. The store ignores the command of a deposed leader.
 
@@ -22,8 +24,10 @@ import asyncio
 import heapq
 import logging
 import math
-from collections.abc import Callable
+import struct
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from controlplane.base.clock import Clock
@@ -40,6 +44,11 @@ _log = logging.getLogger("quarterdeck.lessor")
 #: Peer channels. Their payloads are etcd's own keep-alive and time-to-live messages.
 KEEP_ALIVE_CHANNEL: Final = "lease.keepalive"
 TIME_TO_LIVE_CHANNEL: Final = "lease.ttl"
+#: Peer channel for many renewals at once. The payloads are lists of 64-bit numbers: ids, and the TTL for each id.
+KEEP_ALIVE_BATCH_CHANNEL: Final = "lease.keepalive.batch"
+#: In place of a TTL: the renewal must be repeated alone.
+_NOT_RENEWED: Final = -1
+_RENEWALS_PER_BATCH: Final = 1_000
 
 _TICK_S: Final = 0.2
 #: If a tick is this late, the process was suspended, or was busy for a long time.
@@ -79,6 +88,17 @@ class _Timers:
     lowering: set[int] = field(default_factory=set)
 
 
+@dataclass(slots=True)
+class _Batch:
+    """Renewals that share one request to the leader."""
+
+    #: The earliest deadline of the callers, in monotonic seconds.
+    deadline_s: float
+    ids: list[int] = field(default_factory=list)
+    #: The TTL for each id, or the error of the request.
+    results: list[asyncio.Future[int | StatusError]] = field(default_factory=list)
+
+
 class Lessor:
     """Lease timers of one replica. Call ``start`` once, and all methods on the replica's event loop."""
 
@@ -89,6 +109,9 @@ class Lessor:
         self._rand = rand
         self._timers: _Timers | None = None
         self._ticking: asyncio.Task[None] | None = None
+        #: The batch that still takes renewals, and the tasks that send batches.
+        self._batch: _Batch | None = None
+        self._renewing: dict[asyncio.Task[None], None] = {}
         self._stopped = False
         self._unlisten: Callable[[], None] | None = None
 
@@ -99,6 +122,7 @@ class Lessor:
             return
         self._unlisten = self._leases.listen(self._on_lease)
         self._raft.serve(KEEP_ALIVE_CHANNEL, self._serve_keep_alive)
+        self._raft.serve(KEEP_ALIVE_BATCH_CHANNEL, self._serve_batch)
         self._raft.serve(TIME_TO_LIVE_CHANNEL, self._serve_time_to_live)
         self._raft.on_leadership(self._on_leadership)
 
@@ -108,7 +132,7 @@ class Lessor:
         if self._unlisten is not None:
             self._unlisten()
             self._unlisten = None
-        tasks = [] if self._timers is None else list(self._timers.expiring.values())
+        tasks = [*self._renewing, *([] if self._timers is None else self._timers.expiring.values())]
         ticking = self._ticking
         self._drop_timers()
         for task in tasks:
@@ -123,8 +147,16 @@ class Lessor:
         Raises:
             StatusError: Unavailable, if no leader confirmed it in time.
         """
+        deadline_s = self._clock.monotonic() + timeout_ms / 1000
+        result = await self._join_batch(lease_id, deadline_s)
+        if isinstance(result, StatusError):
+            # The leader may have changed, or may be of an earlier release, which does not know batches.
+            if self._clock.monotonic() + _ASK_AGAIN_S >= deadline_s:
+                raise StatusError(result.code, result.message)
+        elif result != _NOT_RENEWED:
+            return result
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
-        answer = await self._ask_leader(KEEP_ALIVE_CHANNEL, request.SerializeToString(), timeout_ms)
+        answer = await self._ask_leader(KEEP_ALIVE_CHANNEL, request.SerializeToString(), deadline_s)
         return rpc_pb2.LeaseKeepAliveResponse.FromString(answer).TTL
 
     async def time_to_live(self, lease_id: int, *, timeout_ms: int) -> int:
@@ -134,21 +166,59 @@ class Lessor:
             StatusError: Unavailable, if no leader answered in time.
         """
         request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease_id)
-        answer = await self._ask_leader(TIME_TO_LIVE_CHANNEL, request.SerializeToString(), timeout_ms)
+        deadline_s = self._clock.monotonic() + timeout_ms / 1000
+        answer = await self._ask_leader(TIME_TO_LIVE_CHANNEL, request.SerializeToString(), deadline_s)
         return rpc_pb2.LeaseTimeToLiveResponse.FromString(answer).TTL
 
-    async def _ask_leader(self, channel: str, payload: bytes, timeout_ms: int) -> bytes:
-        deadline_s = self._clock.monotonic() + timeout_ms / 1000
+    def _join_batch(self, lease_id: int, deadline_s: float) -> asyncio.Future[int | StatusError]:
+        """Add a renewal to the batch that is sent in the next iteration of the event loop."""
+        loop, batch = asyncio.get_running_loop(), self._batch
+        if batch is None or len(batch.ids) >= _RENEWALS_PER_BATCH:
+            batch = self._batch = _Batch(deadline_s)
+            task = loop.create_task(self._send_batch(batch))
+            self._renewing[task] = None
+            task.add_done_callback(partial(self._batch_ended, batch))
+        result: asyncio.Future[int | StatusError] = loop.create_future()
+        batch.deadline_s = min(batch.deadline_s, deadline_s)
+        batch.ids.append(lease_id)
+        batch.results.append(result)
+        return result
+
+    async def _send_batch(self, batch: _Batch) -> None:
+        if self._batch is batch:
+            self._batch = None
+        results: Sequence[int | StatusError]
+        try:
+            results = _unpack(await self._call_leader(KEEP_ALIVE_BATCH_CHANNEL, _pack(batch.ids), batch.deadline_s))
+        except StatusError as error:
+            results = [error] * len(batch.ids)
+        for waiting, result in zip(batch.results, results, strict=True):
+            if not waiting.done():
+                waiting.set_result(result)
+
+    def _batch_ended(self, batch: _Batch, task: asyncio.Task[None]) -> None:
+        """Pass an unexpected end of a batch's task on to the callers, so that none of them waits forever."""
+        del self._renewing[task]
+        if self._batch is batch:
+            self._batch = None
+        error = StatusError(Code.UNAVAILABLE, "etcdserver: server stopped") if task.cancelled() else task.exception()
+        if error is not None:
+            for waiting in batch.results:
+                if not waiting.done():
+                    waiting.set_exception(error)
+
+    async def _call_leader(self, channel: str, payload: bytes, deadline_s: float) -> bytes:
+        leader = self._raft.status().leader
+        if leader is None:
+            raise StatusError(Code.UNAVAILABLE, "etcdserver: no leader")
+        left_ms = int((deadline_s - self._clock.monotonic()) * 1000)
+        return await self._raft.call(leader, channel, payload, timeout_ms=max(1, left_ms))
+
+    async def _ask_leader(self, channel: str, payload: bytes, deadline_s: float) -> bytes:
+        """Call the leader, and repeat the call while no leader is available."""
         while True:
-            status = self._raft.status()
-            left_ms = int((deadline_s - self._clock.monotonic()) * 1000)
             try:
-                if status.leader is None:
-                    raise StatusError(Code.UNAVAILABLE, "etcdserver: no leader")
-                if status.leader == status.name:
-                    serve = self._serve_keep_alive if channel == KEEP_ALIVE_CHANNEL else self._serve_time_to_live
-                    return await serve(status.name, payload)
-                return await self._raft.call(status.leader, channel, payload, timeout_ms=max(1, left_ms))
+                return await self._call_leader(channel, payload, deadline_s)
             except StatusError as error:
                 if error.code is not Code.UNAVAILABLE or self._clock.monotonic() + _ASK_AGAIN_S >= deadline_s:
                     raise
@@ -159,6 +229,33 @@ class Lessor:
     async def _serve_keep_alive(self, peer: str, payload: bytes) -> bytes:
         request = rpc_pb2.LeaseKeepAliveRequest.FromString(payload)
         return rpc_pb2.LeaseKeepAliveResponse(ID=request.ID, TTL=await self._renew(request.ID)).SerializeToString()
+
+    async def _serve_batch(self, peer: str, payload: bytes) -> bytes:
+        """Renew the leases that need only a quorum's confirmation. :meth:`_renew` handles all other cases."""
+        timers, ids = self._leading(), _unpack(payload)
+        ttls_s = {
+            lease_id: lease.ttl_s
+            for lease_id in ids
+            if (lease := self._leases.get(lease_id)) is not None
+            and not (lease.remaining_ttl_s or lease_id in timers.lowering or lease_id in timers.expiring)
+        }
+        if ttls_s:
+            self._restart_timers(timers, ttls_s)
+            if await self._confirmed_timers() is not timers:
+                raise StatusError(Code.UNAVAILABLE, "etcdserver: leader changed")
+            self._restart_timers(timers, ttls_s)
+        answers = [ttls_s.get(lease_id, _NOT_RENEWED) for lease_id in ids]
+        metrics.LEASE_RENEWED.inc(len(answers) - answers.count(_NOT_RENEWED))
+        return _pack(answers)
+
+    def _restart_timers(self, timers: _Timers, ttls_s: dict[int, int]) -> None:
+        """Restart the timers of these leases. Leases without a timer were revoked, and are removed from ``ttls_s``."""
+        now_s = self._clock.monotonic()
+        for lease_id, ttl_s in list(ttls_s.items()):
+            if lease_id in timers.deadlines_s:
+                timers.deadlines_s[lease_id] = now_s + ttl_s
+            else:
+                del ttls_s[lease_id]
 
     async def _serve_time_to_live(self, peer: str, payload: bytes) -> bytes:
         request = rpc_pb2.LeaseTimeToLiveRequest.FromString(payload)
@@ -322,6 +419,14 @@ class Lessor:
         if not isinstance(outcome, Applied):
             _log.info("event=lease_change_failed reason=%r", outcome.reason)
             raise StatusError(Code.UNAVAILABLE, "etcdserver: request timed out")  # clients recognize this exact text
+
+
+def _pack(numbers: Sequence[int]) -> bytes:
+    return struct.pack(f">{len(numbers)}q", *numbers)
+
+
+def _unpack(payload: bytes) -> tuple[int, ...]:
+    return struct.unpack(f">{len(payload) // 8}q", payload)
 
 
 def _renewed(timers: _Timers, low: rpc_pb2.LeaseCheckpoint, seen_s: float) -> bool:

@@ -219,13 +219,12 @@ class Stream:
         return message
 
     async def next_message(self) -> bytes | None:
-        """Wait for the next message. Returns None at the end."""
+        """Wait for the next message. Returns None at the end. As in gRPC, only one task may wait at a time."""
         while not self.messages:
             if self.ended or self.closed:
                 return None
-            if self._reader is None:
-                self._reader = asyncio.get_running_loop().create_future()
-            await asyncio.shield(self._reader)
+            self._reader = asyncio.get_running_loop().create_future()
+            await self._reader
         return self.take()
 
     def replenish(self) -> None:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from controlplane.base.errors import Code, StatusError
+from controlplane.etcd.lessor import KEEP_ALIVE_BATCH_CHANNEL
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command, Reply
 from controlplane.raft.types import Applied, Outcome
@@ -305,3 +306,38 @@ async def test_a_lease_granted_anew_under_an_old_id_gets_its_own_time(pair: Pair
     assert pair.alive(1)
     await pair.advance(1)
     assert not pair.alive(1)
+
+
+async def test_renewals_that_arrive_together_share_one_confirmation(pair: Pair) -> None:
+    for lease_id in (1, 2, 3):
+        await pair.grant(lease_id, 10 * lease_id)
+    before = pair.leader.raft.barriers
+    assert await asyncio.gather(*(pair.renew(n, pair.follower) for n in (3, 1, 2, 1))) == [30, 10, 20, 10]
+    assert pair.leader.raft.barriers == before + 1
+
+
+async def test_an_unknown_lease_or_a_cancelled_caller_does_not_affect_the_other_renewals(pair: Pair) -> None:
+    await pair.grant(1, 10)
+    pair.leader.raft.hold()
+    cancelled, unknown, known = (asyncio.ensure_future(pair.renew(n)) for n in (1, -7, 1))
+    await settle()
+    cancelled.cancel()
+    pair.leader.raft.release()
+    assert (await unknown, await known) == (0, 10)
+
+
+async def test_a_leader_of_an_earlier_release_gets_each_renewal_alone(pair: Pair) -> None:
+    del pair.leader.raft._handlers[KEEP_ALIVE_BATCH_CHANNEL]
+    await pair.grant(1, 10)
+    await pair.grant(2, 20)
+    assert await asyncio.gather(pair.renew(1, pair.follower), pair.renew(2, pair.follower)) == [10, 20]
+
+
+async def test_a_waiting_renewal_fails_when_its_replica_stops(pair: Pair) -> None:
+    await pair.grant(1, 10)
+    pair.leader.raft.hold()
+    renewal = asyncio.ensure_future(pair.renew(1))
+    await settle()
+    await pair.leader.kv.stop()
+    with pytest.raises(StatusError, match="server stopped"):
+        await renewal

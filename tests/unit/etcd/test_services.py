@@ -118,7 +118,7 @@ async def test_keep_alives_of_one_stream_are_answered_in_order_and_share_quorum_
     )
     await settle()
     await settle()
-    assert replica.raft.barriers == 100, "all renewals must be waiting together"
+    assert replica.raft.barriers == 1, "all renewals must be waiting together"
     replica.raft.release()
     await serving
     answers = [context.written.get_nowait() for _ in range(100)]
