@@ -7,6 +7,7 @@ people read. No decision depends on it.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Coroutine
 from typing import Any, Protocol
@@ -80,6 +81,11 @@ async def wait_event(event: asyncio.Event, clock: Clock, timeout_s: float) -> bo
     The standard library's timeouts use the loop's own clock. This function also works in virtual time.
     """
     if event.is_set() or timeout_s <= 0:
+        return event.is_set()
+    if type(clock) is SystemClock:  # this needs no further tasks, and a third of the processor time
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await event.wait()
         return event.is_set()
     waiter = asyncio.ensure_future(event.wait())
     sleeper = asyncio.ensure_future(clock.sleep(timeout_s))

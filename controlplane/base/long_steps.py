@@ -1,13 +1,17 @@
 """Finds steps of the event loop that take too long, and logs what they worked on.
 
 While one step runs, everything else on the loop waits: heartbeats, elections and requests. uvloop has no hook at the
-end of a step, and measuring each step would cost more time than most steps take. So twenty times a second, the loop
-announces when it will be back, and a separate thread checks whether it is. This finds every step of 0.1 s or longer,
-and some shorter ones.
+end of a step, and measuring each step would cost more time than most steps take. So a separate thread queues a
+callback on the loop, and checks later whether it has run. The thread sleeps by the processor time of the loop's thread,
+and so hardly ever wakes up in an idle process. This finds every step of 0.11 s or longer, and some shorter ones.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import ctypes
+import errno
 import gc
 import logging
 import sys
@@ -28,8 +32,10 @@ log = logging.getLogger("quarterdeck.loop")
 
 #: A step is too long if it delays the loop by this time, and also uses this much processor time.
 LONG_S: Final = 0.05
-#: Minimum and maximum time between two checks of the thread.
-_LOOK_S: Final = (0.02, 1.0)
+#: Processor time of the loop between two checks.
+_LOOK_S: Final = 1.02 * LONG_S
+_NEVER_S: Final = float("inf")
+_LIBC: Final = ctypes.CDLL(None)
 _OURS: Final = ("controlplane.", "node.")
 _NOT_THE_WORK: Final = frozenset({"controlplane.base.cooperative", __name__})
 
@@ -68,11 +74,12 @@ class LongSteps:
         self._thread_id = threading.get_ident()
         self._ended = threading.Event()
         #: The time when the loop will be back, and the processor time used when the loop announced it.
-        self._expected = (float("inf"), 0.0)
+        self._expected = (_NEVER_S, 0.0)
         self._told = self._expected
 
     def __enter__(self) -> Self:
-        threading.Thread(target=self._run, name="long-steps", daemon=True).start()
+        arguments = asyncio.get_running_loop(), time.pthread_getcpuclockid(self._thread_id)
+        threading.Thread(target=self._run, args=arguments, name="long-steps", daemon=True).start()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -82,13 +89,15 @@ class LongSteps:
         """Announce that the loop will call this method again soon after ``due_s``, unless a long step delays it."""
         self._expected = due_s, self._spent_s()
 
-    def _run(self) -> None:
-        soonest_s, latest_s = _LOOK_S
-        wait_s = soonest_s
-        while not self._ended.wait(wait_s):
+    def _run(self, loop: asyncio.AbstractEventLoop, processor_clock: int) -> None:
+        while not self._ended.is_set():
             self.look()
-            due_s, _ = self._expected
-            wait_s = min(max(soonest_s, due_s + LONG_S - self._clock.monotonic()), latest_s)
+            if self._expected[0] == _NEVER_S:
+                self.expect(self._clock.monotonic())
+                with contextlib.suppress(RuntimeError):  # the loop was closed a moment ago
+                    loop.call_soon_threadsafe(self.expect, _NEVER_S)
+            if not _sleep_by(processor_clock, _LOOK_S):
+                self._ended.wait(_LOOK_S)
 
     def look(self) -> None:
         """Count and log the current step once, if it is too long."""
@@ -100,6 +109,12 @@ class LongSteps:
         self._told = expected
         LONG_STEPS.inc()
         _log(*work_of(self._thread_id))
+
+
+def _sleep_by(clock_id: int, seconds: float) -> bool:
+    """Sleep for less than a second of this clock. Returns False if the system cannot sleep by the clock."""
+    timespec = (ctypes.c_long * 2)(0, round(seconds * 1e9))
+    return _LIBC.clock_nanosleep(clock_id, 0, timespec, None) in (0, errno.EINTR)
 
 
 def work_of(thread_id: int) -> tuple[str, str]:

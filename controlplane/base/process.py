@@ -149,8 +149,11 @@ KUBERNETES = CheckOutcomes("kubernetes")
 
 
 _BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
-#: Twenty samples a second detect every stall longer than this, and cost almost nothing.
+#: Time between two samples of the lag. Every longer stall is detected.
 _PERIOD_S: Final = 0.05
+#: The same for a process that used less than ``_IDLE_SHARE`` of a core, where each wake-up counts.
+_IDLE_PERIOD_S: Final = 0.25
+_IDLE_SHARE: Final = 0.1
 
 LOOP_LAG_SECONDS: Final = Histogram(
     "quarterdeck_loop_lag_seconds", "Delay of timers of the event loop. All other work was delayed by the same time.",
@@ -164,15 +167,17 @@ GC_PAUSE_SECONDS: Final = Histogram(
 )
 
 
-async def watch_loop(clock: Clock) -> None:
-    """Measure the event loop's lag and its long steps, until cancelled."""
-    longest_s = 0.0
-    with LongSteps(clock) as steps:
+async def watch_loop(clock: Clock, spent_s: Callable[[], float] = time.process_time) -> None:
+    """Measure the event loop's lag and its long steps, until cancelled. ``spent_s`` returns the processor time that
+    this process has used so far."""
+    longest_s, period_s = 0.0, _PERIOD_S
+    with LongSteps(clock):
         while True:
-            due_s = clock.monotonic() + _PERIOD_S
-            steps.expect(due_s)
-            await clock.sleep(_PERIOD_S)
+            due_s, before_s = clock.monotonic() + period_s, spent_s()
+            await clock.sleep(period_s)
             lag_s = max(0.0, clock.monotonic() - due_s)
+            is_idle = lag_s < _PERIOD_S and spent_s() - before_s < _IDLE_SHARE * period_s
+            period_s = _IDLE_PERIOD_S if is_idle else _PERIOD_S
             LOOP_LAG_SECONDS.observe(lag_s)
             if lag_s > longest_s:
                 longest_s = lag_s

@@ -289,11 +289,15 @@ def _out_of_memory_kills() -> int:
 
 
 def _processor_s(pid: int) -> float:
-    """Return the processor time that a process has used."""
+    """Return the processor time that a process has used. An idle replica calls this four times a second, and psutil
+    would need three times as long."""
     try:
-        return sum(psutil.Process(pid).cpu_times()[:2])
-    except psutil.Error:
+        with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
+            after_name = file.read(1024).rpartition(b")")[2].split()
+    except OSError:
         return 0.0
+    user, system = after_name[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
 def _is_stopped(pid: int) -> bool:

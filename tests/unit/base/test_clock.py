@@ -130,3 +130,15 @@ async def test_cancelling_cancels_all_and_waits_for_them() -> None:
     await asyncio.gather(task, return_exceptions=True)
     assert task.cancelled()
     assert sorted(ended) == ["a", "b"]
+
+
+async def test_waiting_by_the_machines_clock_ends_with_the_event_the_timeout_or_a_cancellation() -> None:
+    clock, event = SystemClock(), asyncio.Event()
+    assert not await wait_event(event, clock, 0.001)
+    cancelled, woken = (asyncio.ensure_future(wait_event(event, clock, 3_600)) for _ in range(2))
+    await _turns()
+    cancelled.cancel()
+    event.set()
+    assert await woken
+    with pytest.raises(asyncio.CancelledError):
+        await cancelled

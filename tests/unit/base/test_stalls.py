@@ -32,6 +32,19 @@ async def test_a_timer_that_fires_late_is_a_stall() -> None:
     assert abs(sample("quarterdeck_loop_lag_longest_seconds") - 0.3) < 1e-6
 
 
+@pytest.mark.parametrize(("share", "samples"), [(0.02, 4), (0.5, 16)])
+async def test_an_idle_process_takes_fewer_samples_of_the_lag(share: float, samples: int) -> None:
+    clock = ManualClock()
+    before = sample("quarterdeck_loop_lag_seconds_count")
+    watching = asyncio.ensure_future(watch_loop(clock, lambda: share * clock.monotonic()))
+    await asyncio.sleep(0)
+    for _ in range(16):
+        clock.advance(1 / 16)
+        await asyncio.sleep(0)
+    watching.cancel()
+    assert sample("quarterdeck_loop_lag_seconds_count") == before + samples
+
+
 def test_a_collection_is_counted_by_its_generation() -> None:
     pauses = GcPauses(SystemClock())
     before = sample("quarterdeck_gc_pause_seconds_count", generation="2")
@@ -83,8 +96,7 @@ async def test_a_long_step_is_counted_and_logged_once_with_what_it_worked_on(cap
 
 async def test_a_loop_is_looked_at_while_a_step_keeps_it() -> None:
     before = sample("quarterdeck_loop_long_steps_total")
-    with LongSteps(SystemClock()) as steps:
-        steps.expect(SystemClock().monotonic())
+    with LongSteps(SystemClock()):
         begun_s = time.process_time()
         while sample("quarterdeck_loop_long_steps_total") == before:
             assert time.process_time() < begun_s + 5
