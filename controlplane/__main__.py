@@ -7,6 +7,7 @@ A flag's default is that of the setting it gives (``controlplane.config``).
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Callable
@@ -16,7 +17,7 @@ from typing import Any, TypeVar
 import click
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.process import LEVELS, setup_logging, version
+from controlplane.base.process import LEVELS, setup_logging, uncollected, version
 from controlplane.config import DEFAULTS, AuditConfig, ReplicaConfig, parse_dial, parse_initial_cluster
 from controlplane.external.config import LEASE_TTL_S, PASSWORD_VARIABLE, StoreConfig, read_password
 from controlplane.recovery.config import INTERVAL_MS, KEEP, SNAPSHOT_EVERY, BackupConfig, KeepRules, parse_age_s
@@ -229,7 +230,11 @@ def main(
         config.validate()
         # gRPC's C core would say the same again, in its own words, before our message.
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-        from controlplane.server.app import run
+        # Imported modules stay in memory, so collections would find nothing. They took an eighth of the start.
+        with uncollected():
+            from controlplane.server.app import run
+
+            gc.freeze()
 
         if await_start and sys.stdin.readline() != "start\n":
             raise ConfigError("whoever prepares the data of this replica went away before it was done")

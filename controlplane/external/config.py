@@ -14,7 +14,6 @@ import grpc
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.text import TextError, read_text
-from controlplane.client.endpoints import parse_endpoints
 
 SCHEME: Final = "etcd://"
 #: The environment variable with the password of ``--store-user``.
@@ -60,6 +59,9 @@ class StoreConfig:
         Raises:
             ConfigError: names the invalid setting. A password in the address is not repeated.
         """
+        # Every process that reads settings imports this module, and the package of the clients imports all kinds.
+        from controlplane.client.endpoints import parse_endpoints
+
         if not address.startswith(SCHEME):
             raise ConfigError(f"--store {address.partition('@')[2] or address!r}: want {SCHEME}HOST:PORT,HOST:PORT")
         hosts = address.removeprefix(SCHEME).rstrip("/")
