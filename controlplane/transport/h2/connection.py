@@ -90,6 +90,11 @@ _HTTP_STREAMS_MAX: Final = 1_000
 _CLOSE_TIMEOUT_S: Final = 1.0
 _DRAIN_PING: Final = b"qd-drain"
 _ALIVE_PING: Final = b"qd-alive"
+#: Go's gRPC client sends this ping after each response to estimate the bandwidth, unless its last one is unanswered.
+_BANDWIDTH_PING: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))
+_BANDWIDTH_ACK: Final = frames.ping(_BANDWIDTH_PING, ack=True)
+#: On a silent connection, the answer to such a ping is sent after this time. The client has no timeout for it.
+_ACK_DELAY_S: Final = 5.0
 
 _U32: Final = Struct(">I")
 _CODE_EXHAUSTED: Final = 8
@@ -181,6 +186,8 @@ class Connection(StreamConnection):
         self._leaving: set[asyncio.Task[None]] = set()
         self._auth: Mapping[str, Sequence[bytes]] | None = None
         self._pinged_at_s: float | None = None
+        #: Whether the answer to a bandwidth ping waits for the next write.
+        self._owes_ack = False
         self._draining = self._drain_acked = self._closing = False
         self.streams: dict[int, Stream] = {}
         self.opened_at_s = self.heard_at_s = server.clock.monotonic()
@@ -259,6 +266,11 @@ class Connection(StreamConnection):
         out = self._out
         if not out or self._transport is None:
             return
+        if self._owes_ack:
+            # The answer follows the data, so that this data causes no further ping.
+            self._owes_ack = False
+            out.append(_BANDWIDTH_ACK)
+            self._out_bytes += len(_BANDWIDTH_ACK)
         self._server.sent_bytes += self._out_bytes
         self._out, self._out_bytes = [], 0
         if self.spoke:
@@ -312,6 +324,9 @@ class Connection(StreamConnection):
         arguments are in seconds."""
         if self._closing:
             return
+        if self._owes_ack and now_s - self.heard_at_s > _ACK_DELAY_S:
+            self._owes_ack = False
+            self.write(_BANDWIDTH_ACK)
         if not self.settings_seen:
             if now_s - self.opened_at_s > handshake_s:
                 self._break_off(H2Error(ErrorCode.SETTINGS_TIMEOUT, "no preface and settings in time"))
@@ -591,7 +606,12 @@ class Connection(StreamConnection):
             return
         if not self._pings.take(self.heard_at_s):
             raise H2Error(ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")  # gRPC clients look for this text
-        self._control(frames.ping(payload, ack=True))
+        if payload == _BANDWIDTH_PING and not (self._owes_ack or self.queued or self.paused):
+            # No data waits for a larger window, so the answer can wait for the next write or :meth:`check`. Otherwise
+            # these pings would double the packets of a client with small calls.
+            self._owes_ack = True
+        else:
+            self._control(frames.ping(payload, ack=True))
 
     def _on_reset(self, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:

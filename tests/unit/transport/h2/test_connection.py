@@ -355,3 +355,42 @@ async def test_a_call_with_too_much_metadata_is_refused_alone(taken_up: bool) ->
         assert int.from_bytes(code, "big") == ErrorCode.ENHANCE_YOUR_CALM
         client.send(call(5, b"hello", block(1_000)))
         assert await client.echoed(5) == b"hello"
+
+
+GO_BANDWIDTH_PING = bytes((2, 4, 16, 16, 9, 14, 7, 7))
+
+
+async def test_the_answer_to_a_bandwidth_ping_follows_the_next_response() -> None:
+    """Go's clients send this ping after each response, and each answer took a packet of its own."""
+    async with running() as rig:
+        client = await rig.connect()
+        client.send(call(1, b"first"))
+        await client.echoed(1)
+        client.send(frames.ping(GO_BANDWIDTH_PING, ack=False), call(3, b"second"))
+        assert await client.echoed(3) == b"second"
+        assert await client.until(FrameKind.PING) == (frames.ACK, GO_BANDWIDTH_PING)
+
+
+async def test_a_bandwidth_ping_is_answered_on_a_silent_connection_too() -> None:
+    async with running() as rig:
+        client = await rig.connect()
+        client.send(call(1, b"first"))
+        await client.echoed(1)
+        (connection,) = rig.server.connections
+        connection.data_received(frames.ping(GO_BANDWIDTH_PING, ack=False))
+        connection.check(connection.heard_at_s + 6, handshake_s=60, idle_s=60, answer_s=60)
+        assert await client.until(FrameKind.PING) == (frames.ACK, GO_BANDWIDTH_PING)
+
+
+async def test_a_bandwidth_ping_is_answered_at_once_while_a_response_waits_for_its_window() -> None:
+    async with running() as rig:
+        client = await rig.connect()
+        client.send(frames.settings({Setting.INITIAL_WINDOW_SIZE: 10}), call(1, bytes(100)))
+        await client.until(FrameKind.DATA, 1)
+        (connection,) = rig.server.connections
+        connection.flush()
+        before = rig.server.sent_bytes
+        connection.data_received(frames.ping(GO_BANDWIDTH_PING, ack=False))
+        connection.flush()
+        assert rig.server.sent_bytes > before
+        assert await client.until(FrameKind.PING) == (frames.ACK, GO_BANDWIDTH_PING)
