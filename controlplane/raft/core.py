@@ -18,6 +18,7 @@ Rules that may surprise:
 * A write ends as ``Applied`` when *this* replica applies an entry that holds the write's request id, no matter which
   replica appended the entry. It ends as ``NeverSent`` only if this object never sent a copy of the write, and as
   ``UnknownOutcome`` otherwise. Sending a write again is always safe: the store remembers request ids.
+* Heartbeats and late acknowledgements need no step: see :meth:`Core.receive_without_step`.
 * A read must not trust the engine's claim to be leader: another leader may have been elected meanwhile. See ``Reads``.
 * An exception from :meth:`Core.step` or :meth:`Core.apply` ends the replica: the state in memory may be the result of
   half a step.
@@ -56,6 +57,7 @@ from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch, Proposal
 from controlplane.raft.config import RaftConfig
 from controlplane.raft.engine import Engine, LeaderTransfer, TransferDone
 from controlplane.raft.membership import Membership, Memberships
+from controlplane.raft.replication import CommitNotices
 from controlplane.raft.storage import RaftJournal
 from controlplane.raft.types import (
     AddMember,
@@ -189,6 +191,7 @@ class Core:
         #: Number of messages from peers that were dropped because too many waited.
         self.dropped = 0
         self._proposals = Proposals()
+        self._notices = CommitNotices()
         self._reads = Reads(config, [], int.from_bytes(rand.token(6), "big"))
         self._linked: set[int] = set()
         #: Protocol revision of each peer when its link last came up.
@@ -253,6 +256,24 @@ class Core:
             return
         self._inbox_bytes += size
         self._inbox.append((peer_id, message, size))
+
+    def receive_without_step(self, peer_id: int, message: raft_pb2.RaftMessage) -> list[raft_pb2.RaftMessage] | None:
+        """Handle a message at once if it changes only timers and a follower's progress: a heartbeat without news, or an
+        acknowledgement of committed entries. An idle cluster sends nothing else. Call this only between two steps,
+        while the whole journal is durable.
+
+        Returns:
+            The answers, which may be sent to the peer at once. None if the message needs :meth:`receive` and a step.
+        """
+        if self._inbox or self._transfer is not None or self._stepping_aside or self._joining:
+            return None
+        kind = message.WhichOneof("body")
+        if kind == "next_index":
+            return [] if self.engine.note_acknowledgement(peer_id, message.term, message.next_index) else None
+        if kind == "append_entries":
+            answer = self.engine.answer_heartbeat(peer_id, message.term, message.append_entries)
+            return None if answer is None else [answer]
+        return None
 
     def link_up(self, peer_id: int, *, revision: int = PROTOCOL_REVISION) -> None:
         """Record that the link to the peer is up, so that messages sent from now on may arrive. ``revision`` is the
@@ -371,7 +392,7 @@ class Core:
         engine, now = self.engine, self._clock.monotonic()
         before = (engine.role, engine.term)
         if self._inbox:
-            self._handle_messages(ready)
+            self._handle_messages(ready, now)
         self._follow_members()
         if self._joining and engine.is_leader:
             self._promote_joining()
@@ -380,6 +401,8 @@ class Core:
         self._follow_leadership(ready)
         ready.messages += engine.take_messages()
         self._follow_members()
+        if engine.is_leader:
+            ready.messages = self._notices.filter(ready.messages, engine.voters, now)
         ready.messages += self._reads.step(engine, None if engine.is_leader else self._route(), now)
         self._split_by_sync(ready, undisturbed=(engine.role, engine.term) == before)
         return ready
@@ -425,6 +448,8 @@ class Core:
             times.append(resend)
         if (wake := self._reads.next_wake()) is not None:
             times.append(wake)
+        if (notice := self._notices.due) is not None:
+            times.append(notice)
         if self._transfer is not None:
             times.append(self._transfer.deadline)
         return min(times)
@@ -469,7 +494,7 @@ class Core:
                 early = message[1].WhichOneof("body") in _OF_LEADER
                 (ready.messages_before_sync if early else ready.messages).append(message)
 
-    def _handle_messages(self, ready: Ready) -> None:
+    def _handle_messages(self, ready: Ready, now: float) -> None:
         engine = self.engine
         for _ in range(min(len(self._inbox), _MESSAGES_PER_STEP)):
             peer_id, message, size = self._inbox.popleft()
@@ -480,6 +505,7 @@ class Core:
             elif kind == "forward":
                 if engine.is_leader:
                     self._note_leading()
+                    self._notices.expect_waiting(peer_id, now)
                     self._proposals.accept(message.forward.proposals)
             elif kind == "probe":
                 if message.term == engine.term and not engine.is_leader:
@@ -489,6 +515,7 @@ class Core:
                 self._reads.on_probe_ack(peer_id, message.term, message.probe_ack)
             elif kind == "read_index":
                 if engine.is_leader:
+                    self._notices.expect_waiting(peer_id, now)
                     self._reads.on_request(peer_id, message.read_index)
             elif kind == "read_index_reply":
                 self._reads.on_reply(message.read_index_reply)
@@ -515,6 +542,7 @@ class Core:
         if self._leading_term == engine.leading_term:
             return
         self._leading_term = engine.leading_term
+        self._notices.clear()
         if engine.is_leader:
             tail = engine.entries(engine.commit_index + 1, engine.last_index + 1)
             self._proposals.lead(command[1:] for command, _, _ in tail if command[:1] == b"\x00")

@@ -7,6 +7,8 @@ These rules extend the library's own elections. The numbers are sections of Onga
 * While its leader is alive, a replica supports no other candidate (4.2.3), unless the leader itself asked for the
   election (3.10).
 * When the leader's process is known to be dead, the followers do not wait for the election timeout.
+* Without a leader, the answer to a pre-vote decides who stands. A replica that agrees waits, so that the votes are not
+  split. A replica that refuses because its own log is longer holds a pre-vote at once.
 * A voter's vote is counted once in each term.
 """
 
@@ -275,6 +277,8 @@ class Elections:
         #: pre-vote shows it.
         self.eager = False
         self._held_back = False
+        #: This replica has delayed its next pre-vote for a peer's.
+        self._gave_way = False
         #: The leader asked for the election of the present tick.
         self.for_transfer = False
 
@@ -293,11 +297,10 @@ class Elections:
     def release(self) -> None:
         """Allow this replica to stand for election. It stands soon if no leader has been heard yet."""
         self._held_back = False
-        config = self._config
         if self.eager:
-            self.pull_in(config.hastened_retry_min_ms, config.hastened_retry_max_ms, keep_earlier=False)
+            self.pull_in(self._config.hasten_min_ms, self._config.hasten_max_ms, keep_earlier=False)
         else:
-            self.pull_in(config.election_min_ms, config.election_max_ms, keep_earlier=False)
+            self.postpone()
 
     # -- links -------------------------------------------------------------------------------------------------
 
@@ -308,7 +311,7 @@ class Elections:
         else:
             self._without_pre_vote.add(peer_id)
         if self.eager:
-            self.pull_in(self._config.hastened_retry_min_ms, self._config.hastened_retry_max_ms)
+            self.pull_in(self._config.hasten_min_ms, self._config.hasten_max_ms)
 
     def disconnected(self, peer_id: int) -> None:
         self._without_pre_vote.discard(peer_id)
@@ -345,6 +348,7 @@ class Elections:
         if not engine.reachable and voters:
             return
         engine.forget_leader()
+        self._gave_way = False
         seq = self._pre_votes.ask(engine.term)
         if self._pre_votes.won(engine.term, voters, willing=self._without_pre_vote):
             self._pre_votes.close()
@@ -365,7 +369,7 @@ class Elections:
         self.for_transfer = False
         if was_leader and not engine.is_leader and engine.term == term:
             # This leader stepped down because it lost its quorum. Its election deadline dates from before its election.
-            self.pull_in(config.election_min_ms, config.election_max_ms, keep_earlier=False)
+            self.postpone()
         if engine.term != term and engine.role is RaftRole.CANDIDATE and self._hastened_retries > 0:
             self._hastened_retries -= 1
             self.pull_in(config.hastened_retry_min_ms, config.hastened_retry_max_ms)
@@ -398,11 +402,8 @@ class Elections:
     def on_pre_vote(self, peer_id: int, term: int, ask: raft_pb2.PreVote) -> None:
         engine = self._engine
         last_index, last_term = self._standing()
-        granted = (
-            term + 1 > engine.term
-            and (ask.last_term, ask.last_index) >= (last_term, last_index)
-            and not self._leader_lives()
-        )
+        is_vacant = term + 1 > engine.term and not self._leader_lives()
+        granted = is_vacant and (ask.last_term, ask.last_index) >= (last_term, last_index)
         if (
             granted
             and self._pre_votes.open
@@ -410,6 +411,10 @@ class Elections:
         ):
             # Both replicas hold a pre-vote at the same time. Only one of them goes on, so that the votes are not split.
             self._pre_votes.close()
+        if granted and not self._pre_votes.open:
+            self._give_way()
+        elif is_vacant and not granted and self._is_electing():
+            engine.election_deadline = _AT_ONCE_S
         reply = raft_pb2.PreVoteReply(seq=ask.seq, granted=granted)
         self._send(peer_id, raft_pb2.RaftMessage(term=engine.term, pre_vote_reply=reply))
 
@@ -445,17 +450,48 @@ class Elections:
     def enter(self, term: int) -> None:
         """Adopt the later term of a peer."""
         if self._engine.is_leader:
-            self.pull_in(self._config.election_min_ms, self._config.election_max_ms, keep_earlier=False)
+            self.postpone()
         self._pre_votes.close()
         self._engine.enter(term)
 
     def leader_heard(self, peer_id: int, term: int) -> None:
         self._hastened_retries = 0
-        self.eager = False
+        self.eager = self._gave_way = False
         self._pre_votes.leader_heard()
         self.watch.on_heard(term, peer_id)
 
+    def follows(self, peer_id: int) -> bool:
+        """Whether this replica follows that peer, and only the election timeout would make it stand for election."""
+        engine = self._engine
+        return (
+            engine.leader_node == peer_id
+            and not engine.asked_to_stand
+            and engine.election_deadline != NEVER_S
+            and not self.watch.is_dead(peer_id)
+        )
+
+    def postpone(self) -> None:
+        """Start the election timeout again."""
+        self.pull_in(self._config.election_min_ms, self._config.election_max_ms, keep_earlier=False)
+
     # -- internals ---------------------------------------------------------------------------------------------
+
+    def _give_way(self) -> None:
+        """Give a peer whose pre-vote was granted the time to ask for the vote."""
+        engine, config = self._engine, self._config
+        is_soon = engine.election_deadline < self._clock.monotonic() + config.hastened_retry_min_ms / 1000
+        # Only once, so that a peer that can never win does not keep this replica from standing.
+        if is_soon and not engine.asked_to_stand and not self._gave_way:
+            self._gave_way = True
+            self.pull_in(config.hastened_retry_min_ms, config.hastened_retry_max_ms, keep_earlier=False)
+
+    def _is_electing(self) -> bool:
+        """Whether this follower is in the first rounds of a hastened election."""
+        return (
+            (self.eager or self._hastened_retries > 0)
+            and self._engine.role is RaftRole.FOLLOWER
+            and self._pre_votes.rounds <= _RETRIES_HASTENED
+        )
 
     def _standing(self) -> tuple[int, int]:
         last_index = self._engine.last_index

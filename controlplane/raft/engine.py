@@ -99,6 +99,8 @@ class Engine(LibraryRaft):
             self, self._peers, self._elections, memberships, member_id=member_id, send=self._send
         )
         self._links.send = self._replication.translate
+        self.answer_heartbeat = self._replication.answer_heartbeat
+        self.note_acknowledgement = self._replication.note_acknowledgement
         for command, index, term in self.entries(applied_index + 1, self.last_index + 1):
             if command[:1] == b"\x02":
                 memberships.add(index, term, Membership.decode(command[1:]))

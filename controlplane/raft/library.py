@@ -277,6 +277,12 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
         match[node] = max(match[node], index)
         self._SyncObj__raftNextIndex[node] = match[node] + 1
 
+    def note_match(self, node: Peer, index: int) -> None:
+        """Record that the follower has acknowledged the log up to ``index`` just now."""
+        match = self._SyncObj__raftMatchIndex
+        match[node] = max(match[node], index)
+        self._SyncObj__lastResponseTime[node] = self._clock.monotonic()
+
     def add_progress(self, node: Peer, next_index: int) -> None:
         """Start tracking a new peer's replication progress."""
         self._SyncObj__raftNextIndex[node] = next_index

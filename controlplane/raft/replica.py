@@ -484,8 +484,8 @@ class Replica:
     # -- PeerEvents --------------------------------------------------------------------------------------------
 
     def receive(self, peer_id: int, message: raft_pb2.RaftMessage, size_bytes: int) -> None:
-        self._the_core().receive(peer_id, message, size_bytes)
-        self.kick()
+        assert self._loop is not None
+        self._loop.receive(peer_id, message, size_bytes)
 
     def link_up(self, peer_id: int) -> None:
         self._linked.add(peer_id)
@@ -719,6 +719,8 @@ class ReadyLoop:
         self._kicked = False
         self._sleeper: asyncio.Future[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        #: Monotonic time for which the timer is set.
+        self._timer_due = 0.0
         self._step_ended: list[asyncio.Future[None]] = []
 
     def kick(self) -> None:
@@ -726,6 +728,20 @@ class ReadyLoop:
         self._kicked = True
         if self._sleeper is not None and not self._sleeper.done():
             self._sleeper.set_result(None)
+
+    def receive(self, peer_id: int, message: raft_pb2.RaftMessage, size_bytes: int) -> None:
+        """Handle a peer's message, in the next step or, if it needs none, at once."""
+        core = self._core
+        # While the loop sleeps, no sync is under way.
+        is_durable = self._sleeper is not None and not self._sleeper.done() and not self._storage.wal.pending
+        answers = core.receive_without_step(peer_id, message) if is_durable else None
+        if answers is None:
+            core.receive(peer_id, message, size_bytes)
+            self.kick()
+        elif answers:
+            for answer in answers:
+                self._send(peer_id, answer)
+            self._wake_by(core.engine.election_deadline)  # it is random, and may be earlier than before
 
     async def run(self, stopping: Callable[[], bool]) -> None:
         """Run steps until ``stopping`` returns True. Any exception from here ends the replica."""
@@ -823,19 +839,36 @@ class ReadyLoop:
     def _next_input(self) -> Awaitable[None]:
         """Return an awaitable that ends when the next step is due. It always lets the event loop serve the sockets at
         least once."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
         core = self._core
         if core.has_work or self._kicked:
             return asyncio.sleep(0)
-        delay_s = core.next_wake() - self._clock.monotonic()
-        if delay_s <= 0:
+        due = core.next_wake()
+        if due <= self._clock.monotonic():
             return asyncio.sleep(0)
-        loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(delay_s + 0.0005, self.kick)
-        self._sleeper = loop.create_future()
+        self._wake_by(due)
+        self._sleeper = asyncio.get_running_loop().create_future()
         return self._sleeper
+
+    def _wake_by(self, due: float) -> None:
+        """Request a step no later than ``due`` (monotonic seconds). An earlier timer stays, because nearly every step
+        postpones the next deadline, and a timer that fires early costs less than a new one for each step."""
+        if self._timer is not None:
+            if self._timer_due <= due:
+                return
+            self._timer.cancel()
+        self._timer_due = due
+        self._timer = asyncio.get_running_loop().call_later(due - self._clock.monotonic() + 0.0005, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        if self._sleeper is None or self._sleeper.done():
+            return  # a step is under way, and sets the next timer
+        core = self._core
+        # A follower always runs the step, because its heartbeats need none, and steps also start snapshots.
+        if core.engine.is_leader and (due := core.next_wake()) > self._clock.monotonic():
+            self._wake_by(due)
+        else:
+            self.kick()
 
     async def next_step(self, *, deadline: float, stopping: bool) -> None:
         """Return when a step has ended, or at ``deadline`` (monotonic seconds).

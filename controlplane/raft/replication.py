@@ -44,6 +44,63 @@ def without_repeated_commits(
     return kept
 
 
+#: Longest time for which :class:`CommitNotices` holds a message back.
+_HOLD_S: Final = 0.002
+#: For this time after a follower has forwarded a write or a read, its clients may be waiting for a commit.
+_WAITING_S: Final = 0.1
+
+
+class CommitNotices:
+    """Holds back a leader's messages that only announce a commit index, while one write follows the other. The next
+    entry carries the commit index, too, so each follower needs one step for a write instead of two.
+
+    For Raft, such a message is only late or lost. A follower whose clients wait for a commit is told at once.
+    """
+
+    def __init__(self) -> None:
+        self._held: dict[int, raft_pb2.RaftMessage] = {}
+        self._waiting_until: dict[int, float] = {}
+        self._committed_at = float("-inf")
+        #: Whether the last entry followed the commit before it within ``_HOLD_S``.
+        self._is_run = False
+
+    @property
+    def due(self) -> float | None:
+        """Monotonic time at which the held messages must be sent, or None if there are none."""
+        return self._committed_at + _HOLD_S if self._held else None
+
+    def expect_waiting(self, peer_id: int, now: float) -> None:
+        """Record that the follower has forwarded a write or a read."""
+        self._waiting_until[peer_id] = now + _WAITING_S
+
+    def clear(self) -> None:
+        """Drop the held messages, because the leadership has changed."""
+        self._held.clear()
+        self._waiting_until.clear()
+
+    def filter(
+        self, messages: list[tuple[int, raft_pb2.RaftMessage]], voters: frozenset[int], now: float
+    ) -> list[tuple[int, raft_pb2.RaftMessage]]:
+        """Return the messages of a step without those that are held back, and with the held ones that are due."""
+        is_recent = now < self._committed_at + _HOLD_S
+        sent: list[tuple[int, raft_pb2.RaftMessage]] = []
+        for peer_id, message in messages:
+            if message.WhichOneof("body") == "append_entries":
+                self._held.pop(peer_id, None)
+                if message.append_entries.news:
+                    self._committed_at = now
+                    if self._is_run and peer_id in voters:
+                        self._held[peer_id] = message
+                        continue
+                elif message.append_entries.entries:
+                    self._is_run = is_recent
+            sent.append((peer_id, message))
+        for peer_id in list(self._held):
+            if now >= self._committed_at + _HOLD_S or now < self._waiting_until.get(peer_id, now):
+                sent.append((peer_id, self._held.pop(peer_id)))
+        return sent
+
+
 class Replication:
     """Translates and checks the messages about the log between the library and its peers.
 
@@ -152,6 +209,42 @@ class Replication:
             # The library would continue after the acknowledged entry, and would repeat entries that are already on
             # their way.
             self._engine.continue_at(node, sent_up_to)
+
+    # -- received messages that need no step -------------------------------------------------------------------
+
+    def answer_heartbeat(self, peer_id: int, term: int, append: raft_pb2.AppendEntries) -> raft_pb2.RaftMessage | None:
+        """Handle a heartbeat of the known leader that tells this follower nothing new, and return the acknowledgement.
+        For any other message, do nothing and return None."""
+        engine = self._engine
+        if (
+            term != engine.term
+            or append.news
+            or append.entries
+            or append.commit_index > engine.commit_index
+            or append.prev_index != engine.last_index
+            or append.prev_term != engine.term_at(append.prev_index)
+            or not self._elections.follows(peer_id)
+        ):
+            return None
+        self._elections.leader_heard(peer_id, term)
+        self._elections.postpone()
+        answer = raft_pb2.NextIndex(next_index=append.prev_index + 1, success=True, seq=append.seq)
+        return raft_pb2.RaftMessage(term=term, next_index=answer)
+
+    def note_acknowledgement(self, peer_id: int, term: int, answer: raft_pb2.NextIndex) -> bool:
+        """Handle an acknowledgement that can commit nothing, from a follower that has been sent the whole log. For any
+        other message, do nothing and return False."""
+        engine, peers = self._engine, self._peers
+        index = answer.next_index - 1
+        if not engine.is_leader or term != engine.term or not answer.success or answer.reset:
+            return False
+        if index > engine.commit_index or peer_id not in peers or peer_id in peers.behind or peers.leaving:
+            return False
+        node = peers[peer_id]
+        if engine.next_index_of(node) <= engine.last_index:
+            return False
+        engine.note_match(node, index)
+        return True
 
     # -- sent messages -----------------------------------------------------------------------------------------
 

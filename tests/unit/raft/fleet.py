@@ -133,9 +133,9 @@ class Fleet:
             self.deliver()
             for n in sorted(self.cores):
                 if self.machines[n].busy_until_s <= self.clock.monotonic():
-                    self._step(n)
+                    self.step(n)
 
-    def _step(self, n: int) -> None:
+    def step(self, n: int) -> None:
         core = self.cores[n]
         ready = ready_of(core)
         for peer, message in (*ready.messages_before_sync, *ready.messages):

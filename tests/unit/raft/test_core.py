@@ -424,3 +424,116 @@ def test_what_peers_send_while_a_turn_cannot_end_is_bounded(monkeypatch: pytest.
     assert all(told)
     assert core.engine.last_index >= len(entries)
     assert trio.machines[follower].log == trio.machines[leader].log
+
+
+def _heartbeat(trio: Trio, leader: int, follower: int) -> RaftMessage:
+    trio.clock.advance(0.06)
+    trio.step(leader)
+    return trio.wires[leader, follower].pop()
+
+
+def test_heartbeats_and_their_answers_keep_the_leader_without_steps_of_the_followers() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    term = trio.cores[leader].engine.term
+    for _ in range(50):
+        trio.clock.advance(0.06)
+        trio.step(leader)
+        for follower in {1, 2, 3} - {leader}:
+            answers = trio.cores[follower].receive_without_step(leader, trio.wires[leader, follower].popleft())
+            assert answers is not None
+            assert [trio.cores[leader].receive_without_step(follower, answer) for answer in answers] == [[]]
+            assert trio.cores[follower].next_wake() >= trio.clock.monotonic() + 0.5
+    trio.settle()
+    assert {(core.engine.leader, core.engine.term) for core in trio.cores.values()} == {(leader, term)}
+
+
+def test_a_heartbeat_gets_the_same_answer_with_and_without_a_step() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    follower = leader % 3 + 1
+    heartbeat = _heartbeat(trio, leader, follower)
+    answers = trio.cores[follower].receive_without_step(leader, heartbeat)
+    trio.cores[follower].receive(leader, heartbeat)
+    assert answers == [message for _, message in trio.step(follower).messages]
+
+
+@pytest.mark.parametrize("field", ["term", "prev_index", "prev_term", "commit_index"])
+def test_a_heartbeat_that_differs_from_the_followers_state_needs_a_step(field: str) -> None:
+    trio = Trio()
+    leader = trio.elect()
+    follower = leader % 3 + 1
+    heartbeat = _heartbeat(trio, leader, follower)
+    part = heartbeat if field == "term" else heartbeat.append_entries
+    setattr(part, field, getattr(part, field) + 1)
+    assert trio.cores[follower].receive_without_step(leader, heartbeat) is None
+
+
+def test_a_late_heartbeat_of_a_dead_leader_does_not_postpone_the_election() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    follower = leader % 3 + 1
+    heartbeat = _heartbeat(trio, leader, follower)
+    trio.cores[follower].peer_died(leader)
+    assert trio.cores[follower].receive_without_step(leader, heartbeat) is None
+
+
+def test_only_the_acknowledgement_that_commits_an_entry_needs_a_step() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    first, second = sorted({1, 2, 3} - {leader})
+    core = trio.cores[leader]
+    told = trio.propose(leader, b"w")
+    trio.step(leader)
+    for follower in (first, second):
+        append = trio.wires[leader, follower].pop()
+        assert trio.cores[follower].receive_without_step(leader, append) is None
+        trio.cores[follower].receive(leader, append)
+        trio.step(follower)
+    deciding, late = trio.wires[first, leader].pop(), trio.wires[second, leader].pop()
+    assert core.receive_without_step(first, deciding) is None
+    core.receive(first, deciding)
+    trio.step(leader)
+    assert isinstance(told[0], Applied)
+    assert core.receive_without_step(second, late) == []
+    assert core.engine.lag(second) == 0
+
+
+def _write_twice(trio: Trio, through: int, *, pause_s: float) -> None:
+    for payload in (b"a", b"b"):
+        trio.clock.advance(pause_s)
+        told = trio.propose(through, payload)
+        trio.settle()
+        assert isinstance(told[0], Applied)
+
+
+def test_followers_learn_of_a_single_commit_at_once() -> None:
+    trio = Trio()
+    _write_twice(trio, trio.elect(), pause_s=0.01)
+    assert [machine.log for machine in trio.machines.values()] == [[b"a", b"b"]] * 3
+
+
+def test_in_a_run_of_writes_followers_learn_of_a_commit_with_the_next_entry_or_after_two_milliseconds() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    follower = trio.machines[leader % 3 + 1]
+    _write_twice(trio, leader, pause_s=0)
+    assert follower.log == [b"a"]
+    trio.propose(leader, b"c")
+    trio.settle()
+    assert follower.log == [b"a", b"b"]
+    assert trio.cores[leader].next_wake() <= trio.clock.monotonic() + 0.002
+    trio.clock.advance(0.002)
+    trio.settle()
+    assert follower.log == [b"a", b"b", b"c"]
+
+
+def test_in_a_run_of_writes_no_client_of_a_follower_waits_for_a_commit() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    writing, reading = sorted({1, 2, 3} - {leader})
+    _write_twice(trio, writing, pause_s=0)
+    assert trio.machines[reading].log == [b"a"]
+    told = trio.read(reading)
+    trio.settle()
+    assert told == [trio.cores[leader].engine.commit_index]

@@ -6,7 +6,7 @@ from __future__ import annotations
 import pytest
 
 from controlplane.base.errors import StatusError
-from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import NextIndex, RaftMessage, RequestVote
+from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import NextIndex, PreVote, RaftMessage, RequestVote
 from controlplane.raft.config import RaftConfig
 from controlplane.raft.types import Applied, Outcome
 from tests.unit.raft.fleet import Fleet, member
@@ -291,3 +291,59 @@ def test_one_that_votes_alone_waits_for_nobody_when_it_has_read_its_log() -> Non
     assert fleet.machines[1].busy_until_s > fleet.clock.monotonic()
     fleet.pass_time(3.0 + RaftConfig().election_max_ms / 1000)
     assert fleet.cores[1].engine.is_leader
+
+
+def _follower_stands(fleet: Fleet, n: int) -> None:
+    """Let a follower's election deadline pass, and run only its step."""
+    fleet.cores[n].engine.election_deadline = fleet.clock.monotonic() - 1
+    fleet.step(n)
+
+
+@pytest.mark.parametrize("first_is_lower", [True, False])
+def test_a_follower_that_has_just_granted_a_pre_vote_does_not_split_the_votes(first_is_lower: bool) -> None:
+    """Its own deadline passed a moment after its answer. Then both followers stood, and both had to wait again."""
+    fleet = Fleet(3)
+    old = fleet.elect()
+    term = fleet.cores[old].engine.term
+    first, second = sorted({1, 2, 3} - {old}, reverse=not first_is_lower)
+    fleet.kill(old)
+    _follower_stands(fleet, first)
+    fleet.deliver()
+    fleet.step(second)
+    fleet.clock.advance(RaftConfig().hasten_max_ms / 1000)
+    fleet.step(second)
+    fleet.settle(8)
+    assert fleet.led[-1] == (first, term + 1)
+
+
+def test_a_follower_with_the_longer_log_stands_as_soon_as_it_refuses_a_pre_vote() -> None:
+    """Its first pre-vote came before the other follower knew of the leader's death, and then both waited."""
+    fleet = Fleet(3)
+    old = fleet.elect()
+    ahead, behind = sorted({1, 2, 3} - {old})
+    fleet.cut_both(old, behind)
+    fleet.put(old, b"w")
+    fleet.settle()
+    fleet.isolate(old)
+    fleet.cores[ahead].peer_died(old)
+    _follower_stands(fleet, ahead)
+    fleet.settle()
+    fleet.kill(old)
+    fleet.cores[ahead].engine.election_deadline = fleet.clock.monotonic() + 0.1
+    _follower_stands(fleet, behind)
+    fleet.settle(8)
+    assert fleet.cores[ahead].engine.is_leader
+
+
+def test_a_follower_gives_way_only_once_to_a_peer_that_never_stands() -> None:
+    fleet = Fleet(3)
+    old = fleet.elect()
+    waiting, asking = sorted({1, 2, 3} - {old})
+    fleet.kill(old)
+    engine = fleet.cores[waiting].engine
+    ask = RaftMessage(term=engine.term, pre_vote=PreVote(last_index=engine.last_index, last_term=engine.term, seq=1))
+    for _ in range(15):
+        fleet.cores[waiting].receive(asking, ask)
+        fleet.step(waiting)
+        fleet.clock.advance(0.01)
+    assert any(message.HasField("pre_vote") for message in fleet.wires[waiting, asking])
