@@ -29,7 +29,7 @@ from prometheus_client import Counter, Gauge
 from controlplane.api.nodes.running import AgentCalls
 from controlplane.api.server import ApiServer
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.loop_share import LoopShare
+from controlplane.base.loop_share import admit_write
 from controlplane.base.work_marks import EXIT_OUT_OF_MEMORY, MARK_BYTES, read_mark
 from controlplane.client.kinds import KindInfo
 from controlplane.client.socket_client import encode_error
@@ -56,9 +56,6 @@ _RESTART_S_MAX: Final = 10.0
 _STEADY_S: Final = 30.0
 #: Reasons for an end that the marked object may have caused.
 _OBJECTS_FAULT: Final = frozenset({"hung", "out_of_memory", "crashed"})
-#: Number of a manager's calls of one method that may begin in one iteration of the event loop. A manager sends
-#: hundreds of writes at once, and a client's request needs several iterations.
-_CALLS_A_PASS: Final = 4
 _AGENT: Final = node_pb2.DESCRIPTOR.services_by_name["Agent"]
 
 _UP: Final = Gauge("quarterdeck_manager_up", "1 if this replica's manager process reports to it.")
@@ -239,14 +236,14 @@ def resource_methods(api: ApiServer) -> dict[str, UnaryMethod]:
     return {
         "Get": _method(pb.GetRequest, api.stored),
         "List": _method(pb.ListRequest, api.page),
-        "Create": _method(pb.CreateRequest, api.create),
-        "Update": _method(pb.UpdateRequest, api.update),
-        "UpdateStatus": _method(pb.UpdateRequest, api.update_status),
-        "Patch": _method(pb.PatchRequest, api.patch),
-        "Apply": _method(pb.ApplyRequest, api.apply),
-        "Delete": _method(pb.DeleteRequest, api.delete),
-        "Bind": _method(pb.BindRequest, api.bind),
-        "Evict": _method(pb.EvictRequest, api.evict),
+        "Create": _write(pb.CreateRequest, api.create),
+        "Update": _write(pb.UpdateRequest, api.update),
+        "UpdateStatus": _write(pb.UpdateRequest, api.update_status),
+        "Patch": _write(pb.PatchRequest, api.patch),
+        "Apply": _write(pb.ApplyRequest, api.apply),
+        "Delete": _write(pb.DeleteRequest, api.delete),
+        "Bind": _write(pb.BindRequest, api.bind),
+        "Evict": _write(pb.EvictRequest, api.evict),
         "Usage": _method(pb.UsageRequest, api.running.usage),
     }
 
@@ -257,14 +254,22 @@ def watch_method(api: ApiServer) -> StreamMethod:
 
 
 def _method(request: type[Any], answer: Callable[[Any], Awaitable[Any]]) -> UnaryMethod:
-    share = LoopShare(_CALLS_A_PASS)
-
     async def method(payload: bytes) -> bytes:
-        await share.begin()
         result: bytes = (await answer(request.FromString(payload))).SerializeToString()
         return result
 
     return method
+
+
+def _write(request: type[Any], answer: Callable[[Any], Awaitable[Any]]) -> UnaryMethod:
+    """A method that takes turns with other writes, because a manager sends hundreds of them at once."""
+    method = _method(request, answer)
+
+    async def write(payload: bytes) -> bytes:
+        await admit_write(method)
+        return await method(payload)
+
+    return write
 
 
 def _reason(code: int, *, spins: bool, out_of_memory: bool) -> str:
