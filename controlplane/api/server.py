@@ -37,10 +37,10 @@ from controlplane.api.request import CONTROL_PLANE, AuthenticatedCaller, Request
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.api.rules.rbac import Attributes
 from controlplane.api.stored.listing import Page, list_page
-from controlplane.api.stored.node_watches import NodeWatches
 from controlplane.api.stored.objects import ObjectStore, Stored, attempt_id
 from controlplane.api.stored.pods_by_node import PodsByNode
-from controlplane.api.stored.selectors import parse_selectors, required_value
+from controlplane.api.stored.selectors import parse_selectors, required_term, required_value
+from controlplane.api.stored.shared_watches import SharedWatches
 from controlplane.api.stored.watching import open_watch
 from controlplane.api.writes import ATTEMPTS_MAX, Change, WriteResult, Writes, record
 from controlplane.base.clock import Clock, SystemClock
@@ -86,7 +86,7 @@ class ApiServer:
         self._rand = rand = rand or SystemRand()
         self._store = ObjectStore(kv, rand)
         self._pods_by_node = PodsByNode(kv, self._clock)
-        self._node_watches = NodeWatches(kv, self._clock)
+        self._shared_watches = SharedWatches(kv, self._clock)
         self._addresses = ServiceAddresses(kv, rand, service_cidr)
         self._pod_accounts = PodAccounts(self._store, self._clock)
         self.served_kinds = ServedKinds()
@@ -191,11 +191,12 @@ class ApiServer:
     def watch_bytes(self, request: api_pb2.WatchRequest) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
         """Watch objects as :meth:`watch` does, but yield serialized ``WatchEvent`` messages."""
         kind = self.served_kinds.of_resource(request.resource)
-        node = (
-            required_value(request.field_selector, "spec.nodeName") if kind is _PODS and not request.namespace else ""
-        )
+        term = required_term(request.label_selector, request.field_selector)
         existing = api_pb2.ListRequest(
-            resource=request.resource, label_selector=request.label_selector, field_selector=request.field_selector
+            resource=request.resource,
+            namespace=request.namespace,
+            label_selector=request.label_selector,
+            field_selector=request.field_selector,
         )
         watch = open_watch(
             self._kv,
@@ -206,8 +207,8 @@ class ApiServer:
             bookmarks=request.bookmarks,
             clock=self._clock,
             converter=self._store.converter,
-            source=partial(self._node_watches.watch, node) if node else None,
-            first_page=partial(self.page, existing) if node else None,
+            source=None if term is None else partial(self._shared_watches.watch, term),
+            first_page=partial(self.page, existing) if kind is _PODS else None,
         )
         return self.served_kinds.until_definition_changes(kind, watch) if kind.is_custom else watch
 

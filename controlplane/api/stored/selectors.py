@@ -15,11 +15,25 @@ from controlplane.api.errors import bad_request
 from controlplane.api.registry import Kind
 from controlplane.api.rules.names import check_label_key, check_label_value
 
-__all__ = ["Predicate", "parse_field_selector", "parse_label_selector", "parse_selectors", "required_value"]
+__all__ = [
+    "Predicate",
+    "Term",
+    "parse_field_selector",
+    "parse_label_selector",
+    "parse_selectors",
+    "required_term",
+    "required_value",
+    "terms_of",
+]
 
 Predicate = Callable[[Any], bool]
+#: A field or a label with its value, by which watches are indexed. The key of a label follows a prefix.
+Term = tuple[str, str]
 _LabelTest = Callable[[Mapping[str, str]], bool]
 
+_LABEL: Final = "metadata.labels."
+_NAME: Final = "metadata.name"
+_NODE: Final = "spec.nodeName"
 _SET: Final = re.compile(r"(\S+)\s+(in|notin)\s*\(([^()]*)\)")
 _EQUAL: Final = re.compile(r"([^=!\s]+)\s*(==|=|!=)\s*([^=!\s]*)")
 _FIELD: Final = re.compile(r"([^=!]+?)\s*(==|=|!=)\s*(.*)")
@@ -109,6 +123,23 @@ def required_value(field_selector: str, path: str) -> str:
     """The value that a field selector requires of a field. Empty if it allows several values."""
     terms = (_FIELD.fullmatch(term.strip()) for term in field_selector.split(","))
     return next((term[3] for term in terms if term is not None and term[1] == path and term[2] != "!="), "")
+
+
+def required_term(label_selector: str, field_selector: str) -> Term | None:
+    """A term that every object has which both selectors match. None if they require no such term."""
+    for path in (_NAME, _NODE):
+        if value := required_value(field_selector, path):
+            return path, value
+    labels = (_EQUAL.fullmatch(term.strip()) for term in _COMMA_OUTSIDE_PARENTHESES.split(label_selector))
+    return next(((_LABEL + label[1], label[3]) for label in labels if label is not None and label[2] != "!="), None)
+
+
+def terms_of(kind: Kind, obj: Any) -> list[Term]:
+    """All terms of an object."""
+    terms = [(_NAME, obj.metadata.name), *((_LABEL + key, value) for key, value in obj.metadata.labels.items())]
+    if (node_of := kind.selectable.get(_NODE)) is not None:
+        terms.append((_NODE, node_of(obj)))
+    return terms
 
 
 def _field_term(term: str, whole: str, kind: Kind, readers: Mapping[str, Callable[[Any], str]]) -> Predicate:

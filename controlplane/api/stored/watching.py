@@ -38,8 +38,8 @@ _SEEN: Final = ByteLimitedCache[tuple[Kind, kv_pb2.Event, bytes | None]](4 << 20
 _WIDE_EVENTS: Final = 1_000
 
 
-#: Opens a watch as ``KVStore.watch`` does.
-_Source = Callable[[etcd.WatchCreateRequest], AbstractAsyncContextManager[AsyncIterator[etcd.WatchResponse]]]
+#: Opens a watch of these keys after a revision, as ``SharedWatches.watch`` does.
+_Source = Callable[[ObjectKeys, int], AbstractAsyncContextManager[AsyncIterator[etcd.WatchResponse]]]
 
 
 def parse_resource_version(text: str) -> int:
@@ -79,14 +79,14 @@ async def open_watch(
     clock = clock or SystemClock()
     await CooperativeLoop(clock).give()  # after a restart, thousands of clients open their watches at the same time
     first_page = first_page or partial(list_page, kv, kind, namespace, matches=matches, converter=converter)
-    events = _events(kv, source or kv.watch, first_page, kind, namespace, matches, since, bookmarks, clock, converter)
+    events = _events(kv, source, first_page, kind, namespace, matches, since, bookmarks, clock, converter)
     async with aclosing(events):
         yield events
 
 
 async def _events(
     kv: KVStore,
-    source: _Source,
+    source: _Source | None,
     first_page: Callable[[], Awaitable[Page]],
     kind: Kind,
     namespace: str,
@@ -110,8 +110,9 @@ async def _events(
         request = etcd.WatchCreateRequest(
             key=low, range_end=high, start_revision=since + 1, prev_kv=True, progress_notify=bookmarks
         )
+        is_plain = not places.both and kind.conversion is None
         with kv_errors():
-            async with source(request) as responses:
+            async with source(places, since) if source is not None and is_plain else kv.watch(request) as responses:
                 async for response in responses:
                     if response.canceled:
                         raise _ended(since, response)

@@ -1,4 +1,4 @@
-"""Watches of one node's pods share a watch of the store, and report the same events as watches of their own."""
+"""Watches with selectors share a watch of the store, and report the same events as watches of their own."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ import pytest
 
 from controlplane.api.errors import ExpiredError
 from controlplane.api.registry import kind_of_resource
-from controlplane.api.stored import node_watches, storage
+from controlplane.api.stored import shared_watches, storage
+from controlplane.api.stored.places import LAYOUT_KEY, MOVED, MOVING
 from controlplane.api.stored.selectors import parse_selectors
 from controlplane.api.stored.watching import open_watch
 from controlplane.base.rand import SeededRand
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from tests.unit.api.support import Cluster, config_map, pod
+from tests.unit.api.support import Cluster, config_map, node, pod
 
 PODS = kind_of_resource("pods")
 Watch = AbstractAsyncContextManager[AsyncIterator[bytes]]
@@ -53,17 +54,36 @@ class Rig:
         self.clients: list[Client] = []
 
     def shared(self, node: str, since: int, *, bookmarks: bool = False) -> Client:
-        request = api_pb2.WatchRequest(
-            resource="pods", field_selector=f"spec.nodeName={node}", resource_version=str(since), bookmarks=bookmarks
-        )
-        self.clients.append(Client(self.cluster.api.watch_bytes(request)))
-        return self.clients[-1]
+        return self.pair("pods", "", "", f"spec.nodeName={node}", since, bookmarks=bookmarks, with_own=False)[0]
 
-    def own(self, node: str, since: int) -> Client:
-        matches, kv, clock = parse_selectors(PODS, "", f"spec.nodeName={node}"), self.cluster.kv, self.cluster.clock
-        watch = open_watch(kv, PODS, "", matches=matches, resource_version=str(since), bookmarks=False, clock=clock)
-        self.clients.append(Client(watch))
-        return self.clients[-1]
+    def pair(
+        self,
+        resource: str,
+        namespace: str,
+        labels: str,
+        fields: str,
+        since: int,
+        *,
+        bookmarks: bool = False,
+        with_own: bool = True,
+    ) -> list[Client]:
+        """A watch through the API, and the same watch without sharing."""
+        request = api_pb2.WatchRequest(
+            resource=resource,
+            namespace=namespace,
+            label_selector=labels,
+            field_selector=fields,
+            resource_version=str(since),
+            bookmarks=bookmarks,
+        )
+        watches, kind, cluster = [self.cluster.api.watch_bytes(request)], kind_of_resource(resource), self.cluster
+        if with_own:
+            options = {"resource_version": str(since), "bookmarks": bookmarks, "clock": cluster.clock}
+            watches.append(
+                open_watch(cluster.kv, kind, namespace, matches=parse_selectors(kind, labels, fields), **options)
+            )
+        self.clients += map(Client, watches)
+        return self.clients[-len(watches) :]
 
 
 @asynccontextmanager
@@ -97,7 +117,7 @@ async def test_the_change_of_a_pod_is_read_for_its_own_node_only(monkeypatch: py
 async def test_late_and_slow_readers_get_the_same_events_as_with_their_own_watches(
     seed: int, unread_bytes_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_watches, "_UNREAD_BYTES_MAX", unread_bytes_max)
+    monkeypatch.setattr(shared_watches, "_UNREAD_BYTES_MAX", unread_bytes_max)
     rand = SeededRand(seed)
 
     def one_of(*choices: str) -> str:
@@ -105,19 +125,22 @@ async def test_late_and_slow_readers_get_the_same_events_as_with_their_own_watch
 
     async with rig() as r:
         cluster, pairs = r.cluster, []
-        for _ in range(120):
+        for _ in range(200):
             name, node = one_of("a", "b", "c"), one_of("n0", "n1")
             key = storage.storage_key(PODS, "default", name)
             match one_of("put", "put", "put", "delete", "damage", "watch", "pause", "resume", "wait"):
                 case "put":
-                    await cluster.put_raw(key, storage.encode(PODS, pod(name, node=one_of(node, node, "")))[0])
+                    changed = pod(name, node=one_of(node, node, ""), labels={one_of("app", "tier"): one_of("x", "")})
+                    await cluster.put_raw(key, storage.encode(PODS, changed)[0])
                 case "delete":
                     await cluster.kv.delete_range(etcd.DeleteRangeRequest(key=key))
                 case "damage":
                     await cluster.put_raw(key, b"no pod")
                 case "watch":
                     since = cluster.kv.revision + int(one_of("-9", "-1", "0", "3"))
-                    pairs.append((r.shared(node, since), r.own(node, since)))
+                    labels = one_of("", "app=x", "tier in (x,y),app!=x,tier==x", "app=")
+                    fields = one_of("", f"spec.nodeName={node}", f"metadata.name={name}", f"metadata.name!={name}")
+                    pairs.append(r.pair("pods", one_of("", "default", "default", "team"), labels, fields, since))
                 case "pause" if pairs:
                     pairs[-1][0].reading.clear()
                 case "resume" if pairs:
@@ -131,6 +154,20 @@ async def test_late_and_slow_readers_get_the_same_events_as_with_their_own_watch
         assert any(own.events for _, own in pairs)
         for shared, own in pairs:
             assert shared.events == own.events
+
+
+@pytest.mark.parametrize(("has_moved", "store_watches"), [(True, 1), (False, 3)])
+async def test_watches_of_single_nodes_are_shared_once_no_node_has_an_old_key(
+    has_moved: bool, store_watches: int
+) -> None:
+    async with rig() as r:
+        since = await r.cluster.put_raw(LAYOUT_KEY, MOVED if has_moved else MOVING)
+        clients = [r.pair("nodes", "", "", f"metadata.name=n{i}", since, with_own=False)[0] for i in range(3)]
+        await settle()
+        await r.cluster.create(node("n1"))
+        await settle()
+        assert [len(client.events) for client in clients] == [0, 1, 0]
+        assert len(r.cluster.store.watches) == store_watches
 
 
 async def test_a_watch_without_a_revision_starts_with_the_existing_pods() -> None:
@@ -174,9 +211,8 @@ async def test_readers_continue_after_the_shared_watch_has_ended() -> None:
     async with rig() as r:
         client = r.shared("n1", r.cluster.kv.revision)
         await settle()
-        shared = r.cluster.api._node_watches._shared
-        assert shared is not None
-        shared.cancel()
+        (shared,) = r.cluster.api._shared_watches._watches.values()
+        shared.task.cancel()
         for name in ("a", "b"):
             await r.cluster.create(pod(name, node="n1"))
             await settle()
