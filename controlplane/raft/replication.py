@@ -95,9 +95,10 @@ class CommitNotices:
                 elif message.append_entries.entries:
                     self._is_run = is_recent
             sent.append((peer_id, message))
-        for peer_id in list(self._held):
-            if now >= self._committed_at + _HOLD_S or now < self._waiting_until.get(peer_id, now):
-                sent.append((peer_id, self._held.pop(peer_id)))
+        if self._held:
+            is_due = now >= self._committed_at + _HOLD_S
+            told = [peer_id for peer_id in self._held if is_due or now < self._waiting_until.get(peer_id, now)]
+            sent += [(peer_id, self._held.pop(peer_id)) for peer_id in told]
         return sent
 
 
