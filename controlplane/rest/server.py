@@ -41,6 +41,7 @@ from controlplane.base.http import json_response
 from controlplane.base.identity import Identity, IdentityKind
 from controlplane.base.limits import MIB
 from controlplane.base.long_steps import works_on
+from controlplane.base.loop_share import admit_write
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest import (
@@ -297,6 +298,8 @@ class KubernetesApi:
         serve: _Serve = KubernetesApi._watch if attributes.verb == "watch" else _method_of(request.method, target)
         request[REQUEST].warnings = parameters.request_warnings(request)
         request[REQUEST].warnings.warn(filter(None, [target.kind.deprecation]))
+        if request.method != "GET":
+            await admit_write((attributes.verb, attributes.resource))
         try:
             return await serve(self, request, target)
         except ApiError as error:
