@@ -62,7 +62,6 @@ class _Share:
             asyncio.get_running_loop().call_soon(self._renew)
 
 
-LoopShare = _Share
 _Shares = WeakKeyDictionary[asyncio.AbstractEventLoop, _Share]
 _steps: Final = _Shares()
 _writes: Final = _Shares()

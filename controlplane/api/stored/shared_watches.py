@@ -140,13 +140,15 @@ class SharedWatches:
                                 break
                         else:
                             return
-                while not reader.is_dropped:
+                while True:
                     is_idle = not await wait_event(reader.changed, self._clock, _BOOKMARK_S)
                     await turns.give()
+                    if reader.is_dropped:
+                        break
                     if events := reader.take(since):
                         since = events[-1].kv.mod_revision
                         yield etcd.WatchResponse(events=events)
-                    elif is_idle and not reader.is_dropped and shared.revision >= since:
+                    elif is_idle and shared.revision >= since:
                         since = shared.revision
                         yield etcd.WatchResponse(header=etcd.ResponseHeader(revision=since))
             was_dropped = True
