@@ -24,7 +24,8 @@ from controlplane.client.fenced import FencedClient
 __all__ = ["NO_KEY", "Controller", "Environment"]
 
 #: ``keys()`` may yield this for an object that needs no work, so that other tasks can run during a long search.
-NO_KEY: Final = ""
+#: It is not empty, because several controllers use the empty key for "all objects".
+NO_KEY: Final = "\0"
 
 
 @dataclass(frozen=True, slots=True)
