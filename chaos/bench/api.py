@@ -302,7 +302,8 @@ async def watched(front: ApiFront, name: str, seconds: float, watches: int = _WA
     def watch(client: Http1Client) -> None:
         client.watch(f"{_pods('watched')}?watch=1&resourceVersion={listed}", on_open, on_events)
 
-    async with _connected(front, 1) as (writer,), _connected(front, watches, watch):
+    # The writer connects last, because servers close a connection that does not send its first request soon.
+    async with _connected(front, watches, watch), _connected(front, 1) as (writer,):
         async with asyncio.timeout(seconds + 2 * _WAIT_S):
             await everybody.wait()
             await change(creates("watched", [name]))

@@ -101,7 +101,7 @@ def _cells(goal: _Goal, result: Result | None) -> list[str]:
     ours, peer, unit = result["quarterdeck"], result.get("etcd"), result["unit"]
     ratio = ours[goal.of] / peer[goal.of] if peer and peer[goal.of] else None
     judged = ratio if goal.relative else ours[goal.of]
-    fewer = f", {peer['n']} trials" if peer and peer["n"] != ours["n"] else ""
+    fewer = f", of {peer['n']}" if peer and peer["n"] != ours["n"] else ""
     return [
         goal.title.format(n=ours["n"]),
         f"{number(ours[goal.of])} {unit}",

@@ -26,6 +26,7 @@ __all__ = ["growth"]
 
 _FACTORS: Final = (1, 3, 10)
 _IDLE_S: Final = 3.0
+_RESTING_CORES: Final = 0.015
 _CLIENTS: Final = 10
 _LOAD_MAX_S: Final = 300.0
 #: Numbers of cheap and of expensive requests in a measurement.
@@ -59,6 +60,17 @@ class _Meter:
         await asyncio.sleep(_IDLE_S)
         return sum(self.usage().cores_since(before).values())
 
+    async def calm(self) -> None:
+        """Wait until every replica has started its manager, and the managers rest. Then measure the idle cluster."""
+        while True:
+            before = self.usage()
+            await asyncio.sleep(1)
+            cores = self.usage().cores_since(before)
+            managers = [share for name, share in cores.items() if name not in self.front.peer.endpoints]
+            if len(managers) == len(self.front.endpoints) and sum(managers) <= _RESTING_CORES:
+                break
+        self.idle_cores = await self.idle()
+
     def spent_ms(self, before: ClusterUsage) -> float:
         """Return the processor time since an earlier moment, without that of an idle cluster."""
         now = self.usage()
@@ -70,6 +82,14 @@ class _Meter:
         before = self.usage()
         yield
         self.note(what, self.spent_ms(before) / operations, "ms")
+
+    @asynccontextmanager
+    async def adding(self, what: str, new: range) -> AsyncIterator[None]:
+        """Record the processor time and the memory for each of the items that are added inside this context."""
+        before = self.usage()
+        async with self.cost(what, len(new)):
+            yield
+        self.note("memory for each", (self.usage().memory_bytes - before.memory_bytes) / 1000 / len(new), "KB")
 
     async def send(self, requests: Iterable[api.Request], clients: int = _CLIENTS) -> None:
         """Send requests. Raises RuntimeError if one fails."""
@@ -90,7 +110,8 @@ class _Meter:
 
 
 async def _objects(meter: _Meter, new: range) -> None:
-    await meter.requests("create", api.creates("default", _names(new)))
+    async with meter.adding("create", new):
+        await meter.send(api.creates("default", _names(new)))
     await meter.requests("get", api.on_each("GET", "default", _names(number % new.stop for number in range(_MANY))))
     await meter.lists("list of all", PODS)
     await meter.lists("list by a label that none has", f"{PODS}?labelSelector=app%3Dnone")
@@ -100,14 +121,14 @@ async def _watches(meter: _Meter, new: range) -> None:
     front, name = meter.front, f"pod-{new.stop}"
     if not new.start:
         await meter.send([api.namespace("watched")])
-    before = meter.usage()
-    sample = await api.watched(front, name, _IDLE_S, new.stop)
-    meter.note("event for one of them", meter.spent_ms(before) / len(sample.latencies_s), "ms")
     await meter.send(api.creates("default", [name]))
-    async with meter.cost("open", len(new)):
+    async with meter.adding("open", new):
         paths = [f"{PODS}?watch=1&labelSelector=app%3D{name}" for name in _names(new)]
         await meter.open.enter_async_context(api.watching(front, paths))
-    await meter.requests("patch that none of them selects", api.patches("default", repeat(name, _MANY)), 1)
+    await meter.requests("patch that none of them selects", api.patches("default", repeat(name, _MANY // 3)), 1)
+    before = meter.usage()
+    sample = await api.watched(front, name, _IDLE_S, new.stop)
+    meter.note("event for each of as many, with opening them", meter.spent_ms(before) / len(sample.latencies_s), "ms")
 
 
 async def _nodes(meter: _Meter, new: range) -> None:
@@ -117,7 +138,7 @@ async def _nodes(meter: _Meter, new: range) -> None:
         try:
             observer.spawn(observer.follow_nodes())
             await observer.until(lambda: len(observer.ready_nodes) == new.start)
-            async with meter.cost("join, with the heartbeats meanwhile", len(new)):
+            async with meter.adding("join, with the heartbeats meanwhile", new):
                 agents.start_agents(front.peer, new, f"{agents.PROCESS}-{new.start}")
                 await observer.until(lambda: len(observer.ready_nodes) == new.stop)
             meter.idle_cores = await meter.idle()
@@ -136,16 +157,18 @@ async def _events(meter: _Meter, new: range) -> None:
         event = {"metadata": {"name": name}, "involvedObject": about, "reason": "Started", "message": "Started main"}
         return "POST", _EVENTS, json.dumps({"apiVersion": "v1", "kind": "Event", **event}).encode(), _JSON
 
-    await meter.requests("create", map(create, _names(new)))
+    async with meter.adding("create", new):
+        await meter.send(map(create, _names(new)))
     await meter.lists("list of those of one object", f"{_EVENTS}?fieldSelector=involvedObject.name%3Dn-0")
 
 
 async def _namespaces(meter: _Meter, new: range) -> None:
     names = list(_names(new))
     async with kube_client(meter.front) as client:
-        async with meter.cost("create, with its account", len(new)):
+        async with meter.adding("create, with its account", new):
             await meter.send(map(api.namespace, names))
             await working(meter.front, names[-1])
+        await meter.lists("list of all", "/api/v1/namespaces")
         await meter.lists("list of the accounts of one", "/api/v1/namespaces/default/serviceaccounts")
         doomed = names[:_FEW]
         async with meter.cost("delete", len(doomed)):
@@ -177,11 +200,8 @@ async def growth(context: BenchContext) -> None:
         async with started(OURS, context.folder / "growth", context.port_base, None, room, tls=True) as ours:
             meter = _Meter(context, of_replicas(ours))
             await working(meter.front)
-            await meter.idle()  # the managers may still be starting
-            meter.idle_cores = await meter.idle()
+            await meter.calm()
             async with meter.open:
                 for there, size in zip((0, *sizes), sizes, strict=False):
-                    meter.size, before = f"growth, {size:,} {name}", meter.usage()
+                    meter.size = f"growth, {size:,} {name}"
                     await grow(meter, range(there, size))
-                    added = meter.usage().memory_bytes - before.memory_bytes
-                    meter.note("memory for each added one", added / 1000 / (size - there), "KB")

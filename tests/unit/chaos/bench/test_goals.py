@@ -25,8 +25,8 @@ def test_a_relative_goal_is_judged_before_its_ratio_is_rounded() -> None:
 
 
 def test_the_longest_gap_counts_and_the_row_names_the_trials() -> None:
-    assert row("longest write gap, kill -9 of the leader", "s", [0.05, 0.05, 0.2], [1.0, 2.0]) == [
-        "longest write gap in 3 leader kills", "0.20 s", "2.00 s (etcd, 2 trials)", "0.10", "≤ 0.15 s", "**no**",
+    assert row("longest write gap, kill -9 of the leader", "s", [0.05, 0.05, 0.2], [1.0, 2.5]) == [
+        "longest write gap in 3 leader kills", "0.20 s", "2.50 s (etcd, of 2)", "0.08", "≤ 0.15 s", "**no**",
     ]  # fmt: skip
 
 
