@@ -374,7 +374,7 @@ BUILDS = {
     "watch gap": Build(
         _inside(watchers_do_not_look_again_after_a_snapshot),
         "leader isolate",
-        first_seed=72,
+        first_seed=105,
         says="watch",
         options={**_SHORT_LOG, **_BUSY},
     ),
