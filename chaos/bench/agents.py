@@ -1,4 +1,4 @@
-"""Thousands of simulated node agents in one process, for `make scale`.
+"""Thousands of simulated node agents in one process, for `make scale SCALE=--agents`.
 
 Each agent has its own connection and session with a replica. It sends heartbeats and reports its pods as ready at once.
 A real :class:`node.session.AgentSession` costs too much processor time for that number. Unlike a real agent, a

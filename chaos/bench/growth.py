@@ -28,6 +28,7 @@ _FACTORS: Final = (1, 3, 10)
 _IDLE_S: Final = 3.0
 _RESTING_CORES: Final = 0.015
 _CLIENTS: Final = 10
+_JOIN_MAX_S: Final = 120.0
 _LOAD_MAX_S: Final = 300.0
 #: Numbers of cheap and of expensive requests in a measurement.
 _MANY: Final = 300
@@ -133,14 +134,15 @@ async def _watches(meter: _Meter, new: range) -> None:
 
 async def _nodes(meter: _Meter, new: range) -> None:
     front, empty_cores = meter.front, meter.idle_cores
-    async with kube_client(front) as client:
+    async with kube_client(front.urls, front.tls) as client:
         observer = ClusterObserver(client, lambda: front.peer.cluster.check_alive(list(front.peer.endpoints)))
         try:
             observer.spawn(observer.follow_nodes())
             await observer.until(lambda: len(observer.ready_nodes) == new.start)
             async with meter.adding("join, with the heartbeats meanwhile", new):
                 agents.start_agents(front.peer, new, f"{agents.PROCESS}-{new.start}")
-                await observer.until(lambda: len(observer.ready_nodes) == new.stop)
+                if not await observer.until(lambda: len(observer.ready_nodes) == new.stop, _JOIN_MAX_S):
+                    raise RuntimeError(f"{len(observer.ready_nodes):,} of {new.stop:,} agents joined in time")
             meter.idle_cores = await meter.idle()
             meter.note("a second of heartbeats of one", 1000 * (meter.idle_cores - empty_cores) / new.stop, "ms")
             async with meter.cost("start of a pod", _MANY):
@@ -164,7 +166,7 @@ async def _events(meter: _Meter, new: range) -> None:
 
 async def _namespaces(meter: _Meter, new: range) -> None:
     names = list(_names(new))
-    async with kube_client(meter.front) as client:
+    async with kube_client(meter.front.urls, meter.front.tls) as client:
         async with meter.adding("create, with its account", new):
             await meter.send(map(api.namespace, names))
             await working(meter.front, names[-1])

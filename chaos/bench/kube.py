@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from itertools import cycle
 from typing import Any, Final
 
 import aiohttp
-
-from chaos.bench.apiserver import ApiFront
 
 __all__ = ["KubeClient", "RequestFailedError", "kube_client"]
 
@@ -70,12 +69,15 @@ class KubeClient:
             RequestFailedError: the request was refused, or was not answered in time.
         """
         trouble = ""
+        headers = {"Content-Type": "application/merge-patch+json"} if method == "PATCH" else None
         try:
             async with asyncio.timeout(_REQUEST_S):
                 while True:
                     url = next(self._urls) + path
                     try:
-                        async with self._session.request(method, url, json=body, params=query) as answer:
+                        async with self._session.request(
+                            method, url, json=body, params=query, headers=headers
+                        ) as answer:
                             text = await answer.read()
                     except aiohttp.ClientError as error:
                         trouble = f"{type(error).__name__}: {error}"
@@ -114,12 +116,12 @@ class KubeClient:
 
 
 @asynccontextmanager
-async def kube_client(front: ApiFront) -> AsyncIterator[KubeClient]:
-    """Connect to the servers of ``front``."""
+async def kube_client(urls: Iterable[str], tls: ssl.SSLContext | None, fields: str = "") -> AsyncIterator[KubeClient]:
+    """Connect to these servers. ``fields`` has the header lines of every request."""
     async with aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(ssl=front.tls or False),
-        headers={name: value for name, _, value in (line.partition(": ") for line in front.fields.splitlines())},
+        connector=aiohttp.TCPConnector(ssl=tls or False),
+        headers={name: value for name, _, value in (line.partition(": ") for line in fields.splitlines())},
         skip_auto_headers=["Accept-Encoding"],
         timeout=aiohttp.ClientTimeout(),
     ) as session:
-        yield KubeClient(session, front.urls)
+        yield KubeClient(session, urls)

@@ -15,12 +15,23 @@ from chaos.bench.kube import KubeClient
 from controlplane.base.errors import ConfigError
 from controlplane.local import etcd
 
-__all__ = ["LATE_S", "PROCESS", "add_nodes", "find_kwok", "oldest_heartbeat_s", "start_kwok"]
+__all__ = [
+    "LATE_S",
+    "LEASES",
+    "LEASE_S",
+    "PROCESS",
+    "add_nodes",
+    "find_kwok",
+    "node_manifest",
+    "oldest_heartbeat_s",
+    "start_kwok",
+]
 
 PROCESS: Final = "kwok"
 #: A node renews its Lease every 10 s. A Lease that is older than this is late.
 LATE_S: Final = 15.0
-_LEASE_S: Final = 40
+LEASE_S: Final = 40
+LEASES: Final = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 _STAGES: Final = "stage-fast.yaml"
 #: By default KWOK sends four requests of each kind at a time. Real nodes do not wait for each other.
 _OPTIONS: Final = dict.fromkeys(("podPlayStageParallelism", "nodePlayStageParallelism", "nodeLeaseParallelism"), 32)
@@ -50,25 +61,26 @@ def start_kwok(program: str, front: ApiFront, url: str) -> None:
     )
     argv = [
         program, f"--kubeconfig={front.kubeconfig(url)}", f"--config={options},{Path(program).with_name(_STAGES)}",
-        "--manage-all-nodes", f"--node-lease-duration-seconds={_LEASE_S}", "--cidr=10.0.0.1/12", "--v=WARN",
+        "--manage-all-nodes", f"--node-lease-duration-seconds={LEASE_S}", "--cidr=10.0.0.1/12", "--v=WARN",
     ]  # fmt: skip
     cluster.processes.start(PROCESS, argv, env=etcd.environment(), cwd=cluster.root)
 
 
 async def add_nodes(client: KubeClient, numbers: Iterable[int]) -> None:
     """Create Nodes for KWOK."""
-    await client.create("/api/v1/nodes", (_node(f"node-{number}") for number in numbers))
+    await client.create("/api/v1/nodes", (node_manifest(f"node-{number}") for number in numbers))
 
 
 async def oldest_heartbeat_s(client: KubeClient) -> float:
     """Return the age of the oldest Lease of a node."""
     now = datetime.now(UTC)
-    leases = await client.get("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases")
+    leases = await client.get(LEASES)
     renewed = min(datetime.fromisoformat(lease["spec"]["renewTime"]) for lease in leases["items"])
     return max(0.0, (now - renewed).total_seconds())
 
 
-def _node(name: str) -> dict[str, Any]:
+def node_manifest(name: str) -> dict[str, Any]:
+    """Return a Node that is marked as simulated."""
     meta = {"name": name, "labels": {"kubernetes.io/hostname": name}, "annotations": {"kwok.x-k8s.io/node": "fake"}}
     status = {"capacity": CAPACITY, "allocatable": CAPACITY}
     return {"apiVersion": "v1", "kind": "Node", "metadata": meta, "status": status}

@@ -126,7 +126,7 @@ class ClusterObserver:
 @asynccontextmanager
 async def observed(front: ApiFront, *processes: str) -> AsyncIterator[ClusterObserver]:
     """Observe the cluster behind ``front``. ``processes`` must keep running meanwhile."""
-    async with kube_client(front) as client:
+    async with kube_client(front.urls, front.tls, front.fields) as client:
         observer = ClusterObserver(client, lambda: front.peer.cluster.check_alive(processes))
         try:
             observer.spawn(observer.follow_nodes())

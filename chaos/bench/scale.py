@@ -24,7 +24,7 @@ from typing import Final
 import click
 import uvloop
 
-from chaos.bench import agents, kwok
+from chaos.bench import agents, kubelets, kwok
 from chaos.bench.apiserver import of_replicas, working
 from chaos.bench.observer import PODS, ClusterObserver, is_ready, observed
 from chaos.bench.peers import OURS, BenchCluster, started
@@ -44,7 +44,7 @@ _WRITES: Final = "/api/v1/namespaces/default/configmaps"
 _WRITE_PAUSE_S: Final = 0.05
 #: The killed leader stays down for this time.
 _DOWN_S: Final = 3.0
-#: The run lasts at least this long after the kill, so that the new leader has time to give up on nodes.
+#: The run lasts at least this long after the kill, which is longer than the time between two heartbeats.
 _AFTER_KILL_S: Final = 12.0
 #: The live rate is the average over this number of lines.
 _RATE_LINES: Final = 5
@@ -53,11 +53,12 @@ _FAILED, _NOT_STARTED, _INTERRUPTED = 1, 2, 130
 
 @dataclass(frozen=True, slots=True)
 class ScalePlan:
-    """The options of a run. ``kwok`` is the path of that program, or None for simulated agents."""
+    """The options of a run. ``kwok`` is the path of that program, if it simulates the nodes."""
 
     nodes: int
     pods: int
     kwok: str | None
+    with_agents: bool
     kill: bool
     timeout_s: float
     stall_s: float
@@ -71,7 +72,10 @@ class ScalePlan:
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
 @click.option("--nodes", type=click.IntRange(1, _NODES_MAX), default=100, help="Simulated nodes (NODES).")
 @click.option("--pods", type=click.IntRange(1, _PODS_MAX), show_default="10 for each node", help="Pods (PODS).")
-@click.option("--kwok", "program", metavar="PATH", help="Let this KWOK program simulate kubelets, in place of agents.")
+@click.option("--kwok", "program", metavar="PATH", help="Let this KWOK program simulate the nodes.")
+@click.option(
+    "--agents", "with_agents", is_flag=True, help="Simulate our agents, whose heartbeats cost more, not kubelets."
+)
 @click.option("--kill/--no-kill", default=True, help="Kill the leader when half of the pods are ready.")
 @click.option("--timeout", type=click.FloatRange(1), default=1_800.0, help="Seconds until all pods must be ready.")
 @click.option("--stall", type=click.FloatRange(0.01), default=5.0, help="Limit for write gaps and GETs, in seconds.")
@@ -81,6 +85,7 @@ def main(
     nodes: int,
     pods: int | None,
     program: str | None,
+    with_agents: bool,
     kill: bool,
     timeout: float,
     stall: float,
@@ -91,7 +96,9 @@ def main(
     try:
         if pods > (room := int(agents.CAPACITY["pods"])) * nodes:
             raise ConfigError(f"{pods:,} pods need at least {-(-pods // room):,} nodes, because a node runs {room}")
-        plan = ScalePlan(nodes, pods, None if program is None else kwok.find_kwok(program), kill, timeout, stall)
+        if program and with_agents:
+            raise ConfigError("KWOK cannot simulate agents; use either --kwok or --agents")
+        plan = ScalePlan(nodes, pods, kwok.find_kwok(program) if program else None, with_agents, kill, timeout, stall)
         _allow_open_files(nodes + _OTHER_FILES)
         with tempfile.TemporaryDirectory(prefix="quarterdeck-scale-") as folder:
             outcome = uvloop.run(_run(plan, Path(folder), port_base, logs))
@@ -125,12 +132,15 @@ async def _run(plan: ScalePlan, folder: Path, port_base: int, logs: Path | None)
         asyncio.get_running_loop().add_signal_handler(signum, lambda: task.cancelling() or task.cancel())
     modules = "compiled modules" if compiled() else "interpreted modules; `make native` compiles them"
     click.echo(f"{plan.nodes:,} simulated nodes and {plan.pods:,} pods on three replicas with TLS ({modules})")
-    async with started(OURS, folder, port_base, None, agents.room_for(plan.nodes), tls=True, archive=True) as ours:
+    room = agents.room_for(plan.nodes) if plan.with_agents else ()
+    async with started(OURS, folder, port_base, None, room, tls=True, archive=True) as ours:
         try:
             front = of_replicas(ours)
             await working(front)
-            if plan.kwok is None:
+            if plan.with_agents:
                 agents.start_agents(ours, range(plan.nodes))
+            elif plan.kwok is None:
+                kubelets.start_kubelets(ours, plan.nodes)
             else:
                 kwok.start_kwok(plan.kwok, front, await front.follower_url())
             async with observed(front, plan.simulator) as observer:

@@ -23,9 +23,10 @@ def nothing_is_left(folder: Path) -> bool:
     return not any(f"{folder}/" in command for command in commands) and not list(folder.iterdir())
 
 
-def test_a_cluster_grows_survives_its_leader_and_is_removed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("nodes", [[], ["--agents"]], ids=["kubelets", "agents"])
+def test_a_cluster_grows_survives_its_leader_and_is_removed(tmp_path: Path, nodes: list[str]) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
-    done = subprocess.run(SCALE, cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False)
+    done = subprocess.run(SCALE + nodes, cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "killed the leader r" in done.stdout
     assert "pods ready: 50 of 50" in done.stdout

@@ -10,7 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 from chaos.bench.agents import SimulatedAgent, room_for
-from chaos.bench.observer import ClusterObserver, deployments
+from chaos.bench.kubelets import ready_status
+from chaos.bench.observer import ClusterObserver, deployments, is_ready
 from chaos.bench.scale import main
 from chaos.bench.scale_verdict import HEADER, ScaleOutcome, figures_line, judge
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -90,6 +91,19 @@ def test_every_node_gets_a_pod_range_although_the_first_is_not_used(nodes: int) 
     assert IPv4Network(room_for(nodes)[1]).num_addresses // 256 > nodes
 
 
+def test_a_kubelet_reports_a_pod_ready_and_keeps_its_other_conditions() -> None:
+    conditions = [{"type": "PodScheduled", "status": "True"}, {"type": "Ready", "status": "False"}]
+    pod = {"spec": {"containers": [{"name": "main", "image": "x"}]}, "status": {"conditions": conditions}}
+    patch = ready_status(pod, "10.0.0.1", "2030-01-01T00:00:00Z")
+    assert is_ready(patch)
+    assert sorted(c["type"] for c in patch["status"]["conditions"]) == [
+        "ContainersReady",
+        "Initialized",
+        "PodScheduled",
+        "Ready",
+    ]
+
+
 def test_an_agent_reports_pods_ready_once_and_again_in_a_new_session() -> None:
     agent, sent = SimulatedAgent("node-1"), list[AgentMessage]()
     agent.send = sent.append
@@ -109,6 +123,7 @@ def test_an_agent_reports_pods_ready_once_and_again_in_a_new_session() -> None:
     ("arguments", "error"),
     [
         (["--nodes", "2", "--pods", "221"], "221 pods need at least 3 nodes"),
+        (["--kwok", "kwok", "--agents"], "use either --kwok or --agents"),
         (["--nodes", "0"], "not in the range"),
         (["--kwok", "./no-such-kwok"], "./no-such-kwok is not a program"),
     ],
