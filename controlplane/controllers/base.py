@@ -14,18 +14,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
 from controlplane.client.caches import Caches, EventSink, KindSource, TypedKinds
 from controlplane.client.fenced import FencedClient
 
-__all__ = ["NO_KEY", "Controller", "Environment"]
-
-#: ``keys()`` may yield this for an object that needs no work, so that other tasks can run during a long search.
-#: It is not empty, because several controllers use the empty key for "all objects".
-NO_KEY: Final = "\0"
+__all__ = ["Controller", "Environment"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +67,11 @@ class Controller:
     def keys(self) -> Iterable[str]:
         """All keys that may need work when a term begins."""
         raise NotImplementedError
+
+    def search_keys(self) -> Iterable[str | None]:
+        """The same keys as :meth:`keys`. A controller that examines many objects to find a few keys yields None for
+        each of the others, so that other tasks can run meanwhile."""
+        return self.keys()
 
     async def reconcile(self, key: str) -> float | None:
         """Move the objects of this key one step closer to the desired state.

@@ -15,7 +15,7 @@ from controlplane.client.caches import Cache
 from controlplane.client.interface import NotFoundError
 from controlplane.client.kinds import KindInfo
 from controlplane.client.objects import queue_key, split_key
-from controlplane.controllers.base import NO_KEY, Controller, Environment
+from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.gc_decide import (
     FOREGROUND,
     ORPHAN,
@@ -71,10 +71,13 @@ class GarbageCollector(Controller):
         self._by_kind = {(_group(row.api_version), row.kind): row for row in rows.values()}
 
     def keys(self) -> Iterable[str]:
+        return filter(None, self.search_keys())
+
+    def search_keys(self) -> Iterable[str | None]:
         for row in self._rows.values():
             cache = self._caches.get(row.resource)  # the caller iterates slowly, and the kind may disappear meanwhile
             for obj in cache.list() if cache is not None else ():
-                yield _key(row, obj) if self._needs_work(obj.metadata) else NO_KEY
+                yield _key(row, obj) if self._needs_work(obj.metadata) else None
 
     # -- event handlers ----------------------------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ from controlplane.client.caches import Caches, EventSink, KindSource, TypedKinds
 from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import ApiClient
 from controlplane.client.workqueue import WorkQueue
-from controlplane.controllers.base import NO_KEY, Controller, Environment
+from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import add_indexes
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
@@ -145,8 +145,8 @@ class ControllerManager:
 
 
 async def _enqueue_all(controller: Controller, queue: WorkQueue[str]) -> None:
-    for n, key in enumerate(controller.keys(), start=1):
-        if key != NO_KEY:
+    for n, key in enumerate(controller.search_keys(), start=1):
+        if key is not None:
             queue.add(key)
         if n % _KEYS_PER_TURN == 0:
             await asyncio.sleep(0)
