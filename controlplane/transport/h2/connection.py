@@ -259,18 +259,21 @@ class Connection(StreamConnection):
         out.append(data)
         self._out_bytes += len(data)
         if self._out_bytes >= _CORK_BYTES_MAX:
-            self.flush()
+            self._write_out()  # the data may end inside a frame, so nothing may be added
 
     def flush(self) -> None:
-        """Write all pending data to the transport."""
+        """Write all pending data to the transport. Call this only between two frames."""
+        if self._owes_ack and self._out:
+            # The answer follows the data, so that this data causes no further ping.
+            self._owes_ack = False
+            self._out.append(_BANDWIDTH_ACK)
+            self._out_bytes += len(_BANDWIDTH_ACK)
+        self._write_out()
+
+    def _write_out(self) -> None:
         out = self._out
         if not out or self._transport is None:
             return
-        if self._owes_ack:
-            # The answer follows the data, so that this data causes no further ping.
-            self._owes_ack = False
-            out.append(_BANDWIDTH_ACK)
-            self._out_bytes += len(_BANDWIDTH_ACK)
         self._server.sent_bytes += self._out_bytes
         self._out, self._out_bytes = [], 0
         if self.spoke:

@@ -394,3 +394,27 @@ async def test_a_bandwidth_ping_is_answered_at_once_while_a_response_waits_for_i
         connection.flush()
         assert rig.server.sent_bytes > before
         assert await client.until(FrameKind.PING) == (frames.ACK, GO_BANDWIDTH_PING)
+
+
+async def test_the_answer_to_a_bandwidth_ping_never_lands_inside_a_frame() -> None:
+    """Large output is flushed early, also between the head of a frame and its payload."""
+    async with running() as rig:
+        client = await rig.connect()
+        client.send(
+            frames.settings({Setting.INITIAL_WINDOW_SIZE: 1 << 20}),
+            frames.window_update(0, 1 << 20),
+            call(1, b"", request_block("/t.T/Hang")),
+        )
+        await rig.services.hanging.wait()
+        (connection,) = rig.server.connections
+        stream = connection.streams[1]
+        stream.send_headers()
+        connection.flush()
+        connection.data_received(frames.ping(GO_BANDWIDTH_PING, ack=False))
+        # With their 14 bytes of framing, the first 16 messages end one byte before the early flush at 256 KiB.
+        events = [b"a" * 16_369, *[b"b" * 16_370] * 15, b"the last event of a watch"]
+        for event in events:
+            stream.send(event)
+        for event in events:
+            assert (await client.until(FrameKind.DATA, 1))[1] == message(event)
+        assert await client.until(FrameKind.PING) == (frames.ACK, GO_BANDWIDTH_PING)
