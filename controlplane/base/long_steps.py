@@ -4,6 +4,9 @@ While one step runs, everything else on the loop waits: heartbeats, elections an
 end of a step, and measuring each step would cost more time than most steps take. So a separate thread queues a
 callback on the loop, and checks later whether it has run. The thread sleeps by the processor time of the loop's thread,
 and so hardly ever wakes up in an idle process. This finds every step of 0.11 s or longer, and some shorter ones.
+
+A long call into C, such as parsing JSON, holds the interpreter lock, so the thread cannot queue its callback. To find
+such steps too, the loop announces when its next timer is due.
 """
 
 from __future__ import annotations
@@ -76,6 +79,8 @@ class LongSteps:
         #: The time when the loop will be back, and the processor time used when the loop announced it.
         self._expected = (_NEVER_S, 0.0)
         self._told = self._expected
+        #: The time that the loop announced last.
+        self._due_s = _NEVER_S
 
     def __enter__(self) -> Self:
         arguments = asyncio.get_running_loop(), time.pthread_getcpuclockid(self._thread_id)
@@ -87,15 +92,19 @@ class LongSteps:
 
     def expect(self, due_s: float) -> None:
         """Announce that the loop will call this method again soon after ``due_s``, unless a long step delays it."""
+        self._due_s = due_s
         self._expected = due_s, self._spent_s()
+
+    def _came_back(self) -> None:
+        self.expect(self._due_s)
 
     def _run(self, loop: asyncio.AbstractEventLoop, processor_clock: int) -> None:
         while not self._ended.is_set():
             self.look()
-            if self._expected[0] == _NEVER_S:
-                self.expect(self._clock.monotonic())
+            if self._expected[0] > (now_s := self._clock.monotonic()):
+                self._expected = now_s, self._spent_s()
                 with contextlib.suppress(RuntimeError):  # the loop was closed a moment ago
-                    loop.call_soon_threadsafe(self.expect, _NEVER_S)
+                    loop.call_soon_threadsafe(self._came_back)
             if not _sleep_by(processor_clock, _LOOK_S):
                 self._ended.wait(_LOOK_S)
 

@@ -171,9 +171,10 @@ async def watch_loop(clock: Clock, spent_s: Callable[[], float] = time.process_t
     """Measure the event loop's lag and its long steps, until cancelled. ``spent_s`` returns the processor time that
     this process has used so far."""
     longest_s, period_s = 0.0, _PERIOD_S
-    with LongSteps(clock):
+    with LongSteps(clock) as steps:
         while True:
             due_s, before_s = clock.monotonic() + period_s, spent_s()
+            steps.expect(due_s)
             await clock.sleep(period_s)
             lag_s = max(0.0, clock.monotonic() - due_s)
             is_idle = lag_s < _PERIOD_S and spent_s() - before_s < _IDLE_SHARE * period_s

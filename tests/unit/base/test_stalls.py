@@ -100,3 +100,14 @@ async def test_a_loop_is_looked_at_while_a_step_keeps_it() -> None:
         begun_s = time.process_time()
         while sample("quarterdeck_loop_long_steps_total") == before:
             assert time.process_time() < begun_s + 5
+
+
+async def test_the_loop_announces_its_next_timer_to_the_watching_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The thread cannot run during a long call into C, and finds such a step only by this announcement."""
+    clock, announced = ManualClock(), []
+    monkeypatch.setattr(LongSteps, "_run", lambda *_: None)
+    monkeypatch.setattr(LongSteps, "expect", lambda _, due_s: announced.append(due_s))
+    watching = asyncio.ensure_future(watch_loop(clock))
+    await asyncio.sleep(0)
+    watching.cancel()
+    assert announced == [clock.monotonic() + 0.05]
