@@ -12,6 +12,7 @@ import json
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from itertools import count
 from typing import Final
 
@@ -119,7 +120,8 @@ async def api(context: BenchContext) -> None:
 async def _fronts(context: BenchContext) -> AsyncIterator[dict[str, ApiFront]]:
     """Start or find the API servers to measure, by kind of peer."""
     ours, peer = context.pair
-    fronts = {OURS: of_replicas(ours)}
+    # A single client uses a follower, because kube-apiserver has to reach etcd's leader, too.
+    fronts = {OURS: replace(of_replicas(ours), endpoints=tuple(reversed(await ours.leader_first())))}
     if context.kube_apiserver is None:
         why = (
             "no kube-apiserver is on PATH, so there is nothing to compare with; conda-forge's package "

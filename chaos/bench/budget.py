@@ -36,7 +36,7 @@ _TRIALS_MIN: Final = 3
 #: If only the goals are measured, the peer takes part in one of this number of trials.
 _PEER_EVERY: Final = 5
 #: A case may take this many times as long as expected, and the extra time.
-_PATIENCE: Final = 5
+_PATIENCE: Final = 3
 _PATIENCE_EXTRA_S: Final = 120.0
 #: Possible pairs of (rounds, seconds of a load), the best first.
 _LOADS: Final = ((3, 10.0), (3, 6.0), (3, 4.0), (2, 4.0), (2, 3.0), (1, 3.0))
@@ -127,17 +127,17 @@ _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
     "cut-links": lambda s: [4.5, 4.5] * s.trials,
     "check-perf-tls": lambda s: [66.0] * (2 * check_perf_rounds(s)),
     "idle": lambda s: [18.0 + max(20.0, 2 * s.seconds)] * 2,
-    "pods": lambda s: [10 + s.pod_nodes / 100 + s.pods / 200, 15 + s.pod_nodes / 100 + s.pods / 80],
-    # Most runs end before the last step.
+    "pods": lambda s: [10 + s.pod_nodes / 100 + s.pods / 150, 15 + s.pod_nodes / 100 + s.pods / 80],
+    "sizes": _sizes,
+    # This case comes late, because it also gives a result if the time is short. Most runs end before the last step.
     "nodes": lambda s: [8.0 + 18 * len(s.node_steps)] * 2,
     "growth": lambda s: [15 + 20 * s.growth] * 5,
-    "sizes": _sizes,
 }
 NAMES: Final = tuple(_STEPS)
 #: The cases that a budget cannot shorten.
 _RIGID: Final = ("check-perf-tls", "idle", "pods", "nodes", "growth")
 #: The cases that have a row on the page.
-GOAL_NAMES: Final = ("gaps", "writes", "reads", "leases", "api", "check-perf-tls", "idle", "pods", "nodes", "sizes")
+GOAL_NAMES: Final = ("gaps", "writes", "reads", "leases", "api", "check-perf-tls", "idle", "pods", "sizes", "nodes")
 
 
 def expected(name: str, settings: BenchSettings) -> list[float]:
@@ -243,7 +243,7 @@ class BenchProgress:
         return self._now() - self._begun + self._pace() * self._behind_s() >= self._budget_s
 
     def limit_s(self) -> float:
-        """Return the time limit of the case that has just begun. A budget keeps half of their expected time for the
+        """Return the time limit of the current case, from now on. A budget keeps half of their expected time for the
         remaining cases."""
         limit_s = _PATIENCE * sum(self._cases[self._case][1]) + _PATIENCE_EXTRA_S
         if self._budget_s is None:

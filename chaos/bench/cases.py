@@ -69,8 +69,8 @@ async def mixed(context: BenchContext) -> None:
 
 
 async def _closed(context: BenchContext, peer: BenchCluster, what: str, clients: int, call: load.Call) -> None:
-    before = peer.cpu_s()
-    sample = await load.closed_loop(peer.clients, clients, context.settings.seconds, call)
+    endpoints, before = await peer.leader_first(), peer.cpu_s()
+    sample = await load.closed_loop(endpoints, clients, context.settings.seconds, call)
     context.note_sample(peer, what, sample, peer.cpu_s() - before)
 
 

@@ -37,6 +37,9 @@ class _Goal:
         case: the case that measures the figure.
         holds: judges the ratio to the competitor if ``relative``, and our own value otherwise.
         of: the value that counts, of all rounds or trials.
+        then: judges our value and the ratio for the second step of the goal, if there is one.
+        at_size: whether the run is as large as the goal requires.
+        trials: the number of our values that the goal requires.
     """
 
     title: str
@@ -47,6 +50,9 @@ class _Goal:
     holds: Callable[[float], bool]
     relative: bool = True
     of: Literal["median", "max"] = "median"
+    then: Callable[[float, float], bool] = lambda _ours, _ratio: True
+    at_size: bool = True
+    trials: int = 1
 
 
 def pods_figure(settings: BenchSettings) -> str:
@@ -56,10 +62,12 @@ def pods_figure(settings: BenchSettings) -> str:
 
 def _goals(settings: BenchSettings) -> list[_Goal]:
     pods, restart = pods_figure(settings), "keys of 1 KB: one killed, restarted, first write through it"
+    full = BenchSettings()
+    large = settings.pods >= full.pods and settings.pod_nodes >= full.pod_nodes
     return [
         _Goal("`etcdctl check perf --load=l`, TLS", "check-perf-tls", f"{TLS_CHECK_PERF}: writes", "etcd",
-              "ratio ≥ 1.25, then 1.5", lambda ratio: ratio >= 1.25),
-        _Goal("writes of one client", "writes", "writes, 1 client: throughput", "etcd",
+              "ratio ≥ 1.25, then 1.5", lambda ratio: ratio >= 1.25, then=lambda _ours, ratio: ratio >= 1.5),
+        _Goal("writes of one client to the leader", "writes", "writes, 1 client: throughput", "etcd",
               "ratio ≥ 1", lambda ratio: ratio >= 1),
         _Goal("lease keep-alives", "leases", "lease keep-alives, 200 leases: throughput", "etcd",
               "ratio ≥ 1", lambda ratio: ratio >= 1),
@@ -68,15 +76,18 @@ def _goals(settings: BenchSettings) -> list[_Goal]:
         _Goal("restart of a member, 1,000,000 keys", "sizes", f"1,000,000 {restart}", "etcd",
               "ratio ≤ 1", lambda ratio: ratio <= 1),
         _Goal("longest write gap in {n} leader kills", "gaps", "longest write gap, kill -9 of the leader", "etcd",
-              "≤ 0.15 s", lambda gap_s: gap_s <= 0.15, relative=False, of="max"),
-        _Goal("sequential creates", "api", "Kubernetes' API, one create after another: throughput", "kube-apiserver",
+              "≤ 0.15 s", lambda gap_s: gap_s <= 0.15, relative=False, of="max", trials=full.trials),
+        _Goal("sequential creates, ours without TLS and RBAC", "api",
+              "Kubernetes' API, one create after another: throughput", "kube-apiserver",
               "ratio ≥ 1.2", lambda ratio: ratio >= 1.2),
         _Goal(f"{pods}, TLS: ready", "pods", f"{pods}: ready", _STOCK,
-              "ratio ≥ 3, then 500 /s", lambda ratio: ratio >= 3),
+              "ratio ≥ 3, then 500 /s", lambda ratio: ratio >= 3, then=lambda ours, _ratio: ours >= 500,
+              at_size=large),
         _Goal("slowest GET while these pods start", "pods", f"{pods}: slowest GET", _STOCK,
-              f"≤ {GET_S:g} s", lambda get_s: get_s <= GET_S, relative=False),
+              f"≤ {GET_S:g} s", lambda get_s: get_s <= GET_S, relative=False, at_size=large),
         _Goal(f"{NODES_KEPT}, no pods", "nodes", NODES_KEPT, _STOCK,
-              "measured, then 5,000 with 100,000 pods", lambda nodes: nodes > 0, relative=False),
+              "measured, then 5,000 with 100,000 pods", lambda nodes: nodes > 0, relative=False,
+              then=lambda _ours, _ratio: False),
         _Goal("idle `make cluster`", "idle", IDLE, f"{_STOCK}, no nodes",
               "≤ 5 %", lambda percent: percent <= 5, relative=False),
     ]  # fmt: skip
@@ -101,6 +112,14 @@ def _cells(goal: _Goal, result: Result | None) -> list[str]:
     ours, peer, unit = result["quarterdeck"], result.get("etcd"), result["unit"]
     ratio = ours[goal.of] / peer[goal.of] if peer and peer[goal.of] else None
     judged = ratio if goal.relative else ours[goal.of]
+    if judged is None:
+        met = unmeasured
+    elif not goal.holds(judged):
+        met = "**no**"
+    elif not goal.at_size or ours["n"] < goal.trials:
+        met = "not at this size"
+    else:
+        met = "yes" if goal.then(ours[goal.of], ratio or 0.0) else "first step"
     fewer = f", of {peer['n']}" if peer and peer["n"] != ours["n"] else ""
     return [
         goal.title.format(n=ours["n"]),
@@ -108,5 +127,5 @@ def _cells(goal: _Goal, result: Result | None) -> list[str]:
         "-" if peer is None else f"{number(peer[goal.of])} {unit} ({goal.competitor}{fewer})",
         "-" if ratio is None else f"{ratio:.2f}",
         goal.text,
-        unmeasured if judged is None else "yes" if goal.holds(judged) else "**no**",
+        met,
     ]

@@ -26,8 +26,12 @@ __all__ = ["NodeStep", "nodes", "pods"]
 _SETTLE_S: Final = 3.0
 #: The nodes of a step must be ready after this time.
 _JOIN_S: Final = 60.0
+#: The last hundredth of the pods gets this time for each further pod.
+_STRAGGLERS_S: Final = 15.0
 #: A step is observed for this time. It includes a heartbeat of every node.
 _OBSERVED_S: Final = 15.0
+#: Time for the rest of a step, and for stopping the cluster.
+_AFTER_JOIN_S: Final = _SETTLE_S + _OBSERVED_S + 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,60 +57,93 @@ class NodeStep:
 async def pods(context: BenchContext) -> None:
     """Measure the time from the creation of Deployments until all their pods are ready, and GETs meanwhile."""
     settings = context.settings
-    for kind in _kinds(context, "pods"):
+    kinds = _kinds(context, "pods")
+    for turn, kind in enumerate(kinds):
+        end_s = time.monotonic() + context.progress.limit_s() / (len(kinds) - turn) - _SETTLE_S
         context.step(f"{settings.pods:,} pods on {settings.pod_nodes:,} KWOK nodes: {kind}")
         async with _simulated(context, kind) as (front, observer):
-            await kwok.add_nodes(observer.client, range(settings.pod_nodes))
-            await observer.until(lambda: len(observer.ready_nodes) == settings.pod_nodes)
+            if not await _join(observer, range(settings.pod_nodes), 2 * _JOIN_S):
+                context.cautions[f"{_name(kind)}: the pods had only {len(observer.ready_nodes):,} ready nodes"] = None
             await observer.hold(_SETTLE_S)
             observer.gets_s.clear()
             before, began_s = usage_of(front.peer.cluster), time.monotonic()
             await observer.start_pods(settings.pods)
-            await observer.until(lambda: observer.ready_pods >= settings.pods)
-            rate = settings.pods / (time.monotonic() - began_s)
+            rate = await _ready_rate(observer, settings.pods, began_s, end_s)
+            if observer.ready_pods < settings.pods:
+                context.cautions[f"{_name(kind)}: only {observer.ready_pods:,} pods became ready in time"] = None
             what, peer = pods_figure(settings), front.peer
             context.note(peer, f"{what}: ready", rate, "/s", more_is_better=True)
-            context.note(peer, f"{what}: slowest GET", max(observer.gets_s), "s")
-            context.note(peer, f"{what}: p99 of GETs", percentile(observer.gets_s, 0.99), "s")
+            context.note(peer, f"{what}: slowest GET", max(observer.all_gets_s()), "s")
+            context.note(peer, f"{what}: p99 of GETs", percentile(observer.all_gets_s(), 0.99), "s")
             context.note(peer, f"{what}: nodes lost", len(observer.lost_nodes), "nodes")
             context.remarks[f"{what}, {_name(kind)}"] = _note_usage(context, front, what, before)
+
+
+async def _ready_rate(observer: ClusterObserver, wanted: int, began_s: float, end_s: float) -> float:
+    """Wait for the pods, and return how many became ready per second. The last few may never do so, because KWOK
+    repeats only some of its failed requests."""
+    ready, last_s = 0, time.monotonic()
+
+    def has_more() -> bool:
+        return observer.ready_pods > ready
+
+    while ready < wanted:
+        left_s = end_s - time.monotonic()
+        nearly_all = ready >= 0.99 * wanted
+        if left_s <= 0 or not await observer.until(has_more, min(left_s, _STRAGGLERS_S) if nearly_all else left_s):
+            return ready / ((last_s if nearly_all else time.monotonic()) - began_s)
+        ready, last_s = observer.ready_pods, time.monotonic()
+    return ready / (last_s - began_s)
 
 
 async def nodes(context: BenchContext) -> None:
     """Add nodes without pods in steps, until the control plane is overloaded. The result is the largest step at which
     all heartbeats and all GETs were in time."""
-    for kind in _kinds(context, "nodes"):
+    kinds = _kinds(context, "nodes")
+    for turn, kind in enumerate(kinds):
+        end_s = time.monotonic() + context.progress.limit_s() / (len(kinds) - turn)
         context.step(f"up to {context.settings.node_steps[-1]:,} KWOK nodes: {kind}")
         async with _simulated(context, kind) as (front, observer):
-            there, kept, remarks = 0, 0, {}
+            there, kept, remarks, finished = 0, 0, {}, False
             try:
                 for wanted in context.settings.node_steps:
-                    step, usage = await _step(context, front, observer, range(there, wanted))
+                    join_s = min(_JOIN_S, end_s - time.monotonic() - _AFTER_JOIN_S)
+                    if not await _join(observer, range(there, wanted), join_s) and join_s < _JOIN_S:
+                        context.cautions[f"{_name(kind)}: no time was left for {wanted:,} KWOK nodes"] = None
+                        break
+                    step, usage = await _step(context, front, observer, wanted)
                     there, kept = wanted, wanted if step.kept else kept
                     remarks[wanted] = usage if step.kept else f"{_trouble(step)}; {usage}"
                     context.say(f"{wanted:,} nodes: {remarks[wanted]}")
-                    if step.overloaded:
+                    finished = step.overloaded or wanted == context.settings.node_steps[-1]
+                    if finished:
                         break
-            finally:  # the finished steps count even if the time limit ends the case
-                if remarks:
+            finally:
+                # A run that was cut short gives a lower bound. It would be unfair to compare with that of the peer.
+                if finished or (remarks and kind == OURS):
                     context.note(front.peer, NODES_KEPT, kept, "nodes", more_is_better=True)
                 for number in [number for number in remarks if number >= kept][:2]:
                     context.remarks[f"{number:,} KWOK nodes, {_name(kind)}"] = remarks[number]
 
 
-async def _step(context: BenchContext, front: ApiFront, observer: ClusterObserver, new: range) -> tuple[NodeStep, str]:
-    """Add nodes and observe the cluster. Also return a description of its memory and its busiest process."""
+async def _join(observer: ClusterObserver, new: range, timeout_s: float) -> bool:
+    """Add nodes. Return whether all are ready in time."""
     adding = observer.spawn(kwok.add_nodes(observer.client, new))
-    await observer.until(lambda: len(observer.ready_nodes) == new.stop, _JOIN_S)
+    ready = await observer.until(lambda: len(observer.ready_nodes) == new.stop, timeout_s)
     adding.cancel()
+    return ready
+
+
+async def _step(context: BenchContext, front: ApiFront, observer: ClusterObserver, wanted: int) -> tuple[NodeStep, str]:
+    """Observe the cluster. Also return a description of its memory and its busiest process."""
     await observer.hold(_SETTLE_S)
     observer.gets_s.clear()
     before = usage_of(front.peer.cluster)
     await observer.hold(_OBSERVED_S)
-    gets_s = list(observer.gets_s) or [_OBSERVED_S]
-    what = f"{new.stop:,} KWOK nodes"
+    gets_s = observer.all_gets_s()
+    what = f"{wanted:,} KWOK nodes"
     usage = _note_usage(context, front, what, before)
-    missing = new.stop - len(observer.ready_nodes - observer.lost_nodes)
+    missing = wanted - len(observer.ready_nodes - observer.lost_nodes)
     step = NodeStep(missing, await kwok.oldest_heartbeat_s(observer.client), percentile(gets_s, 0.99), max(gets_s))
     context.note(front.peer, f"{what}: oldest heartbeat", step.oldest_heartbeat_s, "s")
     context.note(front.peer, f"{what}: p99 of GETs", step.get_p99_s, "s")

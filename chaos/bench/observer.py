@@ -16,11 +16,10 @@ __all__ = ["PODS", "ClusterObserver", "deployments", "is_ready", "observed"]
 
 PODS: Final = "/api/v1/namespaces/default/pods"
 _DEPLOYMENTS: Final = "/apis/apps/v1/namespaces/default/deployments"
-#: A Deployment has this number of pods, unless that would need too many Deployments to list them often.
+#: A Deployment has this number of pods, unless that would need more than the maximum number of Deployments.
 _REPLICAS: Final = 100
 _DEPLOYMENTS_MAX: Final = 50
 _GET_PAUSE_S: Final = 0.02
-_COUNT_PAUSE_S: Final = 0.25
 _CHECK_PAUSE_S: Final = 0.1
 
 
@@ -45,7 +44,6 @@ class ClusterObserver:
 
     Attributes:
         lost_nodes: the nodes that were ready, and later were not ready or were deleted.
-        ready_pods: the number of ready pods according to the Deployments.
         gets_s: the latency of each GET so far, including its retries.
     """
 
@@ -55,8 +53,13 @@ class ClusterObserver:
         self.lost_nodes: set[str] = set()
         self.ready_pods = 0
         self.gets_s: list[float] = []
+        self._get_began_s: float | None = None
         self._check_alive = check_alive
         self._tasks: list[asyncio.Task[None]] = []
+
+    def all_gets_s(self) -> list[float]:
+        """Return the latencies of all GETs, including the age of one that has no answer yet."""
+        return [*self.gets_s, *([] if self._get_began_s is None else [time.perf_counter() - self._get_began_s])]
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run ``work`` in the background until :meth:`close`. If it fails, :meth:`until` raises its error."""
@@ -110,17 +113,22 @@ class ClusterObserver:
 
     async def time_gets(self) -> None:
         while True:
-            began = time.perf_counter()
+            self._get_began_s = began = time.perf_counter()
             await self.client.request("GET", "/api/v1/namespaces/default")
             self.gets_s.append(time.perf_counter() - began)
+            self._get_began_s = None
             await asyncio.sleep(_GET_PAUSE_S)
 
     async def _count_pods(self, prefix: str) -> None:
-        while True:
-            listed = (await self.client.get(_DEPLOYMENTS))["items"]
-            found = [item for item in listed if item["metadata"]["name"].startswith(f"{prefix}-")]
-            self.ready_pods = sum(item.get("status", {}).get("readyReplicas", 0) for item in found)
-            await asyncio.sleep(_COUNT_PAUSE_S)
+        """Watch the pods themselves, because the status of a Deployment is late while the controllers are busy."""
+        ready: set[str] = set()
+        async for event, pod in self.client.watch(f"{PODS}?fieldSelector=status.phase%3DRunning"):
+            name = pod["metadata"]["name"]
+            if event != "DELETED" and is_ready(pod) and name.startswith(f"{prefix}-"):
+                ready.add(name)
+            else:
+                ready.discard(name)
+            self.ready_pods = len(ready)
 
 
 @asynccontextmanager

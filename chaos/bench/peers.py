@@ -16,7 +16,7 @@ import ssl
 import subprocess
 import time
 import urllib.request
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
@@ -122,11 +122,15 @@ class BenchCluster:
             await self.serving(via=name)
 
     async def stop(self) -> None:
-        """Stop all processes, including those that a case has added, and delete the folder."""
+        """Stop all processes, including those that a case has added, and delete the folder. A cancellation is
+        raised only afterwards."""
+        await _finish(self._stop_now)
+
+    def _stop_now(self) -> None:
         processes = self.cluster.processes
         added = [name for name in processes.names() if name not in self.cluster.names]
-        await asyncio.to_thread(processes.stop, added, signum=signal.SIGKILL)
-        await asyncio.to_thread(self.cluster.down)
+        processes.stop(added, signum=signal.SIGKILL)
+        self.cluster.down()
         self.cluster.destroy()
 
     # -- members -------------------------------------------------------------------------------------------------
@@ -146,6 +150,11 @@ class BenchCluster:
                     if await self._member_id(other) == status.leader:
                         return name
         raise RuntimeError(f"{self.kind} has no leader")
+
+    async def leader_first(self) -> list[str]:
+        """Return the client endpoints, starting with the leader's. A single client uses the first one."""
+        leader = self.endpoints[await self.leader()]
+        return sorted(self.clients, key=lambda endpoint: endpoint != leader)
 
     async def _member_id(self, endpoint: str) -> int:
         with contextlib.suppress(OSError, CallFailedError):
@@ -170,11 +179,7 @@ class BenchCluster:
     async def _start(self, name: str) -> None:
         """Start one member. If the caller is cancelled meanwhile, the cancellation is raised after the member has
         started. The caller must then stop the member."""
-        starting = asyncio.create_task(asyncio.to_thread(self._start_now, name))
-        try:
-            await asyncio.shield(starting)
-        finally:
-            await asyncio.wait({starting})
+        await _finish(lambda: self._start_now(name))
 
     def _start_now(self, name: str) -> None:
         """Start one member. etcd runs with its own defaults here, without the tuned settings that a local cluster uses
@@ -282,6 +287,15 @@ def tls_for_grpc(cluster: LocalCluster) -> ssl.SSLContext | None:
     context = credentials.client
     context.set_alpn_protocols(["h2"])
     return context
+
+
+async def _finish(work: Callable[[], None]) -> None:
+    """Run blocking work in a thread, and wait for its end even if the caller is cancelled."""
+    running = asyncio.create_task(asyncio.to_thread(work))
+    try:
+        await asyncio.shield(running)
+    finally:
+        await asyncio.wait({running})
 
 
 def _on_hosts(spec: ClusterSpec, hosts: Hosts) -> ClusterSpec:

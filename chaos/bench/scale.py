@@ -44,8 +44,8 @@ _WRITES: Final = "/api/v1/namespaces/default/configmaps"
 _WRITE_PAUSE_S: Final = 0.05
 #: The killed leader stays down for this time.
 _DOWN_S: Final = 3.0
-#: The run lasts at least this long after the kill, which is longer than the time between two heartbeats.
-_AFTER_KILL_S: Final = 12.0
+#: The run lasts at least this long after the kill, so that heartbeats that have stopped then are late.
+_AFTER_KILL_S: Final = 22.0
 #: The live rate is the average over this number of lines.
 _RATE_LINES: Final = 5
 _FAILED, _NOT_STARTED, _INTERRUPTED = 1, 2, 130
@@ -173,13 +173,15 @@ class _ScaleRun:
         for task in background:
             task.cancel()
         gap = longest_gap(self._acknowledged_ns.values(), Window(began_ns, time.monotonic_ns()))
-        gets_s = list(observer.gets_s)
+        gets_s = observer.all_gets_s()
+        has_leases = observer.ready_nodes and not plan.with_agents
+        heartbeat_s = await kwok.oldest_heartbeat_s(observer.client) if has_leases else None
         self._say("reading all pods and all acknowledged writes")
         ready_pods = sum([is_ready(pod) async for pod in observer.client.items(PODS)])
         stored = {item["metadata"]["name"] async for item in observer.client.items(_WRITES)}
         return ScaleOutcome(
             plan.nodes, len(observer.ready_nodes), observer.lost_nodes, plan.pods, ready_pods, self._acknowledged_ns,
-            stored, gap.seconds, gets_s, self._killed if plan.kill else "none, as requested",
+            stored, gap.seconds, gets_s, self._killed if plan.kill else "none, as requested", heartbeat_s,
         )  # fmt: skip
 
     async def _grow(self) -> bool:
@@ -200,7 +202,8 @@ class _ScaleRun:
         spent = usage_of(self._ours.cluster).cpu_s
         self._say("processor time: " + ", ".join(f"{name} {seconds:.0f} s" for name, seconds in spent.items()))
         if fault is not None:
-            await fault
+            await observer.until(fault.done)
+        await observer.hold(0)  # raises the errors of the background
         return True
 
     async def _kill_leader(self) -> None:

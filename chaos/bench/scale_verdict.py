@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from chaos.bench.figures import percentile
+from chaos.bench.kwok import LATE_S
 
 __all__ = ["HEADER", "ScaleOutcome", "figures_line", "judge"]
 
@@ -25,6 +26,7 @@ class ScaleOutcome:
         stored: the names of those objects that exist at the end.
         gap_s: the longest time without an acknowledged write.
         killed: the leader that was killed; empty if the run did not get that far.
+        heartbeat_s: the age of the oldest Lease of a node at the end; None for agents, which have no Leases.
     """
 
     nodes: int
@@ -37,6 +39,7 @@ class ScaleOutcome:
     gap_s: float
     gets_s: Sequence[float]
     killed: str
+    heartbeat_s: float | None
 
 
 def figures_line(
@@ -72,6 +75,11 @@ def judge(outcome: ScaleOutcome, stall_s: float) -> tuple[bool, list[str]]:
             f"slowest GET: {slowest_s:.2f} s {limit}; 99 % took at most {percentile(outcome.gets_s, 0.99):.3f} s",
         ),
     ]
+    if outcome.heartbeat_s is not None:
+        # A node without heartbeats stays Ready for longer than a run may last.
+        late_s = LATE_S + stall_s
+        text = f"oldest heartbeat of a node: {outcome.heartbeat_s:.0f} s (limit {late_s:g} s)"
+        checks.append((outcome.heartbeat_s <= late_s, text))
     passed = all(holds for holds, _ in checks)
     lines = [f"  {'ok  ' if holds else 'FAIL'}  {text}" for holds, text in checks]
     return passed, [*lines, f"verdict: {'PASS' if passed else 'FAIL'}"]

@@ -35,6 +35,12 @@ def test_without_the_competitor_only_absolute_goals_are_judged() -> None:
     assert row("5,000 pods on 1,000 KWOK nodes: slowest GET", "s", [0.05], [])[-1] == "yes"
 
 
+def test_a_goal_is_met_only_with_its_second_step_and_at_its_size() -> None:
+    pods, gap = "5,000 pods on 1,000 KWOK nodes: ready", "longest write gap, kill -9 of the leader"
+    assert [row(pods, "/s", [ours], [100])[-1] for ours in (299, 300, 500)] == ["**no**", "first step", "yes"]
+    assert [row(gap, "s", [0.1] * trials, [])[-1] for trials in (49, 50)] == ["not at this size", "yes"]
+
+
 def test_a_run_without_results_has_every_row() -> None:
     rows = goal_rows([], BenchSettings())
     assert len(rows) == 11

@@ -53,7 +53,7 @@ def test_a_run_with_headlines_shows_only_them_and_the_goals(context: BenchContex
     measured(context, "writes, 1 client: throughput", 600, 500)
     measured(context, "writes, 500 clients: throughput", 900, 300)
     text = page(run(context), "raw.json")
-    assert "| writes of one client | 600 ms | 500 ms (etcd) | 1.20 | ratio ≥ 1 | yes |" in text
+    assert "| writes of one client to the leader | 600 ms | 500 ms (etcd) | 1.20 | ratio ≥ 1 | yes |" in text
     assert "| writes, 500 clients: throughput | 900 ms | 300 ms | 3.00 |" in text
     assert "mixed" not in text
 

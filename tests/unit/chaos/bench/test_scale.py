@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from ipaddress import IPv4Network
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -19,7 +21,7 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, Assignments, R
 
 GOOD = ScaleOutcome(
     nodes=10, ready_nodes=10, lost_nodes=(), pods=1_000, ready_pods=1_000, acknowledged=("a", "b"),
-    stored=("a", "b", "outcome-unknown"), gap_s=0.2, gets_s=(0.01, 0.3), killed="r2",
+    stored=("a", "b", "outcome-unknown"), gap_s=0.2, gets_s=(0.01, 0.3), killed="r2", heartbeat_s=10,
 )  # fmt: skip
 
 
@@ -40,6 +42,7 @@ def test_a_run_without_a_loss_passes() -> None:
         ({"gap_s": 1.5}, "longest write gap: 1.50 s (limit 1 s)"),
         ({"gets_s": (0.1, 2.0)}, "slowest GET: 2.00 s (limit 1 s)"),
         ({"gets_s": ()}, "slowest GET: inf"),
+        ({"heartbeat_s": 17}, "oldest heartbeat of a node: 17 s (limit 16 s)"),
         ({"killed": ""}, "leader killed: none"),
     ],
 )
@@ -74,6 +77,14 @@ def test_a_node_is_lost_only_after_it_was_ready_and_stays_lost() -> None:
         status = {"conditions": [{"type": "Ready", "status": ready}]}
         observer.node_changed(event, {"metadata": {"name": name}, "status": status})
     assert (observer.ready_nodes, observer.lost_nodes) == ({"slow", "flaps"}, {"flaps", "deleted"})
+
+
+async def test_a_get_without_an_answer_counts() -> None:
+    observer = ClusterObserver(cast(Any, SimpleNamespace(request=lambda *_: asyncio.Event().wait())), lambda: None)
+    observer.spawn(observer.time_gets())
+    await asyncio.sleep(0)
+    assert (len(observer.gets_s), len(observer.all_gets_s())) == (0, 1)
+    await observer.close()
 
 
 async def test_a_failure_in_the_background_ends_the_wait() -> None:
