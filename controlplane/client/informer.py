@@ -10,7 +10,8 @@ Invariants:
 * Several events of one transaction share a revision, and a stream may break between them. So the informer resumes from
   the last revision that is known to be *complete*: that of a bookmark or a list, or the one before the latest event.
   Events that arrive twice for that reason are recognized by the resource version of the object and dropped.
-* Other tasks run while a long list is stored. Until then, the cache has some objects in their earlier state.
+* No controller, proxy or admission step acts on a part of a list. So other tasks run only while the first list of a
+  typed kind is stored, because its readers wait for ``synced``. Every other list replaces the cache in one step.
 * If an object is deleted and created again with the same name, handlers get a deletion and an addition. This is also
   the case if both happened while the stream was interrupted.
 """
@@ -39,7 +40,7 @@ from controlplane.client.interface import (
     WatchEvent,
     WatchType,
 )
-from controlplane.client.kinds import info_of
+from controlplane.client.kinds import KindInfo, info_of
 
 __all__ = ["Handler", "IndexFn", "Informer", "Key", "namespaced_name", "version_of"]
 
@@ -209,14 +210,14 @@ class Informer(Generic[ObjT]):
             if not token:
                 break
         metrics.INFORMER_RELISTS.labels(self._resource).inc()
-        turns = CooperativeLoop(self._clock)
+        again, turns = self._complete > 0, CooperativeLoop(self._clock)
+        is_awaited = not again and not isinstance(self._kind, KindInfo)
         for key in [k for k in self._objects if k not in fresh]:
-            await turns.give()
             self._remove(key)
         for obj in fresh.values():
-            await turns.give()
+            if is_awaited:
+                await turns.give()
             self._store(obj, even_older=True)
-        again = self._complete > 0
         self._complete = int(page.resource_version)
         self._must_list = False
         self.synced.set()

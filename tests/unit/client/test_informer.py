@@ -88,6 +88,27 @@ async def test_other_tasks_run_while_a_long_list_is_stored() -> None:
     assert max(after - before for before, after in pairwise(sizes)) <= 15
 
 
+async def test_no_task_sees_a_part_of_a_later_list() -> None:
+    """A reader that skipped the cache until it was synced was not woken again if the last objects were unchanged."""
+    before, after = ([pod(f"{prefix}{number}", 3) for number in range(20)] for prefix in "ab")
+    rig = Rig(ListResult(before, "10"), ListResult(after, "20"))
+    seen: set[tuple[bool, int]] = set()
+
+    def look() -> None:
+        seen.add((rig.informer.synced.is_set(), len(rig.informer)))
+
+    def changed(_old: Pod | None, _new: Pod | None) -> None:
+        rig.clock.advance(0.001)
+        asyncio.get_running_loop().call_soon(look)
+
+    async with Running(rig):
+        rig.informer.on_change(changed)
+        await rig.api.send(ExpiredError(Code.OUT_OF_RANGE, "compacted"))
+        await rig.pass_time()
+        assert rig.informer.resource_version == 20
+        assert seen == {(True, 20)}
+
+
 async def test_events_change_the_cache(rig: Rig) -> None:
     await rig.api.send(added(pod("c", 11)), modified(pod("a", 12)), deleted(pod("b", 13), 13))
     assert rig.names == {"a", "c"}
