@@ -4,8 +4,8 @@ Checking an object that needs no change, or preparing one of a thousand writes, 
 thousand such steps in a row would delay heartbeats and requests. So only a few begin in one iteration of the loop:
 
 - Controllers and the scheduler call :func:`share_loop` before each step.
-- A replica calls :func:`admit_write` before each write that it gets, so that floods of writes do not delay reads. A
-  linearizable read needs about ten iterations.
+- A replica calls :func:`admit_write` before each write over HTTP, write of its manager and pod status of an agent, so
+  that floods of writes do not delay reads. A linearizable read needs several iterations.
 
 The steps are counted, not timed. So the result is the same on a busy machine and in virtual time.
 """

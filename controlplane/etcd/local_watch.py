@@ -73,8 +73,9 @@ class SharedResponses:
         return response
 
 
-#: Number of events in one response of an in-process watch that has more to read. A single revision may have more.
+#: Limits of one response of an in-process watch. A single revision may exceed them.
 _EVENTS_PER_RESPONSE: Final = 500
+_BYTES_PER_RESPONSE: Final = 1 << 20
 
 
 @asynccontextmanager
@@ -129,7 +130,7 @@ async def _responses(
     woken, header = False, shared.header
     while True:
         try:
-            batch = watcher.poll(_EVENTS_PER_RESPONSE)
+            batch = watcher.poll(_EVENTS_PER_RESPONSE, _BYTES_PER_RESPONSE)
         except CompactedError as error:
             yield rpc_pb2.WatchResponse(header=header(0), canceled=True, compact_revision=error.compact_revision)
             return

@@ -79,6 +79,15 @@ async def test_the_index_agrees_with_a_list_of_all_pods_after_any_changes(seed: 
                 assert await cluster.api.page(request) == expected
 
 
+async def test_large_changes_of_other_kinds_are_replayed_in_small_steps() -> None:
+    cluster = await Cluster().start()
+    request = etcd.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=cluster.kv.revision + 1)
+    for number in range(8):
+        await cluster.put_raw(b"large-%d" % number, bytes(400_000))
+    async with cluster.kv.watch(request) as responses:
+        assert len((await anext(responses)).events) == 2
+
+
 async def test_pages_of_one_node_continue_with_a_token() -> None:
     cluster = await with_pods(6)
     request = api_pb2.ListRequest(resource="pods", field_selector="spec.nodeName=n1", limit=1)
