@@ -94,6 +94,24 @@ async def test_a_refresh_shows_what_was_stored_before_it_though_another_had_begu
     assert [row.kind for row in kinds.all() if row.api_version == "sea.example.com/v1"] == ["Ship"]
 
 
+async def test_a_slow_first_list_removes_no_kind_that_a_refresh_has_found() -> None:
+    cluster, rand = await Cluster().start(), SeededRand(1)
+    client = InProcessClient(cluster.api, clock=cluster.clock, rand=rand)
+    informers = SharedInformers(client, clock=cluster.clock, rand=rand)
+    kinds = CustomKinds(cluster.api.served_kinds, client, informers)
+    for plural in ("boats", "rafts", "ships"):
+        await client.apply(named(plural))
+    await kinds.refresh()
+    changes: list[None] = []
+    kinds.follow(lambda: changes.append(None))
+    informers.of(DEFINITIONS.as_type).on_change(lambda _old, _new: cluster.clock.advance(0.01))
+    running = asyncio.create_task(informers.run())
+    await informers.of(DEFINITIONS.as_type).wait_synced()
+    running.cancel()
+    await asyncio.wait({running})
+    assert changes == []
+
+
 async def test_a_kind_whose_stored_version_is_not_served_is_known_in_another() -> None:
     """Regression: objects of such a kind were not deleted with their namespace, their owners or their definition."""
     async with replica() as r:
