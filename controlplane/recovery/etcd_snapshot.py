@@ -81,7 +81,7 @@ def _newest_state(database: BoltReader) -> tuple[dict[bytes, KeyValue], dict[int
                 keys.pop(kv.key, None)
             elif kv.key and kv.version > 0 and 0 < kv.create_revision <= kv.mod_revision <= revision:
                 keys[kv.key] = kv
-            else:
+            elif value:  # `etcdutl snapshot restore --bump-revision` leaves an empty entry
                 raise ValueError(f"the key of revision {revision} has no name, or impossible revisions")
         # LeaseRecord has the same fields as etcd's own message.
         ttls = {lease.id: lease.ttl_s for lease in (LeaseRecord.FromString(v) for _, v in database.bucket(b"lease"))}

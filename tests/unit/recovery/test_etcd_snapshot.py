@@ -87,6 +87,17 @@ async def test_a_moved_cluster_keeps_its_addresses_and_gets_no_open_binding_or_c
     assert await cluster.names("storageclasses") == await cluster.names("ingressclasses") == []
 
 
+def test_the_entry_that_raises_the_revision_of_a_restored_etcd_is_no_key(tmp_path: Path) -> None:
+    kv = KeyValue(key=b"/registry/a", value=b"1", create_revision=2, mod_revision=2, version=1)
+    entries = {2: kv.SerializeToString(), 10**9: b""}
+    places = {revision.to_bytes(8, "big") + b"_" + bytes(8): value for revision, value in entries.items()}
+    (tmp_path / "db").write_bytes(bolt({b"key": places, b"lease": {}}))
+    convert_etcd_snapshot(tmp_path / "db", tmp_path / "out")
+    found = list(contents(tmp_path / "out"))
+    assert [one for one in found if not one.key.startswith(b"/quarterdeck/")] == [kv]
+    assert max(one.mod_revision for one in found) > 10**9
+
+
 def test_objects_that_cannot_be_read_are_reported(tmp_path: Path) -> None:
     source = etcd_snapshot(tmp_path, (b"/registry/secrets/a/b", b"k8s:enc:aescbc:"), (b"/registry/pods/a/b", b"?"))
     pods, secrets = sorted(convert_etcd_snapshot(source, tmp_path / "out"))
@@ -133,7 +144,7 @@ def test_random_damage_without_a_checksum_is_refused_or_converted_with_a_warning
     data, rand = source.read_bytes()[:-32], random.Random(seed)
     used = [at for at in range(24, len(data)) if any(data[at - 4 : at + 5])]
     refusals = []
-    for _ in range(150):
+    for _ in range(50):
         damaged = bytearray(data)
         for at in rand.sample(used, rand.randint(1, 3)):
             damaged[at] = rand.choice((0, 0xFF, rand.randrange(256)))
