@@ -45,6 +45,7 @@ class ReplicaUpkeep:
         self._cluster = cluster
         self._kubeconfig = ""
         self._api_address = ""
+        self._requested_address = ""
 
     async def run(self, clock: Clock) -> None:
         """Repeat all steps until cancelled."""
@@ -78,18 +79,23 @@ class ReplicaUpkeep:
             self._kubeconfig = text
 
     async def certify_api_address(self) -> None:
-        """Add the cluster's address to the replica's certificate, for kubelets. Without the authority's key, ask
-        another machine."""
-        if not self._api_address:
-            return
-        pki, who, host = pki_of(self._folder), identity.member(self._machine.name), host_of(self._api_address)
-        files = pki.files(who)
-        if host in read_certificate(files.cert.read_bytes()).names:
+        """Add the cluster's address to the replica's certificate, for kubelets. Without the authority's key, ask the
+        other machines once. They may be unable to help for a long time, so only :meth:`renew_certificates` repeats
+        the request."""
+        pki, who = pki_of(self._folder), identity.member(self._machine.name)
+        if not self._lacks_api_address(who):
             return
         if has_authority_key(self._folder):
-            pki.issue(who, [*served_names(self._machine, who), host])
-        else:
-            await renew(entrances_of(self._machine), files, certificate=True)
+            pki.issue(who, [*served_names(self._machine, who), host_of(self._api_address)])
+        elif self._requested_address != self._api_address:
+            self._requested_address = self._api_address
+            await renew(entrances_of(self._machine), pki.files(who), certificate=True)
+
+    def _lacks_api_address(self, who: identity.Identity) -> bool:
+        if not self._api_address or who.kind is not identity.IdentityKind.MEMBER:
+            return False
+        names = read_certificate(pki_of(self._folder).files(who).cert.read_bytes()).names
+        return host_of(self._api_address) not in names
 
     async def complete_backups(self) -> None:
         """Add the cluster's keys to the backups. The only replica also prepares a copy for the other machines."""
@@ -106,8 +112,9 @@ class ReplicaUpkeep:
             for one in who:
                 certificate(self._folder, machine, one)
             return
-        for files in map(pki.files, who):
-            if pki.left_s(files.cert) < _LEFT_S_MIN:
+        for one in who:
+            files = pki.files(one)
+            if pki.left_s(files.cert) < _LEFT_S_MIN or self._lacks_api_address(one):
                 await renew(entrances_of(machine), files, certificate=True)
 
 

@@ -21,6 +21,7 @@ from controlplane.machine.settings import MachineSettings
 from controlplane.machine.tokens import JoinToken, authority_digest
 from controlplane.machine.upkeep import ReplicaUpkeep
 from controlplane.pb.quarterdeck.v1.operator_pb2 import MemberStatus, StatusResponse
+from controlplane.transport.tls import TlsFiles
 
 MACHINE = MachineSettings("m1", "192.0.2.1", endpoints=("192.0.2.9:7410",))
 
@@ -77,6 +78,29 @@ async def test_the_replicas_certificate_follows_the_address_of_the_api(folder: P
         await upkeep.certify_api_address()
         certificate(folder, MACHINE, identity.member("m1"))  # as at the next start
         assert file.read_bytes() == issued
+
+
+async def test_without_the_authoritys_key_the_address_is_requested_once_and_then_with_the_renewals(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Machines of an earlier release renew the certificate without the address, and those without the key refuse."""
+    asked = []
+
+    async def renew(_entrances: Sequence[str], files: TlsFiles, **_: object) -> None:
+        asked.append(files.cert)
+
+    monkeypatch.setattr("controlplane.machine.upkeep.renew", renew)
+    member, _ = (certificate(folder, MACHINE, who) for who in (identity.member("m1"), identity.node("m1")))
+    (folder / "pki" / "ca.key").unlink()
+    cluster = Cluster()
+    cluster.address = "192.0.2.100:7410"
+    upkeep = ReplicaUpkeep(MachineProcesses(folder, say=print), MACHINE, cast("ClusterClient", cluster))
+    await upkeep.follow_members()
+    await upkeep.certify_api_address()
+    await upkeep.certify_api_address()
+    assert asked == [member.cert]
+    await upkeep.renew_certificates()
+    assert asked == [member.cert] * 2
 
 
 async def test_status_does_not_count_a_removed_replica(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
