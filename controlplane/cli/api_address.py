@@ -45,6 +45,7 @@ async def api_address(context: click.Context, host: str | None, remove: bool) ->
         if remove:
             await store_address(client, "")
             err.print(f"removed; replace the kubeconfigs that use {before}" if before else "the cluster has no address")
+            _warn_of_kubelets(before)
             return
         if host is None:
             if not before:
@@ -73,6 +74,13 @@ async def api_address(context: click.Context, host: str | None, remove: bool) ->
                     "nft, in that network; its output has the reason (event=api_address_not_moved)"
                 )
     err.print(f"new kubeconfigs use {chosen.client}: qd certs issue user NAME --kubeconfig FILE")
+    if before != chosen.client:
+        _warn_of_kubelets(before)
+
+
+def _warn_of_kubelets(before: str) -> None:
+    if before:
+        err.print(f"kubelets that use {before} are cut off: change `server` in their /etc/kubernetes/kubelet.conf")
 
 
 async def _check_free(host: str, port: int) -> None:

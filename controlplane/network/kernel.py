@@ -92,9 +92,10 @@ class MachineNetwork:
         """Apply as much of the plan as possible. Return a message for each part that does not work."""
         problems = []
         if plan.containers and (other := self._other_cni()):
+            yield_to_it = "run `qd uninstall`" if plan.kubelet else "give the agent an empty --pod-network="
             problems.append(
                 f"containers use the CNI network {other}, so the agent does not connect them; remove that file, or, if "
-                "its network connects the machines, give the agent an empty --pod-network="
+                f"its network connects the machines, {yield_to_it}"
             )
             plan = replace(plan, pods=None, peers=())
         tunneled = plan.tunneled

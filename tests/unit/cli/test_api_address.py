@@ -49,6 +49,7 @@ def test_the_old_address_stays_unless_the_new_one_is_served(store, monkeypatch, 
     done = qd("api-address", "192.0.2.100")
     assert (done.exit_code, asyncio.run(load_address(store))) == (code, after)
     assert "waiting up to 60 s" in done.output
+    assert (f"kubelets that use {BEFORE} are cut off" in done.output) is (after != BEFORE)
 
 
 def test_removing_the_address_says_what_happens_to_kubeconfigs(store: Store) -> None:
