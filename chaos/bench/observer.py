@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import asynccontextmanager
 from typing import Any, Final
@@ -12,13 +13,14 @@ from typing import Any, Final
 from chaos.bench.apiserver import ApiFront
 from chaos.bench.kube import KubeClient, kube_client
 
-__all__ = ["PODS", "ClusterObserver", "deployments", "is_ready", "observed"]
+__all__ = ["PODS", "ClusterObserver", "ReadyPods", "deployments", "is_ready", "observed"]
 
 PODS: Final = "/api/v1/namespaces/default/pods"
 _DEPLOYMENTS: Final = "/apis/apps/v1/namespaces/default/deployments"
 #: A Deployment has this number of pods, unless that would need more than the maximum number of Deployments.
 _REPLICAS: Final = 100
 _DEPLOYMENTS_MAX: Final = 50
+_PREFIX: Final = "app"
 _GET_PAUSE_S: Final = 0.02
 _CHECK_PAUSE_S: Final = 0.1
 
@@ -37,6 +39,27 @@ def deployments(pods: int, prefix: str) -> Iterator[dict[str, Any]]:
         template = {"metadata": {"labels": labels}, "spec": {"containers": [container]}}
         spec = {"replicas": min(size, pods - first), "selector": {"matchLabels": labels}, "template": template}
         yield {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": labels["app"]}, "spec": spec}
+
+
+class ReadyPods:
+    """Counts the ready pods of :func:`deployments`. A Deployment may have too many pods for a while after a lost
+    answer. These must not hide missing pods of another Deployment, so they do not count."""
+
+    def __init__(self, pods: int, prefix: str = _PREFIX) -> None:
+        self._wanted = {one["metadata"]["name"]: one["spec"]["replicas"] for one in deployments(pods, prefix)}
+        self._ready: defaultdict[str, set[str]] = defaultdict(set)
+
+    def __len__(self) -> int:
+        return sum(min(len(self._ready[name]), wanted) for name, wanted in self._wanted.items())
+
+    def record(self, event: str, pod: Mapping[str, Any]) -> None:
+        """Record a watch event of a pod."""
+        meta = pod["metadata"]
+        ready = self._ready[meta["labels"]["app"]]
+        if event != "DELETED" and is_ready(pod) and not meta.get("deletionTimestamp"):
+            ready.add(meta["name"])
+        else:
+            ready.discard(meta["name"])
 
 
 class ClusterObserver:
@@ -93,9 +116,9 @@ class ClusterObserver:
         """Keep observing for this time."""
         await self.until(lambda: False, seconds)
 
-    async def start_pods(self, pods: int, prefix: str = "app") -> None:
+    async def start_pods(self, pods: int, prefix: str = _PREFIX) -> None:
         """Create Deployments whose names have this prefix, and count their ready pods from now on."""
-        self.spawn(self._count_pods(prefix))
+        self.spawn(self._count_pods(ReadyPods(pods, prefix)))
         await self.client.create(_DEPLOYMENTS, deployments(pods, prefix))
 
     def node_changed(self, event: str, node: Mapping[str, Any]) -> None:
@@ -119,15 +142,10 @@ class ClusterObserver:
             self._get_began_s = None
             await asyncio.sleep(_GET_PAUSE_S)
 
-    async def _count_pods(self, prefix: str) -> None:
+    async def _count_pods(self, ready: ReadyPods) -> None:
         """Watch the pods themselves, because the status of a Deployment is late while the controllers are busy."""
-        ready: set[str] = set()
         async for event, pod in self.client.watch(f"{PODS}?fieldSelector=status.phase%3DRunning"):
-            name = pod["metadata"]["name"]
-            if event != "DELETED" and is_ready(pod) and name.startswith(f"{prefix}-"):
-                ready.add(name)
-            else:
-                ready.discard(name)
+            ready.record(event, pod)
             self.ready_pods = len(ready)
 
 

@@ -26,7 +26,7 @@ import uvloop
 
 from chaos.bench import agents, kubelets, kwok
 from chaos.bench.apiserver import of_replicas, working
-from chaos.bench.observer import PODS, ClusterObserver, is_ready, observed
+from chaos.bench.observer import PODS, ClusterObserver, ReadyPods, observed
 from chaos.bench.peers import OURS, BenchCluster, started
 from chaos.bench.scale_verdict import HEADER, ScaleOutcome, figures_line, judge
 from chaos.bench.usage import usage_of
@@ -177,10 +177,12 @@ class _ScaleRun:
         has_leases = observer.ready_nodes and not plan.with_agents
         heartbeat_s = await kwok.oldest_heartbeat_s(observer.client) if has_leases else None
         self._say("reading all pods and all acknowledged writes")
-        ready_pods = sum([is_ready(pod) async for pod in observer.client.items(PODS)])
+        ready = ReadyPods(plan.pods)
+        async for pod in observer.client.items(PODS):
+            ready.record("ADDED", pod)
         stored = {item["metadata"]["name"] async for item in observer.client.items(_WRITES)}
         return ScaleOutcome(
-            plan.nodes, len(observer.ready_nodes), observer.lost_nodes, plan.pods, ready_pods, self._acknowledged_ns,
+            plan.nodes, len(observer.ready_nodes), observer.lost_nodes, plan.pods, len(ready), self._acknowledged_ns,
             stored, gap.seconds, gets_s, self._killed if plan.kill else "none, as requested", heartbeat_s,
         )  # fmt: skip
 

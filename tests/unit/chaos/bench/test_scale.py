@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from chaos.bench.agents import SimulatedAgent, room_for
 from chaos.bench.kubelets import ready_status
-from chaos.bench.observer import ClusterObserver, deployments, is_ready
+from chaos.bench.observer import ClusterObserver, ReadyPods, deployments, is_ready
 from chaos.bench.scale import main
 from chaos.bench.scale_verdict import HEADER, ScaleOutcome, figures_line, judge
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -65,6 +65,15 @@ def test_few_deployments_have_exactly_the_requested_pods(pods: int) -> None:
     made = list(deployments(pods, "app"))
     assert sum(one["spec"]["replicas"] for one in made) == pods
     assert len({one["metadata"]["name"] for one in made}) == len(made) <= 50
+
+
+def test_surplus_and_terminating_pods_do_not_count_as_ready() -> None:
+    ready = ReadyPods(101)  # app-0 wants 100 pods, and app-1 wants one
+    status = {"conditions": [{"type": "Ready", "status": "True"}]}
+    for name, app, deleted in (("a", "app-1", None), ("b", "app-1", None), ("c", "app-0", None), ("d", "app-0", "now")):
+        meta = {"name": name, "labels": {"app": app}, "deletionTimestamp": deleted}
+        ready.record("ADDED", {"metadata": meta, "status": status})
+    assert len(ready) == 2
 
 
 def test_a_node_is_lost_only_after_it_was_ready_and_stays_lost() -> None:
