@@ -26,6 +26,8 @@ __all__ = ["NodeStep", "nodes", "pods"]
 _SETTLE_S: Final = 3.0
 #: The nodes of a step must be ready after this time.
 _JOIN_S: Final = 60.0
+#: A run counts if this share of its nodes and pods became ready.
+_NEARLY_ALL: Final = 0.99
 #: The last hundredth of the pods gets this time for each further pod.
 _STRAGGLERS_S: Final = 15.0
 #: A step is observed for this time. It includes a heartbeat of every node.
@@ -72,6 +74,11 @@ async def pods(context: BenchContext) -> None:
             if observer.ready_pods < settings.pods:
                 context.cautions[f"{_name(kind)}: only {observer.ready_pods:,} pods became ready in time"] = None
             what, peer = pods_figure(settings), front.peer
+            if (
+                observer.ready_pods < _NEARLY_ALL * settings.pods
+                or len(observer.ready_nodes) < _NEARLY_ALL * settings.pod_nodes
+            ):
+                what = f"{what}, incomplete"  # the goals ignore figures with this name
             context.note(peer, f"{what}: ready", rate, "/s", more_is_better=True)
             context.note(peer, f"{what}: slowest GET", max(observer.all_gets_s()), "s")
             context.note(peer, f"{what}: p99 of GETs", percentile(observer.all_gets_s(), 0.99), "s")
@@ -89,7 +96,7 @@ async def _ready_rate(observer: ClusterObserver, wanted: int, began_s: float, en
 
     while ready < wanted:
         left_s = end_s - time.monotonic()
-        nearly_all = ready >= 0.99 * wanted
+        nearly_all = ready >= _NEARLY_ALL * wanted
         if left_s <= 0 or not await observer.until(has_more, min(left_s, _STRAGGLERS_S) if nearly_all else left_s):
             return ready / ((last_s if nearly_all else time.monotonic()) - began_s)
         ready, last_s = observer.ready_pods, time.monotonic()

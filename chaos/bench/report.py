@@ -46,6 +46,7 @@ Figures are medians. For Kubernetes' API, the column "etcd" is a kube-apiserver 
 _GOALS: Final = """\
 "Stock" is etcd, kube-apiserver, kube-controller-manager and kube-scheduler, with client limits of 5,000 requests/s.
 With TLS or KWOK, and when idle, both systems use TLS, and ours writes backups, as with `make cluster`.
+"First step" means that a goal is met without its part after "then".
 """
 #: Explains the file of results to its readers.
 _NOTES: Final = (
