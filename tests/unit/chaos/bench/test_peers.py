@@ -34,3 +34,16 @@ async def test_a_member_that_was_being_started_when_ctrl_c_came_is_known_to_whoe
     with pytest.raises(asyncio.CancelledError):
         await starting
     assert started == ["r1"]
+
+
+async def test_a_cancelled_stop_still_removes_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    peer, stopped = BenchCluster(OURS, tmp_path, 30_900), []
+    monkeypatch.setattr(peer.cluster, "down", lambda: stopped.append(True))
+    assert peer.cluster.root.exists()
+    stopping = asyncio.create_task(peer.stop())
+    await asyncio.sleep(0)
+    stopping.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await stopping
+    assert stopped
+    assert not peer.cluster.root.exists()
