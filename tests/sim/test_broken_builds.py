@@ -117,8 +117,8 @@ class _Lying:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._watcher, name)
 
-    def poll(self, max_events: int) -> list[tuple[int, list[Event]]]:
-        batch = self._watcher.poll(max_events)
+    def poll(self, max_events: int, max_bytes: int) -> list[tuple[int, list[Event]]]:
+        batch = self._watcher.poll(max_events, max_bytes)
         for _, events in batch:
             for event in events:
                 event.prev_kv.CopyFrom(event.kv)
