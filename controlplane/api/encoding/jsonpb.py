@@ -431,7 +431,7 @@ def _write(message: Any, into: dict[str, Any]) -> None:
 
 
 class _FieldWriter:
-    """How a field is written. The fields of an inlined message become fields of its parent."""
+    """Converts the value of one field to JSON. The fields of an inlined message become fields of its parent."""
 
     def __init__(self, descriptor: FieldDescriptor) -> None:
         message = descriptor.message_type
