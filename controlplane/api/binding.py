@@ -1,15 +1,16 @@
-"""Bind pods to nodes: many pods in one transaction, each under its own condition.
+"""Bind pods to nodes, as Kubernetes' pods/binding subresource does, but many pods in one request.
 
-A transaction holds a nested transaction for each pod: "if the pod still has the revision that was read, store it with
-its node". So a pod that has changed meanwhile fails alone, and the fence is compared only once. Source: etcd's nested
-txns; Kubernetes' pods/binding subresource.
+Each pod has its own transaction, and so its own revision. A client resumes a broken watch after the last
+``resourceVersion`` that it has seen, and would miss other pods of the same revision. The transactions are proposed at
+the same time, so they share a log entry.
 
 A retry needs no request id: a pod that an earlier attempt bound is found on its node, and counts as bound.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import asyncio
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -17,9 +18,9 @@ from controlplane.api.errors import ApiError
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.rules.names import check_name_subdomain, check_path_segment
 from controlplane.api.stored import storage
-from controlplane.api.stored.objects import fence_revisions, fenced, kv_errors, mod_compare, put_op, read_or_skip
+from controlplane.api.stored.objects import Committed, ObjectStore, kv_errors, put_op, read_or_skip
 from controlplane.base.errors import Code
-from controlplane.base.limits import MIB, TXN_OPS_MAX
+from controlplane.base.limits import TXN_OPS_MAX
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -29,11 +30,8 @@ __all__ = ["BINDINGS_MAX", "bind"]
 
 #: Maximum number of bindings in one request.
 BINDINGS_MAX: Final = 10_000
-#: Maximum number of pods in one transaction. Each nested transaction needs one operation of the store's limit, and the
-#: parent transaction takes one.
-_TXN_PODS_MAX: Final = TXN_OPS_MAX - 1
-#: Maximum size of the pods in one transaction. It is well below the store's limit of a request.
-_TXN_BYTES_MAX: Final = MIB
+#: Maximum number of transactions that one request has in flight.
+_COMMITS_MAX: Final = 128
 _POD: Final = kind_of_resource("pods")
 #: The first round reads without a quorum. Pods that fail on such a read are checked again with linearizable reads.
 _ROUNDS: Final = 3
@@ -55,15 +53,14 @@ class _Ready:
 
 
 async def bind(
-    kv: KVStore, bindings: Sequence[api_pb2.Binding], *, options: api_pb2.WriteOptions, now_s: int
+    store: ObjectStore, bindings: Sequence[api_pb2.Binding], *, options: api_pb2.WriteOptions, now_s: int
 ) -> list[api_pb2.BindResult]:
     """Bind pods to nodes. Returns one result for each binding, in order. A pod that is already on the requested node
     counts as bound.
 
     Raises:
         ApiError: a binding is malformed, or there are too many.
-        FencedError: the writer is no longer the leader. Earlier transactions of the same request may have bound some
-            pods.
+        FencedError: the writer is no longer the leader. Some pods may have been bound before that.
         UnavailableError: with ``unknown_outcome``, some pods may be bound.
     """
     _check(bindings)
@@ -73,9 +70,9 @@ async def bind(
         if not pending:
             break
         ready: list[_Ready] = []
-        pods = await _read(kv, bindings, pending, serializable=round_number == 0)
+        pods = await _read(store.kv, bindings, pending, serializable=round_number == 0)
         readers = {index for index, pod in pods if pod is not None and _reads_topology(pod)}
-        topology = await _topology(kv, sorted({bindings[index].node_name for index in readers}))
+        topology = await _topology(store.kv, sorted({bindings[index].node_name for index in readers}))
         for index, found in pods:
             labels = topology.get(bindings[index].node_name, {}) if index in readers else {}
             judged = _judge(bindings[index], found, index, labels, now_s)
@@ -87,14 +84,12 @@ async def bind(
             for pod in ready:
                 results[pod.index] = api_pb2.BindResult(bound=True)
             break
-        for batch in _batches(ready):
-            bound = await _commit(kv, batch, options)
-            for pod, took_effect in zip(batch, bound, strict=True):
-                results[pod.index] = (
-                    api_pb2.BindResult(bound=True)
-                    if took_effect
-                    else _refused("Conflict", "the pod was modified while it was being bound")
-                )
+        for pod, is_stored in zip(ready, await _commit(store, ready, options), strict=True):
+            results[pod.index] = (
+                api_pb2.BindResult(bound=True)
+                if is_stored
+                else _refused("Conflict", "the pod was modified while it was being bound")
+            )
         if round_number and not ready:
             break  # checked with linearizable reads: there is nothing left to try
     return [result or _refused("Conflict", "not judged") for result in results]
@@ -194,43 +189,27 @@ def _set_scheduled(pod: Pod, now_s: int) -> None:
     condition.lastTransitionTime.seconds = now_s
 
 
-def _batches(ready: Sequence[_Ready]) -> Iterator[list[_Ready]]:
-    batch: list[_Ready] = []
-    size = 0
-    for pod in ready:
-        if batch and (len(batch) >= _TXN_PODS_MAX or size + len(pod.value) > _TXN_BYTES_MAX):
-            yield batch
-            batch, size = [], 0
-        batch.append(pod)
-        size += len(pod.value)
-    if batch:
-        yield batch
+async def _commit(store: ObjectStore, pods: Sequence[_Ready], options: api_pb2.WriteOptions) -> list[bool]:
+    """Store the pods, many at a time. Returns for each pod whether it was stored.
 
-
-async def _commit(kv: KVStore, batch: Sequence[_Ready], options: api_pb2.WriteOptions) -> list[bool]:
-    """Bind the pods of a batch in one transaction. Returns for each pod whether it was bound.
-
-    The transaction has no request id. It compares mod revisions, which never occur again. So at most one attempt binds
-    a pod, however often and however late it is repeated, and the next attempt reads that the pod is bound.
+    The transactions have no request ids. They compare mod revisions, which never occur again. So at most one attempt
+    binds a pod, however often and however late it is repeated, and the next attempt reads that the pod is bound.
     """
     fence = options.fence if options.fence.key else None
-    request = etcd.TxnRequest(
-        compare=[mod_compare(key, revision) for key, revision in fence_revisions(fence).items()],
-        success=[
-            etcd.RequestOp(
-                request_txn=etcd.TxnRequest(
-                    compare=[mod_compare(pod.key, pod.mod_revision)], success=[put_op(pod.key, pod.value)]
-                )
-            )
-            for pod in batch
-        ],
-    )
-    with kv_errors():
-        response = await kv.txn(request)
-    if not response.succeeded:
-        assert fence is not None
-        raise fenced(fence)
-    return [answer.response_txn.succeeded for answer in response.responses]
+    stored: list[bool] = []
+    for start in range(0, len(pods), _COMMITS_MAX):
+        commits = (
+            store.commit({pod.key: pod.mod_revision}, [put_op(pod.key, pod.value)], fence=fence)
+            for pod in pods[start : start + _COMMITS_MAX]
+        )
+        outcomes = await asyncio.gather(*commits, return_exceptions=True)
+        stored += [isinstance(outcome, Committed) for outcome in outcomes]
+        if errors := [outcome for outcome in outcomes if isinstance(outcome, BaseException)]:
+            error = next((one for one in errors if getattr(one, "unknown_outcome", False)), errors[0])
+            if isinstance(error, ApiError) and any(stored):
+                error.unknown_outcome = True
+            raise error
+    return stored
 
 
 def _refused(reason: str, message: str) -> api_pb2.BindResult:

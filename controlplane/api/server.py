@@ -523,7 +523,7 @@ class ApiServer:
 
     async def bind(self, request: api_pb2.BindRequest, origin: Request | None = None) -> api_pb2.BindResponse:
         """Bind pods to nodes; see ``api.binding``."""
-        results = await bind(self._kv, request.bindings, options=request.options, now_s=self._now_s())
+        results = await bind(self._store, request.bindings, options=request.options, now_s=self._now_s())
         for binding, result in zip(request.bindings, results, strict=True):
             if result.bound and not request.options.dry_run:
                 record(origin or self._own_request(), _PODS, binding.namespace, binding.name, "bind", self._kv.revision)

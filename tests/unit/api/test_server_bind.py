@@ -1,13 +1,14 @@
-"""Binding pods to nodes: each pod is checked on its own, and few transactions bind them all."""
+"""Binding pods to nodes: each pod is checked and written on its own."""
 
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
 import pytest
 
-from controlplane.api.errors import ApiError, InvalidError
-from controlplane.base.limits import TXN_OPS_MAX
+from controlplane.api.binding import _COMMITS_MAX
+from controlplane.api.errors import ApiError, InvalidError, UnavailableError
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, node, pod
 
@@ -98,13 +99,39 @@ async def test_a_pod_changed_while_it_is_bound_is_bound_on_its_new_state(cluster
     assert (after.spec.nodeName, dict(after.metadata.labels)) == ("n1", {"x": "y"})
 
 
-async def test_many_pods_take_few_transactions(cluster: Cluster) -> None:
-    count = TXN_OPS_MAX
-    for index in range(count):
-        await cluster.create(pod(f"p{index}"))
-    before = len(cluster.raft.proposals)
-    assert set(await bind(cluster, *(binding(f"p{i}") for i in range(count)))) == {"bound"}
-    assert len(cluster.raft.proposals) - before == 2
+async def test_a_watch_that_breaks_after_one_binding_gets_the_others_when_it_resumes(cluster: Cluster) -> None:
+    for name in "abc":
+        await cluster.create(pod(name))
+    await bind(cluster, *map(binding, "abc"))
+    seen = (await cluster.get("pods", "a")).metadata.resourceVersion
+    await cluster.create(pod("later"))
+    await cluster.create(pod("last"))
+    async with cluster.api.watch(api_pb2.WatchRequest(resource="pods", resource_version=seen)) as events:
+        assert [(await anext(events)).object.pod.metadata.name for _ in range(2)] == ["b", "c"]
+
+
+async def test_bindings_are_proposed_together_so_that_they_can_share_a_log_entry(cluster: Cluster) -> None:
+    names = [f"p{index}" for index in range(_COMMITS_MAX + 1)]
+    for name in names:
+        await cluster.create(pod(name))
+    cluster.raft.hold()
+    with mock.patch.object(cluster.raft, "propose", wraps=cluster.raft.propose) as propose:
+        bound = asyncio.create_task(bind(cluster, *map(binding, names)))
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert propose.call_count == _COMMITS_MAX
+    cluster.raft.release()
+    assert await bound == ["bound"] * len(names)
+
+
+@pytest.mark.parametrize(("names", "is_unknown"), [("a", False), ("ab", True)])
+async def test_a_failure_says_whether_some_pods_may_be_bound(cluster: Cluster, names: str, is_unknown: bool) -> None:
+    for name in names:
+        await cluster.create(pod(name))
+    cluster.raft.fail_next()
+    with pytest.raises(UnavailableError) as failure:
+        await bind(cluster, *map(binding, names))
+    assert failure.value.unknown_outcome == is_unknown
 
 
 async def test_a_dry_run_binds_nothing(cluster: Cluster) -> None:

@@ -181,7 +181,7 @@ class ResourcesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Bind(self, request, context):
-        """Bind assigns pods to nodes, all in one transaction or, per pod, not at all.
+        """Bind assigns pods to nodes. Each pod succeeds or fails alone, and gets its own resource version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -46,7 +46,7 @@ class ResourcesStub:
     Delete: _grpc.UnaryUnaryMultiCallable[_api_pb2.DeleteRequest, _api_pb2.Object]
     Watch: _grpc.UnaryStreamMultiCallable[_api_pb2.WatchRequest, _api_pb2.WatchEvent]
     Bind: _grpc.UnaryUnaryMultiCallable[_api_pb2.BindRequest, _api_pb2.BindResponse]
-    """Bind assigns pods to nodes, all in one transaction or, per pod, not at all."""
+    """Bind assigns pods to nodes. Each pod succeeds or fails alone, and gets its own resource version."""
     Evict: _grpc.UnaryUnaryMultiCallable[_api_pb2.EvictRequest, _api_pb2.Object]
     """Evict deletes a pod gracefully on behalf of a drain."""
     Logs: _grpc.UnaryStreamMultiCallable[_api_pb2.LogsRequest, _api_pb2.LogChunk]
@@ -77,7 +77,7 @@ class ResourcesAsyncStub(ResourcesStub):
     Delete: _aio.UnaryUnaryMultiCallable[_api_pb2.DeleteRequest, _api_pb2.Object]  # type: ignore[assignment]
     Watch: _aio.UnaryStreamMultiCallable[_api_pb2.WatchRequest, _api_pb2.WatchEvent]  # type: ignore[assignment]
     Bind: _aio.UnaryUnaryMultiCallable[_api_pb2.BindRequest, _api_pb2.BindResponse]  # type: ignore[assignment]
-    """Bind assigns pods to nodes, all in one transaction or, per pod, not at all."""
+    """Bind assigns pods to nodes. Each pod succeeds or fails alone, and gets its own resource version."""
     Evict: _aio.UnaryUnaryMultiCallable[_api_pb2.EvictRequest, _api_pb2.Object]  # type: ignore[assignment]
     """Evict deletes a pod gracefully on behalf of a drain."""
     Logs: _aio.UnaryStreamMultiCallable[_api_pb2.LogsRequest, _api_pb2.LogChunk]  # type: ignore[assignment]
@@ -165,7 +165,7 @@ class ResourcesServicer(metaclass=_abc_1.ABCMeta):
         request: _api_pb2.BindRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_api_pb2.BindResponse, _abc.Awaitable[_api_pb2.BindResponse]]:
-        """Bind assigns pods to nodes, all in one transaction or, per pod, not at all."""
+        """Bind assigns pods to nodes. Each pod succeeds or fails alone, and gets its own resource version."""
 
     @_abc_1.abstractmethod
     def Evict(
