@@ -41,6 +41,7 @@ _COMPILED = (
     "api/encoding/jsonpb.py",
     "api/encoding/quantity.py",
     "base/encoding.py",
+    "base/plain_metrics.py",
     "transport/h2/[!_]*.py",
     "transport/peer_connection.py",
     "etcd/calls.py",

@@ -10,6 +10,7 @@ from prometheus_client import Counter, Gauge, Histogram
 
 from controlplane.api.registry import Kind
 from controlplane.base.errors import Code
+from controlplane.base.plain_metrics import Observations, PlainHistogram
 
 __all__ = [
     "COMPONENT",
@@ -35,13 +36,13 @@ REQUESTS: Final = Counter(
     "apiserver_request_total", "Requests to the resource API, by what they asked for and their HTTP code.",
     (*_LABELS, "dry_run", "code"),
 )  # fmt: skip
-REQUEST_SECONDS: Final = Histogram(
+REQUEST_SECONDS: Final = PlainHistogram(
     "apiserver_request_duration_seconds", "Time to answer a request of the resource API.", _LABELS,
     buckets=(0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0),
 )  # fmt: skip
 #: Always equal to the request duration: no part of the time is subtracted here. Alerts on the error budget use this
 #: metric.
-REQUEST_SLI_SECONDS: Final = Histogram(
+REQUEST_SLI_SECONDS: Final = PlainHistogram(
     "apiserver_request_sli_duration_seconds", "Time to answer a request of the resource API that counts as service.",
     _LABELS, buckets=(0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0),
 )  # fmt: skip
@@ -84,7 +85,7 @@ def count_request(labels: tuple[str, ...], dry_run: str, code: Code, took_s: flo
 
 
 @lru_cache(maxsize=4_096)  # finding a series by its labels takes longer than changing it
-def _series(labels: tuple[str, ...], dry_run: str, code: Code) -> tuple[Counter, Histogram, Histogram]:
+def _series(labels: tuple[str, ...], dry_run: str, code: Code) -> tuple[Counter, Observations, Observations]:
     requests = REQUESTS.labels(*labels, dry_run, http_code(code))
     return requests, REQUEST_SECONDS.labels(*labels), REQUEST_SLI_SECONDS.labels(*labels)
 

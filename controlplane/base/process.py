@@ -56,6 +56,9 @@ def setup_logging(level: str = "info") -> None:
     Args:
         level: one of :data:`LEVELS`, for this project's own loggers.
     """
+    # The format needs neither the caller's frame nor its thread or process ("Optimization" in the Logging HOWTO).
+    logging._srcfile = None
+    logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_Formatter())
     root = logging.getLogger()

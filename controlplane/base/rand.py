@@ -26,10 +26,11 @@ class Rand(Protocol):
 
 
 class SystemRand:
-    """The system's random generator."""
+    """Random values that differ in every process. Only :meth:`token` asks the system for each value, so the numbers of
+    the other methods must not become secrets."""
 
     def __init__(self) -> None:
-        self._random = random.SystemRandom()
+        self._random = random.Random()  # noqa: S311 - for jitter, names and choices
 
     def random(self) -> float:
         return self._random.random()

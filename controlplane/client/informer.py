@@ -99,6 +99,8 @@ class Informer(Generic[ObjT]):
         self._relist_handlers: list[Callable[[], None]] = []
         #: Set while the cache is filled and its position in the event stream is valid.
         self.synced = asyncio.Event()
+        self._wanted = asyncio.Event()
+        self._wanted.set()
 
     # -- reading ---------------------------------------------------------------------------------------------------
 
@@ -132,10 +134,20 @@ class Informer(Generic[ObjT]):
 
     async def wait_synced(self) -> None:
         """Wait until the cache is filled: after the first list, or after a new list if the position in the event stream
-        was lost."""
+        was lost. This starts a deferred informer."""
+        self._wanted.set()
         await self.synced.wait()
 
+    @property
+    def is_deferred(self) -> bool:
+        """Whether the cache stays empty until :meth:`wait_synced` is called."""
+        return not self._wanted.is_set()
+
     # -- configuration ---------------------------------------------------------------------------------------------
+
+    def defer(self) -> None:
+        """List and watch nothing until :meth:`wait_synced` is called. Call this before :meth:`run`."""
+        self._wanted.clear()
 
     def add_index(self, name: str, fn: IndexFn[ObjT]) -> None:
         """Add an index. ``fn`` returns the index keys of an object, such as the uid of its owner or the name of its
@@ -164,6 +176,7 @@ class Informer(Generic[ObjT]):
     @works_on(lambda said: f"informer of {said['self']._resource}")
     async def run(self) -> None:
         """Keep the cache up to date until cancelled. API errors are retried; an exception of a handler is raised."""
+        await self._wanted.wait()
         while True:
             try:
                 if self._must_list:

@@ -76,9 +76,10 @@ class SharedInformers:
 
     async def wait_synced(self) -> None:
         """Wait until the caches of all typed kinds have their first list. Other kinds are not included, because no
-        urgent decision depends on them."""
+        urgent decision depends on them. Deferred informers are not started."""
         for informer in self._typed():
-            await informer.wait_synced()
+            if not informer.is_deferred:
+                await informer.wait_synced()
 
     def revision(self) -> int:
         """The revision up to which the caches of all typed kinds have delivered all events."""
@@ -92,9 +93,10 @@ class SharedInformers:
 
         A new leader calls this with the revision at which its term began. If a watch receives no events, its progress
         may be unknown, so this returns after CATCH_UP_S anyway. Outdated caches cause conflicts and retries, but no
-        wrong writes.
+        wrong writes. Deferred informers are started.
         """
-        await self.wait_synced()
+        for informer in self._typed():
+            await informer.wait_synced()
         deadline = self._clock.monotonic() + CATCH_UP_S
         while self.revision() < revision and self._clock.monotonic() < deadline:
             await self._clock.sleep(_CATCH_UP_STEP_S)

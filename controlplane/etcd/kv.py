@@ -25,6 +25,7 @@ from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.encoding import LENGTH_BITS, read_varint, varint
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import PROPOSALS_PENDING_MAX, QUOTA_BYTES_DEFAULT, REQUEST_BYTES_MAX
+from controlplane.base.plain_metrics import PlainCounter
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.etcd import metrics
 from controlplane.etcd.calls import (
@@ -133,7 +134,7 @@ class KVService(rpc_pb2_grpc.KVServicer):
     async def Txn(self, request: rpc_pb2.TxnRequest, context: Context) -> rpc_pb2.TxnResponse:  # noqa: N802
         return await self._kv.txn(request, **await self._admit(context, metrics.TXN))
 
-    async def _admit(self, context: Context, served: metrics.PlainCounter) -> _Terms:
+    async def _admit(self, context: Context, served: PlainCounter) -> _Terms:
         """Count a write, or refuse it if this replica does not serve it now. Returns the arguments for
         :class:`LocalKV`."""
         self._guard.check(context)

@@ -13,24 +13,10 @@ from typing import Final
 from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric, UnknownMetricFamily
 
+from controlplane.base.plain_metrics import PlainCounter
 from controlplane.base.process import CheckOutcomes
 from controlplane.raft.types import RaftHandle
 from controlplane.store.store import Store
-
-
-class PlainCounter:
-    """A counter that changes with every call. ``count`` is a plain number, because the library's counter needs a lock
-    and several function calls."""
-
-    def __init__(self, name: str, text: str) -> None:
-        self.count = 0
-        self._name, self._text = name, text
-        REGISTRY.register(self)
-
-    def collect(self) -> Iterator[Metric]:
-        """Called by the registry at each scrape."""
-        yield CounterMetricFamily(self._name, self._text, value=self.count)
-
 
 PUT: Final = PlainCounter("etcd_mvcc_put_total", "Put requests served by this member.")
 RANGE: Final = PlainCounter("etcd_mvcc_range_total", "Range requests served by this member.")

@@ -107,7 +107,6 @@ ReadDone = Callable[[int | StatusError], None]
 Route = tuple[int, int, int]
 
 
-@dataclass(slots=True)
 class Ready:
     """The results of one step: messages to send and answers to give. :meth:`Core.apply` adds the fields that depend on
     applied entries: ``outcomes``, ``reads``, ``transfers``, ``applied``, and the start of leadership.
@@ -127,30 +126,30 @@ class Ready:
         batched: number of writes appended to the log in this step.
     """
 
-    messages: list[tuple[int, raft_pb2.RaftMessage]] = field(default_factory=list)
-    messages_before_sync: list[tuple[int, raft_pb2.RaftMessage]] = field(default_factory=list)
-    answers_before_sync: bool = False
-    outcomes: list[tuple[Done, Outcome]] = field(default_factory=list)
-    reads: list[tuple[ReadDone, int | StatusError]] = field(default_factory=list)
-    leadership: list[tuple[int, bool]] = field(default_factory=list)
-    transfers: list[tuple[TransferDone, StatusError | None]] = field(default_factory=list)
-    snapshot_messages: list[tuple[int, raft_pb2.RaftMessage]] = field(default_factory=list)
-    applied: int = 0
-    batched: int = 0
+    def __init__(self) -> None:
+        # This is no dataclass, because the constructor of a dataclass is not compiled.
+        self.messages: list[tuple[int, raft_pb2.RaftMessage]] = []
+        self.messages_before_sync: list[tuple[int, raft_pb2.RaftMessage]] = []
+        self.answers_before_sync = False
+        self.outcomes: list[tuple[Done, Outcome]] = []
+        self.reads: list[tuple[ReadDone, int | StatusError]] = []
+        self.leadership: list[tuple[int, bool]] = []
+        self.transfers: list[tuple[TransferDone, StatusError | None]] = []
+        self.snapshot_messages: list[tuple[int, raft_pb2.RaftMessage]] = []
+        self.applied = 0
+        self.batched = 0
 
     def withheld(self, reason: str) -> Ready:
         """Return the answers to give when the step could not be made durable: applied writes become unknown, and reads
         and transfers fail."""
-        return Ready(
-            outcomes=[
-                (done, UnknownOutcome(reason) if isinstance(outcome, Applied) else outcome)
-                for done, outcome in self.outcomes
-            ],
-            reads=[(done, StatusError(Code.UNAVAILABLE, "etcdserver: server stopped")) for done, _ in self.reads],
-            transfers=[
-                (done, StatusError(Code.UNAVAILABLE, "etcdserver: server stopped")) for done, _ in self.transfers
-            ],
-        )
+        ready, stopped = Ready(), "etcdserver: server stopped"
+        ready.outcomes = [
+            (done, UnknownOutcome(reason) if isinstance(outcome, Applied) else outcome)
+            for done, outcome in self.outcomes
+        ]
+        ready.reads = [(done, StatusError(Code.UNAVAILABLE, stopped)) for done, _ in self.reads]
+        ready.transfers = [(done, StatusError(Code.UNAVAILABLE, stopped)) for done, _ in self.transfers]
+        return ready
 
 
 class Core:
@@ -380,7 +379,10 @@ class Core:
         self._proposals.abandon(reason)
         self._reads.abandon()
         self._end_transfer(StatusError(Code.UNAVAILABLE, "etcdserver: server stopped"))
-        return Ready(outcomes=self._proposals.take_outcomes(), reads=self._reads.take_results(), transfers=self._moved)
+        ready = Ready()
+        ready.outcomes, ready.reads = self._proposals.take_outcomes(), self._reads.take_results()
+        ready.transfers = self._moved
+        return ready
 
     # -- the step ----------------------------------------------------------------------------------------------
 

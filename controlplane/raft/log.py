@@ -37,6 +37,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from enum import IntEnum
 from itertools import pairwise
+from typing import Final
 
 from controlplane.base import failpoints
 from controlplane.base.clock import Clock, SystemClock
@@ -563,14 +564,14 @@ _SLOW_S = 0.05
 SEGMENT_BYTES = 16 * MIB
 
 
-@dataclass(frozen=True, slots=True)
 class Flush:
     """The data that one sync makes durable. The event loop passes it to the sync thread without reading it."""
 
-    data: bytes
-    new_segment: Segment | None
-    next_index: int
-    hard_state: HardState
+    def __init__(self, data: bytes, new_segment: Segment | None, next_index: int, hard_state: HardState) -> None:
+        self.data: Final = data
+        self.new_segment: Final = new_segment
+        self.next_index: Final = next_index
+        self.hard_state: Final = hard_state
 
 
 class Wal:

@@ -224,6 +224,8 @@ class App:
         )
         self.client = InProcessClient(self.api, clock=clock, rand=rand)
         self.informers = SharedInformers(self.client, clock=clock, rand=rand)
+        if alone:  # only sessions of agents and the leader's controllers need all pods
+            self.informers.of(Pod).defer()
         self.sessions = Sessions(
             self.api.acting_as(is_reviewed=False),  # a slow webhook would delay all messages of the agents
             self.kv,

@@ -29,6 +29,8 @@ _HEADER: Final = struct.Struct("<IIBB")
 _CALL, _OPEN, _CANCEL, _ANSWER, _ITEM, _END, _ERROR = range(7)
 #: Maximum number of unread items of a stream. The stream of a slower reader ends, like the watch of a slow watcher.
 _ITEMS_MAX: Final = 100_000
+#: More data are written at once, so that the flow control of the socket applies to them.
+_UNSENT_BYTES_MAX: Final = 64 * 1024
 
 UnaryMethod = Callable[[bytes], Awaitable[bytes]]
 StreamMethod = Callable[[bytes], AbstractAsyncContextManager[AsyncIterator[bytes]]]
@@ -45,11 +47,13 @@ class CallError(Exception):
 
 
 class _Frames(asyncio.Protocol):
-    """Split received data into frames."""
+    """Split received data into frames. The frames that one iteration of the event loop sends are written together,
+    because each write costs a system call and wakes the other process."""
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
         self._received = bytearray()
+        self._unsent = bytearray()
         #: Set when the connection has ended.
         self.closed = asyncio.Event()
 
@@ -79,12 +83,23 @@ class _Frames(asyncio.Protocol):
         raise NotImplementedError
 
     def _send(self, call_id: int, kind: int, payload: bytes = b"", name: str = "") -> None:
-        if self._transport is not None:
-            method = name.encode()
-            header = _HEADER.pack(len(method) + len(payload), call_id, kind, len(method))
-            self._transport.write(b"".join((header, method, payload)))
+        if self._transport is None:
+            return
+        if not self._unsent:
+            asyncio.get_running_loop().call_soon(self._flush)
+        method = name.encode()
+        self._unsent += _HEADER.pack(len(method) + len(payload), call_id, kind, len(method)) + method
+        self._unsent += payload
+        if len(self._unsent) >= _UNSENT_BYTES_MAX:
+            self._flush()
+
+    def _flush(self) -> None:
+        data, self._unsent = self._unsent, bytearray()
+        if data and self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data)
 
     def close(self) -> None:
+        self._flush()
         if self._transport is not None:
             self._transport.close()
 

@@ -41,7 +41,7 @@ Send = Callable[[node_pb2.ReplicaMessage], Awaitable[object]]
 
 
 class NodeSession:
-    """The session of one agent on this replica."""
+    """The session of one agent on this replica. ``pods_cached`` returns when the replica's pod cache is filled."""
 
     def __init__(
         self,
@@ -50,6 +50,7 @@ class NodeSession:
         api: ResourceCalls,
         statuses: PodStatusWriter,
         clock: Clock,
+        pods_cached: Callable[[], Awaitable[None]],
         on_ready: Callable[[], None] = lambda: None,
     ) -> None:
         self.node_name = hello.node_name
@@ -70,6 +71,7 @@ class NodeSession:
         self.sent_away = False
         self._api = api
         self._statuses = statuses
+        self._pods_cached = pods_cached
         self._clock = clock
         self._assignments = AssignmentLog()
         self._full: node_pb2.Assignments | None = None
@@ -220,6 +222,8 @@ class NodeSession:
 
     async def _list(self, welcome: Callable[[], Awaitable[node_pb2.Welcome]]) -> None:
         """Read the full list of assignments, and read it again after each renewal, until cancelled."""
+        # A cache that is filled after this list would never report the pods that were deleted in between.
+        await self._pods_cached()
         renewed: node_pb2.Welcome | None = None
         while True:
             try:

@@ -6,7 +6,7 @@ silent nodes.
 
 * Heartbeats change only memory. Each replica sends the leader one report for all its sessions, at regular intervals and
   whenever a session opens or closes. So the leader learns of a broken session within milliseconds.
-* Sessions get their pods from the replica's existing pod cache, so a session needs no watch of its own.
+* Sessions get their pods from the replica's pod cache, so a session needs no watch of its own.
 * If the Node object of an open session is deleted, or loses labels that the agent has set, the node is registered
   again.
 * A replica that did not run for a while (paused, swapped) could not receive heartbeats. It counts no node as silent for
@@ -67,6 +67,8 @@ class PodCache(Protocol):
 
     def on_relist(self, handler: Callable[[], None], /) -> None: ...
 
+    async def wait_synced(self) -> None: ...
+
 
 @dataclass(frozen=True, slots=True)
 class SessionConfig:
@@ -114,6 +116,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         rand: Rand,
     ) -> None:
         self._api = api
+        self._pods = pods
         self._group = group
         self._config = config
         self._clock = clock
@@ -163,7 +166,12 @@ class Sessions(node_pb2_grpc.NodesServicer):
         if self._closing:
             raise StatusError(Code.UNAVAILABLE, "this replica is shutting down: try another")
         session = NodeSession(
-            hello, api=self._api, statuses=self._statuses, clock=self._clock, on_ready=self._reporter.at_once
+            hello,
+            api=self._api,
+            statuses=self._statuses,
+            clock=self._clock,
+            on_ready=self._reporter.at_once,
+            pods_cached=self._pods.wait_synced,
         )
         self._open(session)
         reason = "closed"

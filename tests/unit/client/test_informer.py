@@ -13,6 +13,7 @@ from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiError, ExpiredError, ListResult, UnavailableError
+from controlplane.client.shared import SharedInformers
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from tests.unit.client.fakes import ScriptedApi, added, bookmark, deleted, modified, pod, settle
 
@@ -65,6 +66,29 @@ class Running:
 async def rig() -> AsyncIterator[Rig]:
     async with Running(Rig(ListResult([pod("a", 3), pod("b", 5)], "10"))) as running:
         yield running
+
+
+async def test_a_deferred_informer_lists_only_when_somebody_waits_for_it() -> None:
+    rig = Rig(ListResult([pod("a", 3)], "10"))
+    rig.informer.defer()
+    async with Running(rig):
+        assert (rig.informer.is_deferred, rig.names, rig.api.watched_from) == (True, set(), [])
+        await rig.informer.wait_synced()
+        assert (rig.informer.is_deferred, rig.names) == (False, {"a"})
+
+
+async def test_a_deferred_informer_does_not_delay_readiness_and_starts_for_a_new_leader() -> None:
+    api = ScriptedApi([ListResult([pod("a", 3)], "10")])
+    informers = SharedInformers(api.client(), clock=ManualClock(), rand=SeededRand(1))
+    informers.of(Pod).defer()
+    running = asyncio.create_task(informers.run())
+    await informers.wait_synced()
+    await settle()
+    assert len(informers.of(Pod)) == 0
+    await informers.wait_for(10)
+    assert len(informers.of(Pod)) == 1
+    running.cancel()
+    await asyncio.wait([running])
 
 
 async def test_first_list_fills_the_cache_and_tells_it_as_additions(rig: Rig) -> None:

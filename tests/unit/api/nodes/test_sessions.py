@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
@@ -12,7 +13,7 @@ from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 from controlplane.raft.types import AddMember, RemoveMember
-from tests.unit.api.session_rig import Rig, running, settle
+from tests.unit.api.session_rig import Replica, Rig, running, settle
 
 
 @pytest.fixture
@@ -524,3 +525,17 @@ async def test_an_agent_that_refuses_projected_volumes_is_told_of_none(rig: Rig)
     assert (list(told.spec.volumes), list(told.spec.containers[0].volumeMounts)) == ([], [])
     stored = await rig.client.get(Pod, "p", namespace="default")
     assert len(stored.spec.volumes) == len(stored.spec.containers[0].volumeMounts) == 1
+
+
+async def test_a_pod_that_is_deleted_before_the_cache_is_filled_does_not_stay_on_its_node(rig: Rig) -> None:
+    await rig.bound_pod("a", "n1")
+    starting = Replica("r2", rig.clock, rig.replicas[0])
+    rig.replicas.append(starting)
+    agent = rig.agent("n1", replica=1)
+    await agent.hello()
+    await rig.client.delete(Pod, "a", namespace="default", grace_period_s=0)
+    caching = asyncio.create_task(starting.pod_cache.run())
+    await settle()
+    caching.cancel()
+    assert agent.all("assignments")
+    assert agent.pods == set()

@@ -1,0 +1,74 @@
+"""Metrics that change with every write. They are plain numbers, which the registry reads at each scrape.
+
+The metrics of the Prometheus library need a lock and five function calls for each change. Use them everywhere else.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
+
+from prometheus_client import REGISTRY
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.utils import floatToGoString
+
+__all__ = ["Observations", "PlainCounter", "PlainGauge", "PlainHistogram"]
+
+
+class PlainCounter:
+    """A counter without labels. Add to ``count``."""
+
+    def __init__(self, name: str, text: str) -> None:
+        self.count = 0
+        self._name, self._text = name, text
+        REGISTRY.register(self)
+
+    def collect(self) -> Iterator[Metric]:
+        yield CounterMetricFamily(self._name, self._text, value=self.count)
+
+
+class PlainGauge:
+    """A gauge without labels. Set ``value``."""
+
+    def __init__(self, name: str, text: str) -> None:
+        self.value = 0
+        self._name, self._text = name, text
+        REGISTRY.register(self)
+
+    def collect(self) -> Iterator[Metric]:
+        yield GaugeMetricFamily(self._name, self._text, value=self.value)
+
+
+class Observations:
+    """One series of a histogram."""
+
+    def __init__(self, bounds: list[float]) -> None:
+        self._bounds = bounds
+        self.counts = [0] * (len(bounds) + 1)
+        self.sum = 0.0
+
+    def observe(self, value: float) -> None:
+        self.counts[bisect_left(self._bounds, value)] += 1
+        self.sum += value
+
+
+class PlainHistogram:
+    """A histogram. ``buckets`` are the upper bounds, in ascending order."""
+
+    def __init__(self, name: str, text: str, labels: Sequence[str] = (), *, buckets: Sequence[float]) -> None:
+        self._name, self._text, self._labels = name, text, labels
+        self._bounds = [float(bound) for bound in buckets]
+        self._series: dict[tuple[str, ...], Observations] = {}
+        REGISTRY.register(self)
+
+    def labels(self, *values: str) -> Observations:
+        """Return the series with these values of the labels. It is shown from now on."""
+        return self._series.setdefault(values, Observations(self._bounds))
+
+    def collect(self) -> Iterator[Metric]:
+        family = HistogramMetricFamily(self._name, self._text, labels=self._labels)
+        bounds = [*map(floatToGoString, self._bounds), "+Inf"]
+        for values, series in list(self._series.items()):
+            family.add_metric(values, list(zip(bounds, accumulate(series.counts), strict=True)), series.sum)
+        yield family

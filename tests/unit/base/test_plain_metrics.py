@@ -1,0 +1,20 @@
+"""Plain metrics look like those of the Prometheus library."""
+
+from __future__ import annotations
+
+import pytest
+from prometheus_client import CollectorRegistry, Histogram
+
+from controlplane.base import plain_metrics
+
+
+@pytest.mark.parametrize("labels", [{}, {"verb": "GET", "code": "200"}])
+def test_a_plain_histogram_has_the_samples_of_the_librarys(labels: dict[str, str]) -> None:
+    plain = plain_metrics.PlainHistogram("took", "Time.", list(labels), buckets=(0.5, 1, 2))
+    plain_metrics.REGISTRY.unregister(plain)
+    library = Histogram("took", "Time.", list(labels), buckets=(0.5, 1, 2), registry=CollectorRegistry())
+    for value in (0, 0.5, 0.75, 1, 7):
+        plain.labels(*labels.values()).observe(value)
+        (library.labels(*labels.values()) if labels else library).observe(value)
+    (expected,), (found,) = library.collect(), plain.collect()
+    assert found.samples == [sample for sample in expected.samples if sample.name != "took_created"]
