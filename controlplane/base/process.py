@@ -212,15 +212,14 @@ class GcPauses:
 
 #: The garbage collector's thresholds: new objects that start a young collection, young collections that start a middle
 #: one, and middle collections that start a full one. Python's default of 700 causes hundreds of collections a second
-#: under load. With these values, a collection takes about a millisecond. A full collection takes 10 ms, and examines
-#: 40,000 new objects.
-_THRESHOLDS: Final = (5_000, 3, 1)
+#: under load. With these values, a full collection examines about 20,000 new objects and takes 5 to 10 ms.
+_THRESHOLDS: Final = (2_000, 3, 1)
 #: If a full collection takes longer than this, later ones skip the objects that it examined.
 _PAUSE_S_MAX: Final = 0.005
 _LOOK_AGAIN_S: Final = 3_600.0
 #: If a collection begins with this many new objects, they were created while the collector was disabled. They are
 #: frozen without being examined.
-_UNSEEN_MIN: Final = 20 * _THRESHOLDS[0]
+_UNSEEN_MIN: Final = 100_000
 
 
 @contextmanager

@@ -18,7 +18,8 @@ Rules that may surprise:
 * A write ends as ``Applied`` when *this* replica applies an entry that holds the write's request id, no matter which
   replica appended the entry. It ends as ``NeverSent`` only if this object never sent a copy of the write, and as
   ``UnknownOutcome`` otherwise. Sending a write again is always safe: the store remembers request ids.
-* Heartbeats and late acknowledgements need no step: see :meth:`Core.receive_without_step`.
+* Heartbeats and late acknowledgements need no step: see :meth:`Core.receive_without_step`. Neither do most reads: see
+  :meth:`Core.advance_reads`.
 * A read must not trust the engine's claim to be leader: another leader may have been elected meanwhile. See ``Reads``.
 * An exception from :meth:`Core.step` or :meth:`Core.apply` ends the replica: the state in memory may be the result of
   half a step.
@@ -94,6 +95,7 @@ _CONSENSUS = frozenset(
         "pre_vote_reply",
     }
 )
+_OF_READS = frozenset({"probe", "probe_ack", "read_index", "read_index_reply"})
 _SNAPSHOT = frozenset({"snapshot_chunk", "snapshot_ack"})
 
 #: Messages that only a leader sends. They do not claim that this replica's disk holds anything.
@@ -203,6 +205,8 @@ class Core:
         self._applied = 0
         #: Last log index at the end of the previous step. That entry is durable when the next step begins.
         self._durable_index = 0
+        #: The last step has been applied, and its answers do not depend on its sync.
+        self._is_settled = False
         self._outbox: list[tuple[int, raft_pb2.RaftMessage]] = []
         self._moved: list[tuple[TransferDone, StatusError | None]] = []
         #: Bytes of log entries applied since the last snapshot was cut. The code that cuts snapshots resets it.
@@ -304,6 +308,25 @@ class Core:
         """Call ``done`` once everything committed before this call is applied here."""
         self._reads.add(deadline, done)
 
+    def advance_reads(self) -> Ready | None:
+        """Advance the reads without a step. A read writes nothing, so it need not wait for the sync that is under way.
+
+        Returns:
+            The ``messages`` and ``reads``, which may be sent and answered at once. None if the reads need a step.
+        """
+        return self._advance_reads(Ready()) if self._is_settled and self.engine.voters else None
+
+    def receive_about_reads(self, peer_id: int, message: raft_pb2.RaftMessage) -> Ready | None:
+        """Handle a message of the read protocol as in :meth:`advance_reads`. Returns None for any other message, and
+        for one that needs :meth:`receive` and a step."""
+        kind, engine = message.WhichOneof("body"), self.engine
+        # A message of another term must not overtake the queued messages that begin this term.
+        if kind not in _OF_READS or not self._is_settled or not engine.voters or message.term != engine.term:
+            return None
+        ready = Ready()
+        self._handle_read_message(ready, peer_id, message)
+        return self._advance_reads(ready)
+
     def send(self, peer_id: int, message: raft_pb2.RaftMessage) -> None:
         """Send a message with the next step, after everything recorded until now is durable."""
         self._outbox.append((peer_id, message))
@@ -376,6 +399,7 @@ class Core:
 
     def abandon(self, reason: str) -> Ready:
         """Give every waiting caller an outcome, because the replica stops now."""
+        self._is_settled = False
         self._proposals.abandon(reason)
         self._reads.abandon()
         self._end_transfer(StatusError(Code.UNAVAILABLE, "etcdserver: server stopped"))
@@ -389,7 +413,7 @@ class Core:
     def step(self) -> Ready:
         """Handle the queued inputs, and decide what to write and what to send. Call :meth:`apply` before the next
         step."""
-        ready = Ready()
+        ready, self._is_settled = Ready(), False
         ready.messages, self._outbox = self._outbox, []
         engine, now = self.engine, self._clock.monotonic()
         before = (engine.role, engine.term)
@@ -421,12 +445,12 @@ class Core:
                 engine.release()
         if self._announced_term is None and engine.is_leader:
             self._announce(ready)
-        applied_index = 0 if self._restoring else engine.applied_index
-        ready.reads = self._reads.applied(applied_index, now, engine)
+        self._end_reads(ready, now)
         self._proposals.expire(now)
         ready.outcomes = self._proposals.take_outcomes()
         ready.transfers, self._moved = self._moved, []
         ready.applied = self._applied
+        self._is_settled = ready.answers_before_sync
 
     @property
     def has_work(self) -> bool:
@@ -509,21 +533,36 @@ class Core:
                     self._note_leading()
                     self._notices.expect_waiting(peer_id, now)
                     self._proposals.accept(message.forward.proposals)
-            elif kind == "probe":
-                if message.term == engine.term and not engine.is_leader:
-                    ack = raft_pb2.RaftMessage(term=engine.term, probe_ack=raft_pb2.ProbeAck(seq=message.probe.seq))
-                    ready.messages.append((peer_id, ack))
-            elif kind == "probe_ack":
-                self._reads.on_probe_ack(peer_id, message.term, message.probe_ack)
-            elif kind == "read_index":
-                if engine.is_leader:
-                    self._notices.expect_waiting(peer_id, now)
-                    self._reads.on_request(peer_id, message.read_index)
-            elif kind == "read_index_reply":
-                self._reads.on_reply(message.read_index_reply)
+            elif kind in _OF_READS:
+                self._handle_read_message(ready, peer_id, message)
             elif kind in _SNAPSHOT:
                 ready.snapshot_messages.append((peer_id, message))
         ready.messages += engine.take_messages()
+
+    def _handle_read_message(self, ready: Ready, peer_id: int, message: raft_pb2.RaftMessage) -> None:
+        engine, kind = self.engine, message.WhichOneof("body")
+        if kind == "probe":
+            if message.term == engine.term and not engine.is_leader:
+                ack = raft_pb2.RaftMessage(term=engine.term, probe_ack=raft_pb2.ProbeAck(seq=message.probe.seq))
+                ready.messages.append((peer_id, ack))
+        elif kind == "probe_ack":
+            self._reads.on_probe_ack(peer_id, message.term, message.probe_ack)
+        elif kind == "read_index_reply":
+            self._reads.on_reply(message.read_index_reply)
+        elif engine.is_leader:
+            self._notices.expect_waiting(peer_id, self._clock.monotonic())
+            self._reads.on_request(peer_id, message.term, message.read_index)
+
+    def _advance_reads(self, ready: Ready) -> Ready:
+        engine, now = self.engine, self._clock.monotonic()
+        if engine.is_leader:
+            ready.messages += self._notices.filter([], engine.voters, now)
+        ready.messages += self._reads.step(engine, None if engine.is_leader else self._route(), now)
+        self._end_reads(ready, now)
+        return ready
+
+    def _end_reads(self, ready: Ready, now: float) -> None:
+        ready.reads = self._reads.applied(0 if self._restoring else self.engine.applied_index, now, self.engine)
 
     def _promote_joining(self) -> None:
         """Promote members that were added as voters, once they have caught up. A promotion is an ordinary membership
@@ -893,6 +932,10 @@ class _Asked:
     waiters: list[_Waiter]
 
 
+#: A follower's request for a read index: its id, its term, and the number of the request.
+_Request = tuple[int, int, int]
+
+
 @dataclass(slots=True)
 class _Round:
     """The leader's current round of probes. Answers from a majority prove that it still leads."""
@@ -902,7 +945,7 @@ class _Round:
     index: int
     at: float
     own: list[_Waiter]
-    foreign: list[tuple[int, int]]
+    foreign: list[_Request]
     acks: set[int] = field(default_factory=set)
 
 
@@ -913,6 +956,9 @@ class Reads:
     index, which is valid once an entry of its own term is committed, and sends ``Probe``. If a majority answers in the
     leader's term, no later leader had committed anything before the probe was sent. All waiting reads share one round
     of probes. Reads that arrive during a round share the next one.
+
+    A voter's request in the leader's term counts as that voter's answer, because it was sent after its reads had begun.
+    So with up to three voters, the reads of followers need no probes.
     """
 
     def __init__(self, config: RaftConfig, peer_ids: list[int], first_seq: int) -> None:
@@ -926,7 +972,7 @@ class Reads:
         self._deadlines: list[tuple[float, int, _Waiter]] = []
         self._asked: _Asked | None = None
         self._indexed: list[tuple[int, list[_Waiter]]] = []
-        self._requests: list[tuple[int, int]] = []
+        self._requests: list[_Request] = []
         self._round: _Round | None = None
         self._results: list[tuple[ReadDone, int | StatusError]] = []
 
@@ -942,11 +988,11 @@ class Reads:
 
     # -- messages ----------------------------------------------------------------------------------------------
 
-    def on_request(self, peer_id: int, request: raft_pb2.ReadIndex) -> None:
+    def on_request(self, peer_id: int, term: int, request: raft_pb2.ReadIndex) -> None:
         """Queue a follower's request. A follower makes a new request only after it has given up the older one, so the
         new request replaces the older one."""
         self._requests = [r for r in self._requests if r[0] != peer_id]
-        self._requests.append((peer_id, request.seq))
+        self._requests.append((peer_id, term, request.seq))
 
     def on_reply(self, reply: raft_pb2.ReadIndexReply) -> None:
         if self._asked is not None and reply.seq == self._asked.seq:
@@ -1009,6 +1055,10 @@ class Reads:
         if self._round is not None and self._round.term != engine.term:
             self._stop_leading()
         self._finish_round(engine.term, out)
+        if self._requests and engine.term_committed and self._is_majority(1):
+            confirmed = [one for one in self._requests if one[0] in self._voters and one[1] == engine.term]
+            self._requests = [one for one in self._requests if one not in confirmed]
+            out += _replies(confirmed, engine.term, engine.commit_index)
         if self._round is None and (self._waiting or self._requests) and engine.term_committed:
             own, self._waiting = self._waiting, []
             foreign, self._requests = self._requests, []
@@ -1025,14 +1075,16 @@ class Reads:
 
     def _finish_round(self, term: int, out: list[tuple[int, raft_pb2.RaftMessage]]) -> None:
         current = self._round
-        if current is None or 2 * (1 + len(current.acks & self._voters)) <= 1 + len(self._voters):
+        if current is None or not self._is_majority(len(current.acks & self._voters)):
             return
         self._round = None
         if current.own:
             self._indexed.append((current.index, current.own))
-        for peer_id, seq in current.foreign:
-            reply = raft_pb2.ReadIndexReply(seq=seq, index=current.index)
-            out.append((peer_id, raft_pb2.RaftMessage(term=term, read_index_reply=reply)))
+        out += _replies(current.foreign, term, current.index)
+
+    def _is_majority(self, others: int) -> bool:
+        """Whether this replica and that many other voters are a majority."""
+        return 2 * (1 + others) > 1 + len(self._voters)
 
     def _stop_leading(self) -> None:
         """End the current round. Followers send their requests to the next leader by themselves; this replica's own
@@ -1084,6 +1136,13 @@ class Reads:
                 text = "etcdserver: request timed out" if leader_known else "etcdserver: no leader"
                 self._results.append((waiter.done, StatusError(Code.UNAVAILABLE, text)))
         self._waiting = [w for w in self._waiting if not w.over]
+
+
+def _replies(requests: list[_Request], term: int, index: int) -> list[tuple[int, raft_pb2.RaftMessage]]:
+    return [
+        (peer_id, raft_pb2.RaftMessage(term=term, read_index_reply=raft_pb2.ReadIndexReply(seq=seq, index=index)))
+        for peer_id, _, seq in requests
+    ]
 
 
 #: A learner is in sync when it holds this percentage of the leader's log, as in etcd, and is at most this many entries

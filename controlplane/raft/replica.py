@@ -537,7 +537,8 @@ class Replica:
 
         started = self._clock.monotonic()
         self._core.read(deadline=started + timeout_ms / 1000, done=done)
-        self.kick()
+        if self._loop is not None:
+            self._loop.advance_reads()
         index = await future
         if self._clock.monotonic() - started > _SLOW_READ_S:
             metrics.SLOW_READ_INDEXES.inc()
@@ -681,6 +682,8 @@ class Replica:
 
 #: If a step appends at least this many writes, the next step waits briefly for more of them.
 _PACE_FROM_WRITES = 4
+#: After a step that took as long as this many pauses, enough writes are waiting already.
+_LONG_STEP_PACES = 3
 _SLOW_APPLY_S = 0.1
 
 
@@ -732,6 +735,9 @@ class ReadyLoop:
     def receive(self, peer_id: int, message: raft_pb2.RaftMessage, size_bytes: int) -> None:
         """Handle a peer's message, in the next step or, if it needs none, at once."""
         core = self._core
+        if (ready := core.receive_about_reads(peer_id, message)) is not None:
+            self._release_reads(ready)
+            return
         # While the loop sleeps, no sync is under way.
         is_durable = self._sleeper is not None and not self._sleeper.done() and not self._storage.wal.pending
         answers = core.receive_without_step(peer_id, message) if is_durable else None
@@ -743,20 +749,33 @@ class ReadyLoop:
                 self._send(peer_id, answer)
             self._wake_by(core.engine.election_deadline)  # it is random, and may be earlier than before
 
+    def advance_reads(self) -> None:
+        """Work on a new read, at once if it needs no step."""
+        if (ready := self._core.advance_reads()) is None:
+            self.kick()
+        else:
+            self._release_reads(ready)
+
+    def _release_reads(self, ready: Ready) -> None:
+        self._send_all(ready.messages)
+        self.answer(ready)
+        self._wake_by(self._core.next_wake())
+
     async def run(self, stopping: Callable[[], bool]) -> None:
         """Run steps until ``stopping`` returns True. Any exception from here ends the replica."""
-        core, journal = self._core, self._storage.journal
+        core, journal, pace_s = self._core, self._storage.journal, self._config.pace_ms / 1000
         while not stopping():
-            self._kicked = False
+            self._kicked, began_s = False, self._clock.monotonic()
             ready = core.step()
             flush = journal.take_dirty()
             # Send these messages before this disk has the log, so that followers write and sync the entries at the same
             # time. See Core._split_by_sync.
             self._send_all(ready.messages_before_sync)
+            has_waited = False
             if flush is None:
                 self._apply(ready)
             else:
-                await self._sync(flush, ready)
+                has_waited = await self._sync(flush, ready)
             # The step is durable, so its messages and answers may be sent.
             failpoints.hit("raft.send.before")
             self._send_all(ready.messages)
@@ -766,15 +785,17 @@ class ReadyLoop:
                 self.wake_waiters()
             if (work := self._attend(ready)) is not None:
                 await work
-            if ready.batched >= _PACE_FROM_WRITES:
+            if ready.batched >= _PACE_FROM_WRITES and self._clock.monotonic() - began_s < _LONG_STEP_PACES * pace_s:
                 # Many clients write at once, so their next writes arrive in a moment. They can then share one entry and
                 # one sync.
-                await self._clock.sleep(self._config.pace_ms / 1000)
-            await self._next_input()
+                await self._clock.sleep(pace_s)
+                has_waited = True
+            if not (has_waited and (self._kicked or core.has_work)):
+                await self._next_input()
 
-    async def _sync(self, flush: Flush, ready: Ready) -> None:
+    async def _sync(self, flush: Flush, ready: Ready) -> bool:
         """Write and sync the log, and apply committed entries meanwhile. They are on a majority of disks, so they need
-        not wait for this disk."""
+        not wait for this disk. Returns whether the event loop has run meanwhile."""
         syncing = self._storage.wal.save(flush, self._sync_thread)
         failpoints.hit("raft.ahead.after")
         failure: Exception | None = None
@@ -789,11 +810,13 @@ class ReadyLoop:
             # block: in code compiled by mypyc, an exception is lost if its handler contains an await.
             await asyncio.gather(syncing, return_exceptions=True)
             raise failure
+        waits = not syncing.done()
         try:
             await syncing
         except StorageError:
             self.answer(ready.withheld("the log could not be written"))
             raise
+        return waits
 
     def _apply(self, ready: Ready) -> None:
         started = self._clock.monotonic()

@@ -317,6 +317,58 @@ def test_a_leader_that_is_left_alone_lets_nothing_out_before_its_disk_has_the_ch
     assert ready_of(core).answers_before_sync
 
 
+def kinds_of(ready: Ready | None) -> list[str | None]:
+    assert ready is not None
+    return [message.WhichOneof("body") for _, message in ready.messages]
+
+
+def test_a_read_on_a_follower_needs_no_step_and_no_probe() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    follower = leader % 3 + 1
+    trio.read(follower)
+    ((_, question),) = trio.cores[follower].advance_reads().messages
+    ((_, answer),) = trio.cores[leader].receive_about_reads(follower, question).messages
+    ((_, index),) = trio.cores[follower].receive_about_reads(leader, answer).reads
+    assert index == trio.cores[leader].engine.commit_index
+
+
+def test_a_read_on_the_leader_needs_no_step_but_the_answer_of_a_follower() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    trio.read(leader)
+    asked = trio.cores[leader].advance_reads()
+    assert (kinds_of(asked), asked.reads) == (["probe", "probe"], [])
+    follower, probe = asked.messages[0]
+    ((_, answer),) = trio.cores[follower].receive_about_reads(leader, probe).messages
+    assert len(trio.cores[leader].receive_about_reads(follower, answer).reads) == 1
+
+
+def test_a_read_waits_for_the_step_that_is_being_applied() -> None:
+    trio = Trio()
+    core = trio.cores[trio.elect()]
+    ready = core.step()
+    assert core.advance_reads() is None
+    core.apply(ready)
+    assert core.advance_reads() is not None
+
+
+@pytest.mark.parametrize(
+    ("voters", "terms_ahead", "expected"),
+    [(3, 0, "read_index_reply"), (3, 1, "probe"), (4, 0, "probe"), (5, 0, "probe")],
+)
+def test_a_request_confirms_the_leader_only_in_its_term_and_if_both_are_a_majority(
+    voters: int, terms_ahead: int, expected: str
+) -> None:
+    fleet = Fleet(voters)
+    leader = fleet.elect()
+    core = fleet.cores[leader]
+    core.receive(leader % voters + 1, RaftMessage(term=core.engine.term + terms_ahead, read_index={"seq": 7}))
+    ready = ready_of(core)
+    ready.messages += ready.messages_before_sync
+    assert set(kinds_of(ready)) - {"append_entries"} == {expected}
+
+
 def test_an_isolated_leader_answers_no_read_and_no_write() -> None:
     trio = Trio()
     old = trio.elect()
