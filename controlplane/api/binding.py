@@ -1,8 +1,8 @@
 """Bind pods to nodes, as Kubernetes' pods/binding subresource does, but many pods in one request.
 
 Each pod has its own transaction, and so its own revision. A client resumes a broken watch after the last
-``resourceVersion`` that it has seen, and would miss other pods of the same revision. The transactions are proposed at
-the same time, so they share a log entry.
+``resourceVersion`` that it has seen, and would miss other pods of the same revision. The transactions do not wait for
+each other, so they share log entries.
 
 A retry needs no request id: a pod that an earlier attempt bound is found on its node, and counts as bound.
 """
@@ -18,9 +18,10 @@ from controlplane.api.errors import ApiError
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.rules.names import check_name_subdomain, check_path_segment
 from controlplane.api.stored import storage
-from controlplane.api.stored.objects import Committed, ObjectStore, kv_errors, put_op, read_or_skip
+from controlplane.api.stored.objects import Committed, ObjectStore, Stale, kv_errors, put_op, read_or_skip
 from controlplane.base.errors import Code
 from controlplane.base.limits import TXN_OPS_MAX
+from controlplane.base.loop_share import share_loop
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -74,6 +75,7 @@ async def bind(
         readers = {index for index, pod in pods if pod is not None and _reads_topology(pod)}
         topology = await _topology(store.kv, sorted({bindings[index].node_name for index in readers}))
         for index, found in pods:
+            await share_loop()
             labels = topology.get(bindings[index].node_name, {}) if index in readers else {}
             judged = _judge(bindings[index], found, index, labels, now_s)
             if isinstance(judged, _Ready):
@@ -196,13 +198,14 @@ async def _commit(store: ObjectStore, pods: Sequence[_Ready], options: api_pb2.W
     binds a pod, however often and however late it is repeated, and the next attempt reads that the pod is bound.
     """
     fence = options.fence if options.fence.key else None
+
+    async def commit(pod: _Ready) -> Committed | Stale:
+        await share_loop()
+        return await store.commit({pod.key: pod.mod_revision}, [put_op(pod.key, pod.value)], fence=fence)
+
     stored: list[bool] = []
     for start in range(0, len(pods), _COMMITS_MAX):
-        commits = (
-            store.commit({pod.key: pod.mod_revision}, [put_op(pod.key, pod.value)], fence=fence)
-            for pod in pods[start : start + _COMMITS_MAX]
-        )
-        outcomes = await asyncio.gather(*commits, return_exceptions=True)
+        outcomes = await asyncio.gather(*map(commit, pods[start : start + _COMMITS_MAX]), return_exceptions=True)
         stored += [isinstance(outcome, Committed) for outcome in outcomes]
         if errors := [outcome for outcome in outcomes if isinstance(outcome, BaseException)]:
             error = next((one for one in errors if getattr(one, "unknown_outcome", False)), errors[0])

@@ -32,7 +32,7 @@ T = TypeVar("T")
 Parts = Generator[None, None, T]
 
 #: How long all such work together may run before other tasks run. The last part may exceed it.
-_STEP_S: Final = 0.005
+_STEP_S: Final = 0.002
 
 
 class _Crowd:

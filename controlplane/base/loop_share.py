@@ -3,7 +3,7 @@
 Checking an object that needs no change, or preparing one of a thousand writes, takes less than a millisecond. But a
 thousand such steps in a row would delay heartbeats and requests. So only a few begin in one iteration of the loop:
 
-- Controllers and the scheduler call :func:`share_loop` before each step.
+- Controllers, the scheduler and a request with many bindings call :func:`share_loop` before each step.
 - A replica calls :func:`admit_write` before each write over HTTP, write of its manager and pod status of an agent, so
   that floods of writes do not delay reads. A linearizable read needs several iterations.
 
@@ -23,9 +23,9 @@ __all__ = ["STEPS_A_PASS", "WRITES_A_PASS", "admit_write", "share_loop"]
 #: Number of steps that may begin in one iteration of the loop. A write takes about half a millisecond until it
 #: waits for the store.
 STEPS_A_PASS: Final = 16
-#: Number of writes that a replica begins in one iteration. With its answer and its watch events, each takes about a
-#: millisecond.
-WRITES_A_PASS: Final = 4
+#: Number of writes that a replica begins in one iteration. With its answer and its watch events, each takes one to
+#: three milliseconds. Four would give a tenth more writes on busy processors, but make reads twice as slow.
+WRITES_A_PASS: Final = 1
 
 
 class _Share:

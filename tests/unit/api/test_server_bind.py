@@ -110,14 +110,14 @@ async def test_a_watch_that_breaks_after_one_binding_gets_the_others_when_it_res
         assert [(await anext(events)).object.pod.metadata.name for _ in range(2)] == ["b", "c"]
 
 
-async def test_bindings_are_proposed_together_so_that_they_can_share_a_log_entry(cluster: Cluster) -> None:
+async def test_bindings_do_not_wait_for_each_other_so_that_they_can_share_a_log_entry(cluster: Cluster) -> None:
     names = [f"p{index}" for index in range(_COMMITS_MAX + 1)]
     for name in names:
         await cluster.create(pod(name))
     cluster.raft.hold()
     with mock.patch.object(cluster.raft, "propose", wraps=cluster.raft.propose) as propose:
         bound = asyncio.create_task(bind(cluster, *map(binding, names)))
-        for _ in range(10):
+        for _ in range(len(names)):
             await asyncio.sleep(0)
         assert propose.call_count == _COMMITS_MAX
     cluster.raft.release()
