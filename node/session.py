@@ -63,7 +63,9 @@ MOVE_JITTER_S: Final = 0.2
 RETRY_CAP_S: Final = 1.0
 #: If the event loop was blocked for this time, for example because the process was paused, the silence of the replica
 #: counts only from now on.
-_OWN_PAUSE_S: Final = 0.5
+_OWN_PAUSE_S: Final = 0.25
+#: The longest time between two checks of the time limits and of the node's readiness.
+_LOOK_S: Final = 0.5
 
 _CHANNEL_OPTIONS: Final = (
     ("grpc.max_receive_message_length", 16 * GRPC_RECV_BYTES_MAX),
@@ -291,17 +293,15 @@ class _OpenSession:
 
     async def _send_heartbeats(self) -> None:
         clock = self._clock
-        watch_every_s = min(self._interval_s, 0.1)
-        next_beat_s = woke_s = clock.monotonic()
+        next_beat_s = due_s = clock.monotonic()
         said = ""
         while True:
             now = clock.monotonic()
-            if now - woke_s > watch_every_s + _OWN_PAUSE_S:
+            if now - due_s > _OWN_PAUSE_S:
                 # This process was paused, and not the replica. The replica's answers are still in the socket.
                 self._unanswered = deque((sequence, now) for sequence, _ in self._unanswered)
                 self._batch_sent_s = now if self._batch_sent_s is not None else None
-            woke_s = now
-            if self._unanswered and now - self._unanswered[0][1] > SILENCE_MAX_S:
+            if self._unanswered and now - self._unanswered[0][1] >= SILENCE_MAX_S:
                 raise SessionEndedError(f"no answer to a heartbeat for {now - self._unanswered[0][1]:.1f} s")
             if self._batch_sent_s is not None and now - self._batch_sent_s > STATUS_ACK_MAX_S:
                 raise SessionEndedError(
@@ -320,7 +320,10 @@ class _OpenSession:
                 await _within(
                     clock, SILENCE_MAX_S, self._write(AgentMessage(heartbeat=beat)), "the heartbeat could not be sent"
                 )
-            await clock.sleep(watch_every_s)
+            due_s = min(next_beat_s, now + _LOOK_S)
+            if self._unanswered and self._unanswered[0][1] + SILENCE_MAX_S < due_s:
+                due_s = self._unanswered[0][1] + SILENCE_MAX_S
+            await clock.sleep(max(0.001, due_s - clock.monotonic()))
 
     async def _send(self) -> None:
         session = self._session

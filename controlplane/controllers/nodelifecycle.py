@@ -46,7 +46,7 @@ log = logging.getLogger("quarterdeck.nodelifecycle")
 
 #: The only key. All nodes are evaluated together, because the eviction brake depends on all of them.
 _ALL: Final = "nodes"
-_BEAT_S_MIN: Final = 0.1
+_BEAT_S_MIN: Final = 0.25
 _BEAT_S_MAX: Final = 0.5
 _BEAT_S_PER_NODE: Final = 0.0003
 #: If a periodic run starts this much too late, the process was stalled and could not receive heartbeats.

@@ -43,7 +43,8 @@ log = logging.getLogger("quarterdeck.manager")
 QUARANTINE_KEY: Final = b"/quarterdeck/quarantine"
 CHANNEL: Final = "manager"
 _LOOK_S: Final = 0.1
-#: The state of another replica's manager is read less often, because this takes a round trip.
+#: How often the appointed manager is checked. That of another replica takes a round trip.
+_LOOK_LOCAL_S: Final = 0.25
 _LOOK_REMOTE_S: Final = 0.5
 #: How often the keys of the manager's fence are checked.
 _CHECK_KEYS_S: Final = 1.0
@@ -218,7 +219,7 @@ class Appointer:
         """Return when the manager no longer works under this appointment, cannot write, or must give way."""
         checked_s = self._clock.monotonic()
         while True:
-            await self._clock.sleep(_LOOK_S if name in self._links() else _LOOK_REMOTE_S)
+            await self._clock.sleep(_LOOK_LOCAL_S if name in self._links() else _LOOK_REMOTE_S)
             if (remote := self._remote.healthy()) and name not in remote:
                 return
             state = await self._state_of(name)
