@@ -130,8 +130,22 @@ class SchedulingQueue:
         queued = self._pods.get(uid)
         if queued is None or queued.where != _IN_FLIGHT:
             return
+        self._delay(uid, queued, _BACKOFF, self._backoff_s(queued))
+
+    def put_back_waiting(self, uid: str) -> None:
+        """Put back a pod that waits for its volumes. It is retried after a change of the cluster, and at the latest
+        after a back-off, because the request for a volume may have failed."""
+        queued = self._pods.get(uid)
+        if queued is None or queued.where != _IN_FLIGHT:
+            return
+        if queued.outdated:
+            self.put_back_unschedulable(uid)
+        else:
+            self._delay(uid, queued, _UNSCHEDULABLE, self._backoff_s(queued))
+
+    def _backoff_s(self, queued: QueuedPod) -> float:
         ceiling = min(_BACKOFF_MAX_S, _BACKOFF_BASE_S * (1 << min(queued.attempts, 20)))
-        self._delay(uid, queued, _BACKOFF, ceiling * (0.5 + 0.5 * self._rand.random()))
+        return ceiling * (0.5 + 0.5 * self._rand.random())
 
     def put_back_now(self) -> None:
         """Put back all pods in flight at the end of a term. They can be retried at once."""

@@ -283,7 +283,7 @@ class Scheduler:
                 elif self._table.is_down(placement.node_name):  # a change of the node triggers a retry
                     self._queue.put_back_unschedulable(uid)
                 else:  # the pod keeps its assumed place until then
-                    self._queue.put_back_failed(uid)
+                    self._queue.put_back_waiting(uid)
             await self._bind(ready, by_uid, started)
             for _ in failures:
                 self._observe("unschedulable", started)

@@ -289,7 +289,7 @@ async def test_pods_go_where_their_volumes_are_and_say_why_they_cannot() -> None
         await put(f, pod("immediate", "unbound"))
         await f.live(1)
         assert {name for name, one in (await f.pods()).items() if one.spec.nodeName} == {"a"}
-        assert set(said(f, "FailedScheduling")[-3:]) == {
+        assert set(said(f, "FailedScheduling")) >= {
             "0/3 nodes are available: 3 node(s) didn't match Pod's node affinity/selector.",
             '0/3 nodes are available: persistentvolumeclaim "other" not found.',
             "0/3 nodes are available: pod has unbound immediate PersistentVolumeClaims.",

@@ -40,6 +40,19 @@ def test_a_pod_in_flight_is_not_handed_out_again() -> None:
     assert take(queue) == []
 
 
+def test_a_pod_that_waits_for_its_volumes_is_retried_after_a_change_or_a_back_off() -> None:
+    queue, clock = queue_of(pod("a"))
+    (queued,) = queue.take(1)
+    queue.put_back_waiting(queued.candidate.facts.uid)
+    assert take(queue) == []
+    queue.retry_unschedulable("PersistentVolumeClaimUpdate")
+    assert take(queue) == ["a"]
+    queue.put_back_waiting(queued.candidate.facts.uid)
+    clock.advance(1)
+    queue.flush()
+    assert take(queue) == ["a"]
+
+
 def test_an_unschedulable_pod_waits_for_a_change_of_the_cluster() -> None:
     queue, _ = queue_of(pod("a"))
     take(queue)
