@@ -86,7 +86,8 @@ async def bind(
             for pod in ready:
                 results[pod.index] = api_pb2.BindResult(bound=True)
             break
-        for pod, is_stored in zip(ready, await _commit(store, ready, options), strict=True):
+        has_bound = any(result is not None and result.bound for result in results)
+        for pod, is_stored in zip(ready, await _commit(store, ready, options, has_bound=has_bound), strict=True):
             results[pod.index] = (
                 api_pb2.BindResult(bound=True)
                 if is_stored
@@ -191,8 +192,11 @@ def _set_scheduled(pod: Pod, now_s: int) -> None:
     condition.lastTransitionTime.seconds = now_s
 
 
-async def _commit(store: ObjectStore, pods: Sequence[_Ready], options: api_pb2.WriteOptions) -> list[bool]:
-    """Store the pods, many at a time. Returns for each pod whether it was stored.
+async def _commit(
+    store: ObjectStore, pods: Sequence[_Ready], options: api_pb2.WriteOptions, *, has_bound: bool
+) -> list[bool]:
+    """Store the pods, many at a time. Returns for each pod whether it was stored. If this call or an earlier one
+    (``has_bound``) has bound a pod, an error has ``unknown_outcome``.
 
     The transactions have no request ids. They compare mod revisions, which never occur again. So at most one attempt
     binds a pod, however often and however late it is repeated, and the next attempt reads that the pod is bound.
@@ -209,7 +213,7 @@ async def _commit(store: ObjectStore, pods: Sequence[_Ready], options: api_pb2.W
         stored += [isinstance(outcome, Committed) for outcome in outcomes]
         if errors := [outcome for outcome in outcomes if isinstance(outcome, BaseException)]:
             error = next((one for one in errors if getattr(one, "unknown_outcome", False)), errors[0])
-            if isinstance(error, ApiError) and any(stored):
+            if isinstance(error, ApiError) and (has_bound or any(stored)):
                 error.unknown_outcome = True
             raise error
     return stored

@@ -1,6 +1,6 @@
 """Metrics that change with every write. They are plain numbers, which the registry reads at each scrape.
 
-The metrics of the Prometheus library need a lock and five function calls for each change. Use them everywhere else.
+The Prometheus library needs a lock and five function calls for each change. Use its metrics for all rarer changes.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ import itertools
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from controlplane.base import failpoints
 from controlplane.base.clock import Clock
@@ -95,7 +95,7 @@ _CONSENSUS = frozenset(
         "pre_vote_reply",
     }
 )
-_OF_READS = frozenset({"probe", "probe_ack", "read_index", "read_index_reply"})
+_READ_MESSAGES = frozenset({"probe", "probe_ack", "read_index", "read_index_reply"})
 _SNAPSHOT = frozenset({"snapshot_chunk", "snapshot_ack"})
 
 #: Messages that only a leader sends. They do not claim that this replica's disk holds anything.
@@ -206,7 +206,7 @@ class Core:
         #: Last log index at the end of the previous step. That entry is durable when the next step begins.
         self._durable_index = 0
         #: The last step has been applied, and its answers do not depend on its sync.
-        self._is_settled = False
+        self._reads_need_no_step = False
         self._outbox: list[tuple[int, raft_pb2.RaftMessage]] = []
         self._moved: list[tuple[TransferDone, StatusError | None]] = []
         #: Bytes of log entries applied since the last snapshot was cut. The code that cuts snapshots resets it.
@@ -314,14 +314,19 @@ class Core:
         Returns:
             The ``messages`` and ``reads``, which may be sent and answered at once. None if the reads need a step.
         """
-        return self._advance_reads(Ready()) if self._is_settled and self.engine.voters else None
+        return self._advance_reads(Ready()) if self._reads_need_no_step and self.engine.voters else None
 
-    def receive_about_reads(self, peer_id: int, message: raft_pb2.RaftMessage) -> Ready | None:
+    def receive_read_message(self, peer_id: int, message: raft_pb2.RaftMessage) -> Ready | None:
         """Handle a message of the read protocol as in :meth:`advance_reads`. Returns None for any other message, and
         for one that needs :meth:`receive` and a step."""
         kind, engine = message.WhichOneof("body"), self.engine
         # A message of another term must not overtake the queued messages that begin this term.
-        if kind not in _OF_READS or not self._is_settled or not engine.voters or message.term != engine.term:
+        if (
+            kind not in _READ_MESSAGES
+            or not self._reads_need_no_step
+            or not engine.voters
+            or message.term != engine.term
+        ):
             return None
         ready = Ready()
         self._handle_read_message(ready, peer_id, message)
@@ -399,7 +404,7 @@ class Core:
 
     def abandon(self, reason: str) -> Ready:
         """Give every waiting caller an outcome, because the replica stops now."""
-        self._is_settled = False
+        self._reads_need_no_step = False
         self._proposals.abandon(reason)
         self._reads.abandon()
         self._end_transfer(StatusError(Code.UNAVAILABLE, "etcdserver: server stopped"))
@@ -413,7 +418,7 @@ class Core:
     def step(self) -> Ready:
         """Handle the queued inputs, and decide what to write and what to send. Call :meth:`apply` before the next
         step."""
-        ready, self._is_settled = Ready(), False
+        ready, self._reads_need_no_step = Ready(), False
         ready.messages, self._outbox = self._outbox, []
         engine, now = self.engine, self._clock.monotonic()
         before = (engine.role, engine.term)
@@ -429,7 +434,7 @@ class Core:
         self._follow_members()
         if engine.is_leader:
             ready.messages = self._notices.filter(ready.messages, engine.voters, now)
-        ready.messages += self._reads.step(engine, None if engine.is_leader else self._route(), now)
+        self._step_reads(ready, now)
         self._split_by_sync(ready, undisturbed=(engine.role, engine.term) == before)
         return ready
 
@@ -450,7 +455,7 @@ class Core:
         ready.outcomes = self._proposals.take_outcomes()
         ready.transfers, self._moved = self._moved, []
         ready.applied = self._applied
-        self._is_settled = ready.answers_before_sync
+        self._reads_need_no_step = ready.answers_before_sync
 
     @property
     def has_work(self) -> bool:
@@ -533,7 +538,7 @@ class Core:
                     self._note_leading()
                     self._notices.expect_waiting(peer_id, now)
                     self._proposals.accept(message.forward.proposals)
-            elif kind in _OF_READS:
+            elif kind in _READ_MESSAGES:
                 self._handle_read_message(ready, peer_id, message)
             elif kind in _SNAPSHOT:
                 ready.snapshot_messages.append((peer_id, message))
@@ -557,9 +562,12 @@ class Core:
         engine, now = self.engine, self._clock.monotonic()
         if engine.is_leader:
             ready.messages += self._notices.filter([], engine.voters, now)
-        ready.messages += self._reads.step(engine, None if engine.is_leader else self._route(), now)
+        self._step_reads(ready, now)
         self._end_reads(ready, now)
         return ready
+
+    def _step_reads(self, ready: Ready, now: float) -> None:
+        ready.messages += self._reads.step(self.engine, None if self.engine.is_leader else self._route(), now)
 
     def _end_reads(self, ready: Ready, now: float) -> None:
         ready.reads = self._reads.applied(0 if self._restoring else self.engine.applied_index, now, self.engine)
@@ -932,8 +940,12 @@ class _Asked:
     waiters: list[_Waiter]
 
 
-#: A follower's request for a read index: its id, its term, and the number of the request.
-_Request = tuple[int, int, int]
+class _Request(NamedTuple):
+    """A follower's request for a read index."""
+
+    peer_id: int
+    term: int
+    seq: int
 
 
 @dataclass(slots=True)
@@ -991,8 +1003,8 @@ class Reads:
     def on_request(self, peer_id: int, term: int, request: raft_pb2.ReadIndex) -> None:
         """Queue a follower's request. A follower makes a new request only after it has given up the older one, so the
         new request replaces the older one."""
-        self._requests = [r for r in self._requests if r[0] != peer_id]
-        self._requests.append((peer_id, term, request.seq))
+        self._requests = [r for r in self._requests if r.peer_id != peer_id]
+        self._requests.append(_Request(peer_id, term, request.seq))
 
     def on_reply(self, reply: raft_pb2.ReadIndexReply) -> None:
         if self._asked is not None and reply.seq == self._asked.seq:
@@ -1056,7 +1068,7 @@ class Reads:
             self._stop_leading()
         self._finish_round(engine.term, out)
         if self._requests and engine.term_committed and self._is_majority(1):
-            confirmed = [one for one in self._requests if one[0] in self._voters and one[1] == engine.term]
+            confirmed = [one for one in self._requests if one.peer_id in self._voters and one.term == engine.term]
             self._requests = [one for one in self._requests if one not in confirmed]
             out += _replies(confirmed, engine.term, engine.commit_index)
         if self._round is None and (self._waiting or self._requests) and engine.term_committed:

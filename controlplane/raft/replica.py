@@ -735,7 +735,7 @@ class ReadyLoop:
     def receive(self, peer_id: int, message: raft_pb2.RaftMessage, size_bytes: int) -> None:
         """Handle a peer's message, in the next step or, if it needs none, at once."""
         core = self._core
-        if (ready := core.receive_about_reads(peer_id, message)) is not None:
+        if (ready := core.receive_read_message(peer_id, message)) is not None:
             self._release_reads(ready)
             return
         # While the loop sleeps, no sync is under way.

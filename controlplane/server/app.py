@@ -529,7 +529,7 @@ class App:
         return self.backend.has_data
 
     async def wait_synced(self) -> None:
-        """Return when all requests are served, and the caches of the controllers and the scheduler are filled."""
+        """Return when all requests are served, and all caches that are not deferred are filled."""
         await self._caches_synced.wait()
 
     async def wait(self, stop: asyncio.Event) -> None:

@@ -43,7 +43,7 @@ log = logging.getLogger("quarterdeck.manager")
 QUARANTINE_KEY: Final = b"/quarterdeck/quarantine"
 CHANNEL: Final = "manager"
 _LOOK_S: Final = 0.1
-#: How often the appointed manager is checked. That of another replica takes a round trip.
+#: How often the appointed manager is checked. Checking another replica's manager takes a round trip.
 _LOOK_LOCAL_S: Final = 0.25
 _LOOK_REMOTE_S: Final = 0.5
 #: How often the keys of the manager's fence are checked.

@@ -30,6 +30,9 @@ class _Pipe(asyncio.Transport):
         if self.reader is not None:
             self.reader.data_received(data)
 
+    def is_closing(self) -> bool:
+        return self.reader is None
+
     def close(self) -> None:
         for end in (self.reader, self.writer):
             if end is not None:

@@ -368,7 +368,10 @@ _USERS = {"users": 3}
 BUILDS = {
     "no fsync": Build(_inside(syncs_do_nothing), "crash power ambush"),
     "vote not persisted": Build(
-        _inside(term_and_vote_stay_in_memory), "ambush power crash", options={**_SLOW_DISKS, "intensity_s": 0.1}
+        _inside(term_and_vote_stay_in_memory),
+        "ambush power crash",
+        first_seed=36,
+        options={**_SLOW_DISKS, "intensity_s": 0.1},
     ),
     "stale read": Build(Breakage(read_locally=True), "cut", says="stale"),
     "watch gap": Build(

@@ -19,7 +19,7 @@ def declared() -> dict[str, str]:
             if isinstance(call, ast.Call) and isinstance(call.func, ast.Name) and call.args:
                 first = call.args[0]
                 if isinstance(first, ast.Constant) and isinstance(first.value, str) and first.value.startswith(OURS):
-                    found[first.value] = call.func.id.removesuffix("MetricFamily").lower()
+                    found[first.value] = call.func.id.removeprefix("Plain").removesuffix("MetricFamily").lower()
     return found
 
 

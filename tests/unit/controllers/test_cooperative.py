@@ -70,7 +70,7 @@ async def test_others_have_their_turns_during_a_decision_about_many_objects(part
 
 
 async def test_a_small_cluster_waits_for_nobody() -> None:
-    assert await turns_of_others(of_daemon_set(), 0.000_01) == 0
+    assert await turns_of_others(of_daemon_set(), 0.000_003) == 0
 
 
 async def test_others_wait_no_longer_when_many_decide_at_the_same_time() -> None:

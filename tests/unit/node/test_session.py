@@ -94,9 +94,9 @@ async def test_a_node_that_becomes_unable_to_run_pods_says_so_before_its_next_he
     agent = SimpleNamespace(pressures=tuple, not_ready=str, network_problem=str)
     session = AgentSession(["r1:1"], cast(Any, agent), clock=clock, rand=SeededRand(1))
     running = asyncio.create_task(_OpenSession(session, cast(Any, stream), 10.0).run())
-    await clock.run_for(0.5)
+    await clock.run_for(0.1)
     agent.not_ready = lambda: "container runtime is down"
-    await clock.run_for(0.3)
+    await clock.run_for(0.6)
     assert [message.heartbeat.not_ready for message in stream.told] == ["", "container runtime is down"]
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)

@@ -328,8 +328,8 @@ def test_a_read_on_a_follower_needs_no_step_and_no_probe() -> None:
     follower = leader % 3 + 1
     trio.read(follower)
     ((_, question),) = trio.cores[follower].advance_reads().messages
-    ((_, answer),) = trio.cores[leader].receive_about_reads(follower, question).messages
-    ((_, index),) = trio.cores[follower].receive_about_reads(leader, answer).reads
+    ((_, answer),) = trio.cores[leader].receive_read_message(follower, question).messages
+    ((_, index),) = trio.cores[follower].receive_read_message(leader, answer).reads
     assert index == trio.cores[leader].engine.commit_index
 
 
@@ -340,8 +340,8 @@ def test_a_read_on_the_leader_needs_no_step_but_the_answer_of_a_follower() -> No
     asked = trio.cores[leader].advance_reads()
     assert (kinds_of(asked), asked.reads) == (["probe", "probe"], [])
     follower, probe = asked.messages[0]
-    ((_, answer),) = trio.cores[follower].receive_about_reads(leader, probe).messages
-    assert len(trio.cores[leader].receive_about_reads(follower, answer).reads) == 1
+    ((_, answer),) = trio.cores[follower].receive_read_message(leader, probe).messages
+    assert len(trio.cores[leader].receive_read_message(follower, answer).reads) == 1
 
 
 def test_a_read_waits_for_the_step_that_is_being_applied() -> None:

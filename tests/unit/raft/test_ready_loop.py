@@ -60,7 +60,7 @@ async def test_a_heartbeat_is_answered_without_a_step_only_while_the_whole_log_i
         next_wake=lambda: 1e9,
         engine=SimpleNamespace(election_deadline=1e9),
         receive=lambda peer_id, message, size_bytes: queued.append(peer_id),
-        receive_about_reads=lambda peer_id, message: None,
+        receive_read_message=lambda peer_id, message: None,
         receive_without_step=lambda peer_id, message: [RaftMessage()],
     )
     wal = SimpleNamespace(save=lambda flush, thread: saved, pending=[])
