@@ -40,7 +40,7 @@ _QUICK = BenchSettings(
     rounds=1, trials=3, seconds=2.0, sizes=(1_000,), pods=200, pod_nodes=20, node_steps=(10, 20), growth=0.05
 )
 _GOALS = BenchSettings(seconds=2.0, sizes=(20_000, 1_000_000), goals=True)
-_GOALS_MINUTES = 21.5
+_GOALS_MINUTES = 30
 #: Distance between the first ports of the two clusters that run at the same time. All ports start at the base.
 _PORTS_APART = 500
 #: Exit codes for an incomplete measurement, and for an interrupted run as in shells.
@@ -162,7 +162,8 @@ async def _measure(
     kept even if this process is killed."""
     task = asyncio.current_task()
     assert task is not None
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    for signum in (signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(signum, task.cancel)
     left = list(names)
     while left:
         own = left[0] in OWN_CLUSTERS

@@ -127,7 +127,7 @@ _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
     "cut-links": lambda s: [4.5, 4.5] * s.trials,
     "check-perf-tls": lambda s: [66.0] * (2 * check_perf_rounds(s)),
     "idle": lambda s: [18.0 + max(20.0, 2 * s.seconds)] * 2,
-    "pods": lambda s: [10 + s.pod_nodes / 100 + s.pods / 150, 15 + s.pod_nodes / 100 + s.pods / 80],
+    "pods": lambda s: [10 + s.pod_nodes / 100 + s.pods / 120, 15 + s.pod_nodes / 100 + s.pods / 30],
     "sizes": _sizes,
     # This case comes late, because it also gives a result if the time is short. Most runs end before the last step.
     "nodes": lambda s: [8.0 + 18 * len(s.node_steps)] * 2,
