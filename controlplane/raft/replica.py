@@ -394,6 +394,7 @@ class Replica:
         self._snapshot_thread.shutdown()
         if self._storage is not None:
             self._storage.wal.close()
+            self._storage.snapshots.close()
         if self._disk is not None:
             self._disk.close()
 
@@ -1218,6 +1219,8 @@ class SnapshotTasks:
         self._storage = storage
         self._clock = clock
         self._look_at = 0.0
+        #: The last task that cut a snapshot. The next step may come before its first turn.
+        self._cutting: asyncio.Task[None] | None = None
         self._sync_thread = sync_thread
         self._kick = kick
         self._fail = fail
@@ -1245,19 +1248,20 @@ class SnapshotTasks:
         if now >= self._look_at or snapshots.asked or not (ready.batched or ready.applied):
             self._look_at = now + _LOOK_S
             snapshots.offer()
-            if snapshots.due:
-                self._begin(self._cut())
+            if (self._cutting is None or self._cutting.done()) and snapshots.due:
+                self._cutting = self._begin(self._cut())
         if (index := snapshots.compact_to) is not None:
             snapshots.compact_to = None
             loop = asyncio.get_running_loop()
             return loop.run_in_executor(self._sync_thread, self._storage.wal.compact_to, index)
         return None
 
-    def _begin(self, work: Coroutine[None, None, None]) -> None:
+    def _begin(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Run a background task. If it fails, the replica stops."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks[task] = None
         task.add_done_callback(self._ended)
+        return task
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         del self._tasks[task]

@@ -292,8 +292,11 @@ class SnapshotWriter:
         _publish(self._disk, self._file, _TEMP, self._ref, "snapshot")
         return self._ref
 
-    def abort(self) -> None:
+    def close(self) -> None:
         self._file.close()
+
+    def abort(self) -> None:
+        self.close()
         self._disk.remove(_TEMP)
 
     def _write(self, data: bytes) -> None:
@@ -377,9 +380,12 @@ class SnapshotReceiver:
         _publish(self._disk, self._file, self._name, self.ref, "snapshot.receive")
         return info
 
+    def close(self) -> None:
+        self._file.close()
+
     def abort(self) -> None:
         """Remove the part that was received."""
-        self._file.close()
+        self.close()
         self._disk.remove(self._name)
 
 
@@ -395,6 +401,9 @@ class SnapshotStore:
             raise ConfigError(f"snapshots to keep is {keep}: want at least 1")
         self._disk = disk
         self._keep = keep
+        #: The last snapshots that were begun and received. They may be unfinished.
+        self._writer: SnapshotWriter | None = None
+        self._receiver: SnapshotReceiver | None = None
         disk.make_dir(SNAPSHOT_DIR)
         for name in disk.list(SNAPSHOT_DIR):
             if name.endswith(_TEMP_SUFFIX):
@@ -446,13 +455,21 @@ class SnapshotStore:
 
     def begin(self, header: SnapshotHeader) -> SnapshotWriter:
         """Start saving a snapshot. Only one may be saved at a time, and an unfinished one is discarded."""
-        return SnapshotWriter(self._disk, header)
+        self._writer = SnapshotWriter(self._disk, header)
+        return self._writer
 
     def receive(self, source: SnapshotSource) -> SnapshotReceiver:
         """Receive a snapshot, and continue an earlier transfer of the same file. Only one may be received at a time:
         parts of all other files are discarded."""
         self._drop_parts(keep=source.name)
-        return SnapshotReceiver(self._disk, source)
+        self._receiver = SnapshotReceiver(self._disk, source)
+        return self._receiver
+
+    def close(self) -> None:
+        """Close the files of unfinished snapshots. The next start removes or continues them."""
+        for unfinished in (self._writer, self._receiver):
+            if unfinished is not None:
+                unfinished.close()
 
     def _drop_parts(self, *, keep: str | None = None) -> None:
         for name in self._disk.list(SNAPSHOT_DIR):

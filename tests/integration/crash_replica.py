@@ -74,6 +74,9 @@ class Process:
             case "arm":
                 failpoints.arm(request["spec"])
                 return {}
+            case "cut":
+                await self.raft.cut_snapshot()
+                return {}
             case "status":
                 status = self.raft.status()
                 return {

@@ -183,6 +183,8 @@ async def far_behind(cluster: Cluster, victim: Member, failpoint: str) -> None:
     leader = await cluster.leader(others)
     for _ in range(_MISSED_WRITES // 4):
         await asyncio.gather(*(cluster.put(leader) for _ in range(2)))
+    # On a busy machine, their own snapshots may come too late to drop the entries that the victim has missed.
+    await asyncio.gather(*(member.ask("cut") for member in others))
     await victim.start(failpoint)
 
 

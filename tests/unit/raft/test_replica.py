@@ -9,7 +9,9 @@ import socket
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
+from typing import Any
 
+import psutil
 import pytest
 
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
@@ -20,7 +22,7 @@ from controlplane.raft.config import RaftConfig, make_members
 from controlplane.raft.core import Ready
 from controlplane.raft.log import Flush, Wal
 from controlplane.raft.replica import Replica
-from controlplane.raft.snapshots import SnapshotRef, SnapshotStore, read_snapshot_file
+from controlplane.raft.snapshots import SnapshotRef, SnapshotStore, SnapshotWriter, read_snapshot_file
 from controlplane.raft.types import Applied, NeverSent, UnknownOutcome
 from tests.ports import free_port
 from tests.unit.raft.toy import ToyMachine
@@ -460,3 +462,40 @@ async def test_who_has_data_may_lead_before_founders_that_have_none(tmp_path: Pa
     again = await alone.start("r1")
     assert again._the_core().engine._elections.eager
     await alone.stop("r1")
+
+
+@pytest.mark.interpreted
+async def test_two_steps_in_a_row_begin_only_one_snapshot(tmp_path: Path) -> None:
+    """Regression: both snapshots were written to the same temporary file."""
+    alone = Cluster(tmp_path, 1)
+    replica = await alone.start("r1")
+    await alone.put("r1", b"w")
+    tasks: Any = replica._snapshot_tasks
+    running, asked = len(tasks._tasks), tasks._snapshots.ask()
+    tasks.attend(Ready())
+    tasks.attend(Ready())
+    begun = len(tasks._tasks) - running
+    await asked
+    await alone.stop("r1")
+    assert begun == 1
+
+
+async def test_a_replica_that_stops_while_it_saves_a_snapshot_closes_the_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alone = Cluster(tmp_path, 1)
+    replica = await alone.start("r1")
+    await alone.put("r1", b"w")
+    loop, writing, gate = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
+
+    def held(_writer: SnapshotWriter, _chunk: bytes) -> None:
+        loop.call_soon_threadsafe(writing.set)
+        gate.wait(60)
+
+    monkeypatch.setattr(SnapshotWriter, "add", held)
+    cutting = asyncio.create_task(replica.cut_snapshot())
+    cutting.add_done_callback(lambda _: gate.set())
+    await writing.wait()
+    await alone.stop("r1")
+    await asyncio.gather(cutting, return_exceptions=True)
+    assert not [one.path for one in psutil.Process().open_files() if one.path.startswith(f"{tmp_path}/")]
