@@ -568,6 +568,7 @@ class Flush:
     """The data that one sync makes durable. The event loop passes it to the sync thread without reading it."""
 
     def __init__(self, data: bytes, new_segment: Segment | None, next_index: int, hard_state: HardState) -> None:
+        # This is no dataclass, because the constructor of a dataclass is not compiled.
         self.data: Final = data
         self.new_segment: Final = new_segment
         self.next_index: Final = next_index

@@ -791,6 +791,7 @@ class ReadyLoop:
                 # one sync.
                 await self._clock.sleep(pace_s)
                 has_waited = True
+            # If the event loop has run during this step, the next one begins at once, before any woken task runs.
             if not (has_waited and (self._kicked or core.has_work)):
                 await self._next_input()
 

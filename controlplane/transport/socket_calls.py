@@ -29,7 +29,7 @@ _HEADER: Final = struct.Struct("<IIBB")
 _CALL, _OPEN, _CANCEL, _ANSWER, _ITEM, _END, _ERROR = range(7)
 #: Maximum number of unread items of a stream. The stream of a slower reader ends, like the watch of a slow watcher.
 _ITEMS_MAX: Final = 100_000
-#: More data are written at once, so that the flow control of the socket applies to them.
+#: Unsent frames of this size are written without delay, so that the socket's flow control can stop a stream.
 _UNSENT_BYTES_MAX: Final = 64 * 1024
 
 UnaryMethod = Callable[[bytes], Awaitable[bytes]]
