@@ -163,30 +163,32 @@ class ResourceService:
         dry_run = "All" if hasattr(message, "options") and message.options.dry_run else ""
         begin_s = self._clock.monotonic()
         code = Code.INTERNAL
-        with metrics.inflight(writes=call.writes).track_inprogress():
-            try:
-                request.begin_step("authorization")
-                check_node_request(request.identity, path, message)
-                await check_replaced_event(request.identity, path, message, self._api)
-                await check_pod_of_node(request.identity, path, message, self._api)
-                await access.check(request, asked, local=getattr(message, "serializable", False))
-                if call.writes:
-                    if stream is not None and self._log_index is not None and message.options.request_id:
-                        await stream.send_initial_metadata(((LOG_INDEX_KEY, str(self._log_index())),))
-                    answer = await call.run(message, request)
-                else:
-                    request.begin_step("read")
-                    answer = await call.run(message)
-                    if reads_peers(request.identity, message):
-                        answer = reduced_list(answer)
-                code = Code.OK
-                return answer
-            except StatusError as error:
-                code = error.code
-                raise
-            finally:
-                request.begin_step("answer")
-                metrics.count_request(labels, dry_run, code, self._clock.monotonic() - begin_s)
+        inflight = metrics.inflight(writes=call.writes)
+        inflight.value += 1
+        try:
+            request.begin_step("authorization")
+            check_node_request(request.identity, path, message)
+            await check_replaced_event(request.identity, path, message, self._api)
+            await check_pod_of_node(request.identity, path, message, self._api)
+            await access.check(request, asked, local=getattr(message, "serializable", False))
+            if call.writes:
+                if stream is not None and self._log_index is not None and message.options.request_id:
+                    await stream.send_initial_metadata(((LOG_INDEX_KEY, str(self._log_index())),))
+                answer = await call.run(message, request)
+            else:
+                request.begin_step("read")
+                answer = await call.run(message)
+                if reads_peers(request.identity, message):
+                    answer = reduced_list(answer)
+            code = Code.OK
+            return answer
+        except StatusError as error:
+            code = error.code
+            raise
+        finally:
+            inflight.value -= 1
+            request.begin_step("answer")
+            metrics.count_request(labels, dry_run, code, self._clock.monotonic() - begin_s)
 
     def _asked(self, request: Request, path: str, message: Any) -> Iterable[Attributes]:
         """Return the operations that roles must allow. For an HTTP request, this is the operation in its URL, even if
@@ -229,7 +231,7 @@ class ResourceService:
                 async for event in events:
                     if by_roles:  # end the watch when the caller loses the permission
                         await access.check(request, asked, local=True)
-                    sent.inc()
+                    sent.value += 1
                     await stream.write(reduced_event(event) if reduce else event)
 
     async def _logs(self, message: api_pb2.LogsRequest, request: Request, stream: AnswerStream) -> None:

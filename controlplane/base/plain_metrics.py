@@ -13,7 +13,7 @@ from prometheus_client import REGISTRY
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.utils import floatToGoString
 
-__all__ = ["Observations", "PlainCounter", "PlainGauge", "PlainHistogram"]
+__all__ = ["Number", "Observations", "PlainCounter", "PlainCounters", "PlainGauge", "PlainGauges", "PlainHistogram"]
 
 
 class PlainCounter:
@@ -38,6 +38,49 @@ class PlainGauge:
 
     def collect(self) -> Iterator[Metric]:
         yield GaugeMetricFamily(self._name, self._text, value=self.value)
+
+
+class Number:
+    """One series of a counter or a gauge with labels. Change ``value``."""
+
+    def __init__(self) -> None:
+        self.value = 0
+
+
+class _Numbers:
+    """The series of a metric, by the values of their labels."""
+
+    def __init__(self, name: str, text: str, labels: Sequence[str]) -> None:
+        self._name, self._text, self._labels = name, text, labels
+        self._series: dict[tuple[str, ...], Number] = {}
+        REGISTRY.register(self)
+
+    def labels(self, *values: str) -> Number:
+        """Return the series with these values of the labels. It is shown from now on."""
+        return self._series.setdefault(values, Number())
+
+    def collect(self) -> Iterator[Metric]:
+        family = self._new_family()
+        for values, series in list(self._series.items()):
+            family.add_metric(values, series.value)
+        yield family
+
+    def _new_family(self) -> CounterMetricFamily | GaugeMetricFamily:
+        raise NotImplementedError
+
+
+class PlainCounters(_Numbers):
+    """A counter with labels."""
+
+    def _new_family(self) -> CounterMetricFamily:
+        return CounterMetricFamily(self._name, self._text, labels=self._labels)
+
+
+class PlainGauges(_Numbers):
+    """A gauge with labels."""
+
+    def _new_family(self) -> GaugeMetricFamily:
+        return GaugeMetricFamily(self._name, self._text, labels=self._labels)
 
 
 class Observations:

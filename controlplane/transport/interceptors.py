@@ -15,20 +15,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
-from itertools import accumulate
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import grpc
-from prometheus_client import REGISTRY, Counter, Gauge
-from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
-from prometheus_client.registry import Collector
-from prometheus_client.utils import floatToGoString
+from prometheus_client import Counter, Gauge
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError, StoppedError
 from controlplane.base.limits import SLOW_REQUEST_S
+from controlplane.base.plain_metrics import Number, PlainCounters, PlainHistogram
 from controlplane.transport.handlers import WrappingInterceptor, kind_of, respond
 from controlplane.transport.tls import caller_of
 
@@ -68,7 +64,7 @@ class StatusInterceptor(WrappingInterceptor):
     def around(self, method: str, handler: grpc.RpcMethodHandler[Any, Any], inner: Any) -> Any:
         """Wrap the handler with metrics and error conversion."""
         service, _, name = method.removeprefix("/").rpartition("/")
-        metrics = MethodMetrics.of(service, name, kind_of(handler))
+        metrics = MethodMetrics(service, name, kind_of(handler))
         wrap = _streaming if handler.response_streaming else _unary
         return wrap(inner, method, metrics, self._clock)
 
@@ -77,7 +73,7 @@ def _unary(inner: Any, path: str, metrics: MethodMetrics, clock: Clock) -> _Hand
     is_write = path in _ETCD_WRITES
 
     async def handle(request: Any, context: _Context) -> Any:
-        metrics.started()
+        metrics.started.value += 1
         begin_s = clock.monotonic()
         try:
             response = await inner(request, context)
@@ -98,7 +94,7 @@ def _unary(inner: Any, path: str, metrics: MethodMetrics, clock: Clock) -> _Hand
 
 def _streaming(inner: Any, path: str, metrics: MethodMetrics, clock: Clock) -> _Handler:
     async def handle(request: Any, context: _Context) -> None:
-        metrics.started()
+        metrics.started.value += 1
         begin_s = clock.monotonic()
         try:
             await respond(inner, request, context)
@@ -193,69 +189,29 @@ _CODE_NAMES: Final = (
 )
 
 
+_STARTED: Final = PlainCounters("grpc_server_started", "RPCs begun on the server.", _LABELS)
+_HANDLED: Final = PlainCounters(
+    "grpc_server_handled", "RPCs completed on the server, by outcome.", (*_LABELS, "grpc_code")
+)
+_SECONDS: Final = PlainHistogram(
+    "grpc_server_handling_seconds", "Time from the start of an RPC to its end, as the handler sees it.", _LABELS,
+    buckets=_BUCKETS,
+)  # fmt: skip
+
+
 class MethodMetrics:
-    """The metrics of one method. They are plain numbers that only the event loop changes, because a counter of the
-    Prometheus library is slower and every RPC updates five of them."""
+    """The series of one method. All servers of the process share them."""
 
-    __slots__ = ("_buckets", "_handled", "_labels", "_seconds", "_started")
-
-    def __init__(self, labels: tuple[str, str, str]) -> None:
-        self._labels = labels
-        self._started = 0
-        self._handled: dict[str, int] = {}
-        self._buckets = [0] * (len(_BUCKETS) + 1)
-        self._seconds = 0.0
-
-    @classmethod
-    def of(cls, service: str, method: str, kind: str) -> MethodMetrics:
-        """The metrics of a method. All servers of the process share them."""
-        return _METHODS.of((service, method, kind))
-
-    def started(self) -> None:
-        self._started += 1
+    def __init__(self, service: str, method: str, kind: str) -> None:
+        self._labels = service, method, kind
+        self.started = _STARTED.labels(*self._labels)
+        self._seconds = _SECONDS.labels(*self._labels)
+        self._handled: dict[int, Number] = {}
 
     def handled(self, code: int, seconds: float) -> None:
         """Count a finished RPC with its status and duration."""
-        name = _CODE_NAMES[code] if 0 <= code < len(_CODE_NAMES) else "Unknown"
-        self._handled[name] = self._handled.get(name, 0) + 1
-        self._buckets[bisect_left(_BUCKETS, seconds)] += 1
-        self._seconds += seconds
-
-    def add_to(self, started: CounterMetricFamily, handled: CounterMetricFamily, took: HistogramMetricFamily) -> None:
-        """Add the values to the metric families of the Prometheus library."""
-        started.add_metric(self._labels, self._started)
-        for name, count in self._handled.items():
-            handled.add_metric((*self._labels, name), count)
-        bounds = [*map(floatToGoString, _BUCKETS), "+Inf"]
-        took.add_metric(self._labels, list(zip(bounds, accumulate(self._buckets), strict=True)), self._seconds)
-
-
-class _Methods(Collector):
-    """A Prometheus collector for the metrics of all methods."""
-
-    def __init__(self) -> None:
-        self._known: dict[tuple[str, str, str], MethodMetrics] = {}
-
-    def of(self, labels: tuple[str, str, str]) -> MethodMetrics:
-        found = self._known.get(labels)
-        if found is None:
-            found = self._known[labels] = MethodMetrics(labels)
-        return found
-
-    def collect(self) -> Iterator[Metric]:
-        started = CounterMetricFamily("grpc_server_started", "RPCs begun on the server.", labels=_LABELS)
-        handled = CounterMetricFamily(
-            "grpc_server_handled", "RPCs completed on the server, by outcome.", labels=(*_LABELS, "grpc_code")
-        )
-        took = HistogramMetricFamily(
-            "grpc_server_handling_seconds",
-            "Time from the start of an RPC to its end, as the handler sees it.",
-            labels=_LABELS,
-        )
-        for method in list(self._known.values()):
-            method.add_to(started, handled, took)
-        yield from (started, handled, took)
-
-
-_METHODS: Final = _Methods()
-REGISTRY.register(_METHODS)
+        if code not in self._handled:
+            name = _CODE_NAMES[code] if 0 <= code < len(_CODE_NAMES) else "Unknown"
+            self._handled[code] = _HANDLED.labels(*self._labels, name)
+        self._handled[code].value += 1
+        self._seconds.observe(seconds)

@@ -275,12 +275,10 @@ class PeerLinks:
         """Queue a message on the link to a peer. Returns False and counts a failure if there is no link or its queue is
         full."""
         connection = self._links.get(peer_id)
-        taken = connection.send(message) if connection is not None else 0
-        if taken:
-            SENT_BYTES.add(peer_id, taken)
-        else:
-            SENT_FAILURES.labels(f"{peer_id:x}").inc()
-        return taken > 0
+        if connection is not None and connection.send(message):
+            return True
+        SENT_FAILURES.labels(f"{peer_id:x}").inc()
+        return False
 
     def serve(self, channel: str, handler: CallHandler) -> None:
         """Handle requests of peers on ``channel``. The handler gets the name of the calling peer and the payload."""
@@ -381,6 +379,7 @@ class PeerLinks:
                 connection.abort()
             raise
         connection.peer_id, connection.epoch = peer.id, ack.epoch
+        connection.sent_bytes = SENT_BYTES.labels(f"{peer.id:x}")
         self._revisions[peer.id] = ack.revision
         return connection
 
@@ -467,8 +466,6 @@ class PeerLinks:
         peer_id = connection.peer_id
         if self._incoming.get(peer_id) is not connection:
             return  # a newer connection replaced this one, or it was refused; its remaining frames are stale
-        RECEIVED_BYTES.add(peer_id, connection.received)
-        connection.received = 0
         kind = frame.WhichOneof("kind")
         if kind == "raft":
             self._events.receive(peer_id, frame.raft, connection.frame_bytes)
@@ -492,6 +489,7 @@ class PeerLinks:
             connection.close()
             return
         connection.peer_id, connection.epoch = hello.member_id, hello.epoch
+        connection.received_bytes = RECEIVED_BYTES.labels(f"{hello.member_id:x}")
         connection.frame_bytes_max = FRAME_BYTES_MAX
         older = self._incoming.get(hello.member_id)
         self._incoming[hello.member_id] = connection

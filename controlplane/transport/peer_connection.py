@@ -15,43 +15,22 @@ import asyncio
 import logging
 import ssl
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import cast
 
 from google.protobuf.message import DecodeError
-from prometheus_client import REGISTRY, Counter, Histogram
-from prometheus_client.core import CounterMetricFamily, Metric
+from prometheus_client import Counter, Histogram
 
 from controlplane.base.encoding import check_record, varint
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.identity import Identity, IdentityError, IdentityKind
 from controlplane.base.limits import FRAME_BYTES_MAX, PEER_QUEUE_BYTES_MAX
+from controlplane.base.plain_metrics import Number, PlainCounters
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import AppendEntries, Entry, Frame, RaftMessage
 from controlplane.transport.tls import identity_of
 
-
-class _PeerBytes:
-    """A counter of bytes for each peer. It uses plain numbers, because every frame updates them and a counter of the
-    Prometheus library is slower."""
-
-    def __init__(self, name: str, text: str, label: str) -> None:
-        self._name, self._text, self._label = name, text, label
-        self._bytes: dict[int, int] = {}
-        REGISTRY.register(self)
-
-    def add(self, peer_id: int, count: int) -> None:
-        self._bytes[peer_id] = self._bytes.get(peer_id, 0) + count
-
-    def collect(self) -> Iterator[Metric]:
-        """Return the metric. The registry calls this at each scrape."""
-        family = CounterMetricFamily(self._name, self._text, labels=[self._label])
-        for peer_id, count in list(self._bytes.items()):
-            family.add_metric([f"{peer_id:x}"], count)
-        yield family
-
-
-SENT_BYTES = _PeerBytes("etcd_network_peer_sent_bytes", "Bytes sent to peers.", "To")
-RECEIVED_BYTES = _PeerBytes("etcd_network_peer_received_bytes", "Bytes received from peers.", "From")
+SENT_BYTES = PlainCounters("etcd_network_peer_sent_bytes", "Bytes sent to peers.", ["To"])
+RECEIVED_BYTES = PlainCounters("etcd_network_peer_received_bytes", "Bytes received from peers.", ["From"])
 SENT_FAILURES = Counter(
     "etcd_network_peer_sent_failures_total", "Frames not sent: no link, or its queue is full.", ["To"]
 )
@@ -202,7 +181,8 @@ class PeerConnection:
         self.frame_bytes_max = _HELLO_BYTES_MAX
         self.heard_at = 0.0
         self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.received = 0
+        #: Count the bytes of frames. The owner replaces them with a peer's series after the handshake.
+        self.sent_bytes, self.received_bytes = Number(), Number()
         #: Size of the frame that is being processed.
         self.frame_bytes = 0
         #: The name in the certificate that the peer presented, or an empty string without TLS.
@@ -237,7 +217,7 @@ class PeerConnection:
         self._on_open(self)
 
     def data_received(self, data: bytes) -> None:
-        self.received += len(data)
+        self.received_bytes.value += len(data)
         buffer = self._buffer
         if buffer:
             buffer += data
@@ -291,6 +271,7 @@ class PeerConnection:
         if self._transport.get_write_buffer_size() + len(data) > PEER_QUEUE_BYTES_MAX:
             return 0
         self._transport.write(data)
+        self.sent_bytes.value += len(data)
         return len(data)
 
     def close(self) -> None:

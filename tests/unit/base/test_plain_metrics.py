@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from prometheus_client import CollectorRegistry, Histogram
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from controlplane.base import plain_metrics
 
@@ -18,3 +18,20 @@ def test_a_plain_histogram_has_the_samples_of_the_librarys(labels: dict[str, str
         (library.labels(*labels.values()) if labels else library).observe(value)
     (expected,), (found,) = library.collect(), plain.collect()
     assert found.samples == [sample for sample in expected.samples if sample.name != "took_created"]
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs"), [(plain_metrics.PlainCounters, Counter), (plain_metrics.PlainGauges, Gauge)]
+)
+def test_plain_numbers_have_the_samples_of_the_librarys(ours, theirs) -> None:
+    plain, library = (
+        ours("seen", "Things.", ["verb"]),
+        theirs("seen", "Things.", ["verb"], registry=CollectorRegistry()),
+    )
+    plain_metrics.REGISTRY.unregister(plain)
+    for verb in ("GET", "PUT", "GET"):
+        plain.labels(verb).value += 1
+        library.labels(verb).inc()
+    (expected,), (found,) = library.collect(), plain.collect()
+    assert found.type == expected.type
+    assert found.samples == [sample for sample in expected.samples if sample.name != "seen_created"]
