@@ -189,6 +189,7 @@ class Engine(LibraryRaft):
         self._elections.connected(peer_id, knows_pre_vote=knows_pre_vote)
         if peer_id in self._peers:
             self._links._onNodeConnected(self._peers[peer_id])
+            self.next_append_at = 0.0  # a restarted follower cannot serve until it has heard its leader
 
     def disconnected(self, peer_id: int) -> None:
         """Handle the loss of the link to the peer. All messages in flight are lost."""

@@ -149,18 +149,18 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
     return _record(RecordType.SEGMENT, body)
 
 
-def decode_records(payload: bytes) -> Iterator[Record]:
+def decode_records(payload: bytes | memoryview) -> Iterator[Record]:
     """Decode the records of one frame, whose checksum must have been checked.
 
     Raises:
         UnknownRecordError: a newer version wrote the frame.
         ValueError: the payload is not a sequence of records although its checksum is right, so a bug wrote it.
     """
-    at = 0
+    at, view = 0, memoryview(payload)
     while at < len(payload):
         try:
             kind, length = _RECORD.unpack_from(payload, at)
-            body = payload[at + _RECORD.size : at + _RECORD.size + length]
+            body = view[at + _RECORD.size : at + _RECORD.size + length]
             if len(body) != length:
                 raise ValueError(f"a record claims {length} bytes, and {len(body)} are left")
             yield _decode(kind, body)
@@ -169,13 +169,13 @@ def decode_records(payload: bytes) -> Iterator[Record]:
         at += _RECORD.size + length
 
 
-def _decode(kind: int, body: bytes) -> Record:
+def _decode(kind: int, body: memoryview) -> Record:
     if kind == RecordType.ENTRY:
         index, term = _ENTRY.unpack_from(body)
-        return body[_ENTRY.size :], index, term
+        return bytes(body[_ENTRY.size :]), index, term
     if kind == RecordType.HARD_STATE:
         term, commit_index, voted = _HARD_STATE.unpack_from(body)
-        return HardState(term, body[_HARD_STATE.size :].decode() if voted else None, commit_index)
+        return HardState(term, str(body[_HARD_STATE.size :], "utf-8") if voted else None, commit_index)
     if kind == RecordType.TRUNCATE:
         return TruncateRecord(*_INDEX.unpack(body))
     if kind == RecordType.SNAPSHOT:
@@ -215,7 +215,7 @@ class SegmentScan:
     """The valid frames of a segment as (offset, payload), the offset at which they end, and the damage there, if
     any."""
 
-    frames: list[tuple[int, bytes]]
+    frames: list[tuple[int, memoryview]]
     end: int
     next_number: int | None
     damage: Damage | None
@@ -233,9 +233,9 @@ def _read_header(data: bytes, at: int, sequence: int) -> tuple[int, int, int] | 
     return length, number, payload_crc
 
 
-def _read_payload(data: bytes, at: int, length: int, crc: int) -> bytes | None:
+def _read_payload(data: bytes, at: int, length: int, crc: int) -> memoryview | None:
     start = at + _HEADER_BYTES
-    payload = data[start : start + length]
+    payload = memoryview(data)[start : start + length]
     if len(payload) != length or zlib.crc32(payload) != crc or data[start + length : start + length + 1] != _TRAILER:
         return None
     return payload
@@ -250,7 +250,7 @@ def read_frames(data: bytes, sequence: int, first_number: int | None) -> Segment
         first_number: number that the first frame must have. None accepts any number, for the oldest segment that
             compaction kept.
     """
-    frames: list[tuple[int, bytes]] = []
+    frames: list[tuple[int, memoryview]] = []
     at = 0
     expected = first_number
     while at < len(data):
@@ -318,6 +318,8 @@ def _find_frame(data: bytes, start: int, sequence: int) -> int | None:
 
 WAL_DIR = "wal"
 SEGMENT_SUFFIX = ".wal"
+#: One read of this size returns a whole segment, so that its parts need not be copied again.
+_READ_BYTES = 32 * MIB
 
 
 @dataclass(frozen=True, slots=True)
@@ -480,7 +482,7 @@ def read_log(disk: Disk, identity: LogOwner) -> LogImage:
     tail = b""
     for sequence in sequences:
         path = disk.locate(segment_name(sequence))
-        data = read_all(disk, segment_name(sequence))
+        data = read_all(disk, segment_name(sequence), step_bytes=_READ_BYTES)
         scan = read_frames(data, sequence, next_frame)
         if scan.damage is not None and not (scan.damage.torn and sequence == sequences[-1] and scan.frames):
             raise _damaged(path, scan.damage.offset, scan.damage.reason)

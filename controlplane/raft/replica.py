@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -82,6 +82,20 @@ _STEP_ASIDE_S = 1.0
 _DRAIN_S = 0.3
 #: Time between two log messages about the progress of reading the state back.
 _TELL_S = 2.0
+#: Size of the chunks of a snapshot that are loaded between two iterations of the event loop.
+_LOADED_BYTES = 1 << 20
+
+
+def _next_chunks(chunks: Iterator[bytes]) -> list[bytes]:
+    """Read several chunks, because a call in another thread takes half as long as loading one chunk."""
+    some: list[bytes] = []
+    size_bytes = 0
+    for chunk in chunks:
+        some.append(chunk)
+        size_bytes += len(chunk)
+        if size_bytes >= _LOADED_BYTES:
+            break
+    return some
 
 
 class Replica:
@@ -304,9 +318,10 @@ class Replica:
             if storage.snapshot is not None and storage.snapshot_ref is not None:
                 restoring = self._state_machine.begin_restore()
                 chunks, taken = storage.snapshots.chunks(storage.snapshot_ref), 0
-                while not self._stopping and (chunk := await self._io(partial(next, chunks, None))) is not None:
-                    restoring.feed(chunk)
-                    taken += 1
+                while not self._stopping and (some := await self._io(partial(_next_chunks, chunks))):
+                    for chunk in some:
+                        restoring.feed(chunk)
+                    taken += len(some)
                     self._tell_progress("chunk", taken, storage.snapshot.chunks)
                 if self._stopping:
                     return
@@ -486,7 +501,10 @@ class Replica:
 
     def receive(self, peer_id: int, message: raft_pb2.RaftMessage, size_bytes: int) -> None:
         assert self._loop is not None
-        self._loop.receive(peer_id, message, size_bytes)
+        try:
+            self._loop.receive(peer_id, message, size_bytes)
+        except Exception as error:  # noqa: BLE001 - fail-stop, as for an error in a step
+            self._fail(error)
 
     def link_up(self, peer_id: int) -> None:
         self._linked.add(peer_id)
@@ -538,8 +556,11 @@ class Replica:
 
         started = self._clock.monotonic()
         self._core.read(deadline=started + timeout_ms / 1000, done=done)
-        if self._loop is not None:
-            self._loop.advance_reads()
+        try:
+            if self._loop is not None:
+                self._loop.advance_reads()
+        except Exception as error:  # noqa: BLE001 - fail-stop, as for an error in a step
+            self._fail(error)
         index = await future
         if self._clock.monotonic() - started > _SLOW_READ_S:
             metrics.SLOW_READ_INDEXES.inc()
@@ -1192,8 +1213,8 @@ def _from_wire(request: MembershipRequest) -> MemberChange:
 
 
 _INBOX_MAX = 64
-#: Steps without writes check whether a snapshot must be cut or a follower needs one. Other steps check it at this
-#: interval.
+#: Steps that do no work for writes check whether a snapshot must be cut or a follower needs one. Other steps check it
+#: at this interval.
 _LOOK_S = 0.2
 
 
@@ -1246,7 +1267,7 @@ class SnapshotTasks:
             if self._inbox.full():
                 break  # the leader offers the snapshot again
             self._inbox.put_nowait(item)
-        if now >= self._look_at or snapshots.asked or not (ready.batched or ready.applied):
+        if now >= self._look_at or snapshots.asked or not (ready.batched or ready.applied or ready.messages):
             self._look_at = now + _LOOK_S
             snapshots.offer()
             if (self._cutting is None or self._cutting.done()) and snapshots.due:

@@ -81,7 +81,9 @@ class CommitNotices:
     def filter(
         self, messages: list[tuple[int, raft_pb2.RaftMessage]], voters: frozenset[int], now: float
     ) -> list[tuple[int, raft_pb2.RaftMessage]]:
-        """Return the messages of a step without those that are held back, and with the held ones that are due."""
+        """Return the messages of a step without those that are held back, and with the held ones that are due. The
+        messages to followers with waiting clients come first, because each one takes a tenth of a millisecond to send.
+        """
         is_recent = now < self._committed_at + _HOLD_S
         sent: list[tuple[int, raft_pb2.RaftMessage]] = []
         for peer_id, message in messages:
@@ -99,6 +101,8 @@ class CommitNotices:
             is_due = now >= self._committed_at + _HOLD_S
             told = [peer_id for peer_id in self._held if is_due or now < self._waiting_until.get(peer_id, now)]
             sent += [(peer_id, self._held.pop(peer_id)) for peer_id in told]
+        if len(sent) > 1 and self._waiting_until:
+            sent.sort(key=lambda message: now >= self._waiting_until.get(message[0], now))
         return sent
 
 

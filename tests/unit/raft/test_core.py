@@ -580,6 +580,29 @@ def test_in_a_run_of_writes_followers_learn_of_a_commit_with_the_next_entry_or_a
     assert follower.log == [b"a", b"b", b"c"]
 
 
+@pytest.mark.parametrize("place", [0, 1])
+def test_a_follower_that_forwarded_a_write_is_sent_its_entry_first(place: int) -> None:
+    trio = Trio()
+    leader = trio.elect()
+    trio.clock.advance(0.2)
+    trio.settle()
+    writing = sorted({1, 2, 3} - {leader})[place]
+    trio.propose(writing, b"a")
+    trio.step(writing)
+    trio.deliver()
+    assert trio.cores[leader].step().messages_before_sync[0][0] == writing
+
+
+def test_a_follower_that_returns_does_not_wait_for_the_next_heartbeat() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    core, follower = trio.cores[leader], leader % 3 + 1
+    core.link_down(follower)
+    assert core.step().messages_before_sync == []
+    core.link_up(follower)
+    assert follower in [peer for peer, _ in core.step().messages_before_sync]
+
+
 def test_in_a_run_of_writes_no_client_of_a_follower_waits_for_a_commit() -> None:
     trio = Trio()
     leader = trio.elect()

@@ -14,7 +14,7 @@ from typing import Any
 import psutil
 import pytest
 
-from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
+from controlplane.base.errors import ConfigError, CorruptStateError, StatusError, StorageError
 from controlplane.base.rand import SystemRand
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch
 from controlplane.raft import disk
@@ -499,3 +499,21 @@ async def test_a_replica_that_stops_while_it_saves_a_snapshot_closes_the_file(
     await alone.stop("r1")
     await asyncio.gather(cutting, return_exceptions=True)
     assert not [one.path for one in psutil.Process().open_files() if one.path.startswith(f"{tmp_path}/")]
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("part", ["advance_reads", "receive_read_message"])
+async def test_a_defect_outside_a_step_stops_the_replica(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, part: str
+) -> None:
+    """Regression: the error only reached one reader or closed one link, and the replica went on with half a change."""
+    await cluster.until(lambda: all(r.status().ready for r in cluster.replicas.values()))
+    replica = cluster.replicas[cluster.names[0]]
+
+    def fail(*_: object) -> None:
+        raise KeyError("a defect")
+
+    monkeypatch.setattr(replica.core, part, fail)
+    with pytest.raises(StatusError, match="server stopped"):
+        await replica.read_barrier(timeout_ms=20_000)
+    assert isinstance(await replica.failed, KeyError)
