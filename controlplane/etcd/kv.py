@@ -576,7 +576,7 @@ class LocalKV:
         user = await self._may_read(request.serializable, timeout_ms, caller)
         if user is not None:
             check_read(self._store.auth, user, request.key, request.range_end)
-        scan = self._store.scan(request)
+        scan = self._store.scan(request) if request.range_end else None
         if scan is None:
             response = self._store.range(request)
             self._stamp(response.header)
@@ -779,7 +779,7 @@ def _added_bytes(kind: str, request: Any) -> int:
 
 
 def _txn_cost(request: e.TxnRequest) -> int:
-    return max(_branch_cost(request.success), _branch_cost(request.failure))
+    return max(_branch_cost(request.success[:]), _branch_cost(request.failure[:]))
 
 
 def _branch_cost(ops: Iterable[e.RequestOp]) -> int:

@@ -16,7 +16,7 @@ Source: etcd server/etcdserver/txn, and api/v3rpc/key.go for the proposer's chec
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from heapq import merge
 from itertools import chain, islice
 from typing import Any, Final
@@ -66,9 +66,6 @@ _KNOWN_TO_0_1 = frozenset(
 _TXN_OPS_ALL_MAX: Final = 10_000
 _SORT_ORDERS = frozenset(e.RangeRequest.SortOrder.values())
 _SORT_TARGETS = frozenset(e.RangeRequest.SortTarget.values())
-#: Results of the compares of a transaction and of the nested transactions in its chosen branches, depth first, in the
-#: order of operations.
-_Path = list[bool]
 
 
 def run_put(keyspace: Keyspace, leases: Leases, request: e.PutRequest) -> bytes:
@@ -137,72 +134,68 @@ def _revision(keyspace: Keyspace) -> int:
 
 def run_txn(keyspace: Keyspace, leases: Leases, request: e.TxnRequest) -> e.TxnResponse:
     """Apply a transaction. Raises StatusError before anything is written."""
-    path: _Path = []
-    _decide(keyspace, request, path)
-    _check(keyspace, leases, request, iter(path))
+    branch = _Branch(keyspace, request)
+    _check(keyspace, leases, branch)
     response = e.TxnResponse()
-    _execute(keyspace, leases, request, iter(path), response)
+    _execute(keyspace, leases, branch, response)
     response.header.revision = _revision(keyspace)
     return response
 
 
-def _decide(keyspace: Keyspace, request: e.TxnRequest, path: _Path) -> None:
-    """Evaluate all compares before anything is written, because no compare may see a write of its own transaction."""
-    succeeded = all(_holds(keyspace, compare) for compare in request.compare)
-    path.append(succeeded)
-    for op in request.success if succeeded else request.failure:
-        if op.HasField("request_txn"):
-            _decide(keyspace, op.request_txn, path)
+class _Branch:
+    """The branch that a transaction's compares choose. All compares, including nested ones, are evaluated before
+    anything is written, because no compare may see a write of its own transaction."""
+
+    def __init__(self, keyspace: Keyspace, request: e.TxnRequest) -> None:
+        # A slice of a repeated field is faster than its iterator, which ends with an exception.
+        self.succeeded = all(_holds(keyspace, compare) for compare in request.compare[:])
+        #: The kind and the request of each operation. A nested transaction has its chosen branch instead.
+        self.ops: list[tuple[str, Any]] = []
+        for op in (request.success if self.succeeded else request.failure)[:]:
+            kind = op.WhichOneof("request") or ""
+            inner = getattr(op, kind) if kind else None
+            self.ops.append((kind, _Branch(keyspace, op.request_txn) if kind == "request_txn" else inner))
 
 
-def _check(keyspace: Keyspace, leases: Leases, request: e.TxnRequest, path: Iterator[bool]) -> None:
+def _check(keyspace: Keyspace, leases: Leases, branch: _Branch) -> None:
     """Check everything that can fail before anything is written, because a write cannot be undone."""
-    _, ops = _branch(request, path)
-    for op in ops:
-        match op.WhichOneof("request"):
+    for kind, op in branch.ops:
+        match kind:
             case "request_range":
-                check_revision(keyspace, op.request_range.revision)
+                check_revision(keyspace, op.revision)
             case "request_put":
-                _check_put(keyspace, leases, op.request_put)
+                _check_put(keyspace, leases, op)
             case "request_txn":
-                _check(keyspace, leases, op.request_txn, path)
+                _check(keyspace, leases, op)
 
 
-def _execute(
-    keyspace: Keyspace, leases: Leases, request: e.TxnRequest, path: Iterator[bool], response: e.TxnResponse
-) -> None:
+def _execute(keyspace: Keyspace, leases: Leases, branch: _Branch, response: e.TxnResponse) -> None:
     response.header.SetInParent()
-    response.succeeded, ops = _branch(request, path)
-    for op in ops:
-        answer = response.responses.add()
-        match op.WhichOneof("request"):
+    response.succeeded = branch.succeeded
+    answers = response.responses
+    for kind, op in branch.ops:
+        answer = answers.add()
+        match kind:
             case "request_range":
-                answer.response_range.CopyFrom(run_range(keyspace, op.request_range))
+                answer.response_range.CopyFrom(run_range(keyspace, op))
             case "request_put":
-                before = _put(keyspace, leases, op.request_put)
-                if before is not None and op.request_put.prev_kv:
+                before = _put(keyspace, leases, op)
+                if before is not None and op.prev_kv:
                     answer.response_put.prev_kv.ParseFromString(kv_bytes(before.frame))
                 answer.response_put.header.revision = keyspace.revision + 1
             case "request_delete_range":
-                answer.response_delete_range.CopyFrom(run_delete(keyspace, leases, op.request_delete_range))
+                answer.response_delete_range.CopyFrom(run_delete(keyspace, leases, op))
             case "request_txn":
-                _execute(keyspace, leases, op.request_txn, path, answer.response_txn)
-
-
-def _branch(request: e.TxnRequest, path: Iterator[bool]) -> tuple[bool, Iterable[e.RequestOp]]:
-    succeeded = next(path)
-    return succeeded, request.success if succeeded else request.failure
+                _execute(keyspace, leases, op, answer.response_txn)
 
 
 def _holds(keyspace: Keyspace, compare: e.Compare) -> bool:
     """Whether a compare holds. A compare on a range must hold for every key in it. If the range is empty, the compare
     sees zeros, and a compare of values fails."""
     if compare.range_end:
-        found = keyspace.scan(key_range(compare.key, compare.range_end))
-    else:
-        version = keyspace.get(compare.key)
-        found = [] if version is None else [version]
-    return compare_holds(compare, found)
+        return compare_holds(compare, keyspace.scan(key_range(compare.key, compare.range_end)))
+    version = keyspace.get(compare.key)
+    return compare_holds(compare, [] if version is None else [version])
 
 
 def compare_holds(compare: e.Compare, found: list[Version]) -> bool:
@@ -353,8 +346,8 @@ def _response(found: list[Version], keys_only: bool, more: bool, count: int, rev
 
 def keys_read(keyspace: Keyspace, request: e.TxnRequest) -> int:
     """Upper limit of the number of keys that a transaction's ranges read."""
-    keys = sum(keyspace.count(key_range(each.key, each.range_end)) for each in request.compare if each.range_end)
-    return keys + max(_keys_read(keyspace, request.success), _keys_read(keyspace, request.failure))
+    keys = sum(keyspace.count(key_range(each.key, each.range_end)) for each in request.compare[:] if each.range_end)
+    return keys + max(_keys_read(keyspace, request.success[:]), _keys_read(keyspace, request.failure[:]))
 
 
 def _keys_read(keyspace: Keyspace, ops: Sequence[e.RequestOp]) -> int:
@@ -637,7 +630,7 @@ def _count(request: e.TxnRequest, left: int) -> int:
     if left < 0:
         raise errors.too_many_ops()
     for branch in (request.success, request.failure):
-        for op in branch:
+        for op in branch[:]:
             if op.HasField("request_txn"):
                 left = _count(op.request_txn, left)
     return left
@@ -645,7 +638,7 @@ def _count(request: e.TxnRequest, left: int) -> int:
 
 def is_read_only(request: e.TxnRequest) -> bool:
     """Whether a transaction has no writes in either branch, at any depth, so that it can be served as a read."""
-    for op in (*request.success, *request.failure):
+    for op in request.success[:] + request.failure[:]:
         kind = op.WhichOneof("request")
         if kind == "request_txn":
             if not is_read_only(op.request_txn):
@@ -661,9 +654,9 @@ def _check_ops(request: e.TxnRequest, ops_max: int) -> None:
     ops = max(len(request.compare), len(request.success), len(request.failure))
     if ops > ops_max:
         raise errors.too_many_ops()
-    if any(not compare.key for compare in request.compare):
+    if any(not compare.key for compare in request.compare[:]):
         raise errors.empty_key()
-    for op in (*request.success, *request.failure):
+    for op in request.success[:] + request.failure[:]:
         match op.WhichOneof("request"):
             case "request_range":
                 check_range(op.request_range)
