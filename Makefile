@@ -68,7 +68,7 @@ export QD_NATIVE := off
 endif
 
 # Hints then name what make takes (controlplane/local/hints.py).
-cluster status down clean demo chaos soak: export QD_RUN_BY_MAKE := 1
+cluster status down clean demo chaos soak scale: export QD_RUN_BY_MAKE := 1
 
 cluster: setup ## Start a local cluster, run examples/web.yaml on it, leave it running
 	@$(BIN)/qd local up $(LOCAL_UP) $(call said,RUNTIME,--runtime $(RUNTIME)) --apply examples/$(if $(filter cri,$(RUNTIME)),images.yaml,web.yaml)

@@ -27,7 +27,7 @@ from chaos.bench.h2client import CallFailedError, connect
 from chaos.bench.looplag import LoopLag
 from controlplane.base.errors import ConfigError
 from controlplane.client import OperatorClient
-from controlplane.local import etcd, ports
+from controlplane.local import etcd, hints, ports
 from controlplane.local.cluster import FOLDER, LocalCluster
 from controlplane.local.hosts import Hosts
 from controlplane.local.restore import restore_replicas
@@ -271,7 +271,8 @@ async def started(
     peer = BenchCluster(kind, folder, port_base, hosts, replica_args, tls=tls, archive=archive)
     try:
         if hosts is None and (busy := [address for address in peer.clients if not ports.is_free(address)]):
-            raise ConfigError(f"another program uses {', '.join(busy)}; choose other ports with --port-base")
+            other = hints.options(port_base="N")
+            raise ConfigError(f"another program uses {', '.join(busy)}; choose other ports with {other}")
         await peer.start()
         await peer.whole()
         yield peer
