@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import wraps
+from typing import Final, TypeVar
+
+from google.protobuf.message import Message
 
 from controlplane.api.errors import FieldCause
 
-__all__ = ["FieldErrors"]
+__all__ = ["FieldErrors", "once_per_value"]
+
+MessageT = TypeVar("MessageT", bound=Message)
+#: Limits of the values that one rule remembers.
+_VALUES_MAX: Final = 512
+_VALUE_BYTES_MAX: Final = 1_024
 
 
 @dataclass(slots=True)
@@ -71,3 +80,27 @@ class FieldErrors:
 
     def _add(self, path: str, message: str, reason: str) -> None:
         self.causes.append(FieldCause(path, message, reason))
+
+
+def once_per_value(
+    rule: Callable[[MessageT, str, FieldErrors], None],
+) -> Callable[[MessageT, str, FieldErrors], None]:
+    """Decorate a rule so that it skips values that have passed it before. Use it for parts that many objects share,
+    such as the resources of a container. Whether a value passes must not depend on its path or on anything else."""
+    passed: set[bytes] = set()
+
+    @wraps(rule)
+    def check(message: MessageT, path: str, faults: FieldErrors) -> None:
+        value = message.SerializeToString()
+        if value in passed:
+            return
+        found = FieldErrors()
+        rule(message, path, found)
+        faults.causes += found.causes
+        faults.warnings += found.warnings
+        if not found.causes and not found.warnings and len(value) <= _VALUE_BYTES_MAX:
+            if len(passed) >= _VALUES_MAX:
+                passed.clear()
+            passed.add(value)
+
+    return check

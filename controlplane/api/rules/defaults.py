@@ -97,8 +97,9 @@ def default_pod(pod: Pod) -> None:
     fill_pod_requests(pod.spec)
     for port in _host_ports(pod.spec):
         port.hostPort = port.hostPort or port.containerPort
-    for term in _pod_terms(pod.spec.affinity):
-        _resolve_label_keys(term, pod.metadata.labels)
+    if pod.spec.HasField("affinity"):
+        for term in _pod_terms(pod.spec.affinity):
+            _resolve_label_keys(term, pod.metadata.labels)
 
 
 def fill_pod_requests(spec: PodSpec) -> None:
@@ -429,9 +430,10 @@ def _containers(spec: PodSpec) -> tuple[Container, ...]:
 def fill_requests(spec: PodSpec) -> None:
     """Set missing requests to the limits."""
     for container in _containers(spec):
-        for name, limit in container.resources.limits.items():
-            if name not in container.resources.requests:
-                container.resources.requests[name].CopyFrom(limit)
+        limits, requests = container.resources.limits, container.resources.requests
+        for name in limits:
+            if name not in requests:
+                requests[name].CopyFrom(limits[name])
 
 
 def default_container(container: Container) -> None:

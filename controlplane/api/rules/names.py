@@ -7,6 +7,7 @@ Each check returns None for a valid text, or else a sentence that says what is a
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import Final
 
 __all__ = [
@@ -26,6 +27,7 @@ __all__ = [
 #: Length of the random part of a generated name.
 GENERATED_SUFFIX_CHARS: Final = 5
 
+_CACHED_CHARS_MAX: Final = 128
 _LABEL: Final = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?")
 _LABEL_1035: Final = re.compile(r"[a-z]([-a-z0-9]*[a-z0-9])?")
 _SUBDOMAIN: Final = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
@@ -79,6 +81,10 @@ def check_path_segment(name: str) -> str | None:
 
 def check_label_key(key: str) -> str | None:
     """Check the key of a label, annotation or taint, or the name of a finalizer: ``name`` or ``prefix/name``."""
+    return _check_short_label_key(key) if len(key) <= _CACHED_CHARS_MAX else _check_label_key(key)
+
+
+def _check_label_key(key: str) -> str | None:
     prefix, slash, name = key.rpartition("/")
     if slash and (problem := check_name_subdomain(prefix)):
         return f"prefix part {problem}"
@@ -88,6 +94,10 @@ def check_label_key(key: str) -> str | None:
             "(e.g. 'my.name'), with an optional DNS subdomain prefix and '/' (e.g. 'example.com/my-name')"
         )
     return None
+
+
+#: A cluster uses few different keys, and every pod has a dozen of them.
+_check_short_label_key: Final = lru_cache(1_024)(_check_label_key)
 
 
 def check_label_value(value: str) -> str | None:

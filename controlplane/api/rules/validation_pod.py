@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from controlplane.api.encoding.quantity import QuantityError, to_nano
-from controlplane.api.field_errors import FieldErrors
+from controlplane.api.field_errors import FieldErrors, once_per_value
 from controlplane.api.rules.defaults import MIRROR_ANNOTATION, probes_of
 from controlplane.api.rules.names import (
     check_env_name,
@@ -30,6 +30,7 @@ from controlplane.pb.k8s.core_v1_pb2 import (
     ProbeHandler,
     ResourceRequirements,
     Toleration,
+    VolumeSource,
 )
 from controlplane.pb.k8s.intstr_pb2 import IntOrString
 from controlplane.pb.k8s.resource_pb2 import Quantity
@@ -177,7 +178,8 @@ def _validate_spec(spec: PodSpec, path: str, faults: FieldErrors) -> None:
             validate_container(container, at, volumes, faults)
     for index, toleration in enumerate(spec.tolerations):
         validate_toleration(toleration, f"{path}.tolerations[{index}]", faults)
-    _validate_node_affinity(spec, path, faults)
+    if spec.HasField("affinity"):
+        _validate_node_affinity(spec, path, faults)
     for index, constraint in enumerate(spec.topologySpreadConstraints):
         at = f"{path}.topologySpreadConstraints[{index}]"
         faults.at_least(f"{at}.maxSkew", constraint.maxSkew, 1)
@@ -193,30 +195,35 @@ def _validate_volumes(spec: PodSpec, path: str, faults: FieldErrors) -> set[str]
         if volume.name in names:
             faults.duplicate(f"{at}.name", volume.name)
         names.add(volume.name)
-        sources = [descriptor.name for descriptor, _ in volume.volumeSource.ListFields()]
-        if len(sources) > 1:
-            faults.forbidden(f"{at}.{sources[1]}", "may not specify more than 1 volume type")
-        if volume.volumeSource.HasField("hostPath") and not volume.volumeSource.hostPath.path:
-            faults.required(f"{at}.hostPath.path")
-        if volume.volumeSource.HasField("configMap") and not volume.volumeSource.configMap.localObjectReference.name:
-            faults.required(f"{at}.configMap.name")
-        if volume.volumeSource.HasField("secret") and not volume.volumeSource.secret.secretName:
-            faults.required(f"{at}.secret.secretName")
-        claim = volume.volumeSource.persistentVolumeClaim
-        if volume.volumeSource.HasField("persistentVolumeClaim") and not claim.claimName:
-            faults.required(f"{at}.persistentVolumeClaim.claimName")
-        if volume.volumeSource.HasField("image"):
-            image = volume.volumeSource.image
-            if not image.reference:
-                faults.required(f"{at}.image.reference")
-            faults.one_of(f"{at}.image.pullPolicy", image.pullPolicy, _PULL_POLICIES)
-        if volume.volumeSource.HasField("csi"):
-            driver = volume.volumeSource.csi.driver
-            faults.check(f"{at}.csi.driver", driver, check_driver_name(driver))
-        if volume.volumeSource.HasField("ephemeral"):
-            template = volume.volumeSource.ephemeral.volumeClaimTemplate
-            validate_claim_spec(template.spec, f"{at}.ephemeral.volumeClaimTemplate.spec", faults)
+        _validate_volume_source(volume.volumeSource, at, faults)
     return names
+
+
+@once_per_value
+def _validate_volume_source(source: VolumeSource, path: str, faults: FieldErrors) -> None:
+    sources = [descriptor.name for descriptor, _ in source.ListFields()]
+    if len(sources) > 1:
+        faults.forbidden(f"{path}.{sources[1]}", "may not specify more than 1 volume type")
+    if source.HasField("hostPath") and not source.hostPath.path:
+        faults.required(f"{path}.hostPath.path")
+    if source.HasField("configMap") and not source.configMap.localObjectReference.name:
+        faults.required(f"{path}.configMap.name")
+    if source.HasField("secret") and not source.secret.secretName:
+        faults.required(f"{path}.secret.secretName")
+    claim = source.persistentVolumeClaim
+    if source.HasField("persistentVolumeClaim") and not claim.claimName:
+        faults.required(f"{path}.persistentVolumeClaim.claimName")
+    if source.HasField("image"):
+        image = source.image
+        if not image.reference:
+            faults.required(f"{path}.image.reference")
+        faults.one_of(f"{path}.image.pullPolicy", image.pullPolicy, _PULL_POLICIES)
+    if source.HasField("csi"):
+        driver = source.csi.driver
+        faults.check(f"{path}.csi.driver", driver, check_driver_name(driver))
+    if source.HasField("ephemeral"):
+        template = source.ephemeral.volumeClaimTemplate
+        validate_claim_spec(template.spec, f"{path}.ephemeral.volumeClaimTemplate.spec", faults)
 
 
 def validate_container(container: Container, path: str, volumes: set[str], faults: FieldErrors) -> None:
@@ -229,9 +236,10 @@ def validate_container(container: Container, path: str, volumes: set[str], fault
     faults.one_of(f"{path}.imagePullPolicy", container.imagePullPolicy, _PULL_POLICIES)
     port_names = _validate_ports(container.ports, path, faults)
     for index, variable in enumerate(container.env):
-        at = f"{path}.env[{index}]"
-        faults.check(f"{at}.name", variable.name, check_env_name(variable.name))
+        if problem := check_env_name(variable.name):
+            faults.invalid(f"{path}.env[{index}].name", variable.name, problem)
         if variable.HasField("valueFrom"):
+            at = f"{path}.env[{index}]"
             sources = [descriptor.name for descriptor, _ in variable.valueFrom.ListFields()]
             if len(sources) != 1:
                 faults.invalid(
@@ -256,7 +264,7 @@ def validate_container(container: Container, path: str, volumes: set[str], fault
     validate_resources(container.resources, f"{path}.resources", faults)
     for name, probe in probes_of(container).items():
         _validate_probe(probe, f"{path}.{name}", port_names, faults, one_success=name != "readinessProbe")
-    for descriptor, handler in container.lifecycle.ListFields():
+    for descriptor, handler in container.lifecycle.ListFields() if container.HasField("lifecycle") else ():
         if isinstance(handler, LifecycleHandler):
             _validate_handler(handler, f"{path}.lifecycle.{descriptor.name}", port_names, faults)
 
@@ -287,6 +295,7 @@ def _validate_ports(ports: Iterable[ContainerPort], path: str, faults: FieldErro
     return names
 
 
+@once_per_value
 def validate_resources(resources: ResourceRequirements, path: str, faults: FieldErrors) -> None:
     """Validate quantities, and check that no request exceeds its limit."""
     limits = _nanos(resources.limits, f"{path}.limits", faults)
@@ -358,6 +367,7 @@ def _validate_port_ref(port: IntOrString, path: str, port_names: set[str], fault
         )
 
 
+@once_per_value
 def validate_toleration(toleration: Toleration, path: str, faults: FieldErrors) -> None:
     """Validate a toleration."""
     if toleration.key:

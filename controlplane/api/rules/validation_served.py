@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterable, Iterator
 
 from controlplane.api.encoding.quantity import QuantityError, to_nano
-from controlplane.api.field_errors import FieldErrors
+from controlplane.api.field_errors import FieldErrors, once_per_value
 from controlplane.api.rules.defaults import probes_of
 from controlplane.api.rules.names import (
     check_env_name,
@@ -32,8 +32,8 @@ from controlplane.pb.k8s.core_v1_pb2 import (
     PodSecurityContext,
     PodSpec,
     SecurityContext,
-    Volume,
     VolumeProjection,
+    VolumeSource,
 )
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
@@ -62,8 +62,10 @@ def validate_served(spec: PodSpec, path: str, faults: FieldErrors) -> None:
     if spec.HasField("runtimeClassName"):
         name = spec.runtimeClassName
         faults.check(f"{path}.runtimeClassName", name, check_name_subdomain(name))
-    for field, why in (*_of_pod(spec), *_of_volumes(spec.volumes)):
+    for field, why in _of_pod(spec):
         faults.forbidden(f"{path}.{field}", why)
+    for index, volume in enumerate(spec.volumes):
+        _check_volume_source(volume.volumeSource, f"{path}.volumes[{index}]", faults)
     for group in ("initContainers", "containers"):
         for index, container in enumerate(getattr(spec, group)):
             for field, why in unserved(container):
@@ -180,17 +182,21 @@ def _of_names(spec: PodSpec) -> Iterator[tuple[str, str]]:
             yield field, "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"
 
 
-def _of_volumes(volumes: Iterable[Volume]) -> Iterator[tuple[str, str]]:
-    for index, volume in enumerate(volumes):
-        source = volume.volumeSource
-        if source.emptyDir.HasField("sizeLimit") and (problem := _size_problem(source.emptyDir.sizeLimit.string)):
-            yield f"volumes[{index}].emptyDir.sizeLimit", problem
-        if source.HasField("secret"):
-            yield from _of_items(f"volumes[{index}].secret", source.secret.items)
-        if source.HasField("downwardAPI"):
-            yield from _of_fields(f"volumes[{index}].downwardAPI", source.downwardAPI.items)
-        for number, projection in enumerate(source.projected.sources):
-            yield from _of_projection(f"volumes[{index}].projected.sources[{number}]", projection)
+@once_per_value
+def _check_volume_source(source: VolumeSource, path: str, faults: FieldErrors) -> None:
+    for field, why in _of_volume_source(path, source):
+        faults.forbidden(field, why)
+
+
+def _of_volume_source(path: str, source: VolumeSource) -> Iterator[tuple[str, str]]:
+    if source.emptyDir.HasField("sizeLimit") and (problem := _size_problem(source.emptyDir.sizeLimit.string)):
+        yield f"{path}.emptyDir.sizeLimit", problem
+    if source.HasField("secret"):
+        yield from _of_items(f"{path}.secret", source.secret.items)
+    if source.HasField("downwardAPI"):
+        yield from _of_fields(f"{path}.downwardAPI", source.downwardAPI.items)
+    for number, projection in enumerate(source.projected.sources):
+        yield from _of_projection(f"{path}.projected.sources[{number}]", projection)
 
 
 def _of_projection(path: str, source: VolumeProjection) -> Iterator[tuple[str, str]]:
