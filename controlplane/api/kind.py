@@ -7,6 +7,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Final
 
 from controlplane.api.columns import Column, Columns
@@ -82,7 +83,7 @@ class Conversion:
         return f"{self.url}?timeout={self.timeout_s:g}s"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Kind:
     """The names and the behaviour of one kind.
 
@@ -194,39 +195,39 @@ class Kind:
     rules_read_json: bool = False
     fill: Callable[[dict[str, Any]], None] | None = None
 
-    @property
+    @cached_property
     def group(self) -> str:
         """The API group; empty for the core group."""
         return self.api_version.rpartition("/")[0]
 
-    @property
+    @cached_property
     def version(self) -> str:
         """The apiVersion without the group: ``v1``."""
         return self.api_version.rpartition("/")[2]
 
-    @property
+    @cached_property
     def qualified(self) -> str:
         """The resource with its group, as Kubernetes' messages name it: ``deployments.apps``. It is unique, unlike the
         kind's other names: Knative has a Service too."""
         return f"{self.resource}.{self.group}" if self.group else self.resource
 
-    @property
+    @cached_property
     def is_typed(self) -> bool:
         """Whether the kind has a protobuf message of its own."""
         return self.message is not api_pb2.Unstructured
 
-    @property
+    @cached_property
     def request_name(self) -> str:
         """The value of ``resource`` in requests of our own API: ``pods``. Custom kinds of several groups may have the
         same resource name, so theirs contains version and group: ``crontabs.v1.stable.example.com``."""
         return f"{self.resource}.{self.version}.{self.group}" if self.is_custom else self.resource
 
-    @property
+    @cached_property
     def has_status(self) -> bool:
         """Whether status is a subresource."""
         return "status" in self.message.DESCRIPTOR.fields_by_name if self.is_typed else self.with_status
 
-    @property
+    @cached_property
     def has_generation(self) -> bool:
         """Whether objects have a ``metadata.generation``, which counts the changes of the desired state."""
         if self.stored_kind is not None:
@@ -235,7 +236,7 @@ class Kind:
             return self.with_status or self.is_custom
         return any(name in self.message.DESCRIPTOR.fields_by_name for name in self.desired)
 
-    @property
+    @cached_property
     def is_custom(self) -> bool:
         """Whether the kind comes from a CustomResourceDefinition, or its objects are stored in another version."""
         return bool(self.stored_version)
@@ -271,7 +272,7 @@ class Kind:
             obj.metadata.name = name
         return obj
 
-    @property
+    @cached_property
     def field_number(self) -> int:
         """The number of the ``Object`` member that holds this kind."""
         return api_pb2.Object.DESCRIPTOR.fields_by_name[self.field].number

@@ -8,7 +8,6 @@ Lifecycle" of its documentation.
 
 from __future__ import annotations
 
-import uuid
 from typing import Any, Final
 
 from controlplane.api.encoding.presence import keep_form, same
@@ -23,7 +22,7 @@ from controlplane.api.rules.validation import validate_meta
 from controlplane.api.rules.validation_pod import forgive_stored, validate_mirror_update
 from controlplane.api.rules.validation_served import is_made_by_controller
 from controlplane.base.errors import Code
-from controlplane.base.rand import Rand
+from controlplane.base.rand import Rand, new_uuid
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
@@ -89,7 +88,7 @@ def prepare_create(kind: Kind, obj: Any, *, now_s: int, rand: Rand) -> None:
         raise invalid(kind, meta.name, faults)
     for name in ("selfLink", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"):
         meta.ClearField(name)
-    meta.uid = str(uuid.UUID(bytes=rand.token(16), version=4))
+    meta.uid = new_uuid(rand)
     meta.creationTimestamp.seconds = now_s
     meta.creationTimestamp.ClearField("nanos")
     if kind.has_generation:

@@ -11,17 +11,17 @@ one line with the duration of each step::
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
-from uuid import UUID
 
+from controlplane.api.kind import Kind
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.api.rules.rbac import Attributes
 from controlplane.api.rules.users import AUTHENTICATED, UserInfo
 from controlplane.base.clock import Clock
 from controlplane.base.identity import Identity
 from controlplane.base.limits import REQUEST_S_MAX, SLOW_REQUEST_S
-from controlplane.base.rand import Rand
+from controlplane.base.rand import Rand, new_uuid
 
 __all__ = ["CONTROL_PLANE", "AuthenticatedCaller", "Request", "new_request_id"]
 
@@ -56,7 +56,7 @@ _NOBODY: Final = AuthenticatedCaller(UserInfo(""), limited=True, record="")
 
 def new_request_id(rand: Rand) -> str:
     """Return a random ID in the format of Kubernetes' audit IDs."""
-    return str(UUID(bytes=rand.token(16), version=4))
+    return new_uuid(rand)
 
 
 class Request:
@@ -72,6 +72,7 @@ class Request:
         caller: the authenticated user.
         is_reviewed: whether admission webhooks and policies review the writes of this request.
         warnings: warnings for the client.
+        on_commit: called with the kind and the serialized object when the commit of a write begins.
         steps: the duration of each step in seconds. If a step is repeated, its durations are added.
     """
 
@@ -87,6 +88,7 @@ class Request:
         "id",
         "identity",
         "is_reviewed",
+        "on_commit",
         "operation",
         "steps",
         "warnings",
@@ -112,6 +114,7 @@ class Request:
         self.caller = caller
         self.is_reviewed = True
         self.warnings = RequestWarnings(is_read=False)
+        self.on_commit: Callable[[Kind, bytes], None] | None = None
         self.steps: dict[str, float] = {}
         self._clock = clock
         self._step = "authentication"
@@ -151,6 +154,12 @@ class Request:
         now_s = self._clock.monotonic()
         self.steps[self._step] = self.steps.get(self._step, 0.0) + now_s - self._step_began_s
         self._step, self._step_began_s = name, now_s
+
+    def begin_commit(self, kind: Kind, raw: bytes) -> None:
+        """Begin the step that commits this serialized object. ``raw`` is empty if the object is removed."""
+        self.begin_step("commit")
+        if self.on_commit is not None and raw:
+            self.on_commit(kind, raw)
 
     def end(self, code: int | None) -> None:
         """Log the request if it was slow.

@@ -105,9 +105,10 @@ class WriteResult:
 @dataclass(frozen=True, slots=True)
 class _Step:
     """A prepared change. ``obj`` is the new state, or the last state if ``gone``, which means that the object is
-    removed."""
+    removed. ``raw`` is the serialized new state, and empty if ``gone``."""
 
     obj: Any
+    raw: bytes
     op: etcd.RequestOp
     plan: AddressPlan
     gone: bool
@@ -179,7 +180,7 @@ class Writes:
                     await self._limits.charge(kind, obj)
             except ApiError as error:
                 return await self._first_outcome(error, kind, meta, commit_id, options)
-            value, _ = await self._encoded(kind, obj, size)
+            value, raw = await self._encoded(kind, obj, size)
             if options.dry_run:
                 if await self._store.get(kind, meta.namespace, meta.name) is not None:
                     raise _exists(kind, meta.name)
@@ -191,7 +192,7 @@ class Writes:
                     charge = await self._limits.charge(kind, obj)
                 except ApiError as error:
                     return await self._first_outcome(error, kind, meta, commit_id, options)
-                request.begin_step("commit")
+                request.begin_commit(kind, raw)
                 result = await self._store.commit(
                     {key: 0, **compare, **plan.compare, **charge.compare},
                     [put_op(key, value), *plan.ops, *charge.ops],
@@ -323,7 +324,7 @@ class Writes:
                     return WriteResult(step.obj, not step.unchanged)
                 fresh = True
                 continue
-            request.begin_step("commit")
+            request.begin_commit(kind, step.raw)
             result = await self._store.commit(
                 {key: expected, **step.plan.compare},
                 [step.op, *step.plan.ops],
@@ -408,10 +409,10 @@ class Writes:
         if review is not None:
             await review.validated(None if is_deletion else new, old)
         if gone:
-            return _Step(new, delete_op(stored.key), plan, gone=True, unchanged=False)
+            return _Step(new, b"", delete_op(stored.key), plan, gone=True, unchanged=False)
         value, raw = await self._encoded(kind, new, size)
         unchanged = raw == stored.raw and _has_storage_version(stored)
-        return _Step(new, put_op(stored.key, value), plan, gone=False, unchanged=unchanged)
+        return _Step(new, raw, put_op(stored.key, value), plan, gone=False, unchanged=unchanged)
 
     async def _encoded(self, kind: Kind, obj: Any, size: int) -> tuple[bytes, bytes]:
         """Encode an object as ``storage.encode`` does, after its conversion to the storage version."""

@@ -19,7 +19,7 @@ import platform
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol, cast
 from urllib.parse import urlsplit
 
 from aiohttp import web
@@ -300,7 +300,6 @@ async def set_up_runner(app: web.Application) -> web.AppRunner:
     make = server.request_factory
 
     def request(message: Any, payload: Any, protocol: Any, writer: Any, task: Any) -> web.BaseRequest:
-        # isinstance() with a protocol class would take a twelfth of the time of a small read.
         if hasattr(protocol.transport, "begin_response"):
             writer = _FramedWriter(protocol, asyncio.get_running_loop())
         return make(message, payload, protocol, writer, task)
@@ -309,7 +308,6 @@ async def set_up_runner(app: web.Application) -> web.AppRunner:
     return runner
 
 
-@runtime_checkable
 class Framing(Protocol):
     """A transport for one request that receives the parts of a response separately, because HTTP/2 has its own
     framing.
@@ -338,6 +336,6 @@ class _FramedWriter(StreamWriter):
         self._framing().write_eof()
 
     def _framing(self) -> Framing:
-        if not isinstance(self.transport, Framing):
+        if self.transport is None:
             raise ConnectionResetError("the client has disconnected")
-        return self.transport
+        return cast(Framing, self.transport)

@@ -6,7 +6,7 @@ import os
 import random
 from typing import Protocol
 
-__all__ = ["Rand", "SeededRand", "SystemRand"]
+__all__ = ["Rand", "SeededRand", "SystemRand", "new_uuid"]
 
 
 class Rand(Protocol):
@@ -56,3 +56,10 @@ class SeededRand:
 
     def token(self, n_bytes: int) -> bytes:
         return self._random.randbytes(n_bytes)
+
+
+def new_uuid(rand: Rand) -> str:
+    """Return a random UUID (version 4) as text. The module ``uuid`` gives the same result, but takes longer."""
+    text = rand.token(16).hex()
+    variant = "89ab"[int(text[16], 16) & 3]
+    return f"{text[:8]}-{text[8:12]}-4{text[13:16]}-{variant}{text[17:20]}-{text[20:]}"

@@ -42,7 +42,7 @@ from controlplane.rest.parameters import REQUEST
 from controlplane.rest.tables import shown
 from controlplane.transport.handlers import WrappingInterceptor, respond
 
-__all__ = ["RECORD", "AuditInterceptor", "AuditRecord", "AuditRecorder"]
+__all__ = ["RECORD", "AuditInterceptor", "AuditRecord", "AuditRecorder", "records_answer"]
 
 _RESOURCES: Final = "/quarterdeck.v1.Resources/"
 #: The methods of the resource API, by the names that ``Access.attributes`` uses.
@@ -131,6 +131,11 @@ class AuditRecord:
 
 #: The audit record of an HTTP request, if the request is recorded.
 RECORD: Final = web.RequestKey("audit", AuditRecord)
+
+
+def records_answer(request: web.Request) -> bool:
+    """Whether the audit log includes the answer to a request. It can include only answers in JSON."""
+    return RECORD in request and request[RECORD].wants(Level.RequestResponse)
 
 
 def _line(event: dict[str, Any], parts: Mapping[str, _Body], omit_managed_fields: bool) -> Line:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from typing import Any, Final
 
 from aiohttp import web
@@ -37,7 +38,7 @@ async def read(request: web.Request) -> bytes:
     traced = request[REQUEST]
     traced.begin_step("body")
     try:
-        async with asyncio.timeout(_READ_S):
+        async with nullcontext() if request.content.is_eof() else asyncio.timeout(_READ_S):  # most bodies are here
             body = await request.read()
         traced.begin_step("decoding")
         return body

@@ -1,7 +1,7 @@
 """Choose the response format for a client: complete objects, a Table, or only metadata.
 
-The items of ``Accept`` are tried in the client's order of preference, as in kube-apiserver. Complete objects are always
-sent as JSON, even if the client prefers another format.
+The items of ``Accept`` are tried in the client's order of preference, as in kube-apiserver. Complete objects are sent
+as protobuf only if their kind has its own message. Otherwise they are sent as JSON, whatever the client prefers.
 """
 
 from __future__ import annotations
@@ -47,16 +47,18 @@ class ResponseForm:
 
 
 WHOLE: Final = ResponseForm()
+_WHOLE_MESSAGE: Final = ResponseForm(content_type=PROTOBUF)
 #: The response format for a request.
 FORM: Final = web.RequestKey("form", ResponseForm)
 
 
-def form_of(request: web.Request, verb: str, *, has_table: bool = True) -> ResponseForm:
+def form_of(request: web.Request, verb: str, *, has_table: bool = True, has_message: bool = False) -> ResponseForm:
     """Choose the response format.
 
     Args:
         verb: the verb of the request, from :func:`parameters.verb_of`.
         has_table: whether the objects can be shown in a Table.
+        has_message: whether complete objects can be sent as protobuf.
 
     Raises:
         ApiError: NotAcceptable, because the client accepts no supported format, or only formats that do not fit the
@@ -70,7 +72,7 @@ def form_of(request: web.Request, verb: str, *, has_table: bool = True) -> Respo
             return replace(form, include=request.query.get("includeObject", form.include))
         if form.kind and verb != "watch" and is_list != (form.kind != METADATA):
             raise _not_acceptable(f"you requested {form.kind}, but the answer is {'a list' if is_list else 'no list'}")
-        return form
+        return WHOLE if form is _WHOLE_MESSAGE and not has_message else form
     raise _not_acceptable(f"only the following media types are accepted: {_JSON}, {PROTOBUF}; {TABLE}s are {_JSON}")
 
 
@@ -96,7 +98,7 @@ def _accepted(header: str) -> tuple[ResponseForm, ...]:
 def _form(media_type: str, parameters: dict[str, str]) -> ResponseForm | None:
     kind, group, version = (parameters.get(name, "") for name in ("as", "g", "v"))
     if not (kind or group or version):
-        return WHOLE
+        return _WHOLE_MESSAGE if media_type == PROTOBUF else WHOLE
     if group != "meta.k8s.io" or version not in _VERSIONS:
         return None
     content_type = PROTOBUF if media_type == PROTOBUF else _JSON

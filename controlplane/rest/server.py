@@ -5,7 +5,7 @@ clients use the same calls. The answer is JSON, a Table if kubectl requests one,
 failed.
 
 Request bodies may be JSON, YAML or protobuf, which ``kubectl create`` sends. Answers are JSON, which every client
-accepts. Only metadata can also be sent as protobuf.
+accepts, or protobuf; see ``negotiation``.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ from controlplane.rest import (
     usage,
 )
 from controlplane.rest.aggregator import Aggregator
-from controlplane.rest.audit import AuditRecorder
+from controlplane.rest.audit import AuditRecorder, records_answer
 from controlplane.rest.deletion import deletion, eviction, sent_options
 from controlplane.rest.exec import ExecClients
 from controlplane.rest.extension_discovery import ExtensionApi, with_schemas
@@ -82,6 +82,8 @@ _STREAMS_MAX: Final = 10_000
 #: WebSocket subprotocols for logs: base64, or binary data, which is the default.
 _BASE64: Final = "base64.binary.k8s.io"
 _LOG_PROTOCOLS: Final = ("binary.k8s.io", _BASE64)
+#: Subresources whose answer is not the object that was written.
+_OTHER_ANSWER: Final = ("eviction", "scale")
 
 #: Returns the client certificate of a connection, in the format of ``auth_context()`` in grpc.
 Authenticate = Callable[[web.BaseRequest], Mapping[str, Sequence[bytes]]]
@@ -294,11 +296,14 @@ class KubernetesApi:
         if target is None:
             raise ApiError(Code.NOT_FOUND, "the server could not find the requested resource", reason="NotFound")
         request[REQUEST].operation = attributes = request_attributes(request, target)
-        request[FORM] = form_of(request, attributes.verb)
+        has_message = target.kind.is_typed and not records_answer(request)
+        request[FORM] = form_of(request, attributes.verb, has_message=has_message)
         serve: _Serve = KubernetesApi._watch if attributes.verb == "watch" else _method_of(request.method, target)
         request[REQUEST].warnings = parameters.request_warnings(request)
         request[REQUEST].warnings.warn(filter(None, [target.kind.deprecation]))
         if request.method != "GET":
+            if request[FORM] is WHOLE and target.subresource not in _OTHER_ANSWER:
+                request[REQUEST].on_commit = self._texts.draft_soon
             await admit_write((attributes.verb, attributes.resource))
         try:
             return await serve(self, request, target)
@@ -735,7 +740,7 @@ def _method_of(http_method: str, target: RequestTarget) -> _Serve:
             text = f"{http_method} of {target.kind.resource}/{target.subresource} is not served here"
             raise ApiError(Code.NOT_FOUND, text, reason="NotFound")
         return found
-    methods = _OF_BINDINGS if target.kind in special_writes.BINDINGS else _OF_ONE if target.name else _OF_MANY
+    methods = _OF_BINDINGS if target.kind is special_writes.BINDING else _OF_ONE if target.name else _OF_MANY
     found = methods.get(http_method)
     if found is None:
         text = "the server does not allow this method on the requested resource"

@@ -11,10 +11,11 @@ from controlplane.base.errors import Code
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.parameters import RequestTarget
 
-__all__ = ["BINDINGS", "approval_patch", "binding", "check_bound", "finalize_patch"]
+__all__ = ["BINDING", "BINDINGS", "approval_patch", "binding", "check_bound", "finalize_patch"]
 
 #: The collection ``bindings``. Schedulers can post a Binding there instead of to the pod.
-BINDINGS: Final = KindTable((Kind("v1", "Binding", "bindings"),))
+BINDING: Final = Kind("v1", "Binding", "bindings")
+BINDINGS: Final = KindTable((BINDING,))
 _NOT_FOUND: Final = frozenset({"NotFound"})
 
 

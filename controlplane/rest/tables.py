@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -12,7 +13,8 @@ from controlplane.api.columns import AgeCell, Column, age
 from controlplane.api.encoding.envelope import packed
 from controlplane.api.encoding.jsonpb import to_json
 from controlplane.api.encoding.unstructured import COMPARED_AS_BYTES, go_json
-from controlplane.api.patches.codec import as_answered, to_dict
+from controlplane.api.errors import ApiError
+from controlplane.api.patches.codec import as_answered, as_answered_message, to_dict
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
 from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
@@ -39,17 +41,32 @@ def as_listed(obj: Any) -> tuple[bytes, int]:
     return obj.SerializeToString(deterministic=True), revision
 
 
-#: The protobuf tag of each item in a PartialObjectMetadataList.
+#: The protobuf tag of each item in a list.
 _ITEM: Final = b"\x12"
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 #: JSON text in parts. A number is a time in seconds since 1970, and is replaced by the age.
 _Text = tuple[bytes | float, ...]
+#: The resource version in a draft, which is the JSON of an object whose write has no revision yet.
+_DRAFT_REVISION: Final = -1
+_VERSION_FIELD: Final = b'"resourceVersion":"%d"'
+#: Larger objects get no draft, because it is made in one step.
+_DRAFTED_BYTES_MAX: Final = 16 * 1024
+#: After this time, Raft has sent the write and waits for the disks. An earlier draft would delay its messages.
+_DRAFT_DELAY_S: Final = 0.001
+
+
+def _whole_text(kind: Kind, obj: Any) -> bytes:
+    values = shown(obj)
+    let_others_run()
+    return go_json(values) if (kind.api_version, kind.kind) == COMPARED_AS_BYTES else _json(values)
 
 
 def _whole(kind: Kind, obj: Any) -> _Text:
-    values = shown(obj)
-    let_others_run()
-    return (go_json(values) if (kind.api_version, kind.kind) == COMPARED_AS_BYTES else _json(values),)
+    return (_whole_text(kind, obj),)
+
+
+def _whole_message(_kind: Kind, obj: Any) -> _Text:
+    return (as_answered_message(obj),)
 
 
 def _metadata(api_version: str, _kind: Kind, obj: Any) -> _Text:
@@ -122,6 +139,28 @@ class ObjectTexts:
         #: The keys are the serializer, the id of the kind, the serialized message and the revision. The value includes
         #: the kind, so that its id is not reused while the entry exists.
         self._kept = ByteLimitedCache[tuple[Kind, _Text]](bytes_max)
+        #: The drafts of recent writes, by the id of the kind and the serialized message.
+        self._drafts = ByteLimitedCache[tuple[Kind, bytes]](4 << 20)
+        #: The same keys for writes that have neither a draft nor an answer yet.
+        self._unanswered: set[tuple[int, bytes]] = set()
+
+    def draft_soon(self, kind: Kind, raw: bytes) -> None:
+        """Serialize an object while its write waits for the other replicas. The answer then only inserts the
+        revision."""
+        if len(raw) <= _DRAFTED_BYTES_MAX:
+            self._unanswered.add((id(kind), raw))
+            asyncio.get_running_loop().call_later(_DRAFT_DELAY_S, self._draft, kind, raw)
+
+    def _draft(self, kind: Kind, raw: bytes) -> None:
+        if (id(kind), raw) not in self._unanswered:
+            return
+        self._unanswered.remove((id(kind), raw))
+        try:
+            text = _whole_text(kind, storage.decode(kind, raw, _DRAFT_REVISION))
+        except ApiError:  # the answer fails in the same way, and reports the error
+            return
+        if text.count(_VERSION_FIELD % _DRAFT_REVISION) == 1:  # otherwise the user's data has such a field, too
+            self._drafts.keep((id(kind), raw), (kind, text), len(raw) + len(text))
 
     def whole(self, kind: Kind, raw: bytes, revision: int) -> bytes:
         """The complete object as JSON."""
@@ -133,34 +172,40 @@ class ObjectTexts:
 
     async def one(self, form: ResponseForm, kind: Kind, raw: bytes, revision: int, *, headed: bool = True) -> bytes:
         """The object in the requested format. ``headed`` is the same as in :meth:`table`."""
+        if form.is_protobuf and not form.kind:
+            message = await call_cooperatively(len(raw), self._part, _whole_message, kind, raw, revision)
+            return packed(kind.api_version, kind.kind, message)
         if not form.kind:
             return await call_cooperatively(len(raw), self.whole, kind, raw, revision)
         if form.kind == TABLE:
             return await self.table(kind, [(raw, revision)], _version(revision), form=form, headed=headed)
         if form.is_protobuf:
-            return packed(form.api_version, METADATA, self._message(kind, raw, revision))
+            return packed(form.api_version, METADATA, self._part(_metadata_message, kind, raw, revision))
         return self._part(_METADATA[form.api_version], kind, raw, revision)
 
     async def many(
         self, form: ResponseForm, kind: Kind, items: Sequence[tuple[bytes, int]], meta: Mapping[str, Any]
     ) -> bytes:
         """A list of objects in the requested format. ``meta`` is the metadata of the list."""
+        if form.is_protobuf:
+            return await self._message_list(form, kind, items, meta)
         if not form.kind:
             return await self.list(kind, items, meta)
         if form.kind == TABLE:
             return await self.table(kind, items, meta, form=form)
-        if form.is_protobuf:
-            parts = [PartialObjectMetadataList(metadata=ListMeta(**meta)).SerializeToString()]
-            async for item in self._in_steps(items):
-                message = self._message(kind, *item)
-                parts += _ITEM, varint(len(message)), message
-            return packed(form.api_version, form.kind, b"".join(parts))
         make = _METADATA[form.api_version]
         texts = [self._part(make, kind, *item) async for item in self._in_steps(items)]
         return _closed({"kind": form.kind, "apiVersion": form.api_version, "metadata": meta}, "items", texts)
 
-    def _message(self, kind: Kind, raw: bytes, revision: int) -> bytes:
-        return self._part(_metadata_message, kind, raw, revision)
+    async def _message_list(
+        self, form: ResponseForm, kind: Kind, items: Sequence[tuple[bytes, int]], meta: Mapping[str, Any]
+    ) -> bytes:
+        """A list in protobuf. The lists of all kinds have the same field numbers."""
+        parts = [PartialObjectMetadataList(metadata=ListMeta(**meta)).SerializeToString()]
+        async for item in self._in_steps(items):
+            message = self._part(_metadata_message if form.kind else _whole_message, kind, *item)
+            parts += _ITEM, varint(len(message)), message
+        return packed(form.api_version or kind.api_version, form.kind or f"{kind.kind}List", b"".join(parts))
 
     def _part(self, make: Callable[[Kind, Any], _Text], kind: Kind, raw: bytes, revision: int) -> bytes:
         """A text that contains no ages."""
@@ -172,13 +217,19 @@ class ObjectTexts:
         place = make, id(kind), raw, revision
         found = self._kept.get(place)
         if found is None:
-            obj = storage.decode(kind, raw, revision)
-            if not revision:
-                obj.metadata.ClearField("resourceVersion")
-            made = make(kind, obj)
+            made = self._make(make, kind, raw, revision)
             size = len(raw) + sum([len(part) for part in made if isinstance(part, bytes)])
             found = self._kept.keep(place, (kind, made), size)
         return found[1]
+
+    def _make(self, make: Callable[[Kind, Any], _Text], kind: Kind, raw: bytes, revision: int) -> _Text:
+        if make is _whole and revision and (draft := self._drafts.get((id(kind), raw))) is not None:
+            return (draft[1].replace(_VERSION_FIELD % _DRAFT_REVISION, _VERSION_FIELD % revision),)
+        self._unanswered.discard((id(kind), raw))
+        obj = storage.decode(kind, raw, revision)
+        if not revision:
+            obj.metadata.ClearField("resourceVersion")
+        return make(kind, obj)
 
     async def list(self, kind: Kind, items: Sequence[tuple[bytes, int]], meta: Mapping[str, Any]) -> bytes:
         """A complete List of objects. ``meta`` is the metadata of the list."""
@@ -238,4 +289,7 @@ def _json(values: Any) -> bytes:
 
 def _closed(head: Mapping[str, Any], name: str, texts: Sequence[bytes]) -> bytes:
     """A JSON object whose last field is a list of serialized items."""
-    return b'%b,"%b":[%b]}' % (_json(head)[:-1], name.encode(), b",".join(texts))
+    parts = [*texts] or [b""]  # joined only once, because each copy of a long list needs new memory
+    parts[0] = b'%b,"%b":[%b' % (_json(head)[:-1], name.encode(), parts[0])
+    parts[-1] += b"]}"
+    return b",".join(parts)

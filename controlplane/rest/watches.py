@@ -77,7 +77,7 @@ class EventWriter:
 
     async def _bookmark(self, resource_version: str) -> bytes:
         annotations, self._is_list = _INITIAL_EVENTS_END if self._is_list else {}, False
-        if self._form.kind:
+        if self._form.kind or self._form.is_protobuf:
             obj = self._kind.new_object()
             obj.metadata.annotations.update(annotations)
             return await self._object(obj.SerializeToString(deterministic=True), int(resource_version))

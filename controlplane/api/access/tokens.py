@@ -9,7 +9,6 @@ from __future__ import annotations
 import base64
 import hmac
 import json
-import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
@@ -22,7 +21,7 @@ from controlplane.api.rules.users import UserInfo, user_name, user_named
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
-from controlplane.base.rand import Rand
+from controlplane.base.rand import Rand, new_uuid
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
 __all__ = ["ISSUER", "ServiceAccountTokens", "has_own_issuer", "unauthorized"]
@@ -94,7 +93,7 @@ class ServiceAccountTokens:
         holder = {"namespace": account.namespace, "serviceaccount": {"name": account.name, "uid": account.uid}}
         claims = {
             "iss": ISSUER, "sub": user_name(account.namespace, account.name), "aud": audiences, "iat": now_s,
-            "nbf": now_s, "exp": now_s + life_s, "jti": str(uuid.UUID(bytes=self._rand.token(16), version=4)),
+            "nbf": now_s, "exp": now_s + life_s, "jti": new_uuid(self._rand),
             "kubernetes.io": {**holder, **own},
         }  # fmt: skip
         key = await self.keys.for_signing(now_s, lasting=life_s > LIFE_S_MAX)

@@ -17,7 +17,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import logging
-import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
@@ -48,7 +47,7 @@ from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.limits import MIB
-from controlplane.base.rand import Rand
+from controlplane.base.rand import Rand, new_uuid
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["Admission", "Call", "Complete", "Review", "WebhookError"]
@@ -231,7 +230,7 @@ class Admission:
         self, one: Match, asked: AdmissionRequest, new: bytes, old: bytes, timeout_s: float
     ) -> tuple[WebhookAnswer | None, str]:
         """Call a webhook. Return its answer, or None and the reason for the failure."""
-        webhook, uid = one.webhook, str(uuid.UUID(bytes=self._rand.token(16), version=4))
+        webhook, uid = one.webhook, new_uuid(self._rand)
         try:
             async with asyncio.timeout(max(timeout_s, 0.0)):
                 await self._can_call.wait()

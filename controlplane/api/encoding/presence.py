@@ -14,6 +14,7 @@ lead during an upgrade. Therefore a new version of an object takes over the old 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
@@ -24,7 +25,9 @@ from controlplane.api.encoding.quantity import QuantityError, to_nano
 from controlplane.pb.k8s import go_pb2
 from controlplane.pb.k8s.resource_pb2 import Quantity
 
-__all__ = ["has_presence", "implied", "is_inlined", "is_written_empty", "keep_form", "leave_out_empty", "same"]
+__all__ = [
+    "fill_implied", "has_presence", "implied", "is_inlined", "is_written_empty", "keep_form", "leave_out_empty", "same",
+]  # fmt: skip
 
 
 def same(one: Message, other: Message) -> bool:
@@ -108,6 +111,59 @@ def _ways(field: FieldDescriptor) -> tuple[Callable[[Any], Iterable[Any]], bool]
     if field.message_type.fields_by_name["value"].message_type is None:
         return (lambda _value: ()), is_kept
     return (lambda value: value.values()), is_kept
+
+
+def fill_implied(message: Any) -> None:
+    """Set the values that a message only implies, in place: defaults that are not stored, and 0 for an empty quantity.
+    Clients that read JSON get these values, too."""
+    if (plan := _implied_plan(message.DESCRIPTOR)) is not None:
+        _fill(message, plan)
+
+
+@dataclass(frozen=True, slots=True)
+class _ImpliedPlan:
+    """The places of implied values in a message, by field name.
+
+    Attributes:
+        defaults: the values of absent fields.
+        single, lists, maps: the plans of the messages in these kinds of fields.
+    """
+
+    defaults: dict[str, str]
+    single: dict[str, _ImpliedPlan]
+    lists: dict[str, _ImpliedPlan]
+    maps: dict[str, _ImpliedPlan]
+
+
+def _fill(message: Any, plan: _ImpliedPlan) -> None:
+    for name, default in plan.defaults.items():
+        if not getattr(message, name):
+            setattr(message, name, default)
+    for name, inner in plan.single.items():
+        if message.HasField(name):
+            _fill(getattr(message, name), inner)
+    for name, inner in plan.lists.items():
+        for item in getattr(message, name)[:]:
+            _fill(item, inner)
+    for name, inner in plan.maps.items():
+        items = getattr(message, name)
+        for key in items:
+            _fill(items[key], inner)
+
+
+@cache
+def _implied_plan(descriptor: Descriptor) -> _ImpliedPlan | None:
+    """Return None if the message implies no values. The message must not contain its own type."""
+    plan = _ImpliedPlan({"string": "0"} if descriptor is Quantity.DESCRIPTOR else {}, {}, {}, {})
+    for field in descriptor.fields:
+        kind, plans = field.message_type, plan.lists if field.is_repeated else plan.single
+        if kind is not None and kind.GetOptions().map_entry:
+            kind, plans = kind.fields_by_name["value"].message_type, plan.maps
+        if kind is not None and (inner := _implied_plan(kind)) is not None:
+            plans[field.name] = inner
+        elif (default := implied(field)) is not None:
+            plan.defaults[field.name] = default
+    return plan if plan.defaults or plan.single or plan.lists or plan.maps else None
 
 
 def _keep_items(kind: Descriptor, new: Any, old: Any) -> None:

@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 from controlplane.api.encoding.documents import DocumentError, dump_yaml, load_json, load_yaml_documents
 from controlplane.api.encoding.envelope import message_of
 from controlplane.api.encoding.jsonpb import MessageReader, to_json, write_out
+from controlplane.api.encoding.presence import fill_implied
 from controlplane.api.encoding.schema import published
 from controlplane.api.encoding.structural import with_defaults
 from controlplane.api.encoding.unstructured import fill, to_values
@@ -31,6 +32,7 @@ __all__ = [
     "DecodedManifest",
     "DocumentError",
     "as_answered",
+    "as_answered_message",
     "decode",
     "dump_yaml",
     "fields_from_dict",
@@ -84,6 +86,15 @@ def as_answered(obj: Message) -> dict[str, Any]:
     if isinstance(obj, Pod):
         values["spec"].setdefault("enableServiceLinks", True)  # earlier releases did not store it
     return values
+
+
+def as_answered_message(obj: Message) -> bytes:
+    """Serialize an object of a kind with its own message, with the same defaults as in :func:`as_answered`. This sets
+    the defaults in ``obj``."""
+    fill_implied(obj)
+    if isinstance(obj, Pod) and not obj.spec.HasField("enableServiceLinks"):
+        obj.spec.enableServiceLinks = True
+    return obj.SerializeToString(deterministic=True)
 
 
 def from_dict(manifest: Mapping[str, Any]) -> Any:

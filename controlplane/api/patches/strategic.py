@@ -42,11 +42,12 @@ def _mapping(target: Mapping[str, Any], patch: Mapping[str, Any], schema: Schema
     if directive == "delete":
         return {}
     fields = {name: value for name, value in patch.items() if not name.startswith("$")}
+    directives = patch if len(fields) < len(patch) else {}
     merged = {} if directive == "replace" else dict(target)
     if isinstance(retained := patch.get("$retainKeys"), list):
         names = {name for name in retained if isinstance(name, str)}
         merged = {name: value for name, value in merged.items() if name in names}
-    for field, removed in _lists(patch, _REMOVED, merged):
+    for field, removed in _lists(directives, _REMOVED, merged):
         merged[field] = without(merged[field], removed)
     for name, value in fields.items():
         known = schema.field(name) if schema is not None else None
@@ -59,7 +60,7 @@ def _mapping(target: Mapping[str, Any], patch: Mapping[str, Any], schema: Schema
             merged[name] = _list(merged.get(name), value, known, patch.get(_ORDER + name))
         else:
             merged[name] = value
-    for field, order in _lists(patch, _ORDER, merged):
+    for field, order in _lists(directives, _ORDER, merged):
         merged[field] = _ordered(merged[field], order, schema.field(field) if schema is not None else None)
     return merged
 

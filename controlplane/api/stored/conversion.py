@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import uuid
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -28,7 +27,7 @@ from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
 from controlplane.base.cooperative import call_cooperatively, let_others_run
 from controlplane.base.errors import Code
 from controlplane.base.limits import MIB
-from controlplane.base.rand import Rand
+from controlplane.base.rand import Rand, new_uuid
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
@@ -136,7 +135,7 @@ class Converter:
         return [one if one["apiVersion"] == to.api_version else next(converted) for one in objects]
 
     async def _ask(self, conversion: Conversion, objects: list[Values], to: Kind, size_bytes: int) -> list[Values]:
-        uid, version = str(uuid.UUID(bytes=self._rand.token(16), version=4)), conversion.review_version
+        uid, version = new_uuid(self._rand), conversion.review_version
         review = await call_cooperatively(size_bytes, review_of, objects, to, uid, version)
         async with asyncio.timeout(conversion.timeout_s):
             await self._can_call.wait()

@@ -11,11 +11,10 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any
+from typing import Any, Final
 
 from controlplane.api import metrics
 from controlplane.api.errors import (
@@ -53,6 +52,9 @@ __all__ = [
 ]
 
 log = logging.getLogger("quarterdeck.api")
+
+_MOD: Final = etcd.Compare.MOD
+_EQUAL: Final = etcd.Compare.EQUAL
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,11 +184,12 @@ class ObjectStore:
         # A retry may get the result of an attempt that another release made. So all releases read the same keys on
         # failure.
         compared = {**expected, **(unless_changed or {})}
-        request = etcd.TxnRequest(
-            compare=[mod_compare(key, revision) for key, revision in compared.items()],
-            success=ops,
-            failure=[etcd.RequestOp(request_range=etcd.RangeRequest(key=key, keys_only=True)) for key in expected],
-        )
+        request = etcd.TxnRequest(success=ops)
+        for key, revision in compared.items():  # in place, because protobuf would copy each message that is assigned
+            request.compare.add(key=key, target=_MOD, result=_EQUAL, mod_revision=revision)
+        for key in expected:
+            read = request.failure.add().request_range
+            read.key, read.keys_only = key, True
         with kv_errors():
             response = await self.kv.txn(request, request_id=request_id, first_attempt_index=first_attempt_index)
         if response.succeeded:
@@ -236,11 +239,14 @@ def _log_unreadable(revision: int, message: str) -> None:
 
 def mod_compare(key: bytes, revision: int) -> etcd.Compare:
     """The comparison ``mod_revision(key) == revision``; 0 means that the key does not exist."""
-    return etcd.Compare(key=key, target=etcd.Compare.MOD, result=etcd.Compare.EQUAL, mod_revision=revision)
+    return etcd.Compare(key=key, target=_MOD, result=_EQUAL, mod_revision=revision)
 
 
 def put_op(key: bytes, value: bytes) -> etcd.RequestOp:
-    return etcd.RequestOp(request_put=etcd.PutRequest(key=key, value=value))
+    op = etcd.RequestOp()
+    put = op.request_put
+    put.key, put.value = key, value
+    return op
 
 
 def delete_op(key: bytes) -> etcd.RequestOp:
@@ -277,15 +283,16 @@ def attempt_id(request_id: bytes, attempt: int, what: bytes = b"") -> bytes:
     return hashlib.sha256(request_id + attempt.to_bytes(4, "big") + what).digest()[:16]
 
 
-@contextmanager
-def kv_errors() -> Iterator[None]:
-    """Translate errors of the store into errors of the resource API."""
-    try:
-        yield
-    except ApiError:
-        raise
-    except StatusError as error:
-        raise _translated(error) from error
+class kv_errors:  # noqa: N801 - used like a function, as ``contextlib.suppress`` is
+    """A context that translates errors of the store into errors of the resource API. Every read and write uses it, and
+    a generator would take three times as long."""
+
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, StatusError) and not isinstance(error, ApiError):
+            raise _translated(error) from error
 
 
 def _translated(error: StatusError) -> ApiError:

@@ -217,8 +217,8 @@ def _read(kind: Kind, kv: KeyValue) -> bytes:
             raise _unreadable(kind, kv.key, _why_closed(kv.value) or str(error)) from error
         raw = obj.SerializeToString(deterministic=True)
     namespace, name = obj.metadata.namespace, obj.metadata.name
-    keys = storage_key(kind, namespace, name), old_key_of(kind, namespace, name)
-    if kv.key not in keys or (namespace and not kind.namespaced):
+    is_at_its_key = kv.key == storage_key(kind, namespace, name) or kv.key == old_key_of(kind, namespace, name)
+    if not is_at_its_key or (namespace and not kind.namespaced):
         raise _unreadable(kind, kv.key, f"it says of itself namespace {namespace!r}, name {name!r}")
     return raw
 

@@ -81,6 +81,12 @@ def without_times(event: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in event.items() if "Timestamp" not in name and name != "auditID"}
 
 
+async def test_the_answer_is_recorded_if_the_client_prefers_protobuf(site: Recorded) -> None:
+    manifest = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}}
+    _, made = await site.ask("POST", MAPS, manifest, accept="application/vnd.kubernetes.protobuf,application/json")
+    assert [event["responseObject"] for event in site.events()] == [made]
+
+
 async def test_a_write_is_recorded_with_what_was_sent_and_answered(site: Recorded) -> None:
     manifest = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"k": "v"}}
     headers = {"User-Agent": "test/1", "Audit-Id": "mine", "X-Forwarded-For": "10.1.2.3, rubbish"}

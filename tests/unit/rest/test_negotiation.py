@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.pb.k8s.meta_v1_pb2 import PartialObjectMetadata, PartialObjectMetadataList, Status, WatchEvent
 from controlplane.pb.k8s.runtime_pb2 import Unknown
 from controlplane.rest.bodies import PROTOBUF
@@ -22,6 +23,8 @@ ONE = f"application/json;as={METADATA};g=meta.k8s.io;v=v1"
 MANY = f"application/json;as={METADATA}List;g=meta.k8s.io;v=v1"
 #: The Accept header of client-go's metadata client.
 GO = f"{PROTOBUF};as={METADATA};g=meta.k8s.io;v=v1,{ONE},application/json"
+#: The Accept header of client-go's typed clients.
+TYPED = f"{PROTOBUF},application/json"
 NAMES = "application/json;as=Table;g=meta.k8s.io;v=v1"
 
 
@@ -108,6 +111,35 @@ async def test_a_watch_of_metadata_has_bookmarks_of_the_same_kind(site: Site) ->
         assert (await events(site, path, "*/*", 1))[0]["object"]["data"] == {"k": "v"}
 
 
+async def test_objects_come_as_protobuf_to_clients_that_prefer_it(site: Site) -> None:
+    content_type, body = await raw(site, f"{MAPS}/a", TYPED)
+    one = opened(body, "ConfigMap", ConfigMap)
+    version = (await site.ask("GET", f"{MAPS}/a"))[1]["metadata"]["resourceVersion"]
+    assert (content_type, dict(one.data), one.metadata.resourceVersion) == (PROTOBUF, {"k": "v"}, version)
+    async with site.http.post(site.url(MAPS), json=config_map("b"), headers={"Accept": TYPED}) as answer:
+        assert (answer.status, opened(await answer.read(), "ConfigMap", ConfigMap).metadata.name) == (201, "b")
+    _, body = await raw(site, f"{MAPS}?limit=1", TYPED)
+    many = opened(body, "ConfigMapList", PartialObjectMetadataList)  # all lists have the same field numbers
+    assert Unknown.FromString(body[4:]).typeMeta.apiVersion == "v1"
+    assert [ConfigMap.FromString(item.SerializeToString()) for item in many.items] == [one]
+    assert getattr(many.metadata, "continue")
+
+
+async def test_a_watch_sends_objects_and_bookmarks_as_protobuf(site: Site) -> None:
+    path = f"{MAPS}?watch=1&sendInitialEvents=true&allowWatchBookmarks=true&timeoutSeconds=60"
+    assert (await events(site, path, "application/json", 1))[0]["object"]["data"] == {"k": "v"}
+    added, bookmark = await events(site, path, TYPED, 2)
+    assert (added.type, dict(opened(added.object.raw, "ConfigMap", ConfigMap).data)) == ("ADDED", {"k": "v"})
+    marked = opened(bookmark.object.raw, "ConfigMap", ConfigMap).metadata
+    assert (bookmark.type, dict(marked.annotations)) == ("BOOKMARK", {"k8s.io/initial-events-end": "true"})
+    assert int(marked.resourceVersion) > 0
+
+
+async def test_errors_and_kinds_without_a_message_come_as_json(site: Site) -> None:
+    assert (await site.ask("GET", f"{MAPS}/none", accept=TYPED))[1]["reason"] == "NotFound"
+    assert (await site.ask("GET", "/api/v1/secrets", accept=TYPED))[1]["kind"] == "SecretList"
+
+
 async def test_a_watch_in_protobuf_ends_with_a_status(site: Site) -> None:
     for number in range(3):
         await site.ask("PUT", f"{MAPS}/a", config_map("a", n=str(number)))
@@ -132,7 +164,7 @@ async def test_a_table_has_bookmarks_for_every_kind(site: Site) -> None:
     [
         ("", "ConfigMap"),
         ("text/html, */*;q=0.8", "ConfigMap"),
-        (PROTOBUF, "ConfigMap"),
+        (f"application/json,{PROTOBUF}", "ConfigMap"),
         (TABLE, "Table"),
         (f"{PROTOBUF};as=Table;g=meta.k8s.io;v=v1,{TABLE}", "Table"),
         (f"application/json;q=0.1,{ONE}", METADATA),

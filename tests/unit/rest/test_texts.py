@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+from collections.abc import Mapping
 
+import pytest
+from google.protobuf.message import Message
+
+from controlplane.api.encoding.presence import has_presence
+from controlplane.api.encoding.unstructured import set_fields
 from controlplane.api.kinds import ServedKinds
+from controlplane.api.patches.codec import from_dict
 from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod
+from controlplane.pb.k8s.runtime_pb2 import Unknown
+from controlplane.rest import tables
+from controlplane.rest.bodies import PROTOBUF
 from controlplane.rest.negotiation import ResponseForm
 from controlplane.rest.tables import ObjectTexts
 
@@ -73,3 +84,64 @@ async def test_ages_go_on_in_a_row_that_was_made_before():
     assert await cells() == ["web", "0/0", "Pending", "2 (30s ago)", "60s"]
     clock.advance(300)
     assert await cells() == ["web", "0/0", "Pending", "2 (5m30s ago)", "6m"]
+
+
+async def test_the_answer_to_a_write_is_made_of_its_draft(monkeypatch):
+    expected, texts = ObjectTexts(SystemClock()).whole(MAPS, settings(), 5), ObjectTexts(SystemClock())
+    texts.draft_soon(MAPS, settings())
+    await asyncio.sleep(0.01)
+    monkeypatch.delattr(tables, "shown")
+    assert texts.whole(MAPS, settings(), 5) == expected
+
+
+async def test_a_write_that_is_answered_first_gets_no_draft(monkeypatch):
+    shown, texts = [], ObjectTexts(SystemClock())
+    monkeypatch.setattr(tables, "shown", lambda obj: shown.append(obj.metadata.resourceVersion) or {})
+    texts.draft_soon(MAPS, settings())
+    texts.whole(MAPS, settings(), 5)
+    await asyncio.sleep(0.01)
+    assert shown == ["5"]
+
+
+async def test_data_that_looks_like_the_version_of_a_draft_stays_as_it_is():
+    kind, texts = KINDS.of_resource("controllerrevisions"), ObjectTexts(SystemClock())
+    revision = kind.new_object("default", "a")
+    set_fields(revision, {"data": {"resourceVersion": "-1"}})
+    texts.draft_soon(kind, revision.SerializeToString())
+    await asyncio.sleep(0.01)
+    answer = json.loads(texts.whole(kind, revision.SerializeToString(), 5))
+    assert (answer["data"], answer["metadata"]["resourceVersion"]) == ({"resourceVersion": "-1"}, "5")
+
+
+def with_empty_parts(message):
+    """Add one empty message to every field that can contain messages."""
+    message.SetInParent()
+    for field in message.DESCRIPTOR.fields:
+        if field.message_type is None or field.name == "managedFields" or field.message_type.name.endswith("Time"):
+            continue
+        value = getattr(message, field.name)
+        if not field.message_type.GetOptions().map_entry:
+            with_empty_parts(value.add() if field.is_repeated else value)
+        elif field.message_type.fields_by_name["value"].message_type is not None:
+            with_empty_parts(value["key"])
+    return message
+
+
+def in_go(value):
+    """The fields that differ from Go's zero values."""
+    if isinstance(value, str | bytes | int):
+        return value
+    if isinstance(value, Mapping):
+        return {key: in_go(item) for key, item in value.items()}
+    if not isinstance(value, Message):
+        return [in_go(item) for item in value]
+    fields = ((field, in_go(item)) for field, item in value.ListFields())
+    return {field.name: item for field, item in fields if item or has_presence(field)}
+
+
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind.is_typed], ids=lambda kind: kind.kind)
+async def test_protobuf_has_the_same_defaults_as_json(kind):
+    texts, raw = ObjectTexts(SystemClock()), with_empty_parts(kind.message()).SerializeToString()
+    as_protobuf = await texts.one(ResponseForm(content_type=PROTOBUF), kind, raw, 5)
+    of_json = from_dict(json.loads(texts.whole(kind, raw, 5)))
+    assert in_go(kind.message.FromString(Unknown.FromString(as_protobuf[4:]).raw)) == in_go(of_json)
