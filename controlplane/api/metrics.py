@@ -10,7 +10,7 @@ from prometheus_client import Counter, Gauge, Histogram
 
 from controlplane.api.registry import Kind
 from controlplane.base.errors import Code
-from controlplane.base.plain_metrics import Number, Observations, PlainCounters, PlainGauges, PlainHistogram
+from controlplane.base.plain_metrics import LabeledCounter, LabeledGauge, Observations, PlainHistogram, Series
 
 __all__ = [
     "COMPONENT",
@@ -32,7 +32,7 @@ __all__ = [
 COMPONENT: Final = "apiserver"
 _LABELS: Final = ("verb", "group", "version", "resource", "subresource", "scope", "component")
 
-REQUESTS: Final = PlainCounters(
+REQUESTS: Final = LabeledCounter(
     "apiserver_request_total", "Requests to the resource API, by what they asked for and their HTTP code.",
     (*_LABELS, "dry_run", "code"),
 )  # fmt: skip
@@ -46,9 +46,9 @@ REQUEST_SLI_SECONDS: Final = PlainHistogram(
     "apiserver_request_sli_duration_seconds", "Time to answer a request of the resource API that counts as service.",
     _LABELS, buckets=(0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0),
 )  # fmt: skip
-INFLIGHT: Final = PlainGauges("apiserver_current_inflight_requests", "Requests being served now.", ("request_kind",))
+INFLIGHT: Final = LabeledGauge("apiserver_current_inflight_requests", "Requests being served now.", ("request_kind",))
 LONGRUNNING: Final = Gauge("apiserver_longrunning_requests", "Watches, logs and connections to pods open now.", _LABELS)
-WATCH_EVENTS: Final = PlainCounters(
+WATCH_EVENTS: Final = LabeledCounter(
     "apiserver_watch_events_total", "Events sent to watches.", ("group", "version", "resource")
 )
 DECODE_ERRORS: Final = Counter(
@@ -85,13 +85,13 @@ def count_request(labels: tuple[str, ...], dry_run: str, code: Code, took_s: flo
 
 
 @lru_cache(maxsize=4_096)  # finding a series by its labels takes longer than changing it
-def _series(labels: tuple[str, ...], dry_run: str, code: Code) -> tuple[Number, Observations, Observations]:
+def _series(labels: tuple[str, ...], dry_run: str, code: Code) -> tuple[Series, Observations, Observations]:
     requests = REQUESTS.labels(*labels, dry_run, http_code(code))
     return requests, REQUEST_SECONDS.labels(*labels), REQUEST_SLI_SECONDS.labels(*labels)
 
 
 @lru_cache(maxsize=2)
-def inflight(*, writes: bool) -> Number:
+def inflight(*, writes: bool) -> Series:
     """The series that counts the running requests that write, or those that only read."""
     return INFLIGHT.labels("mutating" if writes else "readOnly")
 

@@ -72,7 +72,7 @@ class Request:
         caller: the authenticated user.
         is_reviewed: whether admission webhooks and policies review the writes of this request.
         warnings: warnings for the client.
-        on_commit: called with the kind and the serialized object when the commit of a write begins.
+        before_commit: called with the kind and the serialized object when the commit of a write begins.
         steps: the duration of each step in seconds. If a step is repeated, its durations are added.
     """
 
@@ -83,12 +83,12 @@ class Request:
         "_step",
         "_step_began_s",
         "address",
+        "before_commit",
         "caller",
         "headers",
         "id",
         "identity",
         "is_reviewed",
-        "on_commit",
         "operation",
         "steps",
         "warnings",
@@ -114,7 +114,7 @@ class Request:
         self.caller = caller
         self.is_reviewed = True
         self.warnings = RequestWarnings(is_read=False)
-        self.on_commit: Callable[[Kind, bytes], None] | None = None
+        self.before_commit: Callable[[Kind, bytes], None] | None = None
         self.steps: dict[str, float] = {}
         self._clock = clock
         self._step = "authentication"
@@ -158,8 +158,8 @@ class Request:
     def begin_commit(self, kind: Kind, raw: bytes) -> None:
         """Begin the step that commits this serialized object. ``raw`` is empty if the object is removed."""
         self.begin_step("commit")
-        if self.on_commit is not None and raw:
-            self.on_commit(kind, raw)
+        if self.before_commit is not None and raw:
+            self.before_commit(kind, raw)
 
     def end(self, code: int | None) -> None:
         """Log the request if it was slow.

@@ -13,7 +13,7 @@ from prometheus_client import REGISTRY
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.utils import floatToGoString
 
-__all__ = ["Number", "Observations", "PlainCounter", "PlainCounters", "PlainGauge", "PlainGauges", "PlainHistogram"]
+__all__ = ["LabeledCounter", "LabeledGauge", "Observations", "PlainCounter", "PlainGauge", "PlainHistogram", "Series"]
 
 
 class PlainCounter:
@@ -40,24 +40,24 @@ class PlainGauge:
         yield GaugeMetricFamily(self._name, self._text, value=self.value)
 
 
-class Number:
+class Series:
     """One series of a counter or a gauge with labels. Change ``value``."""
 
     def __init__(self) -> None:
         self.value = 0
 
 
-class _Numbers:
+class _Labeled:
     """The series of a metric, by the values of their labels."""
 
     def __init__(self, name: str, text: str, labels: Sequence[str]) -> None:
         self._name, self._text, self._labels = name, text, labels
-        self._series: dict[tuple[str, ...], Number] = {}
+        self._series: dict[tuple[str, ...], Series] = {}
         REGISTRY.register(self)
 
-    def labels(self, *values: str) -> Number:
+    def labels(self, *values: str) -> Series:
         """Return the series with these values of the labels. It is shown from now on."""
-        return self._series.setdefault(values, Number())
+        return self._series.setdefault(values, Series())
 
     def collect(self) -> Iterator[Metric]:
         family = self._new_family()
@@ -69,14 +69,14 @@ class _Numbers:
         raise NotImplementedError
 
 
-class PlainCounters(_Numbers):
+class LabeledCounter(_Labeled):
     """A counter with labels."""
 
     def _new_family(self) -> CounterMetricFamily:
         return CounterMetricFamily(self._name, self._text, labels=self._labels)
 
 
-class PlainGauges(_Numbers):
+class LabeledGauge(_Labeled):
     """A gauge with labels."""
 
     def _new_family(self) -> GaugeMetricFamily:

@@ -83,19 +83,19 @@ _DRAIN_S = 0.3
 #: Time between two log messages about the progress of reading the state back.
 _TELL_S = 2.0
 #: Size of the chunks of a snapshot that are loaded between two iterations of the event loop.
-_LOADED_BYTES = 1 << 20
+_LOAD_STEP_BYTES = 1 << 20
 
 
 def _next_chunks(chunks: Iterator[bytes]) -> list[bytes]:
     """Read several chunks, because a call in another thread takes half as long as loading one chunk."""
-    some: list[bytes] = []
+    batch: list[bytes] = []
     size_bytes = 0
     for chunk in chunks:
-        some.append(chunk)
+        batch.append(chunk)
         size_bytes += len(chunk)
-        if size_bytes >= _LOADED_BYTES:
+        if size_bytes >= _LOAD_STEP_BYTES:
             break
-    return some
+    return batch
 
 
 class Replica:
@@ -318,10 +318,10 @@ class Replica:
             if storage.snapshot is not None and storage.snapshot_ref is not None:
                 restoring = self._state_machine.begin_restore()
                 chunks, taken = storage.snapshots.chunks(storage.snapshot_ref), 0
-                while not self._stopping and (some := await self._io(partial(_next_chunks, chunks))):
-                    for chunk in some:
+                while not self._stopping and (batch := await self._io(partial(_next_chunks, chunks))):
+                    for chunk in batch:
                         restoring.feed(chunk)
-                    taken += len(some)
+                    taken += len(batch)
                     self._tell_progress("chunk", taken, storage.snapshot.chunks)
                 if self._stopping:
                     return
@@ -501,6 +501,8 @@ class Replica:
 
     def receive(self, peer_id: int, message: raft_pb2.RaftMessage, size_bytes: int) -> None:
         assert self._loop is not None
+        if self.failed.done():
+            return  # the state may be the result of half a change
         try:
             self._loop.receive(peer_id, message, size_bytes)
         except Exception as error:  # noqa: BLE001 - fail-stop, as for an error in a step
@@ -779,8 +781,8 @@ class ReadyLoop:
             self._release_reads(ready)
 
     def _release_reads(self, ready: Ready) -> None:
-        self._send_all(ready.messages)
         self.answer(ready)
+        self._send_all(ready.messages)
         self._wake_by(self._core.next_wake())
 
     async def run(self, stopping: Callable[[], bool]) -> None:
@@ -1213,8 +1215,7 @@ def _from_wire(request: MembershipRequest) -> MemberChange:
 
 
 _INBOX_MAX = 64
-#: Steps that do no work for writes check whether a snapshot must be cut or a follower needs one. Other steps check it
-#: at this interval.
+#: Busy steps check at this interval whether a snapshot must be cut or a follower needs one. Idle steps always check.
 _LOOK_S = 0.2
 
 

@@ -38,7 +38,8 @@ async def read(request: web.Request) -> bytes:
     traced = request[REQUEST]
     traced.begin_step("body")
     try:
-        async with nullcontext() if request.content.is_eof() else asyncio.timeout(_READ_S):  # most bodies are here
+        # Most bodies have already arrived, and need no timer.
+        async with nullcontext() if request.content.is_eof() else asyncio.timeout(_READ_S):
             body = await request.read()
         traced.begin_step("decoding")
         return body

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import dataclasses
+import io
 import json
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -79,6 +80,8 @@ _log = logging.getLogger("quarterdeck.rest")
 _SERVICE: Final = "/quarterdeck.v1.Resources/"
 #: Maximum number of concurrent watches and followed logs.
 _STREAMS_MAX: Final = 10_000
+#: Longer lists are sent as a file, in pieces. Otherwise HTTP and TLS would each copy the whole list, in one step.
+_AT_ONCE_BYTES_MAX: Final = MIB
 #: WebSocket subprotocols for logs: base64, or binary data, which is the default.
 _BASE64: Final = "base64.binary.k8s.io"
 _LOG_PROTOCOLS: Final = ("binary.k8s.io", _BASE64)
@@ -303,7 +306,7 @@ class KubernetesApi:
         request[REQUEST].warnings.warn(filter(None, [target.kind.deprecation]))
         if request.method != "GET":
             if request[FORM] is WHOLE and target.subresource not in _OTHER_ANSWER:
-                request[REQUEST].on_commit = self._texts.draft_soon
+                request[REQUEST].before_commit = self._texts.draft_soon
             await admit_write((attributes.verb, attributes.resource))
         try:
             return await serve(self, request, target)
@@ -447,7 +450,10 @@ class KubernetesApi:
             if page.remaining:
                 meta["remainingItemCount"] = page.remaining
         body = await self._texts.many(request[FORM], target.kind, page.items, meta)
-        return _warned(request, _typed(body, request[FORM]))
+        response = _typed(body, request[FORM])
+        if len(body) > _AT_ONCE_BYTES_MAX and not records_answer(request):
+            response.body = io.BytesIO(body)
+        return _warned(request, response)
 
     async def _watch(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         fields = request.query.get("fieldSelector", "")

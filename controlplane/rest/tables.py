@@ -74,7 +74,7 @@ def _metadata(api_version: str, _kind: Kind, obj: Any) -> _Text:
 
 
 def _metadata_message(_kind: Kind, obj: Any) -> _Text:
-    return (PartialObjectMetadata(metadata=obj.metadata).SerializeToString(),)
+    return (as_answered_message(PartialObjectMetadata(metadata=obj.metadata)),)
 
 
 #: The serializers by version of ``meta.k8s.io``. They are used in cache keys, so each of them is created only once.
@@ -128,8 +128,8 @@ def _others(kind: Kind) -> Sequence[Column]:
 
 
 class ObjectTexts:
-    """Serialize stored objects to the JSON text for clients. The text of each version of an object is cached, because
-    gets, lists and watches return the same versions repeatedly.
+    """Serialize stored objects to JSON or protobuf for clients. The text of each version of an object is cached,
+    because gets, lists and watches return the same versions repeatedly.
 
     Objects are passed in the form that lists use: their serialized message and their revision.
     """
@@ -205,7 +205,7 @@ class ObjectTexts:
         async for item in self._in_steps(items):
             message = self._part(_metadata_message if form.kind else _whole_message, kind, *item)
             parts += _ITEM, varint(len(message)), message
-        return packed(form.api_version or kind.api_version, form.kind or f"{kind.kind}List", b"".join(parts))
+        return packed(form.api_version or kind.api_version, form.kind or f"{kind.kind}List", *parts)
 
     def _part(self, make: Callable[[Kind, Any], _Text], kind: Kind, raw: bytes, revision: int) -> bytes:
         """A text that contains no ages."""

@@ -24,7 +24,7 @@ from prometheus_client import Counter, Gauge
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError, StoppedError
 from controlplane.base.limits import SLOW_REQUEST_S
-from controlplane.base.plain_metrics import Number, PlainCounters, PlainHistogram
+from controlplane.base.plain_metrics import LabeledCounter, PlainHistogram, Series
 from controlplane.transport.handlers import WrappingInterceptor, kind_of, respond
 from controlplane.transport.tls import caller_of
 
@@ -189,8 +189,8 @@ _CODE_NAMES: Final = (
 )
 
 
-_STARTED: Final = PlainCounters("grpc_server_started", "RPCs begun on the server.", _LABELS)
-_HANDLED: Final = PlainCounters(
+_STARTED: Final = LabeledCounter("grpc_server_started", "RPCs begun on the server.", _LABELS)
+_HANDLED: Final = LabeledCounter(
     "grpc_server_handled", "RPCs completed on the server, by outcome.", (*_LABELS, "grpc_code")
 )
 _SECONDS: Final = PlainHistogram(
@@ -206,7 +206,7 @@ class MethodMetrics:
         self._labels = service, method, kind
         self.started = _STARTED.labels(*self._labels)
         self._seconds = _SECONDS.labels(*self._labels)
-        self._handled: dict[int, Number] = {}
+        self._handled: dict[int, Series] = {}
 
     def handled(self, code: int, seconds: float) -> None:
         """Count a finished RPC with its status and duration."""

@@ -25,12 +25,12 @@ from controlplane.base.encoding import check_record, varint
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.identity import Identity, IdentityError, IdentityKind
 from controlplane.base.limits import FRAME_BYTES_MAX, PEER_QUEUE_BYTES_MAX
-from controlplane.base.plain_metrics import Number, PlainCounters
+from controlplane.base.plain_metrics import LabeledCounter, Series
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import AppendEntries, Entry, Frame, RaftMessage
 from controlplane.transport.tls import identity_of
 
-SENT_BYTES = PlainCounters("etcd_network_peer_sent_bytes", "Bytes sent to peers.", ["To"])
-RECEIVED_BYTES = PlainCounters("etcd_network_peer_received_bytes", "Bytes received from peers.", ["From"])
+SENT_BYTES = LabeledCounter("etcd_network_peer_sent_bytes", "Bytes sent to peers.", ["To"])
+RECEIVED_BYTES = LabeledCounter("etcd_network_peer_received_bytes", "Bytes received from peers.", ["From"])
 SENT_FAILURES = Counter(
     "etcd_network_peer_sent_failures_total", "Frames not sent: no link, or its queue is full.", ["To"]
 )
@@ -182,7 +182,7 @@ class PeerConnection:
         self.heard_at = 0.0
         self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         #: Count the bytes of frames. The owner replaces them with a peer's series after the handshake.
-        self.sent_bytes, self.received_bytes = Number(), Number()
+        self.sent_bytes, self.received_bytes = Series(), Series()
         #: Size of the frame that is being processed.
         self.frame_bytes = 0
         #: The name in the certificate that the peer presented, or an empty string without TLS.

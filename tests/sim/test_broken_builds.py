@@ -370,7 +370,7 @@ BUILDS = {
     "vote not persisted": Build(
         _inside(term_and_vote_stay_in_memory),
         "ambush power crash",
-        first_seed=36,
+        first_seed=31,
         options={**_SLOW_DISKS, "intensity_s": 0.1},
     ),
     "stale read": Build(Breakage(read_locally=True), "cut", says="stale"),
@@ -416,7 +416,7 @@ BUILDS = {
         _inside(renewals_are_not_confirmed),
         "pause",
         says="lease",
-        first_seed=86,
+        first_seed=68,
         options={"lease_clients": 8, "clients": 1, "think_s": 0.3, "intensity_s": 1.0, "faults_s": 9.0},
     ),
     "lets a new leader expire every lease": Build(

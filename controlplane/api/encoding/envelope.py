@@ -24,6 +24,7 @@ from controlplane.api.encoding.jsonpb import VALUES_MAX, to_json
 from controlplane.api.encoding.presence import leave_out_empty
 from controlplane.api.encoding.utf8 import parse_utf8
 from controlplane.api.errors import ApiError, bad_request
+from controlplane.base.encoding import varint
 from controlplane.base.errors import Code
 from controlplane.pb import k8s
 from controlplane.pb.k8s import go_pb2, meta_v1_pb2
@@ -33,16 +34,17 @@ __all__ = ["ENVELOPE", "message_of", "packed", "unpacked"]
 
 #: Every envelope starts with these bytes.
 ENVELOPE: Final = b"k8s\0"
+_RAW_TAG: Final = bytes((Unknown.RAW_FIELD_NUMBER << 3 | 2,))
 
 #: The modules with Kubernetes' messages. A module is imported when its first message arrives, so that a replica starts
 #: faster.
 _MODULES: Final = frozenset(module.name for module in pkgutil.iter_modules(k8s.__path__))
 
 
-def packed(api_version: str, kind: str, message: bytes) -> bytes:
-    """Wrap an encoded message in an envelope."""
-    envelope = Unknown(typeMeta=TypeMeta(apiVersion=api_version, kind=kind), raw=message)
-    return ENVELOPE + envelope.SerializeToString()
+def packed(api_version: str, kind: str, *parts: bytes) -> bytes:
+    """Wrap the parts of an encoded message in an envelope. They are copied only once, because a list may be long."""
+    head = Unknown(typeMeta=TypeMeta(apiVersion=api_version, kind=kind)).SerializeToString()
+    return b"".join((ENVELOPE, head, _RAW_TAG, varint(sum(map(len, parts))), *parts))
 
 
 def unpacked(data: bytes) -> dict[str, Any]:

@@ -23,6 +23,7 @@ from google.protobuf.message import Message
 
 from controlplane.api.encoding.quantity import QuantityError, to_nano
 from controlplane.pb.k8s import go_pb2
+from controlplane.pb.k8s.meta_v1_pb2 import MicroTime, Time
 from controlplane.pb.k8s.resource_pb2 import Quantity
 
 __all__ = [
@@ -114,8 +115,8 @@ def _ways(field: FieldDescriptor) -> tuple[Callable[[Any], Iterable[Any]], bool]
 
 
 def fill_implied(message: Any) -> None:
-    """Set the values that a message only implies, in place: defaults that are not stored, and 0 for an empty quantity.
-    Clients that read JSON get these values, too."""
+    """Change a message in place, so that Go clients decode the same values from it as from its JSON. This sets the
+    defaults that are not stored, writes 0 for an empty quantity, and removes times that are zero."""
     if (plan := _implied_plan(message.DESCRIPTOR)) is not None:
         _fill(message, plan)
 
@@ -126,10 +127,12 @@ class _ImpliedPlan:
 
     Attributes:
         defaults: the values of absent fields.
+        times: the fields that hold a time.
         single, lists, maps: the plans of the messages in these kinds of fields.
     """
 
     defaults: dict[str, str]
+    times: list[str]
     single: dict[str, _ImpliedPlan]
     lists: dict[str, _ImpliedPlan]
     maps: dict[str, _ImpliedPlan]
@@ -139,6 +142,9 @@ def _fill(message: Any, plan: _ImpliedPlan) -> None:
     for name, default in plan.defaults.items():
         if not getattr(message, name):
             setattr(message, name, default)
+    for name in plan.times:
+        if message.HasField(name) and not (time := getattr(message, name)).seconds and not time.nanos:
+            message.ClearField(name)
     for name, inner in plan.single.items():
         if message.HasField(name):
             _fill(getattr(message, name), inner)
@@ -154,16 +160,18 @@ def _fill(message: Any, plan: _ImpliedPlan) -> None:
 @cache
 def _implied_plan(descriptor: Descriptor) -> _ImpliedPlan | None:
     """Return None if the message implies no values. The message must not contain its own type."""
-    plan = _ImpliedPlan({"string": "0"} if descriptor is Quantity.DESCRIPTOR else {}, {}, {}, {})
+    plan = _ImpliedPlan({"string": "0"} if descriptor is Quantity.DESCRIPTOR else {}, [], {}, {}, {})
     for field in descriptor.fields:
         kind, plans = field.message_type, plan.lists if field.is_repeated else plan.single
         if kind is not None and kind.GetOptions().map_entry:
             kind, plans = kind.fields_by_name["value"].message_type, plan.maps
-        if kind is not None and (inner := _implied_plan(kind)) is not None:
+        if kind in (Time.DESCRIPTOR, MicroTime.DESCRIPTOR) and plans is plan.single:
+            plan.times.append(field.name)
+        elif kind is not None and (inner := _implied_plan(kind)) is not None:
             plans[field.name] = inner
         elif (default := implied(field)) is not None:
             plan.defaults[field.name] = default
-    return plan if plan.defaults or plan.single or plan.lists or plan.maps else None
+    return plan if plan.defaults or plan.times or plan.single or plan.lists or plan.maps else None
 
 
 def _keep_items(kind: Descriptor, new: Any, old: Any) -> None:

@@ -65,7 +65,7 @@ def validate_served(spec: PodSpec, path: str, faults: FieldErrors) -> None:
     for field, why in _of_pod(spec):
         faults.forbidden(f"{path}.{field}", why)
     for index, volume in enumerate(spec.volumes):
-        _check_volume_source(volume.volumeSource, f"{path}.volumes[{index}]", faults)
+        _validate_served_volume(volume.volumeSource, f"{path}.volumes[{index}]", faults)
     for group in ("initContainers", "containers"):
         for index, container in enumerate(getattr(spec, group)):
             for field, why in unserved(container):
@@ -183,7 +183,7 @@ def _of_names(spec: PodSpec) -> Iterator[tuple[str, str]]:
 
 
 @once_per_value
-def _check_volume_source(source: VolumeSource, path: str, faults: FieldErrors) -> None:
+def _validate_served_volume(source: VolumeSource, path: str, faults: FieldErrors) -> None:
     for field, why in _of_volume_source(path, source):
         faults.forbidden(field, why)
 

@@ -21,7 +21,7 @@ def test_a_plain_histogram_has_the_samples_of_the_librarys(labels: dict[str, str
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs"), [(plain_metrics.PlainCounters, Counter), (plain_metrics.PlainGauges, Gauge)]
+    ("ours", "theirs"), [(plain_metrics.LabeledCounter, Counter), (plain_metrics.LabeledGauge, Gauge)]
 )
 def test_plain_numbers_have_the_samples_of_the_librarys(ours, theirs) -> None:
     plain, library = (

@@ -589,8 +589,8 @@ def test_a_follower_that_forwarded_a_write_is_sent_its_entry_first(place: int) -
     writing = sorted({1, 2, 3} - {leader})[place]
     trio.propose(writing, b"a")
     trio.step(writing)
-    trio.deliver()
-    assert trio.cores[leader].step().messages_before_sync[0][0] == writing
+    trio.cores[leader].receive(writing, trio.wires[writing, leader].pop())
+    assert trio.step(leader).messages_before_sync[0][0] == writing
 
 
 def test_a_follower_that_returns_does_not_wait_for_the_next_heartbeat() -> None:

@@ -215,3 +215,14 @@ async def test_json_has_no_other_content_type(site: Site) -> None:
     body = json.dumps(config_map("applied"))
     async with site.http.patch(site.url(f"{MAPS}/applied?fieldManager=me"), data=body, headers=apply) as answer:
         assert (answer.status, answer.headers["Content-Type"]) == (201, "application/json")
+
+
+@pytest.mark.parametrize(("accept", "content_type"), [("*/*", "application/json"), (TYPED, PROTOBUF)])
+async def test_a_long_list_arrives_completely(site: Site, accept: str, content_type: str) -> None:
+    value = "x" * 600_000
+    for name in "bcd":
+        await site.ask("POST", MAPS, config_map(name, k=value))
+    async with site.http.get(site.url(MAPS), headers={"Accept": accept}) as answer:
+        body = await answer.read()
+    assert (answer.headers["Content-Type"], answer.content_length) == (content_type, len(body))
+    assert body.count(value.encode()) == 3

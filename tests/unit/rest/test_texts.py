@@ -117,7 +117,7 @@ def with_empty_parts(message):
     """Add one empty message to every field that can contain messages."""
     message.SetInParent()
     for field in message.DESCRIPTOR.fields:
-        if field.message_type is None or field.name == "managedFields" or field.message_type.name.endswith("Time"):
+        if field.message_type is None or field.name == "fieldsV1":
             continue
         value = getattr(message, field.name)
         if not field.message_type.GetOptions().map_entry:
@@ -145,3 +145,11 @@ async def test_protobuf_has_the_same_defaults_as_json(kind):
     as_protobuf = await texts.one(ResponseForm(content_type=PROTOBUF), kind, raw, 5)
     of_json = from_dict(json.loads(texts.whole(kind, raw, 5)))
     assert in_go(kind.message.FromString(Unknown.FromString(as_protobuf[4:]).raw)) == in_go(of_json)
+
+
+@pytest.mark.parametrize("form", ["", "PartialObjectMetadata"])
+async def test_a_stored_field_of_the_wrong_type_is_left_out_of_protobuf(form):
+    """Go clients would refuse the whole list."""
+    texts, form = ObjectTexts(SystemClock()), ResponseForm(form, "meta.k8s.io/v1" if form else "", PROTOBUF)
+    number_as_name = b"\x0a\x02\x08\x01"
+    assert await texts.one(form, MAPS, settings() + number_as_name, 5) == await texts.one(form, MAPS, settings(), 5)
