@@ -83,7 +83,7 @@ class Conversion:
         return f"{self.url}?timeout={self.timeout_s:g}s"
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True)  # without slots, which cached properties cannot use
 class Kind:
     """The names and the behaviour of one kind.
 

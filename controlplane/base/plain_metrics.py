@@ -8,6 +8,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
+from typing import Any
 
 from prometheus_client import REGISTRY
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -48,9 +49,10 @@ class Series:
 
 
 class _Labeled:
-    """The series of a metric, by the values of their labels."""
+    """The series of a metric, by the values of their labels. ``family`` is the library's class for the metric."""
 
-    def __init__(self, name: str, text: str, labels: Sequence[str]) -> None:
+    def __init__(self, family: Any, name: str, text: str, labels: Sequence[str]) -> None:
+        self._family = family
         self._name, self._text, self._labels = name, text, labels
         self._series: dict[tuple[str, ...], Series] = {}
         REGISTRY.register(self)
@@ -60,27 +62,24 @@ class _Labeled:
         return self._series.setdefault(values, Series())
 
     def collect(self) -> Iterator[Metric]:
-        family = self._new_family()
+        family = self._family(self._name, self._text, labels=self._labels)
         for values, series in list(self._series.items()):
             family.add_metric(values, series.value)
         yield family
-
-    def _new_family(self) -> CounterMetricFamily | GaugeMetricFamily:
-        raise NotImplementedError
 
 
 class LabeledCounter(_Labeled):
     """A counter with labels."""
 
-    def _new_family(self) -> CounterMetricFamily:
-        return CounterMetricFamily(self._name, self._text, labels=self._labels)
+    def __init__(self, name: str, text: str, labels: Sequence[str]) -> None:
+        super().__init__(CounterMetricFamily, name, text, labels)
 
 
 class LabeledGauge(_Labeled):
     """A gauge with labels."""
 
-    def _new_family(self) -> GaugeMetricFamily:
-        return GaugeMetricFamily(self._name, self._text, labels=self._labels)
+    def __init__(self, name: str, text: str, labels: Sequence[str]) -> None:
+        super().__init__(GaugeMetricFamily, name, text, labels)
 
 
 class Observations:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 from typing import Protocol
+from uuid import UUID
 
 __all__ = ["Rand", "SeededRand", "SystemRand", "new_uuid"]
 
@@ -59,7 +60,5 @@ class SeededRand:
 
 
 def new_uuid(rand: Rand) -> str:
-    """Return a random UUID (version 4) as text. The module ``uuid`` gives the same result, but takes longer."""
-    text = rand.token(16).hex()
-    variant = "89ab"[int(text[16], 16) & 3]
-    return f"{text[:8]}-{text[8:12]}-4{text[13:16]}-{variant}{text[17:20]}-{text[20:]}"
+    """Return a random UUID (version 4) as text."""
+    return str(UUID(bytes=rand.token(16), version=4))

@@ -576,7 +576,7 @@ class LocalKV:
         user = await self._may_read(request.serializable, timeout_ms, caller)
         if user is not None:
             check_read(self._store.auth, user, request.key, request.range_end)
-        scan = self._store.scan(request) if request.range_end else None
+        scan = self._store.scan(request)
         if scan is None:
             response = self._store.range(request)
             self._stamp(response.header)

@@ -87,7 +87,7 @@ _LOAD_STEP_BYTES = 1 << 20
 
 
 def _next_chunks(chunks: Iterator[bytes]) -> list[bytes]:
-    """Read several chunks, because a call in another thread takes half as long as loading one chunk."""
+    """Read several chunks, because each call in another thread adds a delay."""
     batch: list[bytes] = []
     size_bytes = 0
     for chunk in chunks:

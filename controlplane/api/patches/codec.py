@@ -89,8 +89,7 @@ def as_answered(obj: Message) -> dict[str, Any]:
 
 
 def as_answered_message(obj: Message) -> bytes:
-    """Serialize the message of an object, with the same defaults as in :func:`as_answered`. This
-    changes ``obj``."""
+    """Serialize an object as protobuf, with the same defaults as in :func:`as_answered`. This changes ``obj``."""
     obj.DiscardUnknownFields()  # they include values of a wrong type, for which Go clients would refuse a whole list
     fill_implied(obj)
     if isinstance(obj, Pod) and not obj.spec.HasField("enableServiceLinks"):

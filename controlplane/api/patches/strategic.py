@@ -42,7 +42,7 @@ def _mapping(target: Mapping[str, Any], patch: Mapping[str, Any], schema: Schema
     if directive == "delete":
         return {}
     fields = {name: value for name, value in patch.items() if not name.startswith("$")}
-    directives = patch if len(fields) < len(patch) else {}
+    directives = patch if len(fields) < len(patch) else {}  # most mappings have none, and need no search
     merged = {} if directive == "replace" else dict(target)
     if isinstance(retained := patch.get("$retainKeys"), list):
         names = {name for name in retained if isinstance(name, str)}

@@ -27,6 +27,7 @@ __all__ = [
 #: Length of the random part of a generated name.
 GENERATED_SUFFIX_CHARS: Final = 5
 
+#: Results for longer label keys are not cached, so that the cache stays small.
 _CACHED_CHARS_MAX: Final = 128
 _LABEL: Final = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?")
 _LABEL_1035: Final = re.compile(r"[a-z]([-a-z0-9]*[a-z0-9])?")

@@ -285,7 +285,7 @@ def attempt_id(request_id: bytes, attempt: int, what: bytes = b"") -> bytes:
 
 class kv_errors:  # noqa: N801 - used like a function, as ``contextlib.suppress`` is
     """A context that translates errors of the store into errors of the resource API. Every read and write uses it, and
-    a generator would take three times as long."""
+    a generator would be slower."""
 
     def __enter__(self) -> None:
         return None

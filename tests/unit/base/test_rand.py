@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import uuid
-
 import pytest
 
-from controlplane.base.rand import Rand, SeededRand, SystemRand, new_uuid
+from controlplane.base.rand import Rand, SeededRand, SystemRand
 
 
 @pytest.mark.parametrize("rand", [SystemRand(), SeededRand(1)])
@@ -29,8 +27,3 @@ def test_one_seed_gives_one_sequence(seed: int | str) -> None:
 
 def test_the_machines_randomness_does_not_repeat() -> None:
     assert SystemRand().token(16) != SystemRand().token(16)
-
-
-def test_a_new_uuid_is_that_of_the_standard_library() -> None:
-    for seed in range(100):
-        assert new_uuid(SeededRand(seed)) == str(uuid.UUID(bytes=SeededRand(seed).token(16), version=4))
