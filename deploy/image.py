@@ -13,9 +13,11 @@ import shutil
 import sys
 import sysconfig
 import tempfile
-import tomllib
 from pathlib import Path
 from typing import Final
+
+from hatchling.metadata.core import ProjectMetadata
+from hatchling.plugin.manager import PluginManager
 
 from deploy.debian import BuildError, DebianPackages, account_files, add_files, run_step
 from deploy.oci import write_oci_archive
@@ -23,7 +25,8 @@ from deploy.oci import write_oci_archive
 __all__ = ["build_image"]
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-VERSION: Final = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+#: The version of the wheel without its commit, because the tag of an image may not contain a plus sign.
+VERSION: Final = ProjectMetadata(str(ROOT), PluginManager()).version.partition("+")[0]
 NAME: Final = f"localhost/quarterdeck:{VERSION}"
 
 _PACKAGES: Final = (

@@ -80,7 +80,7 @@ class OperatorService(operator_pb2_grpc.OperatorServicer):
             ready=raft.ready and raft.leader is not None,
             keys=store.key_count,
             size_bytes=store.size_bytes,
-            version=version(),
+            version=f"v{version()}",
             compiled=compiled(),
             pid=os.getpid(),
             state_hash=store.state_hash(),

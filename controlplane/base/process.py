@@ -75,9 +75,12 @@ _MADE = (".pyc", ".so")
 
 @cache
 def version() -> str:
-    """Return the release and an id of the code, such as ``0.1.0+3f2a…``. Two different builds of one release have
-    different ids. A checkout and a wheel that was built from it have the same id. The id is computed from git's object
-    ids, so the id of a commit's build can be found with::
+    """Return the package's version and an id of the code: ``0.5.0+3f2a…``, or ``0.5.0-dev.20261226110256+3f2a…``
+    between releases. The result is a semantic version, because clients of Kubernetes parse the version of a node.
+
+    An editable install keeps its version until it is installed again, but the id changes with the code. A checkout and
+    a wheel that was built from it have the same id. The id is computed from git's object ids, so the id of a commit's
+    build can be found with::
 
         git rev-parse COMMIT:controlplane COMMIT:node | sha1sum | cut -c1-10
 
@@ -89,7 +92,7 @@ def version() -> str:
     specs = [spec for package in _PACKAGES if (spec := util.find_spec(package)) is not None]
     ids = "".join(f"{tree_id(Path(folder))}\n" for spec in specs for folder in spec.submodule_search_locations or ())
     try:
-        release = metadata.version("quarterdeck")
+        release = metadata.version("quarterdeck").partition("+")[0].replace(".dev", "-dev.")
     except metadata.PackageNotFoundError:  # runs from a checkout that is not installed
         release = "0.0.0"
     return f"{release}+{hashlib.sha1(ids.encode(), usedforsecurity=False).hexdigest()[:10]}"

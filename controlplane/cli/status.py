@@ -194,7 +194,8 @@ def _row(
         metrics = next((m.metrics_endpoint for m in answer.members if m.name == answer.name), "")
         return ReplicaRow(
             answer.name, endpoint, metrics, answer.pid, answer.role, answer.ready,
-            answer.term, answer.revision, answer.applied_index, answer.state_hash, answer.torn_bytes, answer.version,
+            answer.term, answer.revision, answer.applied_index, answer.state_hash, answer.torn_bytes,
+            answer.version.removeprefix("v"),
             answer.compiled, answer.manager, answer.manager_pid,
         )  # fmt: skip
     name = spec.name if spec else member.name if member else endpoint

@@ -330,7 +330,7 @@ class ExternalOperator(operator_pb2_grpc.OperatorServicer):
             ],
             ready=status.ready and status.leader is not None,
             size_bytes=max((member.size_bytes for member in store), default=0),
-            version=version(),
+            version=f"v{version()}",
             compiled=compiled(),
             pid=os.getpid(),
             uptime_seconds=self._clock.monotonic() - self._started_s,

@@ -21,7 +21,7 @@ def test_two_builds_of_one_release_call_themselves_differently() -> None:
     """Regression: two different builds both had the version 0.1.0."""
     shown = CliRunner().invoke(main, ["--version"]).output
     assert shown == f"quarterdeck, version {version()}\n"
-    assert re.fullmatch(r"[0-9.]+\+[0-9a-f]{10}", version())
+    assert re.fullmatch(r"\d+\.\d+\.\d+(-dev\.\d{14})?\+[0-9a-f]{10}", version())
 
 
 @pytest.mark.slow
