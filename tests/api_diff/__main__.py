@@ -1,0 +1,69 @@
+# ruff: noqa: T201
+"""Send the same requests to a kube-apiserver and to Quarterdeck, and report where the answers differ.
+
+The test starts both servers itself, unless it gets two kubeconfigs. Those must belong to new, disposable clusters
+without nodes, controllers and scheduler. The exit status is 0 if all differences are expected, 1 if there are others,
+and 2 if the test could not run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import signal
+import sys
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Final
+
+from tests.api_diff import data
+from tests.api_diff.cases import Run
+from tests.api_diff.creates import run_creates
+from tests.api_diff.launch import own_servers
+from tests.api_diff.newer import run_newer
+from tests.api_diff.sequences import run_sequences
+from tests.api_diff.servers import Pair, Server, SetUpError
+from tests.api_diff.updates import run_updates
+
+MODES: Final = {"create": run_creates, "update": run_updates, "sequence": run_sequences, "newer": run_newer}
+
+
+def _arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.api_diff", description=__doc__)
+    parser.add_argument("kubeconfigs", nargs="*", type=Path, help="of a kube-apiserver, and of Quarterdeck")
+    parser.add_argument("--seed", type=int, default=1, help="the same seed gives the same cases")
+    parser.add_argument("--cases", type=int, default=1000, help="at most so many changes in each mode")
+    parser.add_argument("--kinds", default="", help="only these kinds, separated by commas")
+    parser.add_argument("--samples", default="", metavar="REGEX", help="only samples with such a name")
+    parser.add_argument("--mode", action="append", choices=MODES, help="repeatable; default: all")
+    parser.add_argument("--top", type=int, default=25, help="groups of differences to print for each aspect")
+    parser.add_argument("--json", type=Path, help="write all groups to this file, with the requests of an example")
+    args = parser.parse_args()
+    if len(args.kubeconfigs) not in (0, 2):
+        parser.error("give two kubeconfigs or none")
+    args.kinds = frozenset(filter(None, args.kinds.split(",")))
+    if unknown := args.kinds - {sample["kind"] for sample in data.samples()}:
+        parser.error(f"there are no samples of {', '.join(sorted(unknown))}")
+    return args
+
+
+def main() -> int:
+    args = _arguments()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        with nullcontext(Pair(*map(Server, args.kubeconfigs))) if args.kubeconfigs else own_servers() as pair:
+            pair.prepare(data.fixtures())
+            run = Run(pair, args.seed, args.cases, args.kinds, args.samples)
+            for mode in args.mode or MODES:
+                MODES[mode](run)
+    except (SetUpError, OSError, KeyboardInterrupt) as error:
+        print(f"api-diff: {str(error) or 'interrupted'}", file=sys.stderr)
+        return 2
+    run.results.print(args.top)
+    if args.json:
+        args.json.write_text(json.dumps(run.results.as_json(), indent=1))
+    return 1 if run.results.groups else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,2 @@
+- {version: autoscalers may scale to zero, kind: Autoscaler, name: too lax, kubernetes: "minReplicas: Invalid value: 0"}
+- {version: autoscalers have a generation, kind: Autoscaler, name: generation, kubernetes: absent}

@@ -1,0 +1,1 @@
+- {version: CSIDrivers have a new field, kind: CSIDriver, path: preventPodSchedulingIfMissing}

@@ -1,0 +1,219 @@
+"""Clients for the two API servers."""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import json
+import ssl
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote, urlencode, urlsplit
+
+import yaml
+
+from tests.api_diff.values import Object
+
+JSON: Final = "application/json"
+MERGE_PATCH: Final = "application/merge-patch+json"
+JSON_PATCH: Final = "application/json-patch+json"
+STRATEGIC_PATCH: Final = "application/strategic-merge-patch+json"
+APPLY_PATCH: Final = "application/apply-patch+yaml"
+DRY_RUN: Final = {"dryRun": "All"}
+#: In place of a status code: the server closed the connection. A kube-apiserver does so when its handler panics.
+NO_ANSWER: Final = 0
+NAMESPACE: Final = "api-diff"
+#: Objects of these kinds restrict the other objects in their namespace, even for a moment after their deletion.
+_NAMESPACES: Final = {"LimitRange": "api-diff-limited", "ResourceQuota": "api-diff-limited"}
+_TIMEOUT_S: Final = 120
+
+
+class SetUpError(Exception):
+    """The test cannot run."""
+
+
+@dataclass(frozen=True)
+class Request:
+    method: str
+    url: str
+    body: Any = None
+    media: str = JSON
+    query: dict[str, str] = field(default_factory=dict)
+    accept: str = JSON
+
+
+@dataclass(frozen=True)
+class Answer:
+    code: int
+    body: Object
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def accepted(self) -> bool:
+        return 200 <= self.code < 300
+
+    @property
+    def causes(self) -> list[Object]:
+        return list((self.body.get("details") or {}).get("causes") or [])
+
+    def __str__(self) -> str:
+        if self.accepted:
+            return str(self.code)
+        return f"{self.code} {self.body.get('reason', '')}: {self.body.get('message', '')}"
+
+
+#: The answer of the reference, and that of Quarterdeck.
+Answers = tuple[Answer, Answer]
+
+
+class Server:
+    """An API server, reached as the current context of a kubeconfig says: with a client certificate or a token."""
+
+    def __init__(self, kubeconfig: Path) -> None:
+        config = yaml.safe_load(kubeconfig.read_text())
+
+        def named(section: str, name: str) -> Object:
+            for entry in config.get(f"{section}s") or []:
+                if entry["name"] == name:
+                    return dict(entry.get(section) or {})
+            raise SetUpError(f"{kubeconfig} has no {section} {name!r}")
+
+        def pem(section: Object, name: str) -> bytes:
+            if f"{name}-data" in section:
+                return base64.b64decode(section[f"{name}-data"])
+            return (kubeconfig.parent / str(section[name])).read_bytes() if name in section else b""
+
+        context = named("context", config["current-context"])
+        cluster = named("cluster", context["cluster"])
+        user = named("user", context["user"]) if context.get("user") else {}
+        tls = ssl.create_default_context(cadata=pem(cluster, "certificate-authority").decode() or None)
+        tls.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the authorities of test clusters often lack key usages
+        if certificate := pem(user, "client-certificate"):
+            with tempfile.NamedTemporaryFile() as file:  # ssl reads keys only from files
+                file.write(certificate + b"\n" + pem(user, "client-key"))
+                file.flush()
+                tls.load_cert_chain(file.name)
+        self._headers = {"User-Agent": "api-diff"}
+        if "token" in user:
+            self._headers["Authorization"] = f"Bearer {user['token']}"
+        self._connection = http.client.HTTPSConnection(
+            urlsplit(cluster["server"]).netloc, timeout=_TIMEOUT_S, context=tls
+        )
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def begin(self, request: Request) -> None:
+        """Send a request. `finish` returns the answer."""
+        body = request.body
+        if body is not None and not isinstance(body, bytes):
+            body = json.dumps(body).encode()
+        headers = {**self._headers, "Content-Type": request.media, "Accept": request.accept}
+        try:
+            self._connection.request(request.method, f"{request.url}?{urlencode(request.query)}", body, headers)
+        except OSError:
+            self.close()
+            raise
+
+    def finish(self) -> Answer:
+        try:
+            response = self._connection.getresponse()
+            data = response.read()
+        except (ConnectionError, http.client.IncompleteRead) as error:
+            self.close()
+            return Answer(NO_ANSWER, {"message": str(error)})
+        try:
+            parsed = json.loads(data)
+        except ValueError:
+            parsed = {"message": data.decode(errors="replace")}
+        headers = response.headers.get_all("Warning", [])
+        warnings = (text.partition(' "')[2][:-1].replace('\\"', '"') for text in headers)
+        return Answer(response.status, parsed, tuple(warnings))
+
+    def send(self, method: str, url: str, body: object = None, media: str = JSON, **query: str) -> Answer:
+        return self.ask(Request(method, url, body, media, query))
+
+    def ask(self, request: Request) -> Answer:
+        self.begin(request)
+        return self.finish()
+
+    def wait_for(self, url: str, code: int = 200) -> None:
+        deadline = time.monotonic() + _TIMEOUT_S
+        while (answer := self.send("GET", url)).code != code:
+            if time.monotonic() > deadline:
+                raise SetUpError(f"GET {url} answers {answer}; want {code}")
+            time.sleep(0.05)
+
+    def remove(self, url: str) -> None:
+        """Delete an object at once. Without controllers, nobody else would remove its finalizers."""
+        self.send("DELETE", url, {"gracePeriodSeconds": 0, "propagationPolicy": "Background"})
+        left = self.send("GET", url)
+        if not left.accepted:
+            return
+        self.send("PATCH", url, {"metadata": {"finalizers": None}}, MERGE_PATCH)
+        if left.body["kind"] == "Namespace" and (left := self.send("GET", url)).accepted:
+            self.send("PUT", f"{url}/finalize", {**left.body, "spec": {"finalizers": []}})
+            self.send("DELETE", url)
+
+
+class Pair:
+    """The reference and Quarterdeck."""
+
+    def __init__(self, kubernetes: Server, quarterdeck: Server) -> None:
+        self.servers = (kubernetes, quarterdeck)
+        self.quarterdeck = quarterdeck
+        self._resources: dict[str, list[Object]] = {}
+
+    def ask(self, request: Request, ours: Request | None = None) -> Answers:
+        """Send a request to both servers at the same time. Quarterdeck gets ``ours`` instead, if it is given."""
+        self.servers[0].begin(request)
+        self.servers[1].begin(ours or request)
+        return self.servers[0].finish(), self.servers[1].finish()
+
+    def collection(self, obj: Object) -> str:
+        """Return the URL to which an object is posted."""
+        version = obj["apiVersion"]
+        root = _root(version)
+        if root not in self._resources:
+            answers = self.ask(Request("GET", root))
+            self._resources[root] = [one for answer in answers for one in answer.body.get("resources", [])]
+        for resource in self._resources[root]:
+            if resource["kind"] == obj["kind"] and "/" not in resource["name"]:
+                namespace = obj.get("metadata", {}).get("namespace") or _NAMESPACES.get(obj["kind"], NAMESPACE)
+                scope = f"/namespaces/{namespace}" if resource["namespaced"] else ""
+                return f"{root}{scope}/{resource['name']}"
+        raise SetUpError(f"neither server has {obj['kind']} in {version}")
+
+    def url(self, obj: Object) -> str:
+        return f"{self.collection(obj)}/{quote(obj['metadata']['name'])}"
+
+    @contextmanager
+    def stored(self, obj: Object) -> Iterator[Answers]:
+        """Create an object on both servers, yield their answers, and remove the object."""
+        answers = self.ask(Request("POST", self.collection(obj), obj))
+        yield answers
+        for server, answer in zip(self.servers, answers, strict=True):
+            if answer.accepted:
+                server.remove(self.url(obj))
+
+    def prepare(self, fixtures: Sequence[Object]) -> None:
+        """Create the fixtures that do not exist yet."""
+        for obj in fixtures:
+            for server, name in zip(self.servers, ("the reference", "Quarterdeck"), strict=True):
+                answer = server.send("POST", self.collection(obj), obj)
+                if not answer.accepted and answer.code != 409:
+                    raise SetUpError(f"{name} refuses the fixture {obj['kind']} {obj['metadata']['name']}: {answer}")
+        for spec in (obj["spec"] for obj in fixtures if obj["kind"] == "CustomResourceDefinition"):
+            for version in (version["name"] for version in spec["versions"] if version["served"]):
+                for server in self.servers:
+                    server.wait_for(f"/apis/{spec['group']}/{version}/{spec['names']['plural']}")
+                    server.wait_for(f"/apis/{spec['group']}/{version}")
+
+
+def _root(api_version: str) -> str:
+    return f"/apis/{api_version}" if "/" in api_version else f"/api/{api_version}"
