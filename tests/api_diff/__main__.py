@@ -18,14 +18,22 @@ from typing import Final
 
 from tests.api_diff import data
 from tests.api_diff.cases import Run
+from tests.api_diff.comparison import Aspect
 from tests.api_diff.creates import run_creates
 from tests.api_diff.launch import own_servers
 from tests.api_diff.newer import run_newer
+from tests.api_diff.sampling import all_samples
 from tests.api_diff.sequences import run_sequences
 from tests.api_diff.servers import Pair, Server, SetUpError
-from tests.api_diff.updates import run_updates
+from tests.api_diff.updates import run_additions, run_updates
 
-MODES: Final = {"create": run_creates, "update": run_updates, "sequence": run_sequences, "newer": run_newer}
+MODES: Final = {
+    "create": run_creates,
+    "update": run_updates,
+    "addition": run_additions,
+    "sequence": run_sequences,
+    "newer": run_newer,
+}
 
 
 def _arguments() -> argparse.Namespace:
@@ -38,11 +46,13 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--mode", action="append", choices=MODES, help="repeatable; default: all")
     parser.add_argument("--top", type=int, default=25, help="groups of differences to print for each aspect")
     parser.add_argument("--json", type=Path, help="write all groups to this file, with the requests of an example")
+    parser.add_argument("--again", type=Path, metavar="JSON", help="only the cases that differed in that run")
+    parser.add_argument("--hide", action="append", choices=list(map(str, Aspect)), default=[], help="an aspect")
     args = parser.parse_args()
     if len(args.kubeconfigs) not in (0, 2):
         parser.error("give two kubeconfigs or none")
     args.kinds = frozenset(filter(None, args.kinds.split(",")))
-    if unknown := args.kinds - {sample["kind"] for sample in data.samples()}:
+    if unknown := args.kinds - {sample.kind for sample in all_samples()}:
         parser.error(f"there are no samples of {', '.join(sorted(unknown))}")
     return args
 
@@ -50,16 +60,19 @@ def _arguments() -> argparse.Namespace:
 def main() -> int:
     args = _arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    again = None
+    if args.again:
+        again = {(group["kind"], title) for group in json.loads(args.again.read_text()) for title in group["cases"]}
     try:
         with nullcontext(Pair(*map(Server, args.kubeconfigs))) if args.kubeconfigs else own_servers() as pair:
             pair.prepare(data.fixtures())
-            run = Run(pair, args.seed, args.cases, args.kinds, args.samples)
+            run = Run(pair, args.seed, args.cases, args.kinds, args.samples, again)
             for mode in args.mode or MODES:
                 MODES[mode](run)
     except (SetUpError, OSError, KeyboardInterrupt) as error:
         print(f"api-diff: {str(error) or 'interrupted'}", file=sys.stderr)
         return 2
-    run.results.print(args.top)
+    run.results.print(args.top, [aspect for aspect in Aspect if aspect not in args.hide])
     if args.json:
         args.json.write_text(json.dumps(run.results.as_json(), indent=1))
     return 1 if run.results.groups else 0

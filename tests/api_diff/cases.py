@@ -7,15 +7,12 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Final
+from typing import Any
 
-from tests.api_diff import data
-from tests.api_diff.mistakes import Change, Vocabulary, changes_of
-from tests.api_diff.results import Results
+from tests.api_diff.mistakes import Change, Vocabulary, changes_of, pairs_of
+from tests.api_diff.results import Case, Results
+from tests.api_diff.sampling import Sample, all_samples, written
 from tests.api_diff.servers import Answer, Pair
-from tests.api_diff.values import Object
-
-UNCHANGED: Final = Change("the valid sample", (), None)
 
 
 @dataclass(frozen=True)
@@ -25,46 +22,66 @@ class Run:
     Attributes:
         cases: the largest number of changes that each mode tries.
         kinds: only these kinds are tested. Empty for all kinds.
-        names: a regular expression. Only samples in whose names it is found are tested.
+        labels: a regular expression. Only samples in whose labels it is found are tested.
+        again: the kinds and titles of the only changes to try, in place of a random choice.
     """
 
     pair: Pair
     seed: int
     cases: int
     kinds: frozenset[str] = frozenset()
-    names: str = ""
+    labels: str = ""
+    again: set[tuple[str, str]] | None = None
     results: Results = field(default_factory=Results)
 
-    def wants(self, obj: Object) -> bool:
-        name = obj.get("metadata", {}).get("name", "")
-        return (not self.kinds or obj["kind"] in self.kinds) and re.search(self.names, name) is not None
+    def wants(self, kind: str, label: str) -> bool:
+        if self.again is not None and not any(kind == one and title.startswith(label) for one, title in self.again):
+            return False
+        return (not self.kinds or kind in self.kinds) and re.search(self.labels, label) is not None
 
-    def samples(self) -> list[Object]:
+    def samples(self) -> list[Sample]:
         """Return the wanted samples that both servers know."""
-        return [sample for sample in data.samples() if "newer" not in sample and self.wants(sample)]
+        return [sample for sample in all_samples() if not sample.newer and self.wants(sample.kind, sample.label)]
 
-    def choose(self, samples: Sequence[Object], wanted: Callable[[Change], bool]) -> list[tuple[Object, list[Change]]]:
-        """Choose changes at random, and return them for each sample."""
+    def choose(
+        self, samples: Sequence[Sample], wanted: Callable[[Change], bool], one_in: int = 1
+    ) -> list[tuple[Sample, list[Change]]]:
+        """Choose changes at random, and return them for each sample.
+
+        Args:
+            one_in: choose only this fraction of the usual number, in a mode that has fewer things to find.
+        """
+        rng, count = random.Random(self.seed), self.cases // one_in
         possible = [
             (number, change)
-            for number, sample in enumerate(samples)
-            for change in changes_of(sample, _vocabulary())
-            if wanted(change)
+            for number, sample in enumerate(samples if count else ())
+            for change in self._changes(sample, wanted)
         ]
-        chosen: list[tuple[Object, list[Change]]] = [(sample, []) for sample in samples]
-        for index in sorted(random.Random(self.seed).sample(range(len(possible)), min(self.cases, len(possible)))):
-            number, change = possible[index]
+        if self.again is None:
+            picked = [possible[index] for index in sorted(rng.sample(range(len(possible)), min(count, len(possible))))]
+        else:
+            picked = [(n, one) for n, one in possible if (samples[n].kind, f"{samples[n].label}: {one}") in self.again]
+        chosen: list[tuple[Sample, list[Change]]] = [(sample, []) for sample in samples]
+        for number, change in picked:
             chosen[number][1].append(change)
         return chosen
+
+    def _changes(self, sample: Sample, wanted: Callable[[Change], bool]) -> list[Change]:
+        if sample.refused:
+            return []
+        index, shares = sample.share
+        single = list(filter(wanted, changes_of(sample.obj, _vocabulary(), sample.part)))
+        single = single[(index + self.seed) % shares :: shares]
+        return [*single, *pairs_of(single, random.Random(f"{self.seed} {sample.label}"))]
 
 
 @cache
 def _vocabulary() -> Vocabulary:
-    return Vocabulary(sample for sample in data.samples() if "newer" not in sample)
+    return Vocabulary(sample.obj for sample in written() if not sample.newer and not sample.refused)
 
 
-def title(sample: Object, change: Change) -> str:
-    return f"{sample.get('metadata', {}).get('name', '')}: {change.mistake if change is UNCHANGED else change}"
+def case_of(mode: str, sample: Sample, change: Change, *requests: Any) -> Case:
+    return Case(mode, sample.kind, f"{sample.label}: {change}", change.place, requests)
 
 
 def is_understood(answer: Answer) -> bool:

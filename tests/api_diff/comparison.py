@@ -24,6 +24,7 @@ class Aspect(StrEnum):
     STATUS = "code and reason"  # the HTTP status, and the reason of a refusal
     CAUSE_PATHS = "cause paths"  # both refused with the same code: the fields that are named
     CAUSE_TYPES = "cause types"  # both name a field: FieldValueRequired, FieldValueInvalid, ...
+    DETAILS = "details"  # both refused with the same code: the name, group and kind in the Status
     WARNINGS = "warnings"  # both accepted: the fields that warnings name
 
 
@@ -40,11 +41,14 @@ class Difference:
 
 #: Paths whose values each server chooses for itself. Only their presence is compared.
 CHOSEN: Final = re.compile(
-    r"metadata\.(uid|creationTimestamp)|.*controller-uid|spec\.(clusterIP|clusterIPs\[\]|healthCheckNodePort)"
-    r"|spec\.ports\[\]\.nodePort|status\.lastPhaseTransitionTime|status\.conditions\[\]\.last\w+Time"
+    r"(items\[\]\.)?(metadata\.(uid|creationTimestamp|deletionTimestamp)|details\.uid|.*controller-uid"
+    r"|spec\.(clusterIP|clusterIPs\[\]|healthCheckNodePort|ports\[\]\.nodePort|boundObjectRef\.uid)"
+    r"|status\.(lastPhaseTransitionTime|conditions\[\]\.last\w+Time|token|expirationTimestamp))"
 )
-#: Paths that are not compared as a part of the object. The last ones describe the user who asks for a certificate.
-SKIPPED: Final = re.compile(r"metadata\.(resourceVersion|managedFields|generation)|spec\.(username|groups|extra)")
+#: Paths that are not compared as a part of the object.
+SKIPPED: Final = re.compile(r"(items\[\]\.)?metadata\.(resourceVersion|managedFields|generation)")
+#: The fields that describe the user who asks for a certificate. The two servers have different users.
+_REQUESTER: Final = re.compile(r"(items\[\]\.)?spec\.(username|uid|groups|extra)")
 
 
 def unequal(left: Any, right: Any, place: Place = ()) -> Iterator[tuple[Place, Any, Any]]:
@@ -66,15 +70,19 @@ def unequal(left: Any, right: Any, place: Place = ()) -> Iterator[tuple[Place, A
 
 def without_chance(obj: Object) -> Object:
     """Replace the random suffixes of generated names."""
-    text = re.sub(r"kube-api-access-\w{5}", "kube-api-access", json.dumps(obj))
-    meta = obj.get("metadata", {})
+    original = json.dumps(obj)
+    text = re.sub(r"kube-api-access-\w{5}", "kube-api-access", original)
+    meta = obj.get("metadata") or {}
     if (prefix := meta.get("generateName")) and meta.get("name", "")[:-5] == prefix[:58]:
         text = text.replace(meta["name"], prefix)
-    return dict(json.loads(text))
+    return obj if text == original else dict(json.loads(text))
 
 
 def compare_objects(theirs: Object, ours: Object) -> Iterator[Difference]:
-    for place, left, right in unequal(without_chance(theirs), without_chance(ours)):
+    is_request = theirs.get("kind", "").startswith("CertificateSigningRequest")
+    for place, left, right in unequal(theirs, ours):
+        if is_request and _REQUESTER.match(general(shown(place))):
+            continue
         # An absent field and an empty one mean the same to most typed clients, but not to JSON patches or CEL.
         # Keys of labels and selectors count even without a value.
         is_key = len(place) > 1 and place[-2] in FREE_MAPS
@@ -86,18 +94,26 @@ def compare_objects(theirs: Object, ours: Object) -> Iterator[Difference]:
         yield Difference(Aspect.GENERATION, "generation", "metadata.generation", brief(left), brief(right))
 
 
+def _entries(obj: Object) -> list[Object]:
+    return [{**entry, "time": None} for entry in obj.get("metadata", {}).get("managedFields") or []]
+
+
 def owned(obj: Object) -> dict[str, set[str]]:
-    """The paths in managedFields, for each manager, operation and subresource."""
+    """The paths in managedFields, for each manager, operation, subresource and version."""
     found = {}
-    for entry in obj.get("metadata", {}).get("managedFields", []):
-        owner = "/".join(filter(None, (entry.get(part) for part in ("manager", "operation", "subresource"))))
+    for entry in _entries(obj):
+        owner = "/".join(
+            filter(None, (entry.get(part) for part in ("manager", "operation", "subresource", "apiVersion")))
+        )
         leaves = (place for place, inner in walk(entry.get("fieldsV1", {})) if place and not inner)
         found[owner] = {"/".join(str(step).removeprefix("f:") for step in place) for place in leaves}
     return found
 
 
 def compare_owners(theirs: Object, ours: Object) -> Iterator[Difference]:
-    left, right = owned(without_chance(theirs)), owned(without_chance(ours))
+    if _entries(theirs) == _entries(ours):
+        return
+    left, right = owned(theirs), owned(ours)
     if left and not right:
         yield Difference(Aspect.OWNERS, "owners not recorded", "", brief(sorted(left)), brief(sorted(right)))
         return
@@ -121,8 +137,18 @@ def compare_causes(theirs: Answer, ours: Answer) -> Iterator[Difference]:
         name = "other path" if missing and extra else "cause missing" if missing else "cause extra"
         yield Difference(Aspect.CAUSE_PATHS, name, general((missing or extra)[0]), str(theirs), str(ours))
     for path in sorted(left.keys() & right.keys()):
-        if left[path].isdisjoint(right[path]):
-            yield Difference(Aspect.CAUSE_TYPES, "other type", general(path), min(left[path]), min(right[path]))
+        if left[path] != right[path]:
+            types = (", ".join(sorted(one[path])) for one in (left, right))
+            yield Difference(Aspect.CAUSE_TYPES, "other type", general(path), *types)
+
+
+def compare_details(theirs: Answer, ours: Answer) -> Iterator[Difference]:
+    for part in ("name", "group", "kind", "retryAfterSeconds"):
+        left, right = ((answer.body.get("details") or {}).get(part, ABSENT) for answer in (theirs, ours))
+        is_generated = part == "name" and ABSENT not in (left, right) and left[:-5] == right[:-5] != ""
+        if left != right and not is_generated:
+            texts = (f"{brief(value)} in {answer}" for value, answer in ((left, theirs), (right, ours)))
+            yield Difference(Aspect.DETAILS, f"other details of {ours.code}", part, *texts)
 
 
 def compare_warnings(theirs: Answer, ours: Answer) -> Iterator[Difference]:
@@ -148,9 +174,12 @@ def compare(theirs: Answer, ours: Answer, place: Place) -> tuple[list[Aspect], l
         found.append(Difference(Aspect.STATUS, name, general(shown(place)), str(theirs), str(ours)))
     if ours.accepted:
         aspects += [Aspect.OBJECT, Aspect.GENERATION, Aspect.OWNERS, Aspect.WARNINGS]
-        found += [*compare_objects(theirs.body, ours.body), *compare_warnings(theirs, ours)]
-        found += compare_owners(theirs.body, ours.body)
-    elif theirs.code == ours.code and (theirs.causes or ours.causes):
-        aspects += [Aspect.CAUSE_PATHS, Aspect.CAUSE_TYPES]
-        found += compare_causes(theirs, ours)
+        left, right = without_chance(theirs.body), without_chance(ours.body)
+        found += [*compare_objects(left, right), *compare_owners(left, right), *compare_warnings(theirs, ours)]
+    elif theirs.code == ours.code:
+        aspects.append(Aspect.DETAILS)
+        found += compare_details(theirs, ours)
+        if theirs.causes or ours.causes:
+            aspects += [Aspect.CAUSE_PATHS, Aspect.CAUSE_TYPES]
+            found += compare_causes(theirs, ours)
     return aspects, found

@@ -2,25 +2,42 @@
 
 from __future__ import annotations
 
+import random
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from tests.api_diff.values import ABSENT, FREE_MAPS, Object, Place, brief, shown, walk
+from tests.api_diff.values import ABSENT, FREE_MAPS, Object, Place, brief, changed, shown, value_at, walk
 
 
 @dataclass(frozen=True)
 class Change:
-    """One change of a sample. `mistake` names its sort."""
+    """One change of a sample. `mistake` names its sort, and `second` is another change that is made with it."""
 
     mistake: str
     place: Place
     value: Any
+    second: Change | None = None
 
     def __str__(self) -> str:
-        return f"{self.mistake}: {shown(self.place)} = {brief(self.value)}"
+        text = f"{self.mistake}: {shown(self.place)} = {brief(self.value)}" if self.place else self.mistake
+        return f"{text} and {self.second}" if self.second else text
+
+    def applied(self, obj: Object) -> Object:
+        """Return the changed object.
+
+        Raises:
+            LookupError: the object lacks a list on the way.
+        """
+        result: Object = changed(obj, self.place, self.value) if self.place else obj
+        return self.second.applied(result) if self.second else result
+
+
+UNCHANGED: Final = Change("the valid sample", (), None)
+#: The two changes of a pair are at most so far apart, because fields that depend on each other are usually close.
+_NEIGHBOURS: Final = 150
 
 
 #: Special mistakes for strings of a certain form: the sort, the form, and the values to try.
@@ -70,7 +87,9 @@ def mistakes_for(value: Any, name: str) -> Iterator[tuple[str, Any]]:
             yield from (("duplicate entry", [*value, value[0]]), ("wrong type", value[0]))
             yield "empty entry", [*value, type(value[0])()]
             if isinstance(value[0], str):
-                yield "wildcard entry", [*value, "*"]
+                yield from (("wildcard entry", [*value, "*"]), ("other entry", [*value, f"{value[0]}x"]))
+            elif isinstance(value[0], dict) and isinstance(value[0].get("name"), str):
+                yield "other entry", [*value, {**value[0], "name": f"{value[0]['name']}x"}]
             if len(value) > 1:
                 yield "other order", value[::-1]
     elif isinstance(value, dict):
@@ -125,12 +144,22 @@ class Vocabulary:
                     yield Change("other constant", place, constant)
 
 
-def changes_of(sample: Object, vocabulary: Vocabulary) -> Iterator[Change]:
-    """Yield every change of a sample, always in the same order."""
-    for place, value in walk(sample):
+def changes_of(sample: Object, vocabulary: Vocabulary, part: Place = ()) -> Iterator[Change]:
+    """Yield every change of a part of a sample, always in the same order."""
+    for place, value in walk(value_at(sample, part), part):
         if place and place[0] not in ("apiVersion", "kind"):
             name = next(step for step in reversed(place) if isinstance(step, str))
             for mistake, new in mistakes_for(value, name):
                 if new != value or type(new) is not type(value):
                     yield Change(mistake, place, new)
             yield from vocabulary.changes(sample, place, value)
+
+
+def pairs_of(changes: Sequence[Change], rng: random.Random) -> Iterator[Change]:
+    """Yield one pair for every ten changes. They show which errors hide others, and rules about two fields."""
+    usable = [change for change in changes if change.mistake != "wrong type"]  # which ends the request at once
+    for _ in range(len(usable) // 10):
+        index = rng.randrange(len(usable))
+        first, second = usable[index], rng.choice(usable[index : index + _NEIGHBOURS])
+        if first.place != second.place[: len(first.place)] and second.place != first.place[: len(second.place)]:
+            yield replace(second, second=first)  # the later place first, because a removal moves the items after it

@@ -4,32 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from tests.api_diff import data
-from tests.api_diff.cases import Run, is_understood
-from tests.api_diff.results import Case
+from tests.api_diff.cases import Run, case_of, is_understood
+from tests.api_diff.mistakes import UNCHANGED
+from tests.api_diff.sampling import all_samples
 from tests.api_diff.values import ABSENT, Object, brief, changed, general, shown, value_at, walk
 
 
 def run_newer(run: Run) -> None:
     server = run.pair.quarterdeck
-    for marked in data.samples():
-        if "newer" not in marked or not run.wants(marked):
+    for sample in all_samples():
+        if not sample.newer or not run.wants(sample.kind, sample.label):
             continue
-        sample = changed(marked, ("newer",), ABSENT)
-        url = run.pair.url(sample)
-        case = Case("newer", sample["kind"], sample["metadata"]["name"], (), (sample,))
-        answer = created = server.send("POST", run.pair.collection(sample), sample)
-        if is_understood(created) and "status" in sample and not sample["kind"].endswith("Review"):
-            current = changed(server.send("GET", url).body, ("metadata", "resourceVersion"), ABSENT)
-            answer = server.send("PUT", f"{url}/status", {**created.body, **current, "status": sample["status"]})
+        obj, url = sample.obj, run.pair.url(sample.obj)
+        answer = created = server.send("POST", run.pair.collection(obj), obj)
+        if is_understood(created) and "status" in obj and not sample.is_review:
+            answer = server.send("PUT", f"{url}/status", {**server.send("GET", url).body, "status": obj["status"]})
         if created.accepted:
             server.remove(url)
-        if is_understood(answer):
-            faults = list(wrong_values(sample, answer.body, marked["newer"].get("dropped", ())))
-        else:
+        if sample.part == ("metadata",):  # the server replaces most of it
+            obj = changed(obj, sample.part, ABSENT)
+        if is_understood(answer) == bool(sample.refused):
             faults = [f"{answer} {list(answer.warnings)}"]
+        else:
+            faults = [] if sample.refused else list(wrong_values(obj, answer.body, sample.newer.get("dropped", ())))
         for fault in faults:
-            run.results.add_fault(case, "newer sample", quarterdeck=fault)
+            run.results.add_fault(case_of("newer", sample, UNCHANGED, obj), f"newer {sample.label}", quarterdeck=fault)
 
 
 def wrong_values(sample: Object, returned: Object, dropped: Sequence[str]) -> Iterator[str]:

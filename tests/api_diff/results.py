@@ -6,12 +6,14 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from tests.api_diff import data
 from tests.api_diff.comparison import Aspect, Difference, compare
 from tests.api_diff.servers import NO_ANSWER, Answers
-from tests.api_diff.values import Object, Place
+from tests.api_diff.values import Object, Place, general, shown
+
+_EXAMPLES: Final = 5
 
 
 @dataclass(frozen=True)
@@ -27,76 +29,79 @@ class Case:
 
 @dataclass
 class Group:
-    """All differences with the same mode, kind, path and class, and a few examples."""
+    """All differences with the same mode, kind, path and class."""
 
-    count: int = 0
     examples: list[tuple[Case, Difference]] = field(default_factory=list)
+
+
+def _expected(case: Case, found: Difference) -> data.Expected | None:
+    texts = {"mode": case.mode, "kind": case.kind, "case": case.title, **vars(found)}
+    return next((expected for expected in data.expected() if expected.covers(texts)), None)
 
 
 class Results:
     def __init__(self) -> None:
         #: For each mode and aspect, the number of cases that are `same`, `version`, `deliberate` or `different`.
         self.figures: dict[tuple[str, Aspect], Counter[str]] = defaultdict(Counter)
-        self.verdicts: dict[str, Counter[str]] = defaultdict(Counter)
         self.groups: dict[tuple[Aspect, str, str, str, str], Group] = defaultdict(Group)
         self.expected: Counter[str] = Counter()
+        self.cases = 0
+        #: The number of Quarterdeck's answers with status 500.
+        self.server_errors = 0
 
     def add(self, case: Case, answers: Answers, usual: Sequence[Difference] = ()) -> list[Difference]:
-        """Compare the answers to a case, and count the outcome. Returns the differences, also expected ones.
+        """Compare the answers to a case, and count the outcome. Returns the new differences, also expected ones.
 
-        `usual` are the differences of the unchanged sample. They are not counted again for each of its cases.
+        `usual` are the differences of the unchanged sample. They count in the figures, but are not reported again.
         """
+        self.cases += 1
+        if answers[1].code in (500, NO_ANSWER):
+            self.server_errors += 1
+            self.add_fault(case, "server error", kubernetes=str(answers[0]), quarterdeck=str(answers[1]))
         if answers[0].code == NO_ANSWER:
             self.expected["not compared: the reference gave no answer"] += 1
             return []
         aspects, found = compare(*answers, case.place)
         known = {(one.name, one.path) for one in usual if one.aspect is not Aspect.VERDICT}
-        found = [one for one in found if (one.name, one.path) not in known]
-        self.verdicts[case.mode]["/".join("accepted" if one.accepted else "refused" for one in answers)] += 1
         outcomes = defaultdict(set)
-        for one in {(one.name, one.path): one for one in found}.values():
-            outcomes[one.aspect].add(self._file(case, one))
+        for key, one in {(one.name, one.path): one for one in found}.items():
+            expected = _expected(case, one)
+            outcomes[one.aspect].add(expected.outcome if expected else "different")
+            if key not in known:
+                self._file(case, one, expected)
         for aspect in aspects:
             worst = next((word for word in ("different", "deliberate", "version") if word in outcomes[aspect]), "same")
             self.figures[case.mode, aspect][worst] += 1
-        return found
+        return [one for one in found if (one.name, one.path) not in known]
 
     def add_fault(self, case: Case, name: str, *, kubernetes: str = "", quarterdeck: str = "") -> None:
-        """Report a problem that is not a difference between two answers."""
-        self._file(case, Difference(Aspect.VERDICT, name, case.title, kubernetes, quarterdeck))
+        """Report a problem that is not a difference between two answers. No list can excuse it."""
+        self._file(case, Difference(Aspect.VERDICT, name, general(shown(case.place)), kubernetes, quarterdeck), None)
 
-    def _file(self, case: Case, found: Difference) -> str:
-        texts = {"mode": case.mode, "kind": case.kind, "case": case.title, **vars(found)}
-        for expected in data.expected():
-            if expected.covers(texts):
-                self.expected[f"{expected.outcome}: {expected.why}"] += 1
-                return expected.outcome
-        group = self.groups[found.aspect, found.name, case.kind, found.path, case.mode]
-        group.count += 1
-        if len(group.examples) < 5:
-            group.examples.append((case, found))
-        return "different"
+    def _file(self, case: Case, found: Difference, expected: data.Expected | None) -> None:
+        if expected:
+            self.expected[f"{expected.outcome}: {expected.why}"] += 1
+        else:
+            self.groups[found.aspect, found.name, case.kind, found.path, case.mode].examples.append((case, found))
 
-    def print(self, top: int) -> None:
-        for mode, verdicts in self.verdicts.items():
-            counts = ", ".join(f"{count} {words}" for words, count in sorted(verdicts.items()))
-            print(f"\n{mode}: {verdicts.total()} cases (Kubernetes/Quarterdeck: {counts})")
-            print(f"  {'':16}{'compared':>9}{'same':>8}{'version':>9}{'deliberate':>12}{'different':>11}{'agree':>9}")
-            for aspect in Aspect:
-                if total := (row := self.figures[mode, aspect]).total():
-                    print(
-                        f"  {aspect:16}{total:9}{row['same']:8}{row['version']:9}{row['deliberate']:12}"
-                        f"{row['different']:11}{(row['same'] + row['version']) / total:9.1%}"
-                    )
+    def print(self, top: int, aspects: Sequence[Aspect] = tuple(Aspect)) -> None:
+        print("cases with an unexpected difference / compared cases")
+        print(f"{'':22}" + "".join(f"{aspect:>16}" for aspect in Aspect))
+        for mode in dict.fromkeys(mode for mode, _ in self.figures):
+            rows = (self.figures[mode, aspect] for aspect in Aspect)
+            print(f"{mode:22}" + "".join(f"{row['different']}/{row.total()}".rjust(16) for row in rows))
+        print(f"answers with status 500: {self.server_errors}")
         print("\nexpected differences")
         for why, count in sorted(self.expected.items()):
             print(f"  {count:6}  {why}")
-        for aspect in Aspect:
-            groups = sorted(((k, g) for k, g in self.groups.items() if k[0] is aspect), key=lambda kg: -kg[1].count)
+        for aspect in aspects:
+            groups = sorted(
+                ((k, g) for k, g in self.groups.items() if k[0] is aspect), key=lambda kg: -len(kg[1].examples)
+            )
             print(f"\n{aspect}: {len(groups)} groups")
             for (_, name, kind, path, mode), group in groups[:top]:
                 case, found = group.examples[0]
-                print(f"  {group.count:6}  {kind} {path}: {name} ({mode})\n          {case.title}")
+                print(f"  {len(group.examples):6}  {kind} {path}: {name} ({mode})\n          {case.title}")
                 print(
                     f"          Kubernetes:  {found.kubernetes[:240]}\n          Quarterdeck: {found.quarterdeck[:240]}"
                 )
@@ -105,10 +110,11 @@ class Results:
         return [
             {
                 **dict(zip(("aspect", "class", "kind", "path", "mode"), key, strict=True)),
-                "count": group.count,
+                "count": len(group.examples),
+                "cases": [case.title for case, _ in group.examples],
                 "examples": [
                     {"case": case.title, "kubernetes": one.kubernetes, "quarterdeck": one.quarterdeck}
-                    for case, one in group.examples
+                    for case, one in group.examples[:_EXAMPLES]
                 ],
                 "requests": group.examples[0][0].requests,
             }

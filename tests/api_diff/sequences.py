@@ -102,7 +102,7 @@ def random_step(story: Object, base: Object, rng: random.Random, *, first: bool)
 def run_sequences(run: Run) -> None:
     """Run sequences with so many steps in all, or fewer. A sequence ends when the two servers have drifted apart."""
     pair, results, rng = run.pair, run.results, random.Random(run.seed)
-    stories = [story for story in data.stories() if run.wants(story["base"])]
+    stories = [story for story in data.documents("stories.yaml") if run.wants(story["base"]["kind"], "")]
     for number in range(run.cases // STEPS if stories else 0):
         story = stories[number % len(stories)]
         base = {**story["base"], "metadata": {"name": f"sequence-{number}"}}

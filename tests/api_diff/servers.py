@@ -8,7 +8,7 @@ import json
 import ssl
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,7 +17,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import yaml
 
-from tests.api_diff.values import Object
+from tests.api_diff.values import Object, brief
 
 JSON: Final = "application/json"
 MERGE_PATCH: Final = "application/merge-patch+json"
@@ -142,12 +142,13 @@ class Server:
         self.begin(request)
         return self.finish()
 
-    def wait_for(self, url: str, code: int = 200) -> None:
+    def wait_for(self, url: str, is_done: Callable[[Answer], bool] = lambda answer: answer.accepted) -> Answer:
         deadline = time.monotonic() + _TIMEOUT_S
-        while (answer := self.send("GET", url)).code != code:
+        while not is_done(answer := self.send("GET", url)):
             if time.monotonic() > deadline:
-                raise SetUpError(f"GET {url} answers {answer}; want {code}")
-            time.sleep(0.05)
+                raise SetUpError(f"GET {url} still answers {answer}: {brief(answer.body, 2000)}")
+            time.sleep(0.01)
+        return answer
 
     def remove(self, url: str) -> None:
         """Delete an object at once. Without controllers, nobody else would remove its finalizers."""
@@ -159,6 +160,16 @@ class Server:
         if left.body["kind"] == "Namespace" and (left := self.send("GET", url)).accepted:
             self.send("PUT", f"{url}/finalize", {**left.body, "spec": {"finalizers": []}})
             self.send("DELETE", url)
+
+
+def _has_condition(name: str) -> Callable[[Answer], bool]:
+    return lambda answer: any(
+        one["type"] == name and one["status"] == "True" for one in answer.body["status"].get("conditions") or ()
+    )
+
+
+#: For kinds whose status the servers write after the create: whether this has happened.
+_COMPLETED: Final = {"CustomResourceDefinition": _has_condition("Established")}
 
 
 class Pair:
@@ -194,12 +205,18 @@ class Pair:
 
     @contextmanager
     def stored(self, obj: Object) -> Iterator[Answers]:
-        """Create an object on both servers, yield their answers, and remove the object."""
-        answers = self.ask(Request("POST", self.collection(obj), obj))
+        """Create an object on both servers, yield their answers, and remove the object.
+
+        If a server continues to write a new object, the answers are the objects as they are afterwards.
+        """
+        created = answers = self.ask(Request("POST", self.collection(obj), obj))
+        url = self.url(obj)
+        if obj["kind"] in _COMPLETED and all(answer.accepted for answer in created):
+            answers = tuple(server.wait_for(url, _COMPLETED[obj["kind"]]) for server in self.servers)
         yield answers
-        for server, answer in zip(self.servers, answers, strict=True):
+        for server, answer in zip(self.servers, created, strict=True):
             if answer.accepted:
-                server.remove(self.url(obj))
+                server.remove(url)
 
     def prepare(self, fixtures: Sequence[Object]) -> None:
         """Create the fixtures that do not exist yet."""
