@@ -1,7 +1,7 @@
 """Moves the API to another release of Kubernetes: ``make kubernetes VERSION=1.38``.
 
-The program writes ``controlplane/api/encoding/kubernetes.zip``, which contains the schemas of Kubernetes' own kinds and
-the number of the release. It then lists the new kinds and fields that no code uses yet. If a served kind would
+The program writes ``controlplane/kube/encoding/kubernetes.zip``, which contains the schemas of Kubernetes' own kinds
+and the number of the release. It then lists the new kinds and fields that no code uses yet. If a served kind would
 disappear, it fails and writes nothing.
 
 The package ``kubernetes-validate`` contains Kubernetes' definitions as JSON Schema. They are converted to the OpenAPI
@@ -22,12 +22,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.api.encoding.schema import kubernetes_version, published_kinds
 from controlplane.api.kinds import ServedKinds
+from controlplane.kube.encoding.schema import kubernetes_version, published_kinds
 from controlplane.rest import discovery
 
 _ROOT: Final = Path(__file__).resolve().parents[1]
-_TARGET: Final = _ROOT / "controlplane/api/encoding/kubernetes.zip"
+_TARGET: Final = _ROOT / "controlplane/kube/encoding/kubernetes.zip"
 _SOURCE: Final = "kubernetes_validate/kubernetes-json-schema/v{}.0-local/_definitions.json"
 _REFERENCE: Final = "#/components/schemas/"
 _UNSTABLE: Final = re.compile(r"v\d+(alpha|beta)\d+")

@@ -38,8 +38,8 @@ TARGET: Path = _COPIES["COPY"]
 _PACKAGE = "controlplane"
 #: Patterns below the package, in the order in which a write uses the modules.
 _COMPILED = (
-    "api/encoding/jsonpb.py",
-    "api/encoding/quantity.py",
+    "kube/encoding/jsonpb.py",
+    "kube/quantity.py",
     "base/encoding.py",
     "base/plain_metrics.py",
     "transport/h2/[!_]*.py",

@@ -16,8 +16,8 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.process import LEVELS, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.base.signals import STOP_S, on_signals
-from controlplane.client.tls import TlsFiles
 from controlplane.network.kernel import CNI_FOLDER
+from controlplane.transport.tls import TlsFiles
 from node.agent import Agent
 from node.config import PROXY_MODES, RUNTIMES, AgentConfig, parse_capacity, parse_labels, parse_taint
 from node.pressure import parse_soft_thresholds, parse_thresholds

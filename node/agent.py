@@ -28,11 +28,11 @@ from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
-from controlplane.client.ingresses import PROXY_ANNOTATION
 from controlplane.client.interface import ApiError
-from controlplane.client.tls import Reloader
+from controlplane.kube.ingresses import PROXY_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, Goodbye, Hello, PodStatusReport, Welcome
+from controlplane.transport.tls import Reloader
 from node import metrics
 from node.api_variables import ApiVariables
 from node.cluster_names import ClusterNames

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from controlplane.base.clock import Clock
-from controlplane.client.api_service import NAME, NAMESPACE, api_address
 from controlplane.client.interface import ApiClient, ApiError, NotFoundError
+from controlplane.kube.api_service import NAME, NAMESPACE, api_address
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from node.service_links import links_to
 

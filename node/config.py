@@ -11,8 +11,8 @@ from pathlib import Path
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.base.process import LEVELS
-from controlplane.client.tls import TlsFiles
 from controlplane.network.kernel import CNI_FOLDER
+from controlplane.transport.tls import TlsFiles
 from node.pressure import Threshold
 from node.quantity import parse_quantity
 from node.runtime.cri.client import has_socket_form

@@ -22,8 +22,8 @@ from controlplane.base.rand import SystemRand
 from controlplane.base.signals import STOP_S, on_signals
 from controlplane.client.endpoints import parse_endpoints
 from controlplane.client.grpc_client import GrpcClient
-from controlplane.client.tls import Reloader, TlsFiles
 from controlplane.pb.k8s.core_v1_pb2 import Service
+from controlplane.transport.tls import Reloader, TlsFiles
 from node.proxy.table import ProxyLocation
 from node.proxy.userspace import UserspaceProxy
 

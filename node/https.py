@@ -19,7 +19,7 @@ from controlplane.base.errors import StatusError
 from controlplane.base.exposition import metrics_text
 from controlplane.base.http import set_up_runner
 from controlplane.client.reviews import ReviewError, Reviews, Subject
-from controlplane.client.tls import auth_context_of, identity_in
+from controlplane.transport.tls import auth_context_of, identity_in
 from node.resource_metrics import measure_machine, resource_metrics
 from node.usage import UsageMeter
 

@@ -32,11 +32,11 @@ from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient
-from controlplane.client.tls import Reloader, TlsFiles
 from controlplane.network.follower import PodNetwork
 from controlplane.network.kernel import CNI_FOLDER, STATE_FOLDER, MachineNetwork
 from controlplane.network.plan import dns_address
 from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.transport.tls import Reloader, TlsFiles
 from node.cluster_names import ClusterNames
 from node.dns_server import PORT, DnsServer
 from node.pod_names import host_resolver

@@ -12,7 +12,7 @@ from typing import Final
 import psutil
 
 from controlplane.base.process import version
-from controlplane.client.objects import SHUTTING_DOWN
+from controlplane.kube.objects import SHUTTING_DOWN
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, Taint
 from controlplane.pb.k8s.resource_pb2 import Quantity
 from node.config import AgentConfig

@@ -15,8 +15,8 @@ from typing import Any, Final, Protocol, TypeVar
 
 from controlplane.base.clock import Clock
 from controlplane.client.interface import ApiError, ListResult, NotFoundError
-from controlplane.client.kinds import info_of
-from controlplane.client.volumes import LOCAL_PROVISIONER
+from controlplane.kube.kinds import info_of
+from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.pb.k8s.certificates_v1_pb2 import ClusterTrustBundle
 from controlplane.pb.k8s.core_v1_pb2 import (
     ConfigMap,

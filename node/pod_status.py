@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from controlplane.client.objects import of_pod, written
+from controlplane.kube.pod_amounts import of_pod, written
 from controlplane.pb.k8s.core_v1_pb2 import (
     Container,
     ContainerStateTerminated,

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.client.tolerations import tolerates
+from controlplane.kube.tolerations import tolerates
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
 from node.quantity import round_up
 from node.shutdown import CRITICAL_PRIORITY

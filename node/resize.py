@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.client.objects import Amounts, amounts, of_pod
+from controlplane.kube.pod_amounts import Amounts, amounts, of_pod
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, ResourceRequirements
 from controlplane.pb.k8s.resource_pb2 import Quantity
 

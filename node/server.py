@@ -15,10 +15,9 @@ import grpc
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, ConfigError, StatusError
+from controlplane.base.identity import Identity, IdentityKind
 from controlplane.base.options import split_address
 from controlplane.client.reviews import Reviews
-from controlplane.client.serving import ServerOptions, listen_on, new_server
-from controlplane.client.tls import Identity, IdentityKind, Reloader, caller_of, warn_if_open
 from controlplane.pb.quarterdeck.v1.api_pb2 import (
     ExecInput,
     ForwardInput,
@@ -29,6 +28,9 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import (
 )
 from controlplane.pb.quarterdeck.v1.node_pb2 import ImageChunk, ImageRequest, VolumeRequest, VolumeResponse
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentServicer, add_AgentServicer_to_server
+from controlplane.transport.server import ServerOptions, new_server
+from controlplane.transport.server import listen as listen_on
+from controlplane.transport.tls import Reloader, caller_of, warn_if_open
 from node import logs
 from node.exec import ExecServer
 from node.forward import Connections

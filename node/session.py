@@ -25,7 +25,6 @@ from controlplane.base.errors import QuarterdeckError
 from controlplane.base.limits import GRPC_RECV_BYTES_MAX
 from controlplane.base.rand import Rand
 from controlplane.client.backoff import Backoff
-from controlplane.client.tls import Credentials, credentials_now
 from controlplane.pb.quarterdeck.v1.node_pb2 import (
     AgentMessage,
     Assignments,
@@ -37,6 +36,7 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import (
     Welcome,
 )
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import NodesStub
+from controlplane.transport.channel import Credentials, credentials_now
 from node import metrics
 from node.outbox import StatusOutbox
 

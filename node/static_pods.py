@@ -105,7 +105,7 @@ class StaticPods:
 
     def _pods_in(self, text: bytes) -> list[Pod]:
         # Import this only when it is needed, because it is a lot of code.
-        from controlplane.client.pod_manifest import read_pods
+        from controlplane.api.static_pods import read_pods
 
         return [self._own(pod) for pod in read_pods(text)]
 

@@ -24,7 +24,7 @@ from typing import Final
 from controlplane.base import subordinate_ids
 from controlplane.base.clock import Clock
 from controlplane.base.directories import disk_bytes, files_below, make_directory, remove_tree
-from controlplane.client.labels import compile_selector
+from controlplane.kube.labels import compile_selector
 from controlplane.pb.k8s.core_v1_pb2 import (
     ClusterTrustBundleProjection,
     ConfigMapProjection,

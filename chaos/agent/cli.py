@@ -15,7 +15,7 @@ from chaos.agent.server import ChaosAgentServer
 from controlplane.base.clock import SystemClock
 from controlplane.base.process import setup_logging
 from controlplane.cli.common import coroutine
-from controlplane.client.tls import Reloader, TlsFiles
+from controlplane.transport.tls import Reloader, TlsFiles
 
 __all__ = ["agent"]
 

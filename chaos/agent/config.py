@@ -28,7 +28,7 @@ from typing import Any, Final
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
-from controlplane.client.codec import read_settings_file
+from controlplane.kube.encoding.config_file import read_settings_file
 
 __all__ = ["ChaosAgentConfig", "ProcessConfig"]
 

@@ -18,9 +18,9 @@ from chaos.agent.config import ChaosAgentConfig
 from chaos.agent.orders import DEADLINE_MS_MAX, Order, Orders
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, ConfigError, StatusError
-from controlplane.client.tls import Reloader, caller_of
 from controlplane.pb.quarterdeck.v1 import chaos_pb2 as pb
 from controlplane.pb.quarterdeck.v1.chaos_pb2_grpc import ChaosAgentServicer, add_ChaosAgentServicer_to_server
+from controlplane.transport.tls import Reloader, caller_of
 
 __all__ = ["AuditLog", "ChaosAgentServer"]
 

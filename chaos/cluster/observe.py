@@ -16,11 +16,11 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, Informer, OperatorClient
 from controlplane.client.operator_client import leader_of
-from controlplane.client.tls import Credentials
 from controlplane.local import pods as local_pods
 from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import operator_pb2
+from controlplane.transport.channel import Credentials
 
 __all__ = [
     "POLL_S",

@@ -24,7 +24,7 @@ from chaos.judge.budgets import TrialBudgets
 from chaos.judge.claims import CLAIMS
 from chaos.workload.load import PARTS
 from controlplane.base.errors import ConfigError
-from controlplane.client.codec import read_settings_file
+from controlplane.kube.encoding.config_file import read_settings_file
 
 __all__ = [
     "RANDOM_FAULTS",

@@ -20,7 +20,7 @@ from controlplane.base.rand import Rand
 from controlplane.cli.kubeadm import KubeletTokens, kubeadm_command
 from controlplane.client import ApiClient
 from controlplane.client.interface import NotFoundError
-from controlplane.client.objects import node_is_ready, pod_is_ready
+from controlplane.kube.objects import node_is_ready, pod_is_ready
 from controlplane.local import hints
 from controlplane.local.containerd_image import IMAGE
 from controlplane.local.hosts import Hosts

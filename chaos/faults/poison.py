@@ -28,7 +28,7 @@ from controlplane.base.limits import OBJECT_BYTES_MAX
 from controlplane.base.rand import Rand, SeededRand
 from controlplane.client import AlreadyExistsError, ApiError, NotFoundError, UnavailableError
 from controlplane.client.etcd_client import Acknowledged, prefix_end
-from controlplane.client.kinds import DEFINITIONS
+from controlplane.kube.kinds import DEFINITIONS
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace
 from controlplane.pb.k8s.runtime_pb2 import TypeMeta, Unknown
 from controlplane.pb.quarterdeck.v1 import api_pb2

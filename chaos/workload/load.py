@@ -21,8 +21,8 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, EtcdClient
-from controlplane.client.tls import Credentials
 from controlplane.local.cluster import LocalCluster
+from controlplane.transport.channel import Credentials
 
 __all__ = ["PARTS", "Load", "LoadError", "Rates", "StallDetector", "shared_prefix"]
 

@@ -17,7 +17,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError, StatusError
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, NotFoundError
-from controlplane.client.kinds import WORKLOADS
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import StatefulSet
 
 __all__ = ["STATEFUL_SET", "StampFile", "StatefulPods"]
@@ -124,7 +124,7 @@ class StatefulPods:
 
     async def _remove(self) -> None:
         try:
-            await self._api.delete(WORKLOADS[StatefulSet].as_type, STATEFUL_SET, namespace=_NAMESPACE)
+            await self._api.delete(info_of(StatefulSet).as_type, STATEFUL_SET, namespace=_NAMESPACE)
         except NotFoundError:
             pass  # no earlier run has left one
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from controlplane.api.encoding.unstructured import to_values
 from controlplane.api.extensions.conversion_review import Values
 from controlplane.api.patches.managed_fields import (
     FieldManager,
@@ -24,6 +23,7 @@ from controlplane.api.patches.server_side_apply import conflict_error
 from controlplane.api.registry import Kind
 from controlplane.api.stored.conversion import Converter
 from controlplane.base.cooperative import call_cooperatively
+from controlplane.kube.encoding.unstructured import to_values
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["take_from_other_versions"]

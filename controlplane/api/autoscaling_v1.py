@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from controlplane.api.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["from_v2", "to_v2"]

@@ -14,14 +14,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from controlplane.api.errors import ApiError
 from controlplane.api.registry import Kind, kind_of_resource
-from controlplane.api.rules.names import check_name_subdomain, check_path_segment
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import Committed, ObjectStore, Stale, kv_errors, put_op, read_or_skip
 from controlplane.base.errors import Code
 from controlplane.base.limits import TXN_OPS_MAX
 from controlplane.base.loop_share import share_loop
+from controlplane.kube.errors import ApiError
+from controlplane.kube.names import check_name_subdomain, check_path_segment
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.api.calls import ResourceCalls
-from controlplane.api.errors import ApiError, NotFoundError, UnavailableError, bad_request
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
+from controlplane.kube.calls import ResourceCalls
+from controlplane.kube.errors import ApiError, NotFoundError, UnavailableError, bad_request
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import Endpoint, EndpointSlice
 from controlplane.pb.quarterdeck.v1 import api_pb2

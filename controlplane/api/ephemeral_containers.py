@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from controlplane.api.encoding.presence import same
-from controlplane.api.field_errors import FieldErrors
 from controlplane.api.registry import Kind, invalid
-from controlplane.api.rules.defaults import MIRROR_ANNOTATION, default_container
-from controlplane.api.rules.validation_pod import validate_container
-from controlplane.api.rules.validation_served import unserved
+from controlplane.api.rules.core.pod import validate_container
+from controlplane.api.rules.core.pod_defaults import default_container
+from controlplane.api.rules.core.pod_served import unserved
+from controlplane.kube.encoding.presence import same
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import Container, EphemeralContainer, Lifecycle, Pod, ResourceRequirements
 
 __all__ = ["EPHEMERAL_CONTAINERS", "as_container", "with_ephemeral_containers"]

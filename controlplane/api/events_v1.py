@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from controlplane.api.encoding.unstructured import fields_of, set_fields, text_at
-from controlplane.api.field_errors import FieldErrors
-from controlplane.api.rules.names import check_label_key
-from controlplane.api.workloads import as_message, as_unstructured
+from controlplane.kube.encoding.messages import as_message, as_unstructured
+from controlplane.kube.encoding.unstructured import fields_of, set_fields, text_at
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.names import check_label_key
 from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.k8s.events_v1_pb2 import Event
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured

@@ -5,17 +5,17 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from controlplane.api.errors import ApiError
 from controlplane.api.kinds import BUILT_IN
 from controlplane.api.lifecycle import merge_status
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.request import Request
-from controlplane.api.rules.disruption_rules import guards, is_free, may_go_unready, take_disruption
+from controlplane.api.rules.policy import guards, is_free, may_go_unready, take_disruption
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
-from controlplane.api.workloads import as_message, as_unstructured
 from controlplane.api.writes import Writes
 from controlplane.base.errors import Code
+from controlplane.kube.encoding.messages import as_message, as_unstructured
+from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from controlplane.pb.quarterdeck.v1 import api_pb2

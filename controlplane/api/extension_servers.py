@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
-from controlplane.api.encoding.unstructured import fields_of
 from controlplane.api.registry import BUILT_IN
+from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = [

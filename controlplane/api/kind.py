@@ -11,27 +11,48 @@ from functools import cached_property
 from typing import Any, Final
 
 from controlplane.api.columns import Column, Columns
-from controlplane.api.errors import InvalidError
-from controlplane.api.field_errors import FieldErrors
-from controlplane.api.rules.validation import validate_meta
-from controlplane.api.rules.validation_pod import forgive_stored, validate_mirror_update
+from controlplane.api.rules.meta import (
+    forgive_stored,
+    validate_finalizer_domains,
+    validate_meta,
+    validate_name,
+    validate_new_finalizers,
+)
 from controlplane.base.errors import Code
+from controlplane.kube.errors import InvalidError
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.names import check_name_subdomain
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
-__all__ = ["UNCONVERTED", "Conversion", "Kind", "ScalePaths", "Subresource", "invalid"]
+__all__ = [
+    "EVERYTHING",
+    "PROXY_VERBS",
+    "UNCONVERTED",
+    "Conversion",
+    "Kind",
+    "ScalePaths",
+    "Subresource",
+    "invalid",
+    "no_rule",
+]
 
 #: Metadata fields that a write of the status may change too.
 _STATUS_METADATA: Final = ("labels", "annotations", "finalizers", "ownerReferences")
 #: The version name of unconverted kinds; see ``Kind.is_unconverted``. Validation refuses this name in definitions.
 UNCONVERTED: Final = "_stored"
+#: In ``Kind.desired``: all fields but the metadata, and but the status if that is a subresource.
+EVERYTHING: Final = "*"
+#: The verbs of the subresource ``proxy``.
+PROXY_VERBS: Final = ("create", "delete", "get", "patch", "update")
 
 
 #: Takes warnings for the client of a request.
 Warn = Callable[[Iterable[str]], None]
 
 
-def _nothing(*_: Any) -> None:
-    """The default rule of a kind: do nothing."""
+def no_rule(*_: Any) -> Any:
+    """The default rule of a kind: change nothing, and find no error and no warning."""
+    return ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,17 +112,27 @@ class Kind:
         api_version, kind, resource, short_names: ``apps/v1``, ``Deployment``, ``deployments``, ``("deploy",)``.
         namespaced: whether its objects live in a namespace.
         message: the protobuf class of its objects; ``field`` is the member of ``Object`` that holds one.
+        check_name: returns what is wrong with the name of an object, or None.
+        any_finalizers: whether finalizers of other programs may lack a domain.
         default: fills in an object's default values, in place.
-        carry_over: copies into an update the values that the server once filled in and that the client leaves out.
-        validate, validate_update: add the errors of the object, and those of the change from the stored object.
+        carry_over: copies into an update the values that the server once filled in and that the client leaves out. It
+            runs before ``default``.
+        on_create, on_update, on_status: set and drop fields after ``default``, in place, as the strategy of the kind
+            does in Kubernetes. The last two get the stored object too. ``on_create`` sets the first status.
+        validate: adds the errors of an object, whether it is new or changed.
+        validate_create, validate_update: add the errors that only a new object can have, and those of a change from
+            the stored object.
         forgive: removes from the errors of ``validate`` those in parts that the update does not change. None: removes
             the errors that the stored object has too.
-        ask_rules: adds the errors of rules that need the new object and the stored one, if any, such as those of custom
-            kinds.
-        validate_status: adds the errors of the status. It is called in addition to ``validate``.
-        on_create: sets the first status of a new object.
+        validate_status, validate_status_update: add the errors of a status, and those of its change.
+        ask_rules: adds the errors of rules that apply to every write, of the status too. It gets the new object and
+            the stored one, or None.
+        warnings, status_warnings: yield the warnings about a valid write. They get the new object and the stored one,
+            or None. A generator costs nothing if the client does not read warnings.
         set_times: fills in the timestamps that the client omitted in an update. It gets the new object, the stored
             object, and the current time in seconds.
+        creates_on_update: whether an update of a missing object creates it.
+        returns_deleted: whether the answer to a deletion is the object, not a Status.
         status_on_create: whether the status that a client sends with a new object is kept, as nodes need when they
             register.
         versioned_updates: whether an update must contain the resource version that it replaces.
@@ -111,8 +142,8 @@ class Kind:
         categories: names that stand for several kinds, such as ``all``.
         prefix: where its objects are stored below ``/registry/``; empty: under the resource name.
         old_prefix: where earlier releases stored them, if that was another place; see ``stored.places``.
-        desired: the fields that contain the desired state. An object of a kind that has such a field has a
-            ``metadata.generation``, which counts their changes.
+        desired: the fields whose changes ``metadata.generation`` counts, such as ``spec`` or ``metadata.labels``.
+            Empty: the objects have no generation.
         template: where its objects have a pod template, as a path of fields; empty: they have none.
         scale: where the object has its replicas and its selector; None: the kind cannot be scaled.
         status_metadata: the metadata fields that a write of the status may change too.
@@ -133,14 +164,10 @@ class Kind:
         stored_kind: the typed kind in which objects are stored, such as the core Event for the Event of
             ``events.k8s.io``. ``to_stored`` and ``from_stored`` then convert to and from its message.
         with_status: whether status is a subresource.
-        free_names: whether object names need not be DNS names. (Kinds with a message have their own rules for names.)
         columns: the columns of its table after the name; None: only the age.
         acted_on: whether objects of this kind have any effect here.
-        why_unused: why objects of this kind have no effect here.
         schema: returns the schema of its fields; None: any fields are accepted.
-        model: Kubernetes' message of the kind, if controllers or rules use it. ``default``, ``carry_over``,
-            ``validate`` and ``validate_update`` then get this message. It also serves to find fields that have no
-            effect here.
+        model: Kubernetes' message of the kind. All rules then get this message in place of the object.
         rules_read_json: whether the rules get the ``Unstructured`` object in spite of a ``model``.
         fill: fills in defaults in an object's plain values, in place. Answers get these defaults too, because earlier
             releases stored objects without them.
@@ -153,14 +180,24 @@ class Kind:
     namespaced: bool = True
     message: type[Any] = api_pb2.Unstructured
     field: str = "unstructured"
-    default: Callable[[Any], None] = _nothing
-    carry_over: Callable[[Any, Any], None] = _nothing
-    validate: Callable[[Any, FieldErrors], None] = _nothing
-    validate_update: Callable[[Any, Any, FieldErrors], None] = _nothing
+    default: Callable[[Any], None] = no_rule
+    carry_over: Callable[[Any, Any], None] = no_rule
+    validate: Callable[[Any, FieldErrors], None] = no_rule
+    validate_update: Callable[[Any, Any, FieldErrors], None] = no_rule
     forgive: Callable[[Any, Any, FieldErrors], None] | None = None
-    validate_status: Callable[[Any, FieldErrors], None] = _nothing
-    on_create: Callable[[Any], None] = _nothing
-    set_times: Callable[[Any, Any, int], None] = _nothing
+    validate_status: Callable[[Any, FieldErrors], None] = no_rule
+    on_create: Callable[[Any], None] = no_rule
+    set_times: Callable[[Any, Any, int], None] = no_rule
+    check_name: Callable[[str], str | None] = check_name_subdomain
+    any_finalizers: bool = False
+    on_update: Callable[[Any, Any], None] = no_rule
+    on_status: Callable[[Any, Any], None] = no_rule
+    validate_create: Callable[[Any, FieldErrors], None] = no_rule
+    validate_status_update: Callable[[Any, Any, FieldErrors], None] = no_rule
+    warnings: Callable[[Any, Any], Iterable[str]] = no_rule
+    status_warnings: Callable[[Any, Any], Iterable[str]] = no_rule
+    creates_on_update: bool = False
+    returns_deleted: bool = False
     status_on_create: bool = False
     versioned_updates: bool = False
     selectable: Mapping[str, Callable[[Any], str]] = dataclasses.field(default_factory=dict)
@@ -168,7 +205,7 @@ class Kind:
     categories: tuple[str, ...] = ()
     prefix: str = ""
     old_prefix: str = ""
-    desired: tuple[str, ...] = ("spec",)
+    desired: tuple[str, ...] = ()
     template: tuple[str, ...] = ()
     status_metadata: tuple[str, ...] = _STATUS_METADATA
     subresources: tuple[Subresource, ...] = ()
@@ -184,13 +221,11 @@ class Kind:
     is_terminating: bool = False
     stored_kind: Kind | None = None
     with_status: bool = False
-    free_names: bool = False
     scale: ScalePaths | None = None
     columns: tuple[Column, ...] | None = None
     acted_on: bool = True
-    why_unused: str = "nothing in this control plane acts on them"
     schema: Callable[[], Any] | None = None
-    ask_rules: Callable[[Any, Any, FieldErrors], None] = _nothing
+    ask_rules: Callable[[Any, Any, FieldErrors], None] = no_rule
     model: type[Any] | None = None
     rules_read_json: bool = False
     fill: Callable[[dict[str, Any]], None] | None = None
@@ -230,11 +265,7 @@ class Kind:
     @cached_property
     def has_generation(self) -> bool:
         """Whether objects have a ``metadata.generation``, which counts the changes of the desired state."""
-        if self.stored_kind is not None:
-            return self.stored_kind.has_generation
-        if not self.is_typed:
-            return self.with_status or self.is_custom
-        return any(name in self.message.DESCRIPTOR.fields_by_name for name in self.desired)
+        return bool(self.desired)
 
     @cached_property
     def is_custom(self) -> bool:
@@ -277,52 +308,70 @@ class Kind:
         """The number of the ``Object`` member that holds this kind."""
         return api_pb2.Object.DESCRIPTOR.fields_by_name[self.field].number
 
-    def check(self, obj: Any, warn: Warn = _nothing) -> None:
-        """Raise InvalidError if the object breaks a rule. ``warn`` gets the warnings."""
+    def check(self, obj: Any, warn: Warn = no_rule, *, by_control_plane: bool = False) -> None:
+        """Raise InvalidError if a new object breaks a rule. ``warn`` gets the warnings."""
         faults = FieldErrors()
-        validate_meta(obj.metadata, faults)
-        self.validate(obj, faults)
-        self.validate_status(obj, faults)
-        self.ask_rules(obj, None, faults)
-        self._report(obj.metadata.name, faults, warn)
+        validate_name(obj.metadata, self.check_name, faults)
+        self.validate_metadata(obj, faults)
+        own = FieldErrors(by_control_plane=by_control_plane)
+        self.validate(obj, own)
+        self.validate_create(obj, own)
+        if self.status_on_create:
+            self.validate_status(obj, own)
+        self.ask_rules(obj, None, own)
+        self._report(obj, FieldErrors(faults.causes + own.causes, own.warnings), warn)
+        warn(self.warnings(obj, None))
 
-    def check_update(self, new: Any, old: Any, warn: Warn = _nothing) -> None:
+    def check_update(self, new: Any, old: Any, warn: Warn = no_rule, *, by_control_plane: bool = False) -> None:
         """Raise InvalidError if the new object, or the change, breaks a rule. ``warn`` gets the warnings."""
-        faults = FieldErrors()
-        validate_meta(new.metadata, faults)
-        forgive_stored(faults, lambda before: validate_meta(old.metadata, before))
-        # Most updates do not change the spec, which was validated when it was written.
-        parts = ("spec",) if self.is_typed else ("fields", "status")
-        if not hasattr(new, parts[0]) or any(getattr(new, part) != getattr(old, part) for part in parts):
-            own = FieldErrors()
+        faults, own = self._metadata_errors(new, old), FieldErrors(by_control_plane=by_control_plane)
+        # Many updates change only finalizers or owners. The rest was validated when it was written.
+        if self._content(new) != self._content(old):
             self.validate(new, own)
             if own.causes and self.forgive is not None:
                 self.forgive(new, old, own)
             else:
                 forgive_stored(own, lambda before: self.validate(old, before))
             self.validate_update(new, old, own)
-            faults.causes += own.causes
-        if self.qualified == "pods":
-            validate_mirror_update(new, old, faults)
-        self.ask_rules(new, old, faults)
-        self._report(new.metadata.name, faults, warn)
+        self.ask_rules(new, old, own)
+        self._report(new, FieldErrors(faults.causes + own.causes, own.warnings), warn)
+        warn(self.warnings(new, old))
 
-    def check_status(self, new: Any, old: Any, warn: Warn = _nothing) -> None:
-        """Raise InvalidError if the new status has an error that the old one does not have. ``warn`` gets the
-        warnings."""
-        faults, known = FieldErrors(), FieldErrors()
-        validate = self.validate_status if self.is_typed else self.validate
-        validate(new, faults)
-        if faults.causes:
-            validate(old, known)
-        faults = FieldErrors([cause for cause in faults.causes if cause not in known.causes])
+    def check_status(self, new: Any, old: Any, warn: Warn = no_rule) -> None:
+        """Raise InvalidError if a write of the status adds an error to the object. ``warn`` gets the warnings."""
+        faults = FieldErrors()
+        self.validate_status(new, faults)
+        forgive_stored(faults, lambda before: self.validate_status(old, before))
+        self.validate_status_update(new, old, faults)
         self.ask_rules(new, old, faults)
-        self._report(new.metadata.name, faults, warn)
+        if new.metadata != old.metadata:
+            faults.causes[:0] = self._metadata_errors(new, old).causes
+        self._report(new, faults, warn)
+        warn(self.status_warnings(new, old))
 
-    def _report(self, name: str, faults: FieldErrors, warn: Warn) -> None:
+    def validate_metadata(self, obj: Any, faults: FieldErrors) -> None:
+        """Add the errors of an object's labels, annotations, owners and finalizers."""
+        validate_meta(obj.metadata, faults)
+        if not self.any_finalizers:
+            validate_finalizer_domains(obj.metadata.finalizers, "metadata.finalizers", faults)
+
+    def _metadata_errors(self, new: Any, old: Any) -> FieldErrors:
+        faults = FieldErrors()
+        self.validate_metadata(new, faults)
+        forgive_stored(faults, lambda before: self.validate_metadata(old, before))
+        validate_new_finalizers(new.metadata, old.metadata, faults)
+        return faults
+
+    def _content(self, obj: Any) -> Any:
+        """The parts of an object that ``validate`` and ``validate_update`` judge."""
+        if self.is_typed and not hasattr(obj, "spec"):
+            return obj
+        return obj.spec if self.is_typed else (obj.fields, obj.status), obj.metadata.labels, obj.metadata.annotations
+
+    def _report(self, obj: Any, faults: FieldErrors, warn: Warn) -> None:
         warn(faults.warnings)
         if faults.causes:
-            raise invalid(self, name, faults)
+            raise invalid(self, obj.metadata.name, faults)
 
 
 def invalid(kind: Kind, name: str, faults: FieldErrors) -> InvalidError:

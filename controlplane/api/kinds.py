@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Final
 
-from controlplane.api.errors import ExpiredError
 from controlplane.api.registry import BUILT_IN, Kind, KindTable
 from controlplane.base.errors import Code
+from controlplane.kube.errors import ExpiredError
 
 __all__ = ["BUILT_IN", "ServedKinds"]
 

@@ -8,21 +8,21 @@ Lifecycle" of its documentation.
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Any, Final
 
-from controlplane.api.encoding.presence import keep_form, same
-from controlplane.api.encoding.utf8 import is_utf8
 from controlplane.api.ephemeral_containers import EPHEMERAL_CONTAINERS, with_ephemeral_containers
-from controlplane.api.errors import ApiError, ConflictError, FieldCause, InvalidError, bad_request
-from controlplane.api.field_errors import FieldErrors
-from controlplane.api.kind import Kind, Warn, invalid
+from controlplane.api.kind import EVERYTHING, Kind, Warn, invalid
 from controlplane.api.pod_resize import RESIZE, with_new_size
-from controlplane.api.rules.names import GENERATED_SUFFIX_CHARS, check_name_subdomain, check_path_segment
-from controlplane.api.rules.validation import validate_meta
-from controlplane.api.rules.validation_pod import forgive_stored, validate_mirror_update
-from controlplane.api.rules.validation_served import is_made_by_controller
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand, new_uuid
+from controlplane.kube.encoding.messages import read_message
+from controlplane.kube.encoding.presence import keep_form, same
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.encoding.utf8 import is_utf8
+from controlplane.kube.errors import ApiError, ConflictError, FieldCause, InvalidError, bad_request
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.names import GENERATED_SUFFIX_CHARS
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
@@ -31,6 +31,7 @@ __all__ = [
     "PROTECTED_NAMESPACES",
     "begin_deletion",
     "conflict",
+    "finish_create",
     "finish_update",
     "has_ordinal",
     "has_stopped",
@@ -57,15 +58,13 @@ _GENERATED_NAME_MAX: Final = 63
 
 
 def prepare_create(kind: Kind, obj: Any, *, now_s: int, rand: Rand) -> None:
-    """Turn a client's object into a new object, in place: set identity, times, defaults and first status. Most
+    """Turn a client's object into a new object, in place: set identity, times and defaults. Most
     validation comes later, because admission webhooks may still complete the object.
 
     Raises:
-        InvalidError: the name or namespace is not allowed, or a string is not UTF-8.
+        InvalidError: the namespace is not allowed, or a string is not UTF-8.
     """
-    # A controller copies its strings from a stored object, so they need no check.
-    if not is_made_by_controller(obj.metadata):
-        _check_text(kind, obj)
+    _check_text(kind, obj)
     meta = obj.metadata
     faults = FieldErrors()
     if meta.resourceVersion:
@@ -75,11 +74,6 @@ def prepare_create(kind: Kind, obj: Any, *, now_s: int, rand: Rand) -> None:
             _SUFFIX_ALPHABET[rand.randint(0, len(_SUFFIX_ALPHABET) - 1)] for _ in range(GENERATED_SUFFIX_CHARS)
         )
         meta.name = meta.generateName[: _GENERATED_NAME_MAX - GENERATED_SUFFIX_CHARS] + suffix
-    if not meta.name:
-        faults.required("metadata.name", "name or generateName is required")
-    else:
-        check = check_path_segment if kind.is_typed or kind.free_names else check_name_subdomain
-        faults.check("metadata.name", meta.name, check(meta.name))
     if kind.namespaced and not meta.namespace:
         faults.required("metadata.namespace", f"a {kind.kind} lives in a namespace")
     if not kind.namespaced and meta.namespace:
@@ -100,7 +94,13 @@ def _begin(kind: Kind, obj: Any) -> None:
     if kind.has_status and not kind.status_on_create:
         obj.ClearField("status")
     kind.default(obj)
+
+
+def finish_create(kind: Kind, obj: Any, warn: Warn, *, by_control_plane: bool = False) -> None:
+    """Give an admitted new object its first status, and validate it. Raises InvalidError. ``warn`` gets the
+    warnings."""
     kind.on_create(obj)
+    kind.check(obj, warn, by_control_plane=by_control_plane)
 
 
 def merge_update(kind: Kind, new: Any, old: Any) -> None:
@@ -126,26 +126,16 @@ def merge_update(kind: Kind, new: Any, old: Any) -> None:
     faults = FieldErrors()
     if not kind.namespaced and new.metadata.namespace:
         faults.forbidden("metadata.namespace", f"a {kind.kind} lives in no namespace")
-    _check_finalizers(new, old, faults)
     if faults.causes:
         raise invalid(kind, new.metadata.name, faults)
 
 
-def _check_finalizers(new: Any, old: Any, faults: FieldErrors) -> None:
-    known = set(old.metadata.finalizers)
-    added = [finalizer for finalizer in new.metadata.finalizers if finalizer not in known]
-    if old.metadata.HasField("deletionTimestamp") and added:
-        faults.forbidden(
-            "metadata.finalizers",
-            f"no new finalizers can be added if the object is being deleted, found new finalizers {added}",
-        )
-
-
-def finish_update(kind: Kind, new: Any, old: Any, warn: Warn) -> None:
+def finish_update(kind: Kind, new: Any, old: Any, warn: Warn, *, by_control_plane: bool = False) -> None:
     """Validate the next state of ``old``, and increment its generation if the desired state changed. Raises
     InvalidError. ``warn`` gets the warnings."""
-    kind.check_update(new, old, warn)
-    if kind.has_generation and _desired(kind, new) != _desired(kind, old):
+    kind.on_update(new, old)
+    kind.check_update(new, old, warn, by_control_plane=by_control_plane)
+    if kind.has_generation and any(_differs(kind, name, new, old) for name in kind.desired):
         new.metadata.generation = old.metadata.generation + 1
 
 
@@ -170,6 +160,8 @@ def merge_status(kind: Kind, new: Any, old: Any, warn: Warn) -> Any:
         _take_metadata(kind, merged, new, old)
     if new.status != old.status and not (kind.is_typed and same(new.status, old.status)):
         merged.status.CopyFrom(new.status)
+        kind.on_status(merged, old)
+    if merged != old:
         kind.check_status(merged, old, warn)
     return merged
 
@@ -188,15 +180,6 @@ def _take_metadata(kind: Kind, merged: Any, new: Any, old: Any) -> None:
     for name in changed:
         merged.metadata.ClearField(name)
         getattr(merged.metadata, name).MergeFrom(getattr(new.metadata, name))
-    if changed:
-        faults = FieldErrors()
-        validate_meta(merged.metadata, faults)
-        forgive_stored(faults, lambda before: validate_meta(old.metadata, before))
-        _check_finalizers(merged, old, faults)
-        if kind.qualified == "pods":
-            validate_mirror_update(merged, old, faults)
-        if faults.causes:
-            raise invalid(kind, old.metadata.name, faults)
 
 
 def keep_admitted(kind: Kind, made: Any, shown: Any, old: Any, subresource: str, warn: Warn) -> Any:
@@ -249,10 +232,19 @@ def _check_text(kind: Kind, new: Any, old: Any = None) -> None:
     raise invalid(kind, str(new.metadata.name if kind.is_typed else new.name), faults)
 
 
-def _desired(kind: Kind, obj: Any) -> Any:
-    if not kind.is_typed:
-        return obj.fields.text
-    return [getattr(obj, name) for name in kind.desired]
+def _differs(kind: Kind, name: str, new: Any, old: Any) -> bool:
+    """Whether an update changes one of the fields of ``Kind.desired``."""
+    if kind.is_typed or name.startswith("metadata."):
+        return bool(attrgetter(name)(new) != attrgetter(name)(old))
+    if name == EVERYTHING:
+        return bool(new.fields != old.fields or new.status != old.status)
+    if new.fields == old.fields:
+        return False
+    if kind.model is None:
+        return fields_of(new).get(name) != fields_of(old).get(name)
+    wanted, stored = (read_message(obj, kind.model)[0] for obj in (new, old))
+    keep_form(wanted, stored)
+    return bool(getattr(wanted, name) != getattr(stored, name))
 
 
 def _keep_identity(kind: Kind, new: Any, old: Any) -> None:

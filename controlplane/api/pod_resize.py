@@ -10,12 +10,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from controlplane.api.field_errors import FieldErrors
 from controlplane.api.registry import Kind, invalid
-from controlplane.api.rules.defaults import MIRROR_ANNOTATION, fill_pod_requests, fill_requests, qos_class
-from controlplane.api.rules.pod_amounts import amounts
-from controlplane.api.rules.validation_pod import forgive_stored, validate_resources
-from controlplane.api.rules.validation_served import validate_pod_resources
+from controlplane.api.rules.core.pod import validate_resources
+from controlplane.api.rules.core.pod_defaults import fill_pod_requests, fill_requests, qos_class
+from controlplane.api.rules.core.pod_served import validate_pod_resources
+from controlplane.api.rules.meta import forgive_stored
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.objects import MIRROR_ANNOTATION
+from controlplane.kube.pod_amounts import amounts
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodSpec, ResourceRequirements
 from controlplane.pb.k8s.resource_pb2 import Quantity
 

@@ -11,10 +11,10 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from controlplane.api import groups
-from controlplane.api.errors import ApiError, bad_request
+from controlplane.api.json_kinds import stored_as_json
 from controlplane.api.kind import Kind, invalid
-from controlplane.api.workloads import stored_as_json
 from controlplane.base.errors import Code
+from controlplane.kube.errors import ApiError, bad_request
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from controlplane.api.errors import bad_request
 from controlplane.api.kind import Kind
+from controlplane.kube.errors import bad_request
 
 __all__ = ["RequestWarnings"]
 

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from controlplane.api.columns import selector_text
 from controlplane.api.registry import Kind
-from controlplane.api.stored_columns import at
 from controlplane.api.stored_columns import selector as label_selector
+from controlplane.kube.encoding.values import at
 
 __all__ = ["scale_of"]
 

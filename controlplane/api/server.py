@@ -26,8 +26,6 @@ from controlplane.api.admission.quotas import NamespaceLimits
 from controlplane.api.admission.reviews import Admission
 from controlplane.api.admission.runtime_classes import RuntimeClasses
 from controlplane.api.binding import bind
-from controlplane.api.encoding.unstructured import check_text
-from controlplane.api.errors import AlreadyExistsError, ConflictError, NotFoundError, UnreadableError, bad_request
 from controlplane.api.eviction import take_from_budget
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.nodes.running import AgentCalls, RunningPods
@@ -47,6 +45,8 @@ from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand, SeededRand, SystemRand
+from controlplane.kube.encoding.unstructured import check_text
+from controlplane.kube.errors import AlreadyExistsError, ConflictError, NotFoundError, UnreadableError, bad_request
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.kv import KVStore
@@ -60,7 +60,7 @@ _EVICTION: Final = api_pb2.Disruption(reason="EvictionByEvictionAPI", message="E
 
 
 class ApiServer:
-    """The resource API of one replica; implements ``api.calls.ResourceCalls``. Every method raises ApiError or a
+    """The resource API of one replica; implements ``kube.calls.ResourceCalls``. Every method raises ApiError or a
     subclass.
 
     The methods that write take the client's request as ``origin``. Without it, the control plane itself writes.

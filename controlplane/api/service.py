@@ -23,7 +23,6 @@ from controlplane.api import metrics
 from controlplane.api.access.gate import VERBS, attributes_of
 from controlplane.api.access.node_access import check_node_request, check_pod_of_node, check_replaced_event
 from controlplane.api.access.pod_peers import reads_peers, reduced_event, reduced_list
-from controlplane.api.errors import ApiError, FieldCause, bad_request
 from controlplane.api.lifecycle import POD_PARTS
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request, new_request_id
@@ -36,6 +35,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import REQUEST_S_MAX
 from controlplane.base.long_steps import works_on
 from controlplane.base.rand import Rand, SystemRand
+from controlplane.kube.errors import ApiError, FieldCause, bad_request
 from controlplane.pb.k8s import meta_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.tls import caller_of

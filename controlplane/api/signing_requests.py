@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.encoding.jsonpb import time_text
-from controlplane.api.encoding.unstructured import fields_of, set_fields
-from controlplane.api.field_errors import FieldErrors
-from controlplane.api.rules.conditions import conditions_of
 from controlplane.api.rules.users import UserInfo
+from controlplane.kube.conditions import conditions_of
+from controlplane.kube.encoding.jsonpb import time_text
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["SIGNING_REQUESTS", "keep_spec", "set_condition_times", "sign", "validate_decision"]

@@ -12,23 +12,32 @@ from datetime import datetime
 from typing import Any, Final
 
 from controlplane.api.columns import AgeCell, Cell, Column, selector_text
+from controlplane.kube.encoding.values import at
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = [
-    "AGE", "CREATED", "TEMPLATE", "Values", "at", "containers", "count", "custom_cell", "field", "labels", "listed",
-    "selector", "shown_name", "since", "text", "time", "wide",
-]  # fmt: skip
+    "AGE",
+    "CREATED",
+    "TEMPLATE",
+    "Values",
+    "containers",
+    "count",
+    "custom_cell",
+    "field",
+    "labels",
+    "listed",
+    "selector",
+    "shown_name",
+    "since",
+    "text",
+    "time",
+    "wide",
+]
+
 
 Values = Mapping[str, Any]
 #: The path to the pods of a workload.
 TEMPLATE: Final = ("spec", "template", "spec")
-
-
-def at(values: Any, *path: str) -> Any:
-    """The value at a path of fields; None if there is none."""
-    for name in path:
-        values = values.get(name) if isinstance(values, Mapping) else None
-    return values
 
 
 def since(text: Any, *, wrong: str = "<unknown>") -> Cell:

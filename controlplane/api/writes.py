@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from controlplane.api import lifecycle
@@ -29,19 +30,10 @@ from controlplane.api.admission.reviews import Admission, Complete, Review
 from controlplane.api.admission.runtime_classes import RuntimeClasses
 from controlplane.api.admission.token_secrets import TokenSecrets
 from controlplane.api.apply_across_versions import take_from_other_versions
-from controlplane.api.errors import (
-    AlreadyExistsError,
-    ApiError,
-    ConflictError,
-    InvalidError,
-    NotFoundError,
-    UnavailableError,
-    bad_request,
-)
 from controlplane.api.patches.manifests import keep_owners
 from controlplane.api.pod_resize import RESIZE
 from controlplane.api.registry import Kind, kind_of_resource
-from controlplane.api.request import Request
+from controlplane.api.request import CONTROL_PLANE, Request
 from controlplane.api.signing_requests import SIGNING_REQUESTS, sign
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import (
@@ -59,6 +51,15 @@ from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
 from controlplane.base.limits import OBJECT_BYTES_MAX
 from controlplane.base.rand import Rand, SeededRand
+from controlplane.kube.errors import (
+    AlreadyExistsError,
+    ApiError,
+    ConflictError,
+    InvalidError,
+    NotFoundError,
+    UnavailableError,
+    bad_request,
+)
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
@@ -231,13 +232,14 @@ class Writes:
             await self._token_secrets.complete(obj, None)
         elif kind.qualified == SIGNING_REQUESTS:  # again, because a webhook may have changed the user
             sign(obj, request.caller.user)
-        await call_cooperatively(obj.ByteSize(), kind.check, obj, request.warnings.warn)
+        plan = await self._plan(kind, obj, None)
+        finish = partial(lifecycle.finish_create, by_control_plane=request.caller is CONTROL_PLANE)
+        await call_cooperatively(obj.ByteSize(), finish, kind, obj, request.warnings.warn)
         await self._access.admit(request, kind, obj, None)
         if home is not None and self._pod_security.concerns(request, kind, obj, None, ""):
             self._pod_security.check(request, kind, obj, home)
         elif kind is _NAMESPACES:
             await self._pod_security.check_namespace(request, obj, None)
-        plan = await self._plan(kind, obj, None)
         if review is not None:
             await review.validated(obj, None)
         await self._limits.check(kind, obj)
@@ -390,11 +392,12 @@ class Writes:
             new = new if is_deletion else mutated
         if kind.qualified == _SECRETS and not is_deletion:
             await self._token_secrets.complete(new, old)
-        if not is_deletion and not subresource:
-            await call_cooperatively(size, lifecycle.finish_update, kind, new, old, request.warnings.warn)
-        await self._access.admit(request, kind, new, old)
         gone = lifecycle.is_gone(kind, new)
-        plan = await self._plan(kind, None if gone else new, old)
+        plan = await self._plan(kind, None if gone else new, old) if gone or not subresource else AddressPlan()
+        if not is_deletion and not subresource:
+            finish = partial(lifecycle.finish_update, by_control_plane=request.caller is CONTROL_PLANE)
+            await call_cooperatively(size, finish, kind, new, old, request.warnings.warn)
+        await self._access.admit(request, kind, new, old)
         if not is_deletion and not gone:
             await self._check_pod_security(request, kind, new, old, subresource, plan, fresh=fresh)
         claim_grows = not gone and grows(kind, new, old)

@@ -15,7 +15,7 @@ from click.shell_completion import CompletionItem
 
 from controlplane.base.errors import QuarterdeckError
 from controlplane.cli.common import CliSettings
-from controlplane.client.kinds import KindInfo, info_of
+from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node
 
 __all__ = ["add_completion", "namespaces", "object_names"]

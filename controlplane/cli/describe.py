@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from controlplane.api.patches.codec import to_dict
 from controlplane.base.text import printable
 from controlplane.cli.common import Client, coroutine, err, settings_of
 from controlplane.cli.get import list_all
@@ -15,8 +16,7 @@ from controlplane.cli.kinds import KindType, targets
 from controlplane.cli.options import namespace_option
 from controlplane.cli.printers import headings, row
 from controlplane.cli.tables import table
-from controlplane.client.codec import to_dict
-from controlplane.client.kinds import KindInfo, info_of
+from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.pb.k8s.core_v1_pb2 import Event, Pod
 
 __all__ = ["describe", "outline"]

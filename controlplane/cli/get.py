@@ -17,7 +17,7 @@ from controlplane.cli.show import Found, ObjectPrinter
 from controlplane.cli.tables import table
 from controlplane.client import ExpiredError, NotFoundError, UnavailableError, WatchType
 from controlplane.client.backoff import Backoff
-from controlplane.client.kinds import KINDS, KindInfo, info_of
+from controlplane.kube.kinds import KINDS, KindInfo, info_of
 from controlplane.pb.k8s.core_v1_pb2 import Event
 
 __all__ = ["api_resources", "events", "follow", "get", "list_all"]

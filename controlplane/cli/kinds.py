@@ -12,8 +12,8 @@ from click.shell_completion import CompletionItem
 from controlplane.api import registry
 from controlplane.base.errors import ConfigError
 from controlplane.base.text import printable
-from controlplane.client.interface import K8sObject
-from controlplane.client.kinds import KINDS, KindInfo, info_of
+from controlplane.kube.kinds import KINDS, KindInfo, info_of
+from controlplane.kube.objects import K8sObject
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["KindType", "PodType", "Target", "kind_of", "label_of", "row_of", "short_names", "targets", "title_of"]

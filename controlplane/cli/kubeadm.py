@@ -29,7 +29,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.identity import NODES
 from controlplane.base.rand import Rand
 from controlplane.client.interface import AlreadyExistsError, ApiClient, ConflictError, NotFoundError
-from controlplane.client.kinds import KindInfo
+from controlplane.kube.kinds import info_named
 from controlplane.machine.tokens import TTL_S_MAX, TTL_S_MIN
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Service
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
@@ -37,7 +37,7 @@ from controlplane.rest.discovery import release
 
 __all__ = ["KubeletTokens", "kubeadm_command"]
 
-_SECRETS: Final[Any] = KindInfo.of(ServedKinds().of_resource("secrets")).as_type
+_SECRETS: Final[Any] = info_named("v1", "Secret").as_type
 _PUBLIC: Final = "kube-public"
 _JOINING: Final = "system:bootstrappers:kubeadm:default-node-token"
 _RBAC: Final = "rbac.authorization.k8s.io"

@@ -12,7 +12,7 @@ from controlplane.cli.get import list_all
 from controlplane.cli.kinds import PodType, kind_of, targets
 from controlplane.cli.options import namespace_option
 from controlplane.client import UnavailableError
-from controlplane.client.kinds import info_of
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 

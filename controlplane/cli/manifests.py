@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from controlplane.api.encoding.documents import DOCUMENT_BYTES_MAX
+from controlplane.api.patches.codec import load_manifests
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import MIB
 from controlplane.base.text import TextError, read_text
 from controlplane.cli.common import api_error_text
 from controlplane.client import ApiError
-from controlplane.client.codec import DocumentError, load_manifests
+from controlplane.kube.encoding.documents import DOCUMENT_BYTES_MAX, DocumentError
 
 __all__ = ["LIMIT_NOTE", "Manifests", "read_manifests", "refusal_text"]
 

@@ -13,7 +13,7 @@ from controlplane.cli.common import Client, coroutine, err, fail, settings_of
 from controlplane.cli.get import list_all
 from controlplane.cli.options import Seconds
 from controlplane.client import ApiError, ConflictError, NotFoundError
-from controlplane.client.kinds import info_of
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
 __all__ = ["cordon", "drain", "uncordon"]

@@ -7,7 +7,7 @@ from typing import Any
 from controlplane.api.columns import Columns
 from controlplane.api.registry import kind_of_resource
 from controlplane.cli.kinds import label_of
-from controlplane.client.kinds import KindInfo
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import Event
 
 __all__ = ["headings", "row"]

@@ -10,12 +10,12 @@ from typing import Any
 
 import click
 
+from controlplane.api.patches.codec import to_dict
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.cli.common import Client, coroutine, fail, settings_of
 from controlplane.cli.kinds import KindType, kind_of, label_of, targets
 from controlplane.cli.options import Seconds, namespace_option
 from controlplane.cli.tables import table
-from controlplane.client.codec import to_dict
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 
 __all__ = ["RolloutError", "rollout", "rollout_state"]

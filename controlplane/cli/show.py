@@ -9,11 +9,12 @@ from typing import Any
 
 import click
 
+from controlplane.api.patches.codec import to_dict
 from controlplane.cli.kinds import label_of
 from controlplane.cli.printers import headings, row
 from controlplane.cli.tables import Table
-from controlplane.client.codec import dump_yaml, to_dict
-from controlplane.client.kinds import KindInfo
+from controlplane.kube.encoding.documents import dump_yaml
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import Event
 
 __all__ = ["Found", "ObjectPrinter"]

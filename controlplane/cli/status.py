@@ -24,11 +24,11 @@ from controlplane.cli.diagnosis import ReplicaAnswer, diagnose
 from controlplane.cli.tables import table
 from controlplane.client import GrpcClient, OperatorClient
 from controlplane.client.operator_client import leader_of
-from controlplane.client.tls import Credentials
 from controlplane.local import etcdctl
 from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import operator_pb2
+from controlplane.transport.channel import Credentials
 
 __all__ = ["ClusterStatus", "NodeRow", "ReplicaRow", "gather", "render", "status"]
 

@@ -23,7 +23,6 @@ import click
 import psutil
 
 from controlplane.api.columns import node_status
-from controlplane.api.nodes.node_kinds import has_kubelet
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.pki import write_private
@@ -35,9 +34,10 @@ from controlplane.cli.options import Seconds
 from controlplane.cli.snapshot.save import save_snapshot
 from controlplane.cli.status import ClusterStatus, gather
 from controlplane.client import EtcdClient, GrpcClient
-from controlplane.client.kinds import info_of
 from controlplane.client.members_client import MembersClient
-from controlplane.client.objects import pod_is_finished, pod_is_ready
+from controlplane.kube.kinds import info_of
+from controlplane.kube.node_kinds import has_kubelet
+from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.local.procfs import catches
 from controlplane.local.programs import environment
 from controlplane.machine.running import AGENT, COMMAND, MAKE_ROOM, REPLICA, processes_of

@@ -16,7 +16,7 @@ from controlplane.cli.kinds import KindType, kind_of, label_of, row_of, targets,
 from controlplane.cli.manifests import LIMIT_NOTE, Manifests, read_manifests, refusal_text
 from controlplane.cli.options import Seconds, all_namespaces_option, namespace_option
 from controlplane.client import ApiError, NotFoundError, UnavailableError
-from controlplane.client.kinds import KINDS, KindInfo, unwrap_any
+from controlplane.kube.kinds import KINDS, KindInfo, unwrap_any
 from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyResponse
 
 __all__ = ["apply", "delete", "scale"]

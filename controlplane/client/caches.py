@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol, TypeVar
 
-from controlplane.client.interface import K8sObject, ObjT
-from controlplane.client.kinds import KINDS, KindInfo
+from controlplane.kube.kinds import KINDS, KindInfo
+from controlplane.kube.objects import K8sObject, ObjT
 
 __all__ = ["Cache", "Caches", "EventSink", "KindSource", "TypedKinds"]
 

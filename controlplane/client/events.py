@@ -26,7 +26,7 @@ from controlplane.base.clock import Clock, wait_event
 from controlplane.base.rand import Rand
 from controlplane.client import metrics
 from controlplane.client.interface import AlreadyExistsError, ApiClient, ApiError, NotFoundError
-from controlplane.client.kinds import info_of
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Event
 
 __all__ = ["EVENTS_WAITING_MAX", "EventRecorder"]

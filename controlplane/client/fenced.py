@@ -10,7 +10,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, TypeVar
 
 from controlplane.base.errors import QuarterdeckError
-from controlplane.client.interface import ApiClient, FencedError, ListResult, ObjT
+from controlplane.client.interface import ApiClient, FencedError, ListResult
+from controlplane.kube.objects import ObjT
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["LEADER_KEY", "MANAGER_KEY", "FencedClient", "NotLeadingError"]

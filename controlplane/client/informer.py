@@ -31,16 +31,9 @@ from controlplane.base.long_steps import works_on
 from controlplane.base.rand import Rand
 from controlplane.client import metrics
 from controlplane.client.backoff import Backoff
-from controlplane.client.interface import (
-    ApiClient,
-    ApiError,
-    ExpiredError,
-    ObjT,
-    UnavailableError,
-    WatchEvent,
-    WatchType,
-)
-from controlplane.client.kinds import KindInfo, info_of
+from controlplane.client.interface import ApiClient, ApiError, ExpiredError, UnavailableError, WatchEvent, WatchType
+from controlplane.kube.kinds import KindInfo, info_of
+from controlplane.kube.objects import ObjT
 
 __all__ = ["Handler", "IndexFn", "Informer", "Key", "namespaced_name", "version_of"]
 

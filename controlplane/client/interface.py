@@ -14,9 +14,9 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, Protocol
 
-from controlplane.api.errors import (
+from controlplane.kube.errors import (
     AlreadyExistsError,
     ApiError,
     ConflictError,
@@ -28,9 +28,8 @@ from controlplane.api.errors import (
     UnavailableError,
     UnreadableError,
 )
-from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
-from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Event, Namespace, Node, Pod, Service
-from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
+from controlplane.kube.objects import K8sObject, ObjT
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
@@ -51,32 +50,6 @@ __all__ = [
     "WatchEvent",
     "WatchType",
 ]
-
-K8sObject = (
-    Namespace
-    | Node
-    | Pod
-    | ReplicaSet
-    | Deployment
-    | Service
-    | EndpointSlice
-    | ConfigMap
-    | Event
-    | api_pb2.Unstructured
-)
-ObjT = TypeVar(
-    "ObjT",
-    Namespace,
-    Node,
-    Pod,
-    ReplicaSet,
-    Deployment,
-    Service,
-    EndpointSlice,
-    ConfigMap,
-    Event,
-    api_pb2.Unstructured,
-)
 
 
 class WatchType(Enum):

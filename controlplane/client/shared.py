@@ -13,8 +13,9 @@ from typing import Any, cast
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
-from controlplane.client.interface import ApiClient, ObjT
-from controlplane.client.kinds import KindInfo, info_of
+from controlplane.client.interface import ApiClient
+from controlplane.kube.kinds import KindInfo, info_of
+from controlplane.kube.objects import ObjT
 
 __all__ = ["CATCH_UP_S", "SharedInformers"]
 

@@ -1,6 +1,6 @@
 """An ApiClient on top of any implementation of ``quarterdeck.v1.Resources``.
 
-All attempts of a write have the same request id. The implementation behind ``api.calls.ResourceCalls`` is either gRPC
+All attempts of a write have the same request id. The implementation behind ``kube.calls.ResourceCalls`` is either gRPC
 or an API server in the same process.
 """
 
@@ -10,10 +10,11 @@ import json
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
-from controlplane.api.calls import ResourceCalls
 from controlplane.base.rand import Rand
-from controlplane.client.interface import ListResult, ObjT, WatchEvent, WatchType
-from controlplane.client.kinds import info_of, unwrap, wrap
+from controlplane.client.interface import ListResult, WatchEvent, WatchType
+from controlplane.kube.calls import ResourceCalls
+from controlplane.kube.kinds import info_of, unwrap, wrap
+from controlplane.kube.objects import ObjT
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 

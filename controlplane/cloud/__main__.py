@@ -23,9 +23,9 @@ from controlplane.client.endpoints import parse_endpoints
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.shared import SharedInformers
-from controlplane.client.tls import Reloader, TlsFiles
 from controlplane.cloud.manager import CloudControllers
 from controlplane.cloud.provider import CloudProvider, load_provider
+from controlplane.transport.tls import Reloader, TlsFiles
 
 __all__ = ["main"]
 

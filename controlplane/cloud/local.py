@@ -24,7 +24,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from controlplane.api.encoding.config_file import read_settings_file
 from controlplane.base.errors import ConfigError
 from controlplane.base.programs import run_program
 from controlplane.cloud.provider import (
@@ -35,6 +34,7 @@ from controlplane.cloud.provider import (
     NodeGroup,
     NodeGroups,
 )
+from controlplane.kube.encoding.config_file import read_settings_file
 from controlplane.pb.k8s.core_v1_pb2 import LoadBalancerIngress, Node, Service
 
 __all__ = ["LocalProvider"]

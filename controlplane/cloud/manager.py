@@ -23,9 +23,8 @@ from typing import Any, Final, Protocol, TypeVar
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.client.caches import Caches, EventSink
-from controlplane.client.interface import NotFoundError, ObjT, UnavailableError
-from controlplane.client.objects import node_is_ready, queue_key, split_key
-from controlplane.client.volumes import StorageObjects
+from controlplane.client.interface import NotFoundError, UnavailableError
+from controlplane.client.storage_objects import StorageObjects
 from controlplane.client.workqueue import WorkQueue
 from controlplane.cloud.node_groups import (
     COMING_S,
@@ -40,6 +39,7 @@ from controlplane.cloud.node_groups import (
     waits,
 )
 from controlplane.cloud.provider import CloudError, CloudProvider, NodeGroup, NodeGroups
+from controlplane.kube.objects import ObjT, node_is_ready, queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 
 __all__ = ["CloudControllers"]

@@ -15,11 +15,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.api.rules.pod_amounts import amounts, of_pod
-from controlplane.api.rules.volume_rules import LOCAL_PROVISIONER
-from controlplane.client.objects import node_is_ready, pod_is_finished
-from controlplane.client.volumes import volume_allows
 from controlplane.cloud.provider import NodeGroup
+from controlplane.kube.objects import node_is_ready, pod_is_finished
+from controlplane.kube.pod_amounts import amounts, of_pod
+from controlplane.kube.volumes import LOCAL_PROVISIONER, volume_allows
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
 
 __all__ = [

@@ -11,7 +11,7 @@ from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, ApiError, Informer, UnavailableError
-from controlplane.client.kinds import info_of
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 
 __all__ = ["ReadableObjects"]

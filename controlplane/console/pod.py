@@ -8,8 +8,8 @@ from typing import Any, Final, Protocol
 
 from controlplane.api.columns import pod_status
 from controlplane.client import ApiClient, ApiError
-from controlplane.client.pod_states import container_state
 from controlplane.console.workload import event_rows
+from controlplane.kube.pod_states import container_state
 from controlplane.pb.k8s.core_v1_pb2 import ContainerStatus, Event, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import LogsRequest
 

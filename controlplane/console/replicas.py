@@ -10,9 +10,9 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.client import OperatorClient
 from controlplane.client.operator_client import leader_of
-from controlplane.client.tls import Credentials
 from controlplane.console.history import ConsoleHistory
 from controlplane.pb.quarterdeck.v1.operator_pb2 import MemberStatus, StatusResponse
+from controlplane.transport.channel import Credentials
 
 __all__ = ["Explain", "ReplicaMonitor", "replicas_view"]
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from controlplane.api.columns import node_status, pod_status
-from controlplane.client.objects import node_serves, pod_is_finished, pod_is_ready, queue_key
-from controlplane.client.pod_states import unready_containers
+from controlplane.kube.objects import node_serves, pod_is_finished, pod_is_ready, queue_key
+from controlplane.kube.pod_states import unready_containers
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 

@@ -11,12 +11,12 @@ import asyncio
 from datetime import UTC, datetime
 from typing import Final
 
-from controlplane.api.encoding.unstructured import set_fields
 from controlplane.base.clock import Clock
 from controlplane.client import AlreadyExistsError, ApiClient, ApiError, NotFoundError
 from controlplane.client.fence import WAITED_OUT
-from controlplane.client.kinds import KindInfo
 from controlplane.console.history import ConsoleHistory
+from controlplane.kube.encoding.unstructured import set_fields
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["LEASE", "NAME", "PERIOD_S", "SteadyWriter"]

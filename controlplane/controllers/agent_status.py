@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from controlplane.api.nodes.session_table import SessionTable
-from controlplane.client.objects import SUSPECT_TAINT
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.nodelifecycle_decide import LifecycleConfig, is_heard, judge, marked
+from controlplane.kube.objects import SUSPECT_TAINT
 from controlplane.pb.k8s.core_v1_pb2 import Node
 
 __all__ = ["AgentStatus"]

@@ -8,9 +8,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 
 from controlplane.api.destinations import ready_endpoints
-from controlplane.api.encoding.jsonpb import time_text
-from controlplane.api.encoding.unstructured import fields_of, set_fields
-from controlplane.api.errors import ApiError
 from controlplane.api.extension_servers import (
     API_SERVICES,
     AUTOMANAGED,
@@ -22,10 +19,13 @@ from controlplane.api.extension_servers import (
 )
 from controlplane.api.registry import BUILT_IN
 from controlplane.client.interface import AlreadyExistsError, NotFoundError
-from controlplane.client.kinds import DEFINITIONS, KindInfo
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.endpointslice_decide import SERVICE_NAME
 from controlplane.controllers.indexes import BY_SERVICE
+from controlplane.kube.encoding.jsonpb import time_text
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.errors import ApiError
+from controlplane.kube.kinds import DEFINITIONS, KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured

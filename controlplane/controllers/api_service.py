@@ -15,15 +15,15 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from controlplane.api.encoding.presence import same
-from controlplane.api.workloads import as_message, as_unstructured
-from controlplane.client.api_service import LABELS, NAME, NAMESPACE, api_address
 from controlplane.client.interface import InvalidError, NotFoundError
-from controlplane.client.kinds import info_of
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.endpoints_decide import SKIP_MIRROR, subsets_of
 from controlplane.controllers.endpointslice_decide import SERVICE_NAME
 from controlplane.controllers.indexes import BY_SERVICE
+from controlplane.kube.api_service import LABELS, NAME, NAMESPACE, api_address
+from controlplane.kube.encoding.messages import as_message, as_unstructured
+from controlplane.kube.encoding.presence import same
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Endpoints, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.k8s.intstr_pb2 import IntOrString

@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.nodes.node_kinds import has_kubelet
-from controlplane.api.rules.conditions import conditions_of
 from controlplane.api.rules.rbac import Attributes
 from controlplane.api.rules.users import UserInfo
 from controlplane.base.identity import NODE_PREFIX
 from controlplane.base.pki import SigningRequest
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.certificate_signer import KUBELET_SIGNER, REQUESTS, checked_request
+from controlplane.kube.conditions import conditions_of
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.node_kinds import has_kubelet
 from controlplane.pb.k8s.core_v1_pb2 import Node
 
 __all__ = ["CertificateApprover"]

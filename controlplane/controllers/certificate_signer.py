@@ -11,14 +11,12 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from controlplane.api import registry
-from controlplane.api.encoding.unstructured import fields_of, set_fields
-from controlplane.api.rules.conditions import conditions_of, true_conditions
-from controlplane.api.signing_requests import SIGNING_REQUESTS
 from controlplane.base.errors import ConfigError
 from controlplane.base.pki import LEAF_DAYS, Authority
-from controlplane.client.kinds import KindInfo
 from controlplane.controllers.base import Controller, Environment
+from controlplane.kube.conditions import conditions_of, true_conditions
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.kinds import info_named
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["CLIENT_SIGNER", "KUBELET_SIGNER", "REQUESTS", "CertificateSigner", "checked_request"]
@@ -30,7 +28,7 @@ KUBELET_SIGNER: Final = "kubernetes.io/kube-apiserver-client-kubelet"
 _SERVING_SIGNER: Final = "kubernetes.io/kubelet-serving"
 #: The usage that each signer requires.
 _PURPOSES: Final = {CLIENT_SIGNER: "client auth", KUBELET_SIGNER: "client auth", _SERVING_SIGNER: "server auth"}
-REQUESTS: Final = next(KindInfo.of(kind) for kind in registry.BUILT_IN if kind.qualified == SIGNING_REQUESTS)
+REQUESTS: Final = info_named("certificates.k8s.io/v1", "CertificateSigningRequest")
 _KEY_USAGES: Final = frozenset({"digital signature", "key encipherment"})
 _DAY_S: Final = 24 * 3600
 _VALIDITY_S_MIN: Final = 600

@@ -7,10 +7,10 @@ import logging
 from collections.abc import Iterable, Sequence
 
 from controlplane.client.interface import ApiError, ConflictError, NotFoundError, UnavailableError
-from controlplane.client.kinds import WORKLOADS
-from controlplane.client.objects import queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.cleanup_decide import expired_events, finished_surplus
+from controlplane.kube.kinds import info_of
+from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.certificates_v1_pb2 import PodCertificateRequest
 from controlplane.pb.k8s.core_v1_pb2 import Event, Pod
 
@@ -92,7 +92,7 @@ class CertificateRequestSweeper(Controller):
 
     def __init__(self, env: Environment) -> None:
         super().__init__(env)
-        self._kind = WORKLOADS[PodCertificateRequest].as_type
+        self._kind = info_of(PodCertificateRequest).as_type
         self._requests = env.caches.of(self._kind)
         self._requests.on_change(lambda _old, new: self.enqueue(queue_key(new)) if new else None)
 

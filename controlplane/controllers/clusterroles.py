@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from controlplane.api.encoding.unstructured import fields_of, set_fields
 from controlplane.api.rules.rbac import GROUP, selects
-from controlplane.client.kinds import KindInfo
 from controlplane.controllers.base import Controller, Environment
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["ClusterRoleAggregation"]

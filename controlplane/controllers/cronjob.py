@@ -10,14 +10,8 @@ import logging
 from collections.abc import Collection, Iterable
 from typing import Any, Final
 
-from controlplane.api.encoding.presence import same
-from controlplane.api.rules.cronjob_rules import default_cron_job
-from controlplane.api.rules.job_rules import default_job
-from controlplane.api.workloads import as_unstructured
-from controlplane.base.cron import ScheduleError, parse
+from controlplane.api.rules.batch import default_cron_job, default_job
 from controlplane.client.interface import AlreadyExistsError, ApiError, ConflictError, FencedError, NotFoundError
-from controlplane.client.kinds import info_of
-from controlplane.client.objects import queue_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.cronjob_decide import (
     SCHEDULE_SINCE,
@@ -33,6 +27,11 @@ from controlplane.controllers.cronjob_decide import (
 from controlplane.controllers.indexes import BY_OWNER
 from controlplane.controllers.ownership import controller_of, is_a
 from controlplane.controllers.workload_objects import WorkloadObjects
+from controlplane.kube.cron import ScheduleError, parse
+from controlplane.kube.encoding.messages import as_unstructured
+from controlplane.kube.encoding.presence import same
+from controlplane.kube.kinds import info_of
+from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.batch_v1_pb2 import CronJob, CronJobStatus, Job
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 

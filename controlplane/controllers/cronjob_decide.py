@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
-from controlplane.api.encoding.jsonpb import time_text
-from controlplane.base.cron import CronSchedule
 from controlplane.controllers.job_decide import condition_of, is_finished
 from controlplane.controllers.ownership import controller_reference
+from controlplane.kube.cron import CronSchedule
+from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.pb.k8s.batch_v1_pb2 import CronJob, CronJobStatus, Job
 from controlplane.pb.k8s.core_v1_pb2 import ObjectReference
 

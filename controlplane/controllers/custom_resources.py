@@ -9,8 +9,8 @@ from typing import Final
 
 from controlplane.api.extensions.custom_resources import FINALIZER
 from controlplane.client.interface import ConflictError, NotFoundError
-from controlplane.client.kinds import DEFINITIONS, KindInfo
 from controlplane.controllers.base import Controller, Environment
+from controlplane.kube.kinds import DEFINITIONS, KindInfo
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["CustomResourceCleanup"]

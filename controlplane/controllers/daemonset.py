@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from controlplane.api.encoding.presence import same
-from controlplane.api.rules.set_rules import default_daemon_set
+from controlplane.api.rules.apps import default_daemon_set
 from controlplane.base.cooperative import run_cooperatively
-from controlplane.client.objects import node_is_ready, queue_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.daemonset_decide import decide, new_pod
 from controlplane.controllers.gathering import delay_for_size_s, keeps_spec
@@ -17,6 +15,8 @@ from controlplane.controllers.pod_control import PodControl, random_suffix
 from controlplane.controllers.readiness import ReadyTimes
 from controlplane.controllers.revisions import HASH_LABEL, Revisions
 from controlplane.controllers.workload_objects import WorkloadObjects
+from controlplane.kube.encoding.presence import same
+from controlplane.kube.objects import node_is_ready, queue_key
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured

@@ -10,15 +10,15 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from controlplane.api.nodes.node_kinds import needs_host_programs, runs_only_images
 from controlplane.base.cooperative import Parts
-from controlplane.client.labels import Labels, compile_requirement
-from controlplane.client.objects import pod_is_finished, pod_is_ready
-from controlplane.client.tolerations import tolerates
 from controlplane.controllers.nodelifecycle_decide import SUSPECT_TAINT
 from controlplane.controllers.replicaset_decide import pod_of
 from controlplane.controllers.revisions import HASH_LABEL
 from controlplane.controllers.rollout_decide import resolve_count
+from controlplane.kube.labels import Labels, compile_requirement
+from controlplane.kube.node_kinds import needs_host_programs, runs_only_images
+from controlplane.kube.objects import pod_is_finished, pod_is_ready
+from controlplane.kube.tolerations import tolerates
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, DaemonSetStatus
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeSelectorTerm, Pod, PodSpec
 

@@ -10,10 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from controlplane.api.encoding.presence import same
 from controlplane.client.interface import AlreadyExistsError, ApiError, FencedError, NotFoundError, UnreadableError
-from controlplane.client.labels import compile_selector
-from controlplane.client.objects import pod_is_finished, queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.deployment_decide import (
     REVISION,
@@ -27,6 +24,9 @@ from controlplane.controllers.deployment_decide import (
 from controlplane.controllers.deployment_status_decide import condition_of, deadline_s, decide_status
 from controlplane.controllers.indexes import BY_CONTROLLER, BY_NAMESPACE, ORPHANS
 from controlplane.controllers.ownership import controller_of, controller_reference, is_a
+from controlplane.kube.encoding.presence import same
+from controlplane.kube.labels import compile_selector
+from controlplane.kube.objects import pod_is_finished, queue_key, split_key
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, DeploymentStatus, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 

@@ -14,7 +14,6 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from controlplane.api.encoding.presence import same
 from controlplane.controllers.ownership import controller_reference
 from controlplane.controllers.rollout_decide import (
     Bounds,
@@ -24,6 +23,7 @@ from controlplane.controllers.rollout_decide import (
     step_new,
     step_old,
 )
+from controlplane.kube.encoding.presence import same
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import PodTemplateSpec
 

@@ -1,7 +1,7 @@
 """The disruption controller. It maintains the status of PodDisruptionBudgets, which decides whether an eviction is
 allowed.
 
-``disruption_decide`` computes the status, and ``api.rules.disruption_rules`` updates it for an eviction.
+``disruption_decide`` computes the status, and ``api.rules.policy`` updates it for an eviction.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.client.labels import Predicate, compile_selector
-from controlplane.client.objects import queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.disruption_decide import count, counts_replicas, fail
 from controlplane.controllers.indexes import BY_LABEL, label_key
 from controlplane.controllers.ownership import controller_of
 from controlplane.controllers.workload_objects import WorkloadObjects
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.labels import Predicate, compile_selector
+from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.meta_v1_pb2 import OwnerReference
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from controlplane.api.rules.disruption_rules import set_disruption_allowed
-from controlplane.client.objects import pod_is_ready
+from controlplane.api.rules.policy import set_disruption_allowed
 from controlplane.controllers.rollout_decide import resolve_count
+from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget, PodDisruptionBudgetSpec, PodDisruptionBudgetStatus
 

@@ -6,16 +6,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from controlplane.api.encoding.presence import same
-from controlplane.api.workloads import as_unstructured
 from controlplane.client.interface import NotFoundError
-from controlplane.client.kinds import info_of
-from controlplane.client.objects import queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.endpoints_decide import subsets_of
 from controlplane.controllers.endpointslice_decide import HEADLESS, SERVICE_NAME, is_managed, wants_slices
 from controlplane.controllers.indexes import BY_SERVICE
 from controlplane.controllers.workload_objects import WorkloadObjects
+from controlplane.kube.encoding.messages import as_unstructured
+from controlplane.kube.encoding.presence import same
+from controlplane.kube.kinds import info_of
+from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Endpoints, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured

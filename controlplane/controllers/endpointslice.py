@@ -13,13 +13,13 @@ from typing import Final
 
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.client.interface import ApiError, NotFoundError
-from controlplane.client.objects import node_is_ready, node_relays, pod_is_ready, queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.endpointslice_decide import SERVICE_NAME, decide
 from controlplane.controllers.expectations import Expectations
 from controlplane.controllers.gathering import Gathering, delay_for_size_s
 from controlplane.controllers.indexes import BY_LABEL, BY_NODE, BY_SERVICE, label_key
 from controlplane.controllers.pod_control import random_suffix
+from controlplane.kube.objects import node_is_ready, node_relays, pod_is_ready, queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 

@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from controlplane.base.cooperative import Parts
-from controlplane.client.objects import node_is_ready, pod_is_finished, pod_is_ready
 from controlplane.controllers.ownership import controller_reference
+from controlplane.kube.objects import node_is_ready, pod_is_finished, pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service, ServicePort
 from controlplane.pb.k8s.discovery_v1_pb2 import Endpoint, EndpointPort, EndpointSlice
 

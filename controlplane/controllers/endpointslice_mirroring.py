@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from controlplane.client.interface import AlreadyExistsError, NotFoundError
-from controlplane.client.objects import queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.endpoints_decide import MIRROR, is_mirrored, mirror
 from controlplane.controllers.endpointslice_decide import MANAGED_BY, SERVICE_NAME
 from controlplane.controllers.indexes import BY_SERVICE
 from controlplane.controllers.workload_objects import WorkloadObjects
+from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Endpoints, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from controlplane.api.workloads import as_unstructured
 from controlplane.client.interface import AlreadyExistsError, NotFoundError
-from controlplane.client.kinds import info_of
-from controlplane.client.objects import pod_is_finished, queue_key, split_key
-from controlplane.client.volumes import claim_name
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.ownership import controller_of, controller_reference
+from controlplane.kube.encoding.messages import as_unstructured
+from controlplane.kube.kinds import info_of
+from controlplane.kube.objects import pod_is_finished, queue_key, split_key
+from controlplane.kube.volumes import claim_name
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim, Pod, Volume
 
 __all__ = ["EphemeralVolumes"]

@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.base.clock import Clock
-from controlplane.client.interface import K8sObject
+from controlplane.kube.objects import K8sObject
 
 __all__ = ["Gathering", "delay_for_size_s", "keeps_spec"]
 

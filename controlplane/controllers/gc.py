@@ -13,8 +13,6 @@ from typing import Any
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.client.caches import Cache
 from controlplane.client.interface import NotFoundError
-from controlplane.client.kinds import KindInfo
-from controlplane.client.objects import queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.gc_decide import (
     FOREGROUND,
@@ -31,6 +29,8 @@ from controlplane.controllers.gc_decide import (
     waits_for_itself,
 )
 from controlplane.controllers.indexes import BY_OWNER, owners
+from controlplane.kube.kinds import KindInfo
+from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta, OwnerReference
 
 __all__ = ["GarbageCollector"]

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from controlplane.client.caches import Caches
-from controlplane.client.kinds import KINDS
 from controlplane.controllers.ownership import controller_of
+from controlplane.kube.kinds import KINDS
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice

@@ -13,13 +13,9 @@ import logging
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from controlplane.api.encoding.presence import same
-from controlplane.api.rules.job_rules import CONTROLLER, CONTROLLER_UID, INDEXED, default_job
+from controlplane.api.rules.batch import CONTROLLER, CONTROLLER_UID, INDEXED, default_job
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.client.interface import ConflictError, NotFoundError
-from controlplane.client.kinds import info_of
-from controlplane.client.labels import compile_selector
-from controlplane.client.objects import queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.gathering import delay_for_size_s, keeps_spec
 from controlplane.controllers.indexes import BY_CONTROLLER
@@ -29,6 +25,10 @@ from controlplane.controllers.ownership import controller_of, is_a
 from controlplane.controllers.pod_control import PodControl, random_suffix
 from controlplane.controllers.replicaset_decide import is_active
 from controlplane.controllers.workload_objects import WorkloadObjects, may_find_adopter
+from controlplane.kube.encoding.presence import same
+from controlplane.kube.kinds import info_of
+from controlplane.kube.labels import compile_selector
+from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.batch_v1_pb2 import Job, JobStatus
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured

@@ -22,8 +22,8 @@ from collections.abc import Collection, Iterable
 from functools import lru_cache
 from typing import Final
 
-from controlplane.api.rules.job_indexes import indexes_as_text, read_indexes
-from controlplane.api.rules.job_rules import INDEXED, INDEXES_MAX
+from controlplane.api.rules.batch import INDEXED, INDEXES_MAX
+from controlplane.kube.job_indexes import indexes_as_text, read_indexes
 from controlplane.pb.k8s.batch_v1_pb2 import Job, JobStatus, PodFailurePolicyRule
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 

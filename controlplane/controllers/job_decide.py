@@ -7,10 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from controlplane.api.rules.job_indexes import read_indexes
-from controlplane.api.rules.job_rules import INDEXED
+from controlplane.api.rules.batch import INDEXED
 from controlplane.base.cooperative import Parts
-from controlplane.client.objects import pod_is_finished, pod_is_ready
 from controlplane.controllers.job_count_decide import (
     FINALIZER,
     INDEX,
@@ -25,6 +23,8 @@ from controlplane.controllers.job_count_decide import (
     rule_for,
 )
 from controlplane.controllers.replicaset_decide import deletion_order, is_active, pod_of
+from controlplane.kube.job_indexes import read_indexes
+from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.pb.k8s.batch_v1_pb2 import Job, JobCondition, JobStatus, SuccessPolicyRule
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 

@@ -12,7 +12,6 @@ from controlplane.api.nodes.node_leases import NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.rate import TokenBucket
 from controlplane.client.interface import ApiError, FencedError
-from controlplane.client.objects import pod_is_ready
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_NODE
 from controlplane.controllers.kubelet_lifecycle_decide import (
@@ -25,6 +24,7 @@ from controlplane.controllers.kubelet_lifecycle_decide import (
     wanted_taints,
 )
 from controlplane.controllers.nodelifecycle_decide import LEASE_GRACE_S, has_agent
+from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
 __all__ = ["KubeletLifecycle"]

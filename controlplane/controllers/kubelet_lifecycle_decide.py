@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import Final
 
-from controlplane.client.objects import SUSPECT_CONDITION, SUSPECT_TAINT, node_is_ready
 from controlplane.controllers.nodelifecycle_decide import LEASE_GRACE_S, NOT_READY_TAINT, UNREACHABLE_TAINT
+from controlplane.kube.objects import SUSPECT_CONDITION, SUSPECT_TAINT, node_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, NodeStatus, Taint
 
 __all__ = ["Outage", "awaits_eviction", "is_healthy", "outage_of", "ready_condition", "wanted_status", "wanted_taints"]

@@ -10,19 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from controlplane.client.ingresses import (
-    HTTP_PORT,
-    HTTPS_PORT,
-    INGRESS_CLASSES,
-    INGRESSES,
-    addresses_of,
-    built_in_classes,
-    class_of,
-    serves_ingresses,
-)
 from controlplane.client.interface import NotFoundError
-from controlplane.client.load_balancers import ON_NODES, is_on_nodes
-from controlplane.client.objects import queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_SERVICE
 from controlplane.controllers.load_balancer_decide import (
@@ -33,6 +21,18 @@ from controlplane.controllers.load_balancer_decide import (
     place,
     service_status,
 )
+from controlplane.kube.ingresses import (
+    HTTP_PORT,
+    HTTPS_PORT,
+    INGRESS_CLASSES,
+    INGRESSES,
+    addresses_of,
+    built_in_classes,
+    class_of,
+    serves_ingresses,
+)
+from controlplane.kube.load_balancers import ON_NODES, is_on_nodes
+from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress

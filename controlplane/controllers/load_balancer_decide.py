@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from controlplane.client.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
-from controlplane.client.load_balancers import ON_NODES, is_on_nodes
-from controlplane.client.objects import node_is_ready, pod_is_finished
+from controlplane.kube.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
+from controlplane.kube.load_balancers import ON_NODES, is_on_nodes
+from controlplane.kube.objects import node_is_ready, pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service, ServiceStatus
 
 __all__ = ["NodePlacement", "PortClaim", "balancer_address", "host_ports_of", "place", "service_status"]

@@ -12,11 +12,11 @@ import logging
 from collections.abc import Iterable
 from typing import Any
 
-from controlplane.api.encoding.presence import same
 from controlplane.client.interface import ApiError, ConflictError, NotFoundError
-from controlplane.client.kinds import KindInfo, info_of
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.namespace_decide import RemainingContent, report_content
+from controlplane.kube.encoding.presence import same
+from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
 
 __all__ = ["KUBERNETES_FINALIZER", "NamespaceController"]

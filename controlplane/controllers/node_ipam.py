@@ -7,8 +7,8 @@ from typing import Final
 
 from controlplane.api.nodes.podcidr import PodCIDRs
 from controlplane.client.interface import ApiError, NotFoundError
-from controlplane.client.objects import node_is_simulated
 from controlplane.controllers.base import Controller, Environment
+from controlplane.kube.objects import node_is_simulated
 from controlplane.pb.k8s.core_v1_pb2 import Node
 
 __all__ = ["NodeIpam"]

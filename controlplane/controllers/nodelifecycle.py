@@ -19,7 +19,6 @@ from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.base.rate import TokenBucket
 from controlplane.client.interface import ApiError, FencedError, NotFoundError
-from controlplane.client.objects import node_is_ready, node_is_simulated
 from controlplane.controllers import nodelifecycle_metrics as metrics
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_NODE
@@ -37,6 +36,7 @@ from controlplane.controllers.nodelifecycle_decide import (
     pods_to_evict,
     waits_for_its_node,
 )
+from controlplane.kube.objects import node_is_ready, node_is_simulated
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Disruption
 

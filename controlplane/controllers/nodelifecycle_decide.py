@@ -49,8 +49,8 @@ from controlplane.api.nodes.node_leases import SeenLease
 from controlplane.api.nodes.session_table import NodeContact
 from controlplane.base.cooperative import Parts
 from controlplane.base.limits import RESTORE_REVISIONS
-from controlplane.client.objects import SUSPECT_CONDITION, SUSPECT_TAINT, pod_is_finished
-from controlplane.client.tolerations import tolerated_s
+from controlplane.kube.objects import SUSPECT_CONDITION, SUSPECT_TAINT, pod_is_finished
+from controlplane.kube.tolerations import tolerated_s
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, Pod, Taint
 
 __all__ = [

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from controlplane.client.kinds import info_of
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector, ObjectMeta, OwnerReference
 
 __all__ = ["controller_of", "controller_reference", "is_a", "selector_of"]

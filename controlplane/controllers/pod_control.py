@@ -16,13 +16,13 @@ from typing import Any, TypeVar
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.client.caches import Cache
 from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError
-from controlplane.client.kinds import info_of
-from controlplane.client.objects import queue_key
 from controlplane.controllers.base import Environment
 from controlplane.controllers.expectations import Expectations
 from controlplane.controllers.indexes import BY_CONTROLLER, ORPHANS
 from controlplane.controllers.ownership import controller_reference
 from controlplane.controllers.replicaset_decide import claim_pods, slow_start_batches
+from controlplane.kube.kinds import info_of
+from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 __all__ = ["PodControl", "random_suffix"]

@@ -13,13 +13,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final
 
-from controlplane.api.encoding.unstructured import fields_of, set_fields
-from controlplane.api.errors import ApiError, NotFoundError
-from controlplane.api.rules.podautoscaler_rules import default_pod_autoscaler
-from controlplane.api.workloads import as_message
-from controlplane.client.kinds import info_of
-from controlplane.client.labels import compile_selector
-from controlplane.client.objects import split_key
+from controlplane.api.rules.autoscaling import default_pod_autoscaler
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_LABEL, label_key
 from controlplane.controllers.ownership import selector_of
@@ -27,6 +21,12 @@ from controlplane.controllers.podautoscaler_decide import Condition, PodUsage, S
 from controlplane.controllers.podautoscaler_metrics import ExtensionMetrics, ReadExtension
 from controlplane.controllers.podautoscaler_usage import read_pod_usage
 from controlplane.controllers.workload_objects import WorkloadObjects
+from controlplane.kube.encoding.messages import as_message
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.errors import ApiError, NotFoundError
+from controlplane.kube.kinds import info_of
+from controlplane.kube.labels import compile_selector
+from controlplane.kube.objects import split_key
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet, StatefulSet
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.core_v1_pb2 import Pod, ReplicationController

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Self
 
-from controlplane.api.encoding.quantity import canonical, to_nano
-from controlplane.client.objects import pod_is_ready
+from controlplane.kube.objects import pod_is_ready
+from controlplane.kube.quantity import canonical, to_nano
 from controlplane.pb.k8s.autoscaling_v2_pb2 import (
     HorizontalPodAutoscaler,
     HorizontalPodAutoscalerBehavior,

@@ -13,10 +13,10 @@ from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 from controlplane.api.columns import selector_text
-from controlplane.api.encoding.quantity import to_nano
-from controlplane.api.errors import ApiError, NotFoundError, bad_request
 from controlplane.client.caches import KindSource
 from controlplane.controllers.podautoscaler_decide import MetricReading
+from controlplane.kube.errors import ApiError, NotFoundError, bad_request
+from controlplane.kube.quantity import to_nano
 from controlplane.pb.k8s.autoscaling_v2_pb2 import CrossVersionObjectReference, HorizontalPodAutoscaler, MetricSpec
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 

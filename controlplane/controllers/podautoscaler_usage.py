@@ -10,10 +10,10 @@ from urllib.parse import urlencode
 from controlplane.api.cel.operators import duration
 from controlplane.api.cel.types import EvaluationError
 from controlplane.api.columns import selector_text
-from controlplane.api.encoding.quantity import to_nano
-from controlplane.api.errors import bad_request
 from controlplane.controllers.podautoscaler_decide import PodUsage
 from controlplane.controllers.podautoscaler_metrics import ReadExtension
+from controlplane.kube.errors import bad_request
+from controlplane.kube.quantity import to_nano
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 
 __all__ = ["read_pod_usage"]

@@ -6,7 +6,7 @@ Every replica measures this. So neither skewed clocks nor a change of leader mak
 from __future__ import annotations
 
 from controlplane.base.clock import Clock
-from controlplane.client.objects import pod_is_ready
+from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 __all__ = ["ReadyTimes"]

@@ -7,12 +7,8 @@ import logging
 from collections.abc import Iterable
 from typing import Any
 
-from controlplane.api.encoding.presence import same
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.client.interface import ApiError, NotFoundError
-from controlplane.client.kinds import info_of
-from controlplane.client.labels import compile_selector
-from controlplane.client.objects import node_serves, queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.gathering import Gathering, keeps_spec
 from controlplane.controllers.indexes import BY_NAMESPACE
@@ -26,6 +22,10 @@ from controlplane.controllers.replicaset_decide import (
     is_active,
     new_pod,
 )
+from controlplane.kube.encoding.presence import same
+from controlplane.kube.kinds import info_of
+from controlplane.kube.labels import compile_selector
+from controlplane.kube.objects import node_serves, queue_key, split_key
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 

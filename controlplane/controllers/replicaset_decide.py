@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from controlplane.base.cooperative import Parts
-from controlplane.client.labels import compile_selector
-from controlplane.client.objects import pod_is_finished, pod_is_ready
 from controlplane.controllers.ownership import controller_of, controller_reference, selector_of
+from controlplane.kube.labels import compile_selector
+from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet, ReplicaSetStatus
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodTemplateSpec, ReplicationController, ReplicationControllerStatus
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector

@@ -5,12 +5,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from controlplane.api.rules.replication_controller_rules import default_replication_controller
-from controlplane.client.objects import queue_key
+from controlplane.api.rules.core.replication_controller import default_replication_controller
 from controlplane.controllers.base import Environment
 from controlplane.controllers.indexes import BY_CONTROLLER
 from controlplane.controllers.replicaset import ReplicaSetController
 from controlplane.controllers.workload_objects import WorkloadObjects
+from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Pod, ReplicationController
 
 __all__ = ["ReplicationControllers"]

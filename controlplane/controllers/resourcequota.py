@@ -12,14 +12,14 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any, Final
 
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.rules.pod_amounts import counted_spec, may_be_resized, of_pod
-from controlplane.api.rules.quota_rules import counted_resource, set_used, usage
+from controlplane.api.rules.core.resource_quota import counted_resource, set_used, usage
 from controlplane.client.interface import NotFoundError
-from controlplane.client.kinds import KindInfo, info_of
-from controlplane.client.objects import pod_is_finished, queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.workload_objects import WorkloadObjects
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.kinds import KindInfo, info_of
+from controlplane.kube.objects import pod_is_finished, queue_key, split_key
+from controlplane.kube.pod_amounts import counted_spec, may_be_resized, of_pod
 from controlplane.pb.k8s.core_v1_pb2 import Pod, ResourceQuota, Service
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 

@@ -10,16 +10,16 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from controlplane.api.encoding.jsonpb import VALUES_MAX, MessageReader, to_json, write_out
-from controlplane.api.encoding.presence import leave_out_empty, same
-from controlplane.api.encoding.unstructured import fields_of, set_fields
 from controlplane.base.errors import Code
 from controlplane.client.interface import AlreadyExistsError, ConflictError, NotFoundError
-from controlplane.client.kinds import KindInfo
 from controlplane.controllers.base import Environment
 from controlplane.controllers.deployment_decide import template_hash
 from controlplane.controllers.indexes import BY_OWNER
 from controlplane.controllers.ownership import controller_reference
+from controlplane.kube.encoding.jsonpb import VALUES_MAX, MessageReader, to_json, write_out
+from controlplane.kube.encoding.presence import leave_out_empty, same
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import PodTemplateSpec
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from controlplane.client.interface import AlreadyExistsError, NotFoundError
-from controlplane.client.kinds import KindInfo
-from controlplane.client.objects import queue_key, split_key
 from controlplane.controllers.base import Controller, Environment
+from controlplane.kube.kinds import KindInfo
+from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 

@@ -15,7 +15,7 @@ from prometheus_client import REGISTRY, CollectorRegistry
 from prometheus_client.core import GaugeMetricFamily, Metric, Sample
 
 from controlplane.client.caches import Caches
-from controlplane.client.kinds import info_of
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, ReplicaSet, StatefulSet
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service

@@ -6,10 +6,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from controlplane.api.encoding.presence import same
-from controlplane.api.rules.set_rules import default_stateful_set
+from controlplane.api.rules.apps import default_stateful_set
 from controlplane.client.interface import ApiError, FencedError
-from controlplane.client.objects import node_is_ready, node_serves, queue_key
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.ownership import controller_of, is_a
 from controlplane.controllers.pod_control import PodControl
@@ -18,6 +16,8 @@ from controlplane.controllers.revisions import Revision, Revisions
 from controlplane.controllers.statefulset_claims import SetClaims
 from controlplane.controllers.statefulset_decide import SetStep, decide, new_pod, ordinal_of
 from controlplane.controllers.workload_objects import WorkloadObjects
+from controlplane.kube.encoding.presence import same
+from controlplane.kube.objects import node_is_ready, node_serves, queue_key
 from controlplane.pb.k8s.apps_v1_pb2 import StatefulSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured

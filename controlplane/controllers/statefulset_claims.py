@@ -11,12 +11,12 @@ import asyncio
 from collections.abc import Container, Iterable, Iterator, Sequence
 from typing import Any, Final
 
-from controlplane.api.workloads import as_unstructured
 from controlplane.client.interface import AlreadyExistsError, ApiError, FencedError, NotFoundError
-from controlplane.client.kinds import info_of
 from controlplane.controllers.base import Environment
 from controlplane.controllers.ownership import controller_reference
 from controlplane.controllers.statefulset_decide import ordinal_of, wanted_ordinals
+from controlplane.kube.encoding.messages import as_unstructured
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import StatefulSet
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim, Pod
 from controlplane.pb.k8s.meta_v1_pb2 import OwnerReference

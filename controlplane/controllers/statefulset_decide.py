@@ -17,11 +17,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from controlplane.api.rules.set_rules import add_claims
-from controlplane.client.objects import pod_is_finished, pod_is_ready
+from controlplane.api.rules.apps import add_claims
 from controlplane.controllers.replicaset_decide import pod_of
 from controlplane.controllers.revisions import HASH_LABEL
 from controlplane.controllers.rollout_decide import resolve_count
+from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.pb.k8s.apps_v1_pb2 import StatefulSet, StatefulSetStatus
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodTemplateSpec
 

@@ -20,15 +20,15 @@ from datetime import datetime
 from typing import Any, Final
 
 from controlplane.api import registry
-from controlplane.api.encoding.jsonpb import time_text
-from controlplane.api.encoding.unstructured import fields_of, set_fields
-from controlplane.api.rules.conditions import conditions_of, true_conditions
 from controlplane.api.stored.listing import token_at_newest
-from controlplane.api.stored_columns import at
 from controlplane.base.errors import Code
 from controlplane.client.interface import ApiError, NotFoundError
-from controlplane.client.kinds import DEFINITIONS, WORKLOADS, KindInfo
 from controlplane.controllers.base import Controller, Environment
+from controlplane.kube.conditions import conditions_of, true_conditions
+from controlplane.kube.encoding.jsonpb import time_text
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.encoding.values import at
+from controlplane.kube.kinds import DEFINITIONS, KindInfo, info_of
 from controlplane.pb.k8s.storagemigration_v1_pb2 import StorageVersionMigration
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
@@ -36,7 +36,7 @@ __all__ = ["MIGRATIONS", "StorageMigrator"]
 
 log = logging.getLogger("quarterdeck.storage-migration")
 
-MIGRATIONS: Final = WORKLOADS[StorageVersionMigration]
+MIGRATIONS: Final = info_of(StorageVersionMigration)
 _MIGRATING: Final = "StorageMigrating"
 _PAGE: Final = 100
 #: Pause between two pages, so that a migration does not delay other writes.

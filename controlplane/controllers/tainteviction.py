@@ -22,12 +22,12 @@ from itertools import pairwise
 from typing import Final
 
 from controlplane.client.interface import ConflictError, NotFoundError
-from controlplane.client.objects import node_is_suspect, pod_is_finished
-from controlplane.client.tolerations import TaintKey, tolerated_s, tolerates
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_NODE
 from controlplane.controllers.kubelet_lifecycle_decide import ready_condition
 from controlplane.controllers.nodelifecycle_decide import NOT_READY_TAINT, UNREACHABLE_TAINT
+from controlplane.kube.objects import node_is_suspect, pod_is_finished
+from controlplane.kube.tolerations import TaintKey, tolerated_s, tolerates
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Disruption
 

@@ -15,24 +15,8 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol
 
 from controlplane.api.admission.claims import DEFAULT_CLASS
-from controlplane.api.encoding.jsonpb import time_text, to_json
-from controlplane.api.nodes.node_kinds import has_kubelet
-from controlplane.api.rules.volume_rules import CLAIM_FINALIZER, LOCAL_PROVISIONER, VOLUME_FINALIZER
-from controlplane.api.workloads import as_unstructured
 from controlplane.client.interface import AlreadyExistsError, ApiError, NotFoundError
-from controlplane.client.kinds import info_of
-from controlplane.client.objects import node_serves, pod_is_finished, queue_key, split_key
-from controlplane.client.tolerations import tolerates_node
-from controlplane.client.volumes import (
-    BOUND_BY_US,
-    SELECTED_NODE,
-    StorageObjects,
-    claim_reference,
-    claims_of,
-    is_bound,
-    is_free,
-    read,
-)
+from controlplane.client.storage_objects import StorageObjects, read
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.volumes_decide import (
     Bind,
@@ -45,6 +29,23 @@ from controlplane.controllers.volumes_decide import (
     new_volume,
     phase_of,
     provisioned_name,
+)
+from controlplane.kube.encoding.jsonpb import time_text, to_json
+from controlplane.kube.encoding.messages import as_unstructured
+from controlplane.kube.kinds import info_of
+from controlplane.kube.node_kinds import has_kubelet
+from controlplane.kube.objects import node_serves, pod_is_finished, queue_key, split_key
+from controlplane.kube.tolerations import tolerates_node
+from controlplane.kube.volumes import (
+    BOUND_BY_US,
+    CLAIM_FINALIZER,
+    LOCAL_PROVISIONER,
+    SELECTED_NODE,
+    VOLUME_FINALIZER,
+    claim_reference,
+    claims_of,
+    is_bound,
+    is_free,
 )
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, PersistentVolumeClaim, Pod
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass

@@ -11,16 +11,17 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.api.encoding.quantity import QuantityError, to_nano
-from controlplane.api.nodes.node_kinds import has_kubelet
-from controlplane.api.rules.volume_rules import LOCAL_PROVISIONER, requested
-from controlplane.client.volumes import (
+from controlplane.kube.node_kinds import has_kubelet
+from controlplane.kube.quantity import QuantityError, to_nano
+from controlplane.kube.volumes import (
     BY_HAND,
+    LOCAL_PROVISIONER,
     ON_DEMAND,
     SELECTED_NODE,
     fits,
     is_for,
     is_free,
+    requested,
     smallest,
     topology_allows,
     volume_allows,

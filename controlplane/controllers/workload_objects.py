@@ -8,12 +8,12 @@ from typing import Any, Generic, TypeVar
 
 from google.protobuf.message import Message
 
-from controlplane.api.workloads import as_message, as_unstructured
 from controlplane.client.interface import NotFoundError
-from controlplane.client.kinds import info_of
-from controlplane.client.objects import queue_key, split_key
 from controlplane.controllers.base import Environment
 from controlplane.controllers.ownership import controller_of
+from controlplane.kube.encoding.messages import as_message, as_unstructured
+from controlplane.kube.kinds import info_of
+from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 

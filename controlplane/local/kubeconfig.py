@@ -12,12 +12,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.api.encoding.documents import dump_yaml
 from controlplane.base.errors import StatusError
 from controlplane.base.options import split_address
 from controlplane.base.private_files import write_private_text
 from controlplane.client import GrpcClient
-from controlplane.client.api_service import NAME, NAMESPACE, api_address
+from controlplane.kube.api_service import NAME, NAMESPACE, api_address
+from controlplane.kube.encoding.documents import dump_yaml
 from controlplane.local.cluster import EVERY_NAME, LocalCluster
 from controlplane.local.spec import EDGE
 from controlplane.pb.k8s.core_v1_pb2 import Service

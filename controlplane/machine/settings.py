@@ -33,10 +33,10 @@ from typing import Any, Final, Self
 
 import psutil
 
-from controlplane.api.encoding.config_file import read_settings_file
 from controlplane.base.errors import ConfigError
 from controlplane.base.pki import write_private
 from controlplane.config import DEFAULTS
+from controlplane.kube.encoding.config_file import read_settings_file
 from controlplane.local.pki import FOLDER, Pki
 from controlplane.machine.cluster_settings import ClusterSettings
 from controlplane.transport.tls import TlsFiles

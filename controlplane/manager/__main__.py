@@ -32,11 +32,11 @@ from controlplane.base.work_marks import MARK_BYTES
 from controlplane.client.endpoints import EndpointPool, parse_endpoints
 from controlplane.client.interface import UnavailableError
 from controlplane.client.socket_client import SocketCalls
-from controlplane.client.tls import Reloader, TlsFiles
 from controlplane.cloud.provider import load_provider
 from controlplane.manager.alone import run_alone
 from controlplane.manager.program import Manager, ManagerSettings
 from controlplane.transport.socket_calls import SocketCaller
+from controlplane.transport.tls import Reloader, TlsFiles
 
 __all__ = ["main"]
 

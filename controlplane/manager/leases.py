@@ -17,11 +17,11 @@ from collections.abc import Callable, Coroutine
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from controlplane.api.encoding.unstructured import fields_of, set_fields
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.client.fenced import FencedClient, NotLeadingError
 from controlplane.client.interface import AlreadyExistsError, ApiError, ConflictError, FencedError, NotFoundError
-from controlplane.client.kinds import KindInfo
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["CONTROLLERS", "SCHEDULER", "work_while_held"]

@@ -13,9 +13,9 @@ from google.protobuf.wrappers_pb2 import BytesValue, StringValue
 
 from controlplane.base.clock import Clock
 from controlplane.client.interface import ApiError
-from controlplane.client.kinds import DEFINITIONS, KINDS, KindInfo
 from controlplane.client.shared import SharedInformers
 from controlplane.client.socket_client import SocketCalls
+from controlplane.kube.kinds import DEFINITIONS, KINDS, KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2

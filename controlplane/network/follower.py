@@ -16,10 +16,10 @@ from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.rand import Rand
-from controlplane.client import api_service
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient
-from controlplane.client.objects import node_serves
+from controlplane.kube import api_service
+from controlplane.kube.objects import node_serves
 from controlplane.network.kernel import MachineNetwork, NetworkError
 from controlplane.network.plan import ADDRESS_ANNOTATION, TUNNEL_PORT, NetworkPeer, NetworkPlan, Uplink, peers_of
 from controlplane.pb.k8s.core_v1_pb2 import Node

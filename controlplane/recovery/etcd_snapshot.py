@@ -14,10 +14,10 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from controlplane.api.admission.addresses import keys_held_by
-from controlplane.api.errors import UnreadableError
 from controlplane.api.registry import BUILT_IN, Kind, kind_of_resource
 from controlplane.api.stored import places, storage
 from controlplane.base.errors import ConfigError
+from controlplane.kube.errors import UnreadableError
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.pb.quarterdeck.internal.v1.state_pb2 import LeaseRecord

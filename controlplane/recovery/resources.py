@@ -14,20 +14,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from controlplane.api.encoding.unstructured import fields_of, set_fields
-from controlplane.api.errors import ApiError
 from controlplane.api.extension_servers import SETTINGS, is_automanaged
 from controlplane.api.kinds import BUILT_IN
-from controlplane.api.patches.codec import fields_from_dict
+from controlplane.api.patches.codec import fields_from_dict, from_dict, to_dict
 from controlplane.api.registry import KINDS, Kind
-from controlplane.api.rules.names import check_path_segment
 from controlplane.api.stored.encrypted_store import open_values
 from controlplane.api.stored.encryption_at_rest import Encryption
 from controlplane.api.stored.storage import REGISTRY, decode, is_at_old_place, name_in_key, raw_message, read
 from controlplane.base.errors import Code
-from controlplane.client.codec import from_dict, to_dict
 from controlplane.client.interface import AlreadyExistsError, ApiClient, NotFoundError
-from controlplane.client.kinds import KindInfo, info_of
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.errors import ApiError
+from controlplane.kube.kinds import KindInfo, info_of
+from controlplane.kube.names import check_path_segment
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.recovery.snapshot_file import contents

@@ -21,9 +21,6 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import DecodeError, Message
 
 from controlplane.api.access.gate import Access
-from controlplane.api.encoding.documents import load_yaml_documents
-from controlplane.api.encoding.jsonpb import time_text
-from controlplane.api.errors import ApiError
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.metrics import http_code
 from controlplane.api.request import Request
@@ -34,6 +31,9 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.identity import ADMINS
 from controlplane.base.rand import Rand
+from controlplane.kube.encoding.documents import load_yaml_documents
+from controlplane.kube.encoding.jsonpb import time_text
+from controlplane.kube.errors import ApiError
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest import bodies, parameters, status
 from controlplane.rest.audit_log import AuditLogFile, Line

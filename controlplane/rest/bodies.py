@@ -8,15 +8,15 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from controlplane.api.encoding.documents import load_yaml_documents
-from controlplane.api.encoding.envelope import unpacked
-from controlplane.api.errors import ApiError, bad_request
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.codec import decode, load_json
 from controlplane.api.registry import Kind
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
+from controlplane.kube.encoding.documents import load_yaml_documents
+from controlplane.kube.encoding.envelope import unpacked
+from controlplane.kube.errors import ApiError, bad_request
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.parameters import REQUEST
 

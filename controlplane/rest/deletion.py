@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from controlplane.api.encoding.jsonpb import MessageReader
-from controlplane.api.errors import bad_request
-from controlplane.api.field_errors import FieldErrors
 from controlplane.api.registry import Kind, invalid
+from controlplane.kube.encoding.jsonpb import MessageReader
+from controlplane.kube.errors import bad_request
+from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.meta_v1_pb2 import DeleteOptions
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest import bodies, parameters

@@ -10,10 +10,10 @@ import platform
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from controlplane.api.encoding.schema import kubernetes_version
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import Kind
 from controlplane.base import process
+from controlplane.kube.encoding.schema import kubernetes_version
 from controlplane.rest import usage
 from controlplane.rest.extension_discovery import ExtensionApi, by_priority, version_order
 from controlplane.rest.reviews import REVIEWS

@@ -18,8 +18,8 @@ from typing import Any, Final
 
 from aiohttp import WSMsgType, web
 
-from controlplane.api.errors import ApiError, bad_request
 from controlplane.base.errors import Code
+from controlplane.kube.errors import ApiError, bad_request
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest import status
 from controlplane.rest.parameters import flag, websocket_protocols

@@ -14,8 +14,8 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
 from controlplane.api.destinations import unavailable
-from controlplane.api.errors import ApiError
 from controlplane.base.errors import Code
+from controlplane.kube.errors import ApiError
 from controlplane.pb.quarterdeck.v1.api_pb2 import ExecInput, ExecOutput, ExecStart, ForwardInput, ForwardOutput
 from controlplane.rest.spdy import FrameReader, FrameWriter, PingFrame, RstStream, SpdyError, StreamData, SynReply
 

@@ -19,10 +19,10 @@ import aiohttp
 from multidict import CIMultiDict
 
 from controlplane.api.destinations import Destinations, unavailable
-from controlplane.api.encoding.jsonpb import time_text
-from controlplane.api.errors import ApiError, NotFoundError, bad_request
 from controlplane.base.errors import Code
 from controlplane.base.limits import MIB
+from controlplane.kube.encoding.jsonpb import time_text
+from controlplane.kube.errors import ApiError, NotFoundError, bad_request
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.kubelet_streams import SpdyConnection, run_command, run_forward

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from aiohttp import WSMsgType, web
 
-from controlplane.api.errors import bad_request
+from controlplane.kube.errors import bad_request
 
 __all__ = ["MessageStream", "is_websocket"]
 

@@ -12,8 +12,8 @@ from typing import Final
 
 from aiohttp import web
 
-from controlplane.api.errors import ApiError
 from controlplane.base.errors import Code
+from controlplane.kube.errors import ApiError
 from controlplane.rest.bodies import PROTOBUF
 
 __all__ = ["FORM", "METADATA", "TABLE", "WHOLE", "ResponseForm", "form_of"]

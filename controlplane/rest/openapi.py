@@ -13,12 +13,12 @@ from collections.abc import Iterable, Iterator
 from functools import cache
 from typing import Any, Final
 
-from controlplane.api.encoding.schema import REFERENCE, definition, kubernetes_version, published_kinds
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import Kind
 from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
 from controlplane.base.cooperative import let_others_run
 from controlplane.base.limits import MIB
+from controlplane.kube.encoding.schema import REFERENCE, definition, kubernetes_version, published_kinds
 from controlplane.pb.k8s import openapi_v2_pb2 as v2
 from controlplane.rest import openapi_v2
 from controlplane.rest.discovery import group_versions, rows

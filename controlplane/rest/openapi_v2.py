@@ -10,8 +10,8 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from controlplane.api.encoding.schema import REFERENCE
 from controlplane.base.cooperative import let_others_run
+from controlplane.kube.encoding.schema import REFERENCE
 from controlplane.pb.k8s import openapi_v2_pb2 as v2
 
 __all__ = ["converted", "fill_message"]

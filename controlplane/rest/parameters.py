@@ -10,14 +10,14 @@ from typing import Any, Final
 from aiohttp import web
 
 from controlplane.api.access.gate import attributes_of, named_in
-from controlplane.api.errors import ApiError, bad_request
-from controlplane.api.field_errors import FieldErrors
 from controlplane.api.registry import Kind, KindTable, invalid
 from controlplane.api.request import Request
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.api.rules.rbac import Attributes
 from controlplane.api.stored.watching import parse_resource_version
 from controlplane.base.errors import Code
+from controlplane.kube.errors import ApiError, bad_request
+from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.meta_v1_pb2 import ListOptions
 from controlplane.pb.quarterdeck.v1 import api_pb2
 

@@ -20,7 +20,6 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from controlplane.api.destinations import Destination, unavailable
-from controlplane.api.errors import ApiError
 from controlplane.base.errors import Code
 from controlplane.base.http_forwarding import (
     READ_BYTES,
@@ -33,6 +32,7 @@ from controlplane.base.http_forwarding import (
 )
 from controlplane.base.https import connection_problem
 from controlplane.base.low_ports import on_host
+from controlplane.kube.errors import ApiError
 from controlplane.rest.audit import RECORD
 from controlplane.rest.parameters import REQUEST
 

@@ -15,13 +15,13 @@ from typing import Any, Final
 from controlplane.api.access.gate import Access, forbidden
 from controlplane.api.access.node_authorizer import node_of
 from controlplane.api.access.tokens import ISSUER
-from controlplane.api.encoding.jsonpb import time_text
-from controlplane.api.errors import ApiError, bad_request
 from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
 from controlplane.api.rules.rbac import Attributes, Rule
 from controlplane.api.rules.users import UserInfo
 from controlplane.base.errors import Code
+from controlplane.kube.encoding.jsonpb import time_text
+from controlplane.kube.errors import ApiError, bad_request
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.parameters import RequestTarget, target_of
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
-from controlplane.api.errors import bad_request
 from controlplane.api.patches.patch import merge_patch
 from controlplane.api.registry import Kind
+from controlplane.kube.errors import bad_request
 
 __all__ = ["merge_patch_of"]
 

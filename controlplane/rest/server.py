@@ -23,8 +23,6 @@ from typing import Any, Final
 from aiohttp import web
 
 from controlplane.api.access.gate import Access, forbidden
-from controlplane.api.encoding.jsonpb import to_json
-from controlplane.api.errors import ApiError
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.lifecycle import POD_PARTS, is_gone
 from controlplane.api.registry import Kind
@@ -44,6 +42,8 @@ from controlplane.base.limits import MIB
 from controlplane.base.long_steps import works_on
 from controlplane.base.loop_share import admit_write
 from controlplane.base.rand import Rand, SystemRand
+from controlplane.kube.encoding.jsonpb import to_json
+from controlplane.kube.errors import ApiError
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest import (
     bodies,

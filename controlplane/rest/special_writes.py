@@ -5,9 +5,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from controlplane.api.errors import ApiError, ConflictError, NotFoundError, bad_request
 from controlplane.api.registry import Kind, KindTable
 from controlplane.base.errors import Code
+from controlplane.kube.errors import ApiError, ConflictError, NotFoundError, bad_request
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.parameters import RequestTarget
 

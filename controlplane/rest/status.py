@@ -6,11 +6,11 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from controlplane.api.errors import ApiError
 from controlplane.api.metrics import http_code
 from controlplane.api.registry import Kind
 from controlplane.base.errors import Code
 from controlplane.base.http import json_response
+from controlplane.kube.errors import ApiError
 
 __all__ = ["about", "failure", "respond", "success"]
 

@@ -10,10 +10,6 @@ from functools import partial
 from typing import Any, Final
 
 from controlplane.api.columns import AgeCell, Column, age
-from controlplane.api.encoding.envelope import packed
-from controlplane.api.encoding.jsonpb import to_json
-from controlplane.api.encoding.unstructured import COMPARED_AS_BYTES, go_json
-from controlplane.api.errors import ApiError
 from controlplane.api.patches.codec import as_answered, as_answered_message, to_dict
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
@@ -22,6 +18,10 @@ from controlplane.api.stored_columns import AGE, shown_name
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively, let_others_run
 from controlplane.base.encoding import varint
+from controlplane.kube.encoding.envelope import packed
+from controlplane.kube.encoding.jsonpb import to_json
+from controlplane.kube.encoding.unstructured import COMPARED_AS_BYTES, go_json
+from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.meta_v1_pb2 import ListMeta, PartialObjectMetadata, PartialObjectMetadataList
 from controlplane.rest.negotiation import METADATA, TABLE, ResponseForm
 

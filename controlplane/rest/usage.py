@@ -6,11 +6,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final
 
-from controlplane.api.encoding.jsonpb import time_text
-from controlplane.api.errors import NotFoundError
 from controlplane.api.registry import Kind, KindTable
 from controlplane.api.stored.listing import Page
 from controlplane.base.errors import Code
+from controlplane.kube.encoding.jsonpb import time_text
+from controlplane.kube.errors import NotFoundError
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.parameters import RequestTarget
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
-from controlplane.api.encoding.envelope import packed
-from controlplane.api.encoding.jsonpb import MessageReader
 from controlplane.api.registry import Kind
 from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
+from controlplane.kube.encoding.envelope import packed
+from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.pb.k8s import meta_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.negotiation import ResponseForm

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from controlplane.client.labels import Requirement, compile_requirement
-from controlplane.client.tolerations import HARD_EFFECTS, UNSCHEDULABLE, TaintKey, tolerates
+from controlplane.kube.labels import Requirement, compile_requirement
+from controlplane.kube.tolerations import HARD_EFFECTS, UNSCHEDULABLE, TaintKey, tolerates
 from controlplane.pb.k8s.core_v1_pb2 import NodeSelectorTerm, PodSpec, Toleration
 from controlplane.scheduler.nodesets import Planes, add, counted
 from controlplane.scheduler.table import HostPort, LabelIndex, Snapshot

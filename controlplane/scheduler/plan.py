@@ -19,10 +19,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from controlplane.api.nodes.node_kinds import needs_host_programs
 from controlplane.base.rand import Rand
 from controlplane.base.work_marks import WorkMarks
-from controlplane.client.objects import queue_key
+from controlplane.kube.node_kinds import needs_host_programs
+from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.scheduler import filters
 from controlplane.scheduler.nodesets import draw, levels, points, rows_of

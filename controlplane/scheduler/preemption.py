@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from controlplane.base.rand import Rand
-from controlplane.client.labels import Predicate, compile_selector
+from controlplane.kube.labels import Predicate, compile_selector
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from controlplane.scheduler.nodesets import rows_of

@@ -12,15 +12,14 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from controlplane.api.rules.defaults import MIRROR_ANNOTATION
-from controlplane.api.workloads import as_message
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.rand import Rand
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.fenced import FencedClient, NotLeadingError
 from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError
-from controlplane.client.kinds import info_of
-from controlplane.client.objects import queue_key
+from controlplane.kube.encoding.messages import as_message
+from controlplane.kube.kinds import info_of
+from controlplane.kube.objects import MIRROR_ANNOTATION, queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from controlplane.pb.quarterdeck.v1.api_pb2 import Disruption, Unstructured

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import lru_cache
 
-from controlplane.api.encoding.quantity import QuantityError, to_nano
-from controlplane.api.rules.pod_amounts import counted_spec
+from controlplane.kube.pod_amounts import counted_spec
+from controlplane.kube.quantity import QuantityError, to_nano
 from controlplane.pb.k8s.core_v1_pb2 import Container, Node, Pod
 from controlplane.pb.k8s.resource_pb2 import Quantity
 

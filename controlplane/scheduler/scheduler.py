@@ -16,8 +16,6 @@ import dataclasses
 import logging
 from collections.abc import Sequence
 
-from controlplane.api.nodes.node_kinds import runs_only_images
-from controlplane.api.rules.pod_amounts import may_be_resized
 from controlplane.base import failpoints
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.rand import Rand
@@ -25,8 +23,10 @@ from controlplane.base.work_marks import WorkMarks
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.fenced import FencedClient, NotLeadingError
 from controlplane.client.interface import ApiClient, ApiError, ConflictError, FencedError, NotFoundError
-from controlplane.client.objects import node_is_ready, node_serves, pod_is_finished, queue_key
-from controlplane.client.volumes import claims_of
+from controlplane.kube.node_kinds import runs_only_images
+from controlplane.kube.objects import node_is_ready, node_serves, pod_is_finished, queue_key
+from controlplane.kube.pod_amounts import may_be_resized
+from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.scheduler import metrics

@@ -18,8 +18,8 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
-from controlplane.api.nodes.node_kinds import runs_only_images
-from controlplane.client.objects import (
+from controlplane.kube.node_kinds import runs_only_images
+from controlplane.kube.objects import (
     SUSPECT_TAINT,
     node_is_ready,
     node_is_suspect,
@@ -27,7 +27,7 @@ from controlplane.client.objects import (
     pod_is_finished,
     state_taint,
 )
-from controlplane.client.tolerations import TaintKey
+from controlplane.kube.tolerations import TaintKey
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodAffinityTerm
 from controlplane.scheduler.nodesets import FreeAmounts, Planes, add, counted, take_one
 from controlplane.scheduler.resources import CPU, MEMORY, PODS, allocatable, pod_requests, scoring_requests

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import islice
 
-from controlplane.client.labels import Labels, Predicate, compile_selector
+from controlplane.kube.labels import Labels, Predicate, compile_selector
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodAffinityTerm, TopologySpreadConstraint
 from controlplane.scheduler.nodesets import Planes, add, counted, levels, plus, points
 from controlplane.scheduler.table import AntiTerm, Group, LabelIndex, Snapshot

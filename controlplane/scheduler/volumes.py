@@ -21,21 +21,20 @@ from typing import Any, Final
 from controlplane.client.caches import Caches
 from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError
-from controlplane.client.kinds import info_of
-from controlplane.client.objects import pod_is_finished, queue_key
-from controlplane.client.volumes import (
+from controlplane.client.storage_objects import StorageObjects, read
+from controlplane.kube.kinds import info_of
+from controlplane.kube.objects import pod_is_finished, queue_key
+from controlplane.kube.volumes import (
     BOUND_BY_US,
     BY_HAND,
     LOCAL_PROVISIONER,
     ON_DEMAND,
     SELECTED_NODE,
-    StorageObjects,
     assign,
     claim_name,
     claim_reference,
     claims_of,
     is_bound,
-    read,
     volume_allows,
 )
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeSelectorTerm, PersistentVolume, PersistentVolumeClaim, Pod

@@ -57,11 +57,11 @@ from controlplane.client.caches import Caches
 from controlplane.client.events import EventRecorder
 from controlplane.client.fence import WAITED_OUT
 from controlplane.client.inprocess import InProcessClient
-from controlplane.client.kinds import KindInfo
 from controlplane.client.shared import SharedInformers
 from controlplane.cloud.provider import load_provider
 from controlplane.config import AuditConfig, ReplicaConfig
 from controlplane.etcd import metrics as etcd_metrics
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2_grpc, operator_pb2

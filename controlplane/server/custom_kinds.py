@@ -21,8 +21,8 @@ from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.long_steps import works_on
 from controlplane.client.informer import version_of
 from controlplane.client.interface import ApiClient
-from controlplane.client.kinds import DEFINITIONS, KindInfo
 from controlplane.client.shared import SharedInformers
+from controlplane.kube.kinds import DEFINITIONS, KindInfo
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.store.kv import KVStore

@@ -31,8 +31,8 @@ from controlplane.api.server import ApiServer
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.loop_share import admit_write
 from controlplane.base.work_marks import EXIT_OUT_OF_MEMORY, MARK_BYTES, read_mark
-from controlplane.client.kinds import KindInfo
 from controlplane.client.socket_client import encode_error
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2, operator_pb2

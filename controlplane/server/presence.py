@@ -5,8 +5,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from controlplane.client.kinds import KindInfo
 from controlplane.client.shared import SharedInformers
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["presence_in"]

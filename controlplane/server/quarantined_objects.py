@@ -9,7 +9,7 @@ from controlplane.api.kinds import ServedKinds
 from controlplane.base.work_marks import QUARANTINE_S
 from controlplane.client.caches import EventSink
 from controlplane.client.interface import ApiClient, ApiError
-from controlplane.client.kinds import KindInfo
+from controlplane.kube.kinds import KindInfo
 
 __all__ = ["quarantine_problem", "tell_quarantined"]
 

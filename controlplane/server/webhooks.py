@@ -13,8 +13,8 @@ from collections.abc import Iterator, Sequence
 from controlplane.api.admission.reviews import Admission
 from controlplane.api.extensions.admission_match import GROUP, Webhook, webhook_of, webhooks_of
 from controlplane.client.interface import ApiClient
-from controlplane.client.kinds import KindInfo
 from controlplane.client.shared import SharedInformers
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["WebhookConfigurations"]

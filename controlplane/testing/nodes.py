@@ -16,12 +16,12 @@ from typing import Any, Final, cast
 
 import grpc
 
-from controlplane.api.errors import ApiError, NotFoundError, UnavailableError, bad_request
 from controlplane.api.nodes.sessions import PROTOCOL_VERSION
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.process import version
 from controlplane.base.rand import Rand
+from controlplane.kube.errors import ApiError, NotFoundError, UnavailableError, bad_request
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.k8s.resource_pb2 import Quantity
 from controlplane.pb.quarterdeck.v1.node_pb2 import (

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.rand import SystemRand
-from controlplane.client.objects import node_is_ready
+from controlplane.kube.objects import node_is_ready
 from controlplane.local import pods
 from controlplane.testing.guard import Guard
 from controlplane.testing.site import InProcessCluster

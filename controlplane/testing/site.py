@@ -12,7 +12,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.interface import NotFoundError
-from controlplane.client.objects import pod_is_ready
+from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import RestoreBegin
 from controlplane.server.backend import EmbeddedBackend

@@ -10,8 +10,8 @@ from controlplane.api.columns import pod_status
 from controlplane.base.errors import StatusError
 from controlplane.base.text import printable
 from controlplane.client.interface import ApiClient
-from controlplane.client.objects import pod_is_ready
-from controlplane.client.pod_states import unready_containers
+from controlplane.kube.objects import pod_is_ready
+from controlplane.kube.pod_states import unready_containers
 from controlplane.pb.k8s.core_v1_pb2 import Event, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import LogsRequest
 

@@ -16,11 +16,11 @@ import grpc
 
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ApiClient, ApiError
-from controlplane.client.objects import node_is_ready
-from controlplane.client.tls import Credentials, new_channel
+from controlplane.kube.objects import node_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.node_pb2 import ImageRequest
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentStub
+from controlplane.transport.channel import Credentials, new_channel
 from node.images.registry import MANIFEST_BYTES_MAX, RegistryError
 
 __all__ = ["PeerImage", "Peers", "PeersOfCluster"]

@@ -20,7 +20,7 @@ from controlplane.base.signals import STOP_S, on_signals
 from controlplane.client.endpoints import parse_endpoints
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
-from controlplane.client.tls import Reloader, TlsFiles
+from controlplane.transport.tls import Reloader, TlsFiles
 from node.ingress.process import LINGER
 from node.ingress.server import IngressServer
 

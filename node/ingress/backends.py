@@ -10,7 +10,7 @@ from controlplane.base.errors import QuarterdeckError
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient
-from controlplane.client.objects import queue_key
+from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.k8s.networking_v1_pb2 import IngressBackend

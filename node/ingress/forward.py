@@ -30,7 +30,7 @@ from controlplane.base.http_forwarding import (
     wants_upgrade,
 )
 from controlplane.base.low_ports import on_host
-from controlplane.client.ingresses import HTTP_PORT, HTTPS_PORT
+from controlplane.kube.ingresses import HTTP_PORT, HTTPS_PORT
 from node.proxy.balancer import Balancer, Endpoint
 
 __all__ = ["IngressForwarder", "path_of"]

@@ -8,8 +8,8 @@ from typing import Final
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
-from controlplane.client.ingresses import INGRESS_CLASSES, INGRESSES, addresses_of, built_in_classes, class_of
 from controlplane.client.interface import ApiClient
+from controlplane.kube.ingresses import INGRESS_CLASSES, INGRESSES, addresses_of, built_in_classes, class_of
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["IngressWatch"]

@@ -19,9 +19,10 @@ from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.programs import run_program
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
-from controlplane.client.interface import ApiClient, ObjT
-from controlplane.client.labels import Labels
-from controlplane.client.network_policies import NETWORK_POLICIES, UNFINISHED, as_network_policy
+from controlplane.client.interface import ApiClient
+from controlplane.kube.labels import Labels
+from controlplane.kube.network_policies import NETWORK_POLICIES, as_network_policy
+from controlplane.kube.objects import UNFINISHED, ObjT
 from controlplane.network.plan import policy_table
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured

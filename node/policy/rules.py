@@ -23,7 +23,7 @@ from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from controlplane.client.labels import Labels, compile_selector
+from controlplane.kube.labels import Labels, compile_selector
 from controlplane.network.plan import policy_table
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector

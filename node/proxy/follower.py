@@ -17,7 +17,7 @@ from controlplane.base.clock import Clock, wait_event
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient
-from controlplane.client.objects import queue_key, split_key
+from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from node.proxy import metrics

@@ -23,8 +23,8 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from controlplane.base.options import split_address
-from controlplane.client.api_service import NAME, NAMESPACE, api_address
-from controlplane.client.load_balancers import is_on_nodes
+from controlplane.kube.api_service import NAME, NAMESPACE, api_address
+from controlplane.kube.load_balancers import is_on_nodes
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 

@@ -12,10 +12,16 @@ from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
-from controlplane.api.encoding.presence import is_inlined
-from controlplane.api.field_errors import FieldErrors
-from controlplane.api.rules import cronjob_rules, job_rules, podautoscaler_rules, set_rules, validation, validation_pod
+from controlplane.api.rules import apps as apps_rules
+from controlplane.api.rules import apps as set_rules
+from controlplane.api.rules import autoscaling as podautoscaler_rules
+from controlplane.api.rules import batch as batch_rules
+from controlplane.api.rules import batch as job_rules
+from controlplane.api.rules.core import pod as validation_pod
+from controlplane.api.rules.core import service as service_rules
 from controlplane.api.rules.ignored import IGNORED_FIELDS, NEEDS_IMAGES
+from controlplane.kube.encoding.presence import is_inlined
+from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, StatefulSet
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.batch_v1_pb2 import CronJob, Job
@@ -24,12 +30,12 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 #: Maps the kinds with their own protobuf messages to their validation functions.
 JUDGED: Final[dict[type[Any], Callable[[Any, FieldErrors], None]]] = {
     Pod: validation_pod.validate_pod,
-    Service: validation.validate_service,
-    Deployment: validation.validate_deployment,
+    Service: service_rules.validate_service,
+    Deployment: apps_rules.validate_deployment,
     StatefulSet: set_rules.validate_stateful_set,
     DaemonSet: set_rules.validate_daemon_set,
     Job: job_rules.validate_job,
-    CronJob: cronjob_rules.validate_cron_job,
+    CronJob: batch_rules.validate_cron_job,
     HorizontalPodAutoscaler: podautoscaler_rules.validate_pod_autoscaler,
 }
 #: Messages that work as in Kubernetes everywhere, so their fields are not listed.

@@ -17,8 +17,8 @@ from chaos.cluster.remote import RemoteCluster
 from chaos.faults import fault_named, missing
 from controlplane.base import identity
 from controlplane.base.rand import SeededRand
-from controlplane.client.tls import Reloader
 from controlplane.local.cluster import LocalCluster
+from controlplane.transport.tls import Reloader
 from tests.e2e.support import PATIENCE_S, QD, SLACK, WEB, Qd, wait_until
 
 ADDRESS = "127.0.0.1:15990"

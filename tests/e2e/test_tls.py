@@ -18,13 +18,13 @@ import pytest
 from controlplane.base.clock import SystemClock
 from controlplane.base.identity import member, node, user
 from controlplane.base.pki import Authority, read_certificate
-from controlplane.client.tls import Reloader, TlsFiles
 from controlplane.local.pki import Pki
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import node_pb2
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import NodesStub
 from controlplane.transport import tls
 from controlplane.transport.channel import new_channel
+from controlplane.transport.tls import Reloader, TlsFiles
 from tests.e2e.support import PATIENCE_S, Qd, wait_until
 
 pytestmark = pytest.mark.timeout(300)

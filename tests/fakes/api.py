@@ -17,7 +17,6 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from controlplane.api.encoding.unstructured import fields_of, set_fields
 from controlplane.api.lifecycle import tell_disruption
 from controlplane.api.patches.patch import merge_patch
 from controlplane.base.clock import ManualClock
@@ -30,12 +29,13 @@ from controlplane.client.interface import (
     FencedError,
     ListResult,
     NotFoundError,
-    ObjT,
     UnavailableError,
     WatchEvent,
     WatchType,
 )
-from controlplane.client.kinds import info_of
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.kinds import info_of
+from controlplane.kube.objects import ObjT
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 

@@ -15,8 +15,8 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
 from controlplane.client.fence import acquire_fence
 from controlplane.client.inprocess import InProcessClient
-from controlplane.client.kinds import KINDS
 from controlplane.etcd.kv import LocalKV
+from controlplane.kube.kinds import KINDS
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2

@@ -31,10 +31,10 @@ from chaos.judge.checks import check_all
 from chaos.judge.findings import Verdict
 from chaos.run.probes import node_ready, service_address
 from chaos.workload import AcknowledgedKeys, KeyWatcher, Pace, Reader, ServiceClient, Writer, fetch, read_prefix
+from controlplane.api.patches.codec import load_manifests
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
 from controlplane.client import ApiError, EtcdClient, GrpcClient, OperatorClient
-from controlplane.client.codec import load_manifests
 from controlplane.client.members_client import MembersClient
 from controlplane.client.operator_client import leader_of
 from controlplane.client.shared import SharedInformers

@@ -12,7 +12,6 @@ import pytest
 from controlplane.__main__ import main as replica
 from controlplane.api.admission import policies, reviews, webhook_calls
 from controlplane.api.cel import program, syntax
-from controlplane.api.encoding import structural
 from controlplane.api.extensions import admission_rules, custom_schema
 from controlplane.api.kinds import BUILT_IN
 from controlplane.api.patches import server_side_apply
@@ -20,6 +19,7 @@ from controlplane.api.stored import conversion, encryption_at_rest
 from controlplane.base import limits
 from controlplane.base.limits import MIB
 from controlplane.etcd import kv
+from controlplane.kube.encoding import structural
 from controlplane.rest import aggregator, relay, server
 from controlplane.rest import exec as rest_exec
 from controlplane.rest import forward as rest_forward

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding.schema import kubernetes_version, published_kinds
+from controlplane.kube.encoding.schema import kubernetes_version, published_kinds
 
 PROGRAM = runpy.run_path(str(Path(__file__).parents[2] / "deploy" / "kubernetes_schemas.py"))
 POD, DEFINITION = (published_kinds()[kind] for kind in ("v1/Pod", "apiextensions.k8s.io/v1/CustomResourceDefinition"))

@@ -22,8 +22,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, Self
 
-from controlplane.client.tls import Reloader, TlsFiles
 from controlplane.local.hosts import Hosts
+from controlplane.transport.tls import Reloader, TlsFiles
 
 __all__ = ["QUOTA_BYTES", "Machine", "OperationError", "Site"]
 

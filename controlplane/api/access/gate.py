@@ -26,8 +26,6 @@ from controlplane.api.access.node_restriction import why_restricted
 from controlplane.api.access.permissions import Permissions
 from controlplane.api.access.signers import signer_permissions
 from controlplane.api.access.tokens import ServiceAccountTokens, has_own_issuer, unauthorized
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import ApiError, UnavailableError, bad_request
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.manifests import applied
 from controlplane.api.registry import Kind
@@ -38,6 +36,8 @@ from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.identity import ADMINS, Identity, IdentityKind
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.errors import ApiError, UnavailableError, bad_request
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.authorization import note_denied
 

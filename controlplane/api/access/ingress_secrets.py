@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from controlplane.api.calls import ResourceCalls
-from controlplane.api.errors import NotFoundError
-from controlplane.api.ingresses import built_in_classes, class_of, serves_ingresses, tls_secrets_of
+from controlplane.kube.calls import ResourceCalls
+from controlplane.kube.errors import NotFoundError
+from controlplane.kube.ingresses import built_in_classes, class_of, serves_ingresses, tls_secrets_of
 from controlplane.pb.quarterdeck.v1.api_pb2 import GetRequest, ListRequest
 
 __all__ = ["why_not_for_ingress"]

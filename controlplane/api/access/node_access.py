@@ -23,12 +23,12 @@ from typing import Any, Final
 from controlplane.api.access.ingress_secrets import why_not_for_ingress
 from controlplane.api.access.node_certificates import is_certificate_request, why_not_requested
 from controlplane.api.access.pod_peers import reads_peers
-from controlplane.api.calls import ResourceCalls
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import NotFoundError
-from controlplane.api.rules.defaults import MIRROR_ANNOTATION
-from controlplane.api.rules.volume_rules import claims_of
 from controlplane.base.identity import Identity, IdentityKind
+from controlplane.kube.calls import ResourceCalls
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.errors import NotFoundError
+from controlplane.kube.objects import MIRROR_ANNOTATION
+from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Container, EphemeralContainerCommon, Pod, PodSpec
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.authorization import deny

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from controlplane.api.calls import ResourceCalls
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import NotFoundError
-from controlplane.api.rules.defaults import MIRROR_ANNOTATION
+from controlplane.kube.calls import ResourceCalls
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.errors import NotFoundError
+from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["is_certificate_request", "why_not_requested"]

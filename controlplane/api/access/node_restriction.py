@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from controlplane.api.access.node_access import why_no_mirror
-from controlplane.api.ingresses import EXCLUDED_LABEL
 from controlplane.api.kind import Kind
-from controlplane.api.rules.defaults import MIRROR_ANNOTATION
+from controlplane.kube.ingresses import EXCLUDED_LABEL
+from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod
 
 __all__ = ["why_restricted"]

@@ -14,9 +14,6 @@ from typing import Any, Final
 
 from controlplane.api import lifecycle
 from controlplane.api.access.default_roles import DEFAULTS, OPEN_BINDING
-from controlplane.api.calls import ResourceCalls
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import AlreadyExistsError, ApiError
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.codec import decode
 from controlplane.api.registry import Kind
@@ -27,6 +24,9 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.base.rand import Rand
+from controlplane.kube.calls import ResourceCalls
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.errors import AlreadyExistsError, ApiError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1 import api_pb2

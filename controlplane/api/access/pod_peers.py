@@ -6,17 +6,15 @@ learns nothing about the commands, variables and volumes of other nodes' pods.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 from controlplane.base.identity import Identity, IdentityKind
 from controlplane.base.limits import LIST_PAGE_MAX
+from controlplane.kube.objects import UNFINISHED
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import ListRequest, ListResponse, WatchEvent, WatchRequest
 
-__all__ = ["UNFINISHED", "reads_peers", "reduced_event", "reduced_list"]
-
-#: Selects the pods that may have an address.
-UNFINISHED: Final = "status.phase!=Succeeded,status.phase!=Failed"
+__all__ = ["reads_peers", "reduced_event", "reduced_list"]
 
 
 def reads_peers(caller: Identity | None, request: Any) -> bool:

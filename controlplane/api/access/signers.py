@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from controlplane.api.encoding.unstructured import fields_of
 from controlplane.api.kind import Kind
-from controlplane.api.rules.conditions import conditions_of
 from controlplane.api.rules.rbac import Attributes
+from controlplane.kube.conditions import conditions_of
+from controlplane.kube.encoding.unstructured import fields_of
 
 __all__ = ["signer_permissions"]
 

@@ -21,10 +21,10 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
-from controlplane.api.errors import ApiError
 from controlplane.api.stored.objects import ObjectStore, delete_op, kv_errors, put_op
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
+from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 
 __all__ = ["ALGORITHM_KEY", "LIFE_S_MAX", "RS256", "HmacKey", "RsaKey", "SigningKeys", "base64url"]

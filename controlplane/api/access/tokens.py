@@ -14,14 +14,14 @@ from dataclasses import replace
 from typing import Any, Final
 
 from controlplane.api.access.token_keys import LIFE_S_MAX, SigningKeys, base64url
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import ApiError, bad_request
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.rules.users import UserInfo, user_name, user_named
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand, new_uuid
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.errors import ApiError, bad_request
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
 __all__ = ["ISSUER", "ServiceAccountTokens", "has_own_issuer", "unauthorized"]

@@ -14,15 +14,15 @@ import ipaddress
 from collections.abc import Iterator, Mapping
 from typing import Final, NoReturn
 
-from controlplane.api.errors import ApiError
-from controlplane.api.field_errors import FieldErrors
 from controlplane.api.registry import invalid, kind_of, kind_of_resource
-from controlplane.api.rules.defaults import has_health_check
+from controlplane.api.rules.core.service import has_health_check
 from controlplane.api.stored.objects import delete_op, kv_errors, mod_compare, put_op, read_or_skip
 from controlplane.api.stored.places import ObjectKeys
 from controlplane.api.stored.storage import decode, prefix_end
 from controlplane.base.errors import Code, ConfigError
 from controlplane.base.rand import Rand
+from controlplane.kube.errors import ApiError
+from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Service, ServicePort
 from controlplane.store.kv import KVStore

@@ -6,16 +6,16 @@ from __future__ import annotations
 from typing import Any, Final
 
 from controlplane.api import lifecycle
-from controlplane.api.encoding.quantity import QuantityError, to_nano
-from controlplane.api.encoding.unstructured import fields_of, set_fields
-from controlplane.api.errors import ApiError, UnreadableError
 from controlplane.api.registry import Kind
-from controlplane.api.rules.volume_rules import LOCAL_PROVISIONER
 from controlplane.api.stored import storage
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.errors import ApiError, UnreadableError
+from controlplane.kube.quantity import QuantityError, to_nano
+from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.encoding.unstructured import text_at
-from controlplane.api.field_errors import FieldErrors
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import invalid
 from controlplane.api.stored.objects import ObjectStore
+from controlplane.kube.encoding.unstructured import text_at
+from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["DEFINITIONS", "check_kind_is_free"]

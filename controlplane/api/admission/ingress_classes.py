@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.admission.claims import make_once, newest_default
-from controlplane.api.encoding.unstructured import fields_of, set_fields
-from controlplane.api.ingresses import CONTROLLER, DEFAULT_CLASS, OLD_CLASS
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import ObjectStore, kv_errors
 from controlplane.base.rand import Rand
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.ingresses import CONTROLLER, DEFAULT_CLASS, OLD_CLASS
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 

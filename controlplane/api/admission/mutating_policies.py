@@ -17,8 +17,6 @@ import jsonpatch
 
 from controlplane.api.admission.policies import AdmissionPolicies, BoundPolicy, ParamsError, PolicyBinding, Selects
 from controlplane.api.admission.reviewed_object import InvalidChangeError, ReviewedObject
-from controlplane.api.encoding.schema import published
-from controlplane.api.errors import ApiError, FieldCause
 from controlplane.api.extensions.admission_match import AdmissionRequest
 from controlplane.api.patches.apply_configuration import with_configuration
 from controlplane.api.patches.patch import json_patch
@@ -27,6 +25,8 @@ from controlplane.api.request import Request
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
 from controlplane.base.regex import Steps
+from controlplane.kube.encoding.schema import published
+from controlplane.kube.errors import ApiError, FieldCause
 
 if TYPE_CHECKING:
     from controlplane.api.extensions.admission_policy import MutatingPolicy, Mutation

@@ -10,15 +10,16 @@ from collections.abc import Iterable
 from functools import cache
 from typing import Any, Final
 
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import ApiError
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import kind_of_resource
-from controlplane.api.rules.defaults import MIRROR_ANNOTATION, TOKEN_VOLUME
+from controlplane.api.rules.core.pod_defaults import TOKEN_VOLUME
 from controlplane.api.stored.objects import ObjectStore, Stored
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.errors import ApiError
+from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import LocalObjectReference, Pod, VolumeSource
 
 __all__ = ["ROOT_CERTIFICATES", "PodAccounts", "without_token_volumes"]

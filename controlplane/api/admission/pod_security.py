@@ -15,15 +15,15 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from controlplane.api.admission.pod_security_standards import LATEST, LEVELS, Violation, violations
-from controlplane.api.encoding.jsonpb import MessageReader
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import ApiError
-from controlplane.api.field_errors import FieldErrors
 from controlplane.api.registry import Kind, invalid, kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, Stored
 from controlplane.base.errors import Code
+from controlplane.kube.encoding.jsonpb import MessageReader
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.errors import ApiError
+from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, PodTemplateSpec
 
 __all__ = ["PodSecurity"]

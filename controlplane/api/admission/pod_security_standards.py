@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from controlplane.api.encoding.schema import kubernetes_version
+from controlplane.kube.encoding.schema import kubernetes_version
 from controlplane.pb.k8s.core_v1_pb2 import PodSpec
 
 __all__ = ["LATEST", "LEVELS", "Violation", "violations"]

@@ -18,8 +18,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from controlplane.api.admission.reviewed_object import ReviewedObject
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import ApiError, FieldCause
 from controlplane.api.extensions.admission_match import (
     AdmissionRequest,
     MatchRule,
@@ -37,6 +35,8 @@ from controlplane.api.stored.objects import ObjectStore
 from controlplane.api.stored.storage import decode
 from controlplane.base.errors import Code
 from controlplane.base.regex import Steps
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.errors import ApiError, FieldCause
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 if TYPE_CHECKING:

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import ApiError
 from controlplane.api.registry import Kind
-from controlplane.api.rules.priority_rules import SYSTEM
-from controlplane.api.rules.validation_served import is_made_by_controller
+from controlplane.api.rules.core.pod_served import is_made_by_controller
+from controlplane.api.rules.scheduling import SYSTEM
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.errors import Code
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 __all__ = ["PodPriorities"]

@@ -18,17 +18,17 @@ from weakref import WeakValueDictionary
 
 from google.protobuf.message import Message
 
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import ApiError
 from controlplane.api.registry import Kind
-from controlplane.api.rules.limit_rules import complete_pod, problems
-from controlplane.api.rules.pod_amounts import amounts
-from controlplane.api.rules.quota_rules import refusal, set_used, usage
+from controlplane.api.rules.core.limit_range import complete_pod, problems
+from controlplane.api.rules.core.resource_quota import refusal, set_used, usage
 from controlplane.api.stored import storage
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, put_op
-from controlplane.api.workloads import as_message, as_unstructured
 from controlplane.base.errors import Code
+from controlplane.kube.encoding.messages import as_message, as_unstructured
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.errors import ApiError
+from controlplane.kube.pod_amounts import amounts
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import LimitRange, PersistentVolumeClaim, ResourceQuota
 

@@ -11,14 +11,14 @@ import copy
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from controlplane.api.errors import ApiError
 from controlplane.api.extensions.admission_match import AdmissionRequest, text_of
 from controlplane.api.patches.codec import as_answered, fields_from_dict
 from controlplane.api.patches.patch import merge_patch
 from controlplane.api.registry import Kind
 from controlplane.api.scale import scale_of
 from controlplane.api.stored.conversion import Converter
-from controlplane.api.stored_columns import at
+from controlplane.kube.encoding.values import at
+from controlplane.kube.errors import ApiError
 
 __all__ = ["InvalidChangeError", "ReviewedObject"]
 

@@ -25,7 +25,6 @@ from controlplane.api import lifecycle, metrics
 from controlplane.api.admission.mutating_policies import PolicyMutations
 from controlplane.api.admission.policies import AdmissionPolicies, Scope
 from controlplane.api.admission.reviewed_object import InvalidChangeError, ReviewedObject
-from controlplane.api.errors import ApiError
 from controlplane.api.extensions.admission_match import (
     GROUP,
     AdmissionRequest,
@@ -48,6 +47,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand, new_uuid
+from controlplane.kube.errors import ApiError
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["Admission", "Call", "Complete", "Review", "WebhookError"]

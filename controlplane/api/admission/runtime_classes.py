@@ -5,12 +5,12 @@ The handler of the class is not stored in the pod. The agent looks it up when it
 
 from __future__ import annotations
 
-from controlplane.api.errors import ApiError
 from controlplane.api.registry import Kind
-from controlplane.api.rules.runtime_class_rules import complete_spec
+from controlplane.api.rules.node import complete_spec
 from controlplane.api.stored.objects import ObjectStore
-from controlplane.api.workloads import as_message
 from controlplane.base.errors import Code
+from controlplane.kube.encoding.messages import as_message
+from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.node_v1_pb2 import RuntimeClass
 

@@ -11,11 +11,11 @@ from typing import Final
 
 from controlplane.api.access.tokens import ServiceAccountTokens
 from controlplane.api.admission.pod_account import ROOT_CERTIFICATES
-from controlplane.api.encoding.unstructured import fields_of, set_fields
-from controlplane.api.field_errors import FieldErrors
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import invalid, kind_of_resource
 from controlplane.api.stored.objects import ObjectStore
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["TokenSecrets"]

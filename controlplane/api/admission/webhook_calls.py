@@ -15,14 +15,14 @@ from typing import Any, Final
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 
-from controlplane.api.calls import ResourceCalls
 from controlplane.api.destinations import ready_endpoints
-from controlplane.api.errors import ApiError, NotFoundError
 from controlplane.api.extensions.webhook_client import WebhookEndpoint, WebhookError
 from controlplane.base.https import bundle_context, connection_problem
 from controlplane.base.limits import MIB
 from controlplane.base.low_ports import on_host
 from controlplane.base.rand import Rand
+from controlplane.kube.calls import ResourceCalls
+from controlplane.kube.errors import ApiError, NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.quarterdeck.v1 import api_pb2
 

@@ -25,9 +25,9 @@ from controlplane.api.cel.types import (
     StringFormat,
     Url,
 )
-from controlplane.api.encoding.quantity import QuantityError, to_nano
-from controlplane.api.rules import names
 from controlplane.base.regex import Steps
+from controlplane.kube import names
+from controlplane.kube.quantity import QuantityError, to_nano
 
 __all__ = ["KUBERNETES"]
 

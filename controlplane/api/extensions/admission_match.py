@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from controlplane.api.encoding.documents import load_json
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import ApiError, FieldCause
 from controlplane.api.extensions.webhook_client import VERSIONS, review_version, url_of
 from controlplane.api.kind import Kind
 from controlplane.api.rules.users import UserInfo
-from controlplane.api.rules.validation import selector_matches_labels
 from controlplane.base.errors import Code
+from controlplane.kube.encoding.documents import load_json
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.errors import ApiError, FieldCause
+from controlplane.kube.labels import selector_matches_labels
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 

@@ -18,8 +18,8 @@ from controlplane.api.cel.program import CelError, EvaluationError, Program, Too
 from controlplane.api.cel.schemas import type_of
 from controlplane.api.cel.types import BOOL, DYN, NULL, STRING, ObjectType, Type, list_of
 from controlplane.api.extensions.admission_match import EXPRESSIONS_STEPS_MAX
-from controlplane.api.field_errors import FieldErrors
 from controlplane.base.regex import Steps
+from controlplane.kube.field_errors import FieldErrors
 
 __all__ = [
     "AdmissionPolicy",

@@ -11,8 +11,6 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from controlplane.api.encoding.unstructured import fields_of, set_fields
-from controlplane.api.errors import FieldCause
 from controlplane.api.extensions.admission_match import EXPRESSIONS_STEPS_MAX
 from controlplane.api.extensions.admission_rules import (
     check_names,
@@ -20,10 +18,12 @@ from controlplane.api.extensions.admission_rules import (
     fill,
     mappings,
 )
-from controlplane.api.field_errors import FieldErrors
-from controlplane.api.rules.names import check_name_subdomain
-from controlplane.api.rules.validation import validate_label_selector
+from controlplane.api.rules.meta import validate_label_selector
 from controlplane.base.regex import Steps
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.errors import FieldCause
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.names import check_name_subdomain
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 

@@ -9,13 +9,13 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from controlplane.api.encoding.documents import load_json
-from controlplane.api.encoding.structural import pruned
-from controlplane.api.errors import ApiError
-from controlplane.api.field_errors import FieldErrors
 from controlplane.api.kind import Kind
-from controlplane.api.rules.validation import validate_meta
+from controlplane.api.rules.meta import validate_meta
 from controlplane.base.cooperative import let_others_run
+from controlplane.kube.encoding.documents import load_json
+from controlplane.kube.encoding.structural import pruned
+from controlplane.kube.errors import ApiError
+from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
 __all__ = ["Values", "converted_objects", "review_of"]

@@ -14,10 +14,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from controlplane.api.columns import Column
-from controlplane.api.encoding.jsonpb import time_text
-from controlplane.api.encoding.schema import custom, published
-from controlplane.api.encoding.structural import check
-from controlplane.api.encoding.unstructured import (
+from controlplane.api.extensions.admission_rules import check_client, check_review_versions, default_client
+from controlplane.api.extensions.custom_schema import check_custom_schema
+from controlplane.api.extensions.webhook_client import review_version, url_of
+from controlplane.api.kind import EVERYTHING, UNCONVERTED, Conversion, Kind, ScalePaths
+from controlplane.api.stored_columns import AGE, custom_cell
+from controlplane.kube.encoding.jsonpb import time_text
+from controlplane.kube.encoding.schema import custom, published
+from controlplane.kube.encoding.structural import check
+from controlplane.kube.encoding.unstructured import (
     by_schema,
     completed_when_read,
     fields_of,
@@ -25,13 +30,9 @@ from controlplane.api.encoding.unstructured import (
     set_fields,
     to_values,
 )
-from controlplane.api.extensions.admission_rules import check_client, check_review_versions, default_client
-from controlplane.api.extensions.custom_schema import check_custom_schema
-from controlplane.api.extensions.webhook_client import review_version, url_of
-from controlplane.api.field_errors import FieldErrors
-from controlplane.api.kind import UNCONVERTED, Conversion, Kind, ScalePaths
-from controlplane.api.rules.names import check_name_label, check_name_subdomain
-from controlplane.api.stored_columns import AGE, at, custom_cell
+from controlplane.kube.encoding.values import at, fill_in
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.names import check_name_label, check_name_subdomain
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = [
@@ -39,6 +40,7 @@ __all__ = [
     "JsonPathError",
     "carry_over",
     "default_conversion",
+    "fill_custom_resource_definition",
     "find",
     "kinds_of",
     "new_definition",
@@ -47,11 +49,10 @@ __all__ = [
     "validate_update",
 ]
 
+
 #: Finalizer that keeps a definition until all its objects are deleted.
 FINALIZER: Final = "customresourcecleanup.apiextensions.k8s.io"
 _PATH_CHARS_MAX: Final = 1024
-
-# -- JSONPath -------------------------------------------------------------------------------------------------------
 
 
 class JsonPathError(ValueError):
@@ -135,9 +136,6 @@ def find(path: Sequence[Step], value: Any) -> list[Any]:
     return found
 
 
-# -- kinds ----------------------------------------------------------------------------------------------------------
-
-
 def kinds_of(definition: Unstructured) -> tuple[Kind, ...]:
     """Return a kind for each served version, the storage version first.
 
@@ -218,6 +216,8 @@ def _kind(
         categories=tuple(names.get("categories") or ()),
         prefix=f"{group}/{names['plural']}",
         status_metadata=(),
+        desired=(EVERYTHING,),
+        any_finalizers=True,
         stored_version=f"{group}/{stored}",
         versioned_updates=True,
         from_stored=completed_when_read(default),
@@ -228,6 +228,7 @@ def _kind(
         schema=lambda: schema,
         default=default,
         validate=judge,
+        validate_status=judge,
         **rules,
     )
 
@@ -266,9 +267,6 @@ def _column(said: Mapping[str, Any]) -> Column:
 
 def _shown(value: Any) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
-
-
-# -- validation of definitions --------------------------------------------------------------------------------------
 
 
 def default_conversion(definition: Unstructured) -> None:
@@ -444,3 +442,10 @@ def _validate_version(version: Mapping[str, Any], at: str, faults: FieldErrors) 
             faults.invalid(
                 f"{at}.subresources.scale.{field}", scale.get(field, ""), f"should be a json path under {top[:-1]}"
             )
+
+
+def fill_custom_resource_definition(values: dict[str, Any]) -> None:
+    names = at(values, "spec", "names")
+    if isinstance(kind := at(names, "kind"), str):
+        fill_in(names, {"listKind": f"{kind}List", "singular": kind.lower()})
+    fill_in(values.get("spec"), {"conversion": {"strategy": "None"}})

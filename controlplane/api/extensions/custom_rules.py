@@ -33,12 +33,12 @@ from controlplane.api.cel.types import (
     Optional,
     Type,
 )
-from controlplane.api.encoding.jsonpb import FAULTS_MAX
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import FieldCause
-from controlplane.api.field_errors import FieldErrors
 from controlplane.base.cooperative import let_others_run
 from controlplane.base.regex import Steps
+from controlplane.kube.encoding.jsonpb import FAULTS_MAX
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.errors import FieldCause
+from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["Rules", "asked_of", "judge_rules", "rules_of"]

@@ -11,12 +11,12 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any, Final
 
-from controlplane.api.encoding.jsonpb import FAULTS_MAX
-from controlplane.api.encoding.schema import REFERENCE, Schema, definition
-from controlplane.api.encoding.structural import check
-from controlplane.api.field_errors import FieldErrors
 from controlplane.base.cooperative import let_others_run
 from controlplane.base.regex import RegexError, Steps, TooManyStepsError, regex
+from controlplane.kube.encoding.jsonpb import FAULTS_MAX
+from controlplane.kube.encoding.schema import REFERENCE, Schema, definition
+from controlplane.kube.encoding.structural import check
+from controlplane.kube.field_errors import FieldErrors
 
 __all__ = ["check_custom_schema"]
 

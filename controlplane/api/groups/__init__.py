@@ -12,6 +12,6 @@ Kinds are declared only here. To add a kind:
 4. Write tests.
 
 The HTTP API, discovery, storage, tables, default roles, snapshots and clients use the declaration. Most objects are
-stored as JSON (:func:`~controlplane.api.workloads.stored_as_json`). Only kinds with many writes, such as Pod, are
+stored as JSON (:func:`~controlplane.api.json_kinds.stored_as_json`). Only kinds with many writes, such as Pod, are
 stored as protobuf. These kinds have a member in ``Object`` (``api.proto``).
 """

@@ -6,7 +6,9 @@ from typing import Final
 
 from controlplane.api.extensions import admission_policy_rules, admission_rules
 from controlplane.api.kind import Kind
-from controlplane.api.stored_columns import AGE, Values, at, count, field, text
+from controlplane.api.stored_columns import AGE, Values, count, field, text
+from controlplane.kube.encoding.values import at
+from controlplane.kube.kinds import names_of
 
 __all__ = ["KINDS"]
 
@@ -23,28 +25,32 @@ def _param(values: Values) -> str:
 
 KINDS: Final = (
     Kind(
-        "admissionregistration.k8s.io/v1", "MutatingAdmissionPolicy", "mutatingadmissionpolicies", (), False,
+        *names_of("admissionregistration.k8s.io/v1", "MutatingAdmissionPolicy"),
+        desired=("spec",),
         versioned_updates=True,
         default=admission_policy_rules.default,
         validate=admission_policy_rules.validate,
         columns=(count("Mutations", "spec", "mutations"), text("ParamKind", _param_kind), AGE),
     ),
     Kind(
-        "admissionregistration.k8s.io/v1", "MutatingAdmissionPolicyBinding", "mutatingadmissionpolicybindings",
-        (), False, versioned_updates=True,
+        *names_of("admissionregistration.k8s.io/v1", "MutatingAdmissionPolicyBinding"),
+        desired=("spec",),
+        versioned_updates=True,
         default=admission_policy_rules.default,
         validate=admission_policy_rules.validate,
         columns=(field("PolicyName", "spec", "policyName"), text("ParamRef", _param), AGE),
     ),
     Kind(
-        "admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration", "mutatingwebhookconfigurations", (), False,
+        *names_of("admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration"),
+        desired=("webhooks",),
         versioned_updates=True,
         default=admission_rules.default,
         validate=admission_rules.validate,
         columns=(count("Webhooks", "webhooks"), AGE),
     ),
     Kind(
-        "admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicy", "validatingadmissionpolicies", (), False,
+        *names_of("admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicy"),
+        desired=("spec",),
         with_status=True, versioned_updates=True,
         default=admission_policy_rules.default,
         validate=admission_policy_rules.validate,
@@ -52,15 +58,17 @@ KINDS: Final = (
         columns=(count("Validations", "spec", "validations"), text("ParamKind", _param_kind), AGE),
     ),
     Kind(
-        "admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings",
-        (), False, versioned_updates=True,
+        *names_of("admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicyBinding"),
+        desired=("spec",),
+        versioned_updates=True,
         default=admission_policy_rules.default,
         validate=admission_policy_rules.validate,
         columns=(field("PolicyName", "spec", "policyName"), text("ParamRef", _param), AGE),
     ),
     Kind(
-        "admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration", "validatingwebhookconfigurations",
-        (), False, versioned_updates=True,
+        *names_of("admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration"),
+        desired=("webhooks",),
+        versioned_updates=True,
         default=admission_rules.default,
         validate=admission_rules.validate,
         columns=(count("Webhooks", "webhooks"), AGE),

@@ -6,18 +6,19 @@ import dataclasses
 from typing import Final
 
 from controlplane.api.extensions import custom_resources
+from controlplane.api.json_kinds import stored_as_json
 from controlplane.api.kind import Kind
-from controlplane.api.rules import plain_defaults
 from controlplane.api.stored_columns import CREATED
-from controlplane.api.workloads import stored_as_json
+from controlplane.kube.kinds import names_of
 
 __all__ = ["KINDS"]
 
 _DEFINITION: Final = stored_as_json(
     Kind(
-        "apiextensions.k8s.io/v1", "CustomResourceDefinition", "customresourcedefinitions", ("crd", "crds"), False,
+        *names_of("apiextensions.k8s.io/v1", "CustomResourceDefinition"),
+        desired=("spec",), any_finalizers=True,
         with_status=True, versioned_updates=True, prefix="apiextensions.k8s.io/customresourcedefinitions",
-        fill=plain_defaults.custom_resource_definition,
+        fill=custom_resources.fill_custom_resource_definition,
         default=custom_resources.default_conversion,
         carry_over=custom_resources.carry_over,
         validate_update=custom_resources.validate_update,
@@ -28,4 +29,6 @@ _DEFINITION: Final = stored_as_json(
 
 # ``stored_as_json`` adds a check against the published schema. This check takes too long for the large schemas in a
 # definition, so ``custom_resources.validate`` replaces it and leaves these schemas out.
-KINDS: Final = (dataclasses.replace(_DEFINITION, validate=custom_resources.validate),)
+KINDS: Final = (
+    dataclasses.replace(_DEFINITION, validate=custom_resources.validate, validate_status=custom_resources.validate),
+)

@@ -5,8 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.kind import Kind
-from controlplane.api.rules import api_service_rules, plain_defaults
-from controlplane.api.stored_columns import AGE, Values, at, text
+from controlplane.api.rules import apiregistration
+from controlplane.api.rules import apiregistration as api_service_rules
+from controlplane.api.stored_columns import AGE, Values, text
+from controlplane.kube.encoding.values import at
+from controlplane.kube.kinds import names_of
+from controlplane.kube.names import check_path_segment
 
 __all__ = ["KINDS"]
 
@@ -25,9 +29,10 @@ def _available(values: Values) -> str:
 
 KINDS: Final = (
     Kind(
-        "apiregistration.k8s.io/v1", "APIService", "apiservices", (), False, with_status=True, free_names=True,
+        *names_of("apiregistration.k8s.io/v1", "APIService"),
+        with_status=True, check_name=check_path_segment,
         prefix="apiregistration.k8s.io/apiservices",
-        fill=plain_defaults.api_service,
+        fill=apiregistration.fill_api_service,
         validate=api_service_rules.validate,
         on_create=api_service_rules.new_api_service,
         status_metadata=(),

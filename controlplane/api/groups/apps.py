@@ -7,8 +7,11 @@ from typing import Final
 from controlplane.api import columns
 from controlplane.api.columns import Columns
 from controlplane.api.kind import Kind, ScalePaths
-from controlplane.api.rules import defaults, set_rules, validation, validation_status
-from controlplane.api.stored_columns import AGE, TEMPLATE, Values, at, containers, field, labels, selector, text, wide
+from controlplane.api.rules import apps as apps_rules
+from controlplane.api.rules import apps as set_rules
+from controlplane.api.stored_columns import AGE, TEMPLATE, Values, containers, field, labels, selector, text, wide
+from controlplane.kube.encoding.values import at
+from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s import apps_v1_pb2 as apps
 
 __all__ = ["KINDS"]
@@ -33,12 +36,14 @@ _OF_TEMPLATES: Final = ("Containers", "Images", "Selector")
 
 KINDS: Final = (
     Kind(
-        "apps/v1", "ControllerRevision", "controllerrevisions",
+        *names_of("apps/v1", "ControllerRevision"),
         readers="view",
         columns=(text("Controller", _controller), field("Revision", "revision", absent=0), AGE),
     ),
     Kind(
-        "apps/v1", "DaemonSet", "daemonsets", ("ds",), with_status=True, categories=("all",),
+        *names_of("apps/v1", "DaemonSet"),
+        desired=("spec",),
+        with_status=True, categories=("all",),
         model=apps.DaemonSet,
         default=set_rules.default_daemon_set,
         validate=set_rules.validate_daemon_set,
@@ -58,13 +63,14 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "apps/v1", "Deployment", "deployments", ("deploy",), True, apps.Deployment, "deployment",
+        *names_of("apps/v1", "Deployment"),
+        desired=("spec", "metadata.annotations"),
         categories=("all",), scale=_SELECTED,
-        default=defaults.default_deployment,
-        carry_over=defaults.carry_over_requests,
-        validate_status=validation_status.validate_replicas,
-        validate=validation.validate_deployment,
-        validate_update=validation.validate_deployment_update,
+        default=apps_rules.default_deployment,
+        carry_over=apps_rules.carry_over_requests,
+        validate_status=apps_rules.validate_replicas,
+        validate=apps_rules.validate_deployment,
+        validate_update=apps_rules.validate_deployment_update,
         status_metadata=("annotations", "finalizers", "ownerReferences"),
         template=("spec", "template"),
         readers="view", writers="edit",
@@ -75,13 +81,14 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "apps/v1", "ReplicaSet", "replicasets", ("rs",), True, apps.ReplicaSet, "replica_set",
+        *names_of("apps/v1", "ReplicaSet"),
+        desired=("spec",),
         categories=("all",), scale=_SELECTED,
-        default=defaults.default_replica_set,
-        carry_over=defaults.carry_over_requests,
-        validate_status=validation_status.validate_replicas,
-        validate=validation.validate_replica_set,
-        validate_update=validation.validate_replica_set_update,
+        default=apps_rules.default_replica_set,
+        carry_over=apps_rules.carry_over_requests,
+        validate_status=apps_rules.validate_replicas,
+        validate=apps_rules.validate_replica_set,
+        validate_update=apps_rules.validate_replica_set_update,
         selectable={"status.replicas": lambda o: str(o.status.replicas)},
         template=("spec", "template"),
         readers="view", writers="edit",
@@ -93,10 +100,13 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "apps/v1", "StatefulSet", "statefulsets", ("sts",), with_status=True, scale=_SELECTED, categories=("all",),
+        *names_of("apps/v1", "StatefulSet"),
+        desired=("spec",),
+        with_status=True, scale=_SELECTED, categories=("all",),
         model=apps.StatefulSet,
         default=set_rules.default_stateful_set,
         validate=set_rules.validate_stateful_set,
+        validate_status=apps_rules.validate_replicas,
         validate_update=set_rules.validate_stateful_set_update,
         template=("spec", "template"),
         readers="view", writers="edit",

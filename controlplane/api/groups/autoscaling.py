@@ -8,11 +8,13 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api import autoscaling_v1
-from controlplane.api.field_errors import FieldErrors
+from controlplane.api.json_kinds import stored_as_json
 from controlplane.api.kind import Kind
-from controlplane.api.rules import podautoscaler_rules
-from controlplane.api.stored_columns import AGE, Values, at, field, text
-from controlplane.api.workloads import stored_as_json
+from controlplane.api.rules import autoscaling as podautoscaler_rules
+from controlplane.api.stored_columns import AGE, Values, field, text
+from controlplane.kube.encoding.values import at
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
@@ -55,7 +57,8 @@ _COLUMNS: Final = (
 
 _V2: Final = stored_as_json(
     Kind(
-        "autoscaling/v2", "HorizontalPodAutoscaler", "horizontalpodautoscalers", ("hpa",),
+        *names_of("autoscaling/v2", "HorizontalPodAutoscaler"),
+        desired=("spec",),
         with_status=True, categories=("all",),
         model=HorizontalPodAutoscaler,
         default=podautoscaler_rules.default_pod_autoscaler,
@@ -75,8 +78,11 @@ def _validate_v1(obj: Unstructured, faults: FieldErrors) -> None:
 KINDS: Final = (
     _V2,
     Kind(
-        "autoscaling/v1", "HorizontalPodAutoscaler", "horizontalpodautoscalers", ("hpa",), with_status=True,
+        *names_of("autoscaling/v1", "HorizontalPodAutoscaler"),
+        desired=("spec",),
+        with_status=True,
         validate=_validate_v1,
+        validate_status=_validate_v1,
         stored_version=_V2.api_version,
         to_stored=autoscaling_v1.to_v2,
         from_stored=autoscaling_v1.from_v2,

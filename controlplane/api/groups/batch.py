@@ -6,14 +6,13 @@ from datetime import datetime
 from typing import Final
 
 from controlplane.api.columns import AgeCell, Cell, Column
-from controlplane.api.encoding.unstructured import text_at
 from controlplane.api.kind import Kind
-from controlplane.api.rules import cronjob_rules, job_rules
+from controlplane.api.rules import batch as batch_rules
+from controlplane.api.rules import batch as job_rules
 from controlplane.api.stored_columns import (
     AGE,
     TEMPLATE,
     Values,
-    at,
     containers,
     count,
     field,
@@ -23,6 +22,9 @@ from controlplane.api.stored_columns import (
     time,
     wide,
 )
+from controlplane.kube.encoding.unstructured import text_at
+from controlplane.kube.encoding.values import at
+from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.batch_v1_pb2 import CronJob, Job
 
 __all__ = ["KINDS"]
@@ -58,11 +60,13 @@ def _duration(values: Values) -> Cell:
 
 KINDS: Final = (
     Kind(
-        "batch/v1", "CronJob", "cronjobs", ("cj",), with_status=True, categories=("all",),
+        *names_of("batch/v1", "CronJob"),
+        desired=("spec",),
+        with_status=True, categories=("all",),
         model=CronJob,
-        default=cronjob_rules.default_cron_job,
-        validate=cronjob_rules.validate_cron_job,
-        validate_update=cronjob_rules.validate_cron_job_update,
+        default=batch_rules.default_cron_job,
+        validate=batch_rules.validate_cron_job,
+        validate_update=batch_rules.validate_cron_job_update,
         template=("spec", "jobTemplate", "spec", "template"),
         readers="view", writers="edit",
         columns=(
@@ -77,7 +81,9 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "batch/v1", "Job", "jobs", with_status=True, categories=("all",), orphans_by_default=True,
+        *names_of("batch/v1", "Job"),
+        desired=("spec",),
+        with_status=True, categories=("all",), orphans_by_default=True,
         model=Job,
         default=job_rules.default_job,
         validate=job_rules.validate_job,

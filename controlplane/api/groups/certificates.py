@@ -5,13 +5,16 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.columns import age
-from controlplane.api.encoding.unstructured import text_at
+from controlplane.api.json_kinds import immutable_spec
 from controlplane.api.kind import Kind, Subresource
-from controlplane.api.rules import certificate_rules
-from controlplane.api.rules.conditions import true_conditions
+from controlplane.api.rules import certificates as certificate_rules
 from controlplane.api.signing_requests import keep_spec, set_condition_times, validate_decision
-from controlplane.api.stored_columns import AGE, Values, at, field, labels, text, wide
-from controlplane.api.workloads import immutable_spec
+from controlplane.api.stored_columns import AGE, Values, field, labels, text, wide
+from controlplane.kube.conditions import true_conditions
+from controlplane.kube.encoding.unstructured import text_at
+from controlplane.kube.encoding.values import at
+from controlplane.kube.kinds import names_of
+from controlplane.kube.names import check_path_segment
 from controlplane.pb.k8s.certificates_v1_pb2 import ClusterTrustBundle, PodCertificateRequest
 
 __all__ = ["KINDS"]
@@ -33,8 +36,8 @@ def _signing(values: Values) -> str:
 
 KINDS: Final = (
     Kind(
-        "certificates.k8s.io/v1", "CertificateSigningRequest", "certificatesigningrequests", ("csr",), False,
-        with_status=True, free_names=True,
+        *names_of("certificates.k8s.io/v1", "CertificateSigningRequest"),
+        with_status=True, check_name=check_path_segment,
         carry_over=keep_spec,
         ask_rules=validate_decision,
         set_times=set_condition_times,
@@ -49,8 +52,8 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "certificates.k8s.io/v1", "ClusterTrustBundle", "clustertrustbundles", (), False,
-        free_names=True, versioned_updates=True,
+        *names_of("certificates.k8s.io/v1", "ClusterTrustBundle"),
+        check_name=check_path_segment, versioned_updates=True,
         model=ClusterTrustBundle,
         validate=certificate_rules.validate_trust_bundle,
         validate_update=certificate_rules.validate_trust_bundle_update,
@@ -58,7 +61,7 @@ KINDS: Final = (
         columns=(text("SignerName", lambda values: at(values, "spec", "signerName") or "<none>"),),
     ),
     Kind(
-        "certificates.k8s.io/v1", "PodCertificateRequest", "podcertificaterequests",
+        *names_of("certificates.k8s.io/v1", "PodCertificateRequest"),
         with_status=True, versioned_updates=True,
         model=PodCertificateRequest, rules_read_json=True,
         fill=certificate_rules.fill_pod_certificate_request,

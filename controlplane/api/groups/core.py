@@ -1,40 +1,28 @@
-"""Kinds of the core group, ``v1``."""
+"""Kinds of the core group, ``v1``, except those of ``core_pods``."""
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable
 from typing import Any, Final
 
 from controlplane.api import columns
 from controlplane.api.columns import Column, Columns, some_of
-from controlplane.api.encoding.unstructured import text_at
-from controlplane.api.kind import Kind, ScalePaths, Subresource
-from controlplane.api.rules import (
-    defaults,
-    limit_rules,
-    plain_defaults,
-    quota_rules,
-    replication_controller_rules,
-    secret,
-    validation,
-    validation_pod,
-    validation_status,
-    volume_rules,
-)
-from controlplane.api.stored_columns import (
-    AGE,
-    CREATED,
-    TEMPLATE,
-    Values,
-    at,
-    containers,
-    count,
-    field,
-    labels,
-    text,
-    wide,
-)
+from controlplane.api.kind import PROXY_VERBS, Kind, Subresource
+from controlplane.api.rules.core import config_map, secret
+from controlplane.api.rules.core import endpoints as endpoints_rules
+from controlplane.api.rules.core import event as event_rules
+from controlplane.api.rules.core import limit_range as limit_rules
+from controlplane.api.rules.core import namespace as namespace_rules
+from controlplane.api.rules.core import node as node_rules
+from controlplane.api.rules.core import resource_quota as quota_rules
+from controlplane.api.rules.core import service as service_rules
+from controlplane.api.rules.core import volumes as volume_rules
+from controlplane.api.stored_columns import AGE, CREATED, Values, count, field, text, wide
+from controlplane.kube import volumes
+from controlplane.kube.encoding.unstructured import text_at
+from controlplane.kube.encoding.values import at
+from controlplane.kube.kinds import names_of
+from controlplane.kube.names import check_name_label
 from controlplane.pb.k8s import core_v1_pb2 as core
 
 __all__ = ["KINDS"]
@@ -42,21 +30,6 @@ __all__ = ["KINDS"]
 
 def _new_namespace(namespace: core.Namespace) -> None:
     namespace.status.phase = "Active"
-
-
-def _carry_over_pod(new: core.Pod, old: core.Pod) -> None:
-    defaults.carry_over_affinity(new, old)
-    defaults.carry_over_account(new, old)
-    defaults.carry_over_host_ports(new, old)
-    defaults.carry_over_pod_requests(new, old)
-    defaults.carry_over_priority(new, old)
-    defaults.carry_over_service_links(new, old)
-    defaults.carry_over_tolerations(new, old)
-
-
-def _new_pod(pod: core.Pod) -> None:
-    pod.status.phase = "Pending"
-    pod.status.qosClass = defaults.qos_class(pod.spec)
 
 
 _INVOLVED: Final[dict[str, Callable[[Any], str]]] = {
@@ -105,14 +78,12 @@ def _amounts(name: str, *, limits: bool) -> Column:
     return text(name, read)
 
 
-_CONNECT: Final = ("create", "get")
-_PROXY: Final = ("create", "delete", "get", "patch", "update")
-
 KINDS: Final = (
     Kind(
-        "v1", "Namespace", "namespaces", ("ns",), False, core.Namespace, "namespace",
-        default=defaults.default_namespace,
-        validate=validation.validate_namespace,
+        *names_of("v1", "Namespace"),
+        returns_deleted=True, check_name=check_name_label,
+        default=namespace_rules.default_namespace,
+        validate=namespace_rules.validate_namespace,
         on_create=_new_namespace,
         selectable={"status.phase": lambda o: o.status.phase},
         subresources=(Subresource("finalize", ("update",)),),
@@ -120,12 +91,13 @@ KINDS: Final = (
         table=Columns(("Name", "Status", "Age"), columns.namespace_row),
     ),
     Kind(
-        "v1", "Node", "nodes", ("no",), False, core.Node, "node", prefix="minions", old_prefix="nodes",
-        validate=validation.validate_node,
-        validate_status=validation_status.validate_node_status,
+        *names_of("v1", "Node"),
+        prefix="minions", old_prefix="nodes",
+        validate=node_rules.validate_node,
+        validate_status=node_rules.validate_node_status,
         status_on_create=True,
         selectable={"spec.unschedulable": lambda o: str(o.spec.unschedulable).lower()},
-        subresources=(Subresource("proxy", _PROXY, kind="NodeProxyOptions"),),
+        subresources=(Subresource("proxy", PROXY_VERBS, kind="NodeProxyOptions"),),
         table=Columns(
             (
                 "Name", "Status", "Roles", "Age", "Version", "Internal-IP", "External-IP", "OS-Image",
@@ -136,52 +108,17 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "v1", "Pod", "pods", ("po",), True, core.Pod, "pod", categories=("all",),
-        default=defaults.default_pod,
-        carry_over=_carry_over_pod,
-        validate=validation_pod.validate_pod,
-        validate_update=validation_pod.validate_pod_update,
-        validate_status=validation_status.validate_pod_status,
-        on_create=_new_pod,
-        selectable={
-            "spec.hostNetwork": lambda o: str(o.spec.hostNetwork).lower(),
-            "spec.nodeName": lambda o: o.spec.nodeName,
-            "spec.restartPolicy": lambda o: o.spec.restartPolicy,
-            "spec.schedulerName": lambda o: o.spec.schedulerName,
-            "spec.serviceAccountName": lambda o: o.spec.serviceAccountName,
-            "status.nominatedNodeName": lambda o: o.status.nominatedNodeName,
-            "status.phase": lambda o: o.status.phase,
-            "status.podIP": lambda o: o.status.podIP,
-        },
-        status_metadata=("labels", "annotations", "finalizers"),
-        subresources=(
-            Subresource("ephemeralcontainers", ("get", "patch", "update")),
-            Subresource("resize", ("get", "patch", "update")),
-            Subresource("binding", ("create",), kind="Binding"),
-            Subresource("eviction", ("create",), "policy/v1", "Eviction"),
-            Subresource("log", ("get",)),
-            Subresource("exec", _CONNECT, kind="PodExecOptions"),
-            Subresource("attach", _CONNECT, kind="PodAttachOptions"),
-            Subresource("portforward", _CONNECT, kind="PodPortForwardOptions"),
-            Subresource("proxy", _PROXY, kind="PodProxyOptions"),
-        ),
-        readers="view", writers="edit",
-        table=Columns(
-            ("Name", "Ready", "Status", "Restarts", "Age", "IP", "Node", "Nominated Node", "Readiness Gates"),
-            columns.pod_row,
-            wide=("IP", "Node", "Nominated Node", "Readiness Gates"),
-        ),
-    ),
-    Kind(
-        "v1", "Service", "services", ("svc",), True, core.Service, "service", categories=("all",),
+        *names_of("v1", "Service"),
+        returns_deleted=True, creates_on_update=True,
+        categories=("all",),
         prefix="services/specs", old_prefix="services",
-        default=defaults.default_service,
-        carry_over=defaults.carry_over_service,
-        validate=validation.validate_service,
-        validate_update=validation.validate_service_update,
-        ask_rules=validation.validate_new_addresses,
+        default=service_rules.default_service,
+        carry_over=service_rules.carry_over_service,
+        validate=service_rules.validate_service,
+        validate_update=service_rules.validate_service_update,
+        ask_rules=service_rules.validate_new_addresses,
         selectable={"spec.clusterIP": lambda o: o.spec.clusterIP, "spec.type": lambda o: o.spec.type},
-        subresources=(Subresource("proxy", _PROXY, kind="ServiceProxyOptions"),),
+        subresources=(Subresource("proxy", PROXY_VERBS, kind="ServiceProxyOptions"),),
         readers="view", writers="edit",
         table=Columns(
             ("Name", "Type", "Cluster-IP", "External-IP", "Port(s)", "Age", "Selector"),
@@ -190,16 +127,17 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "v1", "ConfigMap", "configmaps", ("cm",), True, core.ConfigMap, "config_map",
-        validate=validation.validate_config_map,
-        validate_update=validation.validate_config_map_update,
+        *names_of("v1", "ConfigMap"),
+        validate=config_map.validate_config_map,
+        validate_update=config_map.validate_config_map_update,
         readers="view", writers="edit",
         table=Columns(("Name", "Data", "Age"), columns.config_map_row),
     ),
     Kind(
-        "v1", "Event", "events", ("ev",), True, core.Event, "event",
-        default=defaults.default_event,
-        validate=validation.validate_event,
+        *names_of("v1", "Event"),
+        creates_on_update=True,
+        default=event_rules.default_event,
+        validate=event_rules.validate_event,
         selectable={
             **_INVOLVED,
             "reason": lambda o: o.reason,
@@ -218,15 +156,18 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "v1", "Endpoints", "endpoints", ("ep",), prefix="services/endpoints", old_prefix="endpoints",
+        *names_of("v1", "Endpoints"),
+        creates_on_update=True,
+        prefix="services/endpoints", old_prefix="endpoints",
         model=core.Endpoints,
         rules_read_json=True,
-        fill=plain_defaults.endpoints,
+        fill=endpoints_rules.fill_endpoints,
         readers="view",
         columns=(text("Endpoints", _endpoints), AGE),
     ),
     Kind(
-        "v1", "LimitRange", "limitranges", ("limits",),
+        *names_of("v1", "LimitRange"),
+        creates_on_update=True,
         model=core.LimitRange,
         default=limit_rules.default_limit_range,
         validate=limit_rules.validate_limit_range,
@@ -234,7 +175,9 @@ KINDS: Final = (
         columns=(CREATED,),
     ),
     Kind(
-        "v1", "PersistentVolume", "persistentvolumes", ("pv",), False, with_status=True,
+        *names_of("v1", "PersistentVolume"),
+        returns_deleted=True,
+        with_status=True,
         model=core.PersistentVolume,
         rules_read_json=True,
         default=volume_rules.default_volume,
@@ -255,9 +198,11 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "v1", "PersistentVolumeClaim", "persistentvolumeclaims", ("pvc",), with_status=True,
+        *names_of("v1", "PersistentVolumeClaim"),
+        returns_deleted=True,
+        with_status=True,
         model=core.PersistentVolumeClaim,
-        default=volume_rules.default_claim,
+        default=volumes.default_claim,
         validate=volume_rules.validate_claim,
         validate_update=volume_rules.validate_claim_update,
         on_create=volume_rules.new_claim,
@@ -274,36 +219,9 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "v1", "PodTemplate", "podtemplates",
-        fill=plain_defaults.pod_template,
-        template=("template",),
-        acted_on=False,
-        columns=(
-            *(dataclasses.replace(column, priority=0) for column in containers("template", "spec")),
-            text("Pod Labels", labels("template", "metadata", "labels")),
-        ),
-    ),
-    Kind(
-        "v1", "ReplicationController", "replicationcontrollers", ("rc",), with_status=True,
-        scale=ScalePaths(selector=("spec", "selector")),
-        categories=("all",), prefix="controllers", orphans_by_default=True,
-        model=core.ReplicationController,
-        default=replication_controller_rules.default_replication_controller,
-        validate=replication_controller_rules.validate_replication_controller,
-        selectable={"status.replicas": text_at("status", "replicas", absent="0")},
-        template=("spec", "template"),
-        readers="view", writers="edit",
-        columns=(
-            field("Desired", "spec", "replicas", absent=1, type="integer"),
-            field("Current", "status", "replicas", absent=0, type="integer"),
-            field("Ready", "status", "readyReplicas", absent=0, type="integer"),
-            AGE,
-            *containers(*TEMPLATE),
-            wide("Selector", labels("spec", "selector")),
-        ),
-    ),
-    Kind(
-        "v1", "ResourceQuota", "resourcequotas", ("quota",), with_status=True,
+        *names_of("v1", "ResourceQuota"),
+        returns_deleted=True,
+        with_status=True,
         model=core.ResourceQuota,
         validate=quota_rules.validate_resource_quota,
         validate_update=quota_rules.validate_resource_quota_update,
@@ -311,8 +229,8 @@ KINDS: Final = (
         columns=(_amounts("Request", limits=False), _amounts("Limit", limits=True), AGE),
     ),
     Kind(
-        "v1", "Secret", "secrets",
-        fill=plain_defaults.secret,
+        *names_of("v1", "Secret"),
+        fill=secret.fill_secret,
         default=secret.complete,
         carry_over=secret.carry_over,
         validate=secret.validate,
@@ -322,7 +240,8 @@ KINDS: Final = (
         columns=(field("Type", "type", absent="Opaque"), count("Data", "data", type="string"), AGE),
     ),
     Kind(
-        "v1", "ServiceAccount", "serviceaccounts", ("sa",),
+        *names_of("v1", "ServiceAccount"),
+        returns_deleted=True,
         subresources=(Subresource("token", ("create",), "authentication.k8s.io/v1", "TokenRequest"),),
         readers="view", writers="edit",
         columns=(count("Secrets", "secrets", type="string"), AGE),

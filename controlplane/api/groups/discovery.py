@@ -7,18 +7,18 @@ from typing import Final
 from controlplane.api import columns
 from controlplane.api.columns import Columns
 from controlplane.api.kind import Kind
-from controlplane.api.rules import defaults, validation
-from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
+from controlplane.api.rules import discovery as discovery_rules
+from controlplane.kube.kinds import names_of
 
 __all__ = ["KINDS"]
 
 KINDS: Final = (
     Kind(
-        "discovery.k8s.io/v1", "EndpointSlice", "endpointslices", (), True, EndpointSlice, "endpoint_slice",
-        default=defaults.default_endpoint_slice,
-        validate=validation.validate_endpoint_slice,
-        validate_update=validation.validate_endpoint_slice_update,
-        desired=("endpoints", "ports"),
+        *names_of("discovery.k8s.io/v1", "EndpointSlice"),
+        desired=("endpoints", "ports", "metadata.labels"),
+        default=discovery_rules.default_endpoint_slice,
+        validate=discovery_rules.validate_endpoint_slice,
+        validate_update=discovery_rules.validate_endpoint_slice_update,
         readers="view",
         table=Columns(("Name", "AddressType", "Ports", "Endpoints", "Age"), columns.endpoint_slice_row),
     ),

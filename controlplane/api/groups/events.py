@@ -7,13 +7,15 @@ from typing import Final
 from controlplane.api import events_v1
 from controlplane.api.groups import core
 from controlplane.api.kind import Kind
+from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.events_v1_pb2 import Event
 
 __all__ = ["KINDS"]
 
 KINDS: Final = (
     Kind(
-        "events.k8s.io/v1", "Event", "events", ("ev",),
+        *names_of("events.k8s.io/v1", "Event"),
+        creates_on_update=True,
         readers="view",
         model=Event,
         validate=events_v1.validate_event,

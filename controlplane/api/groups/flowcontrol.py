@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.kind import Kind
-from controlplane.api.rules import plain_defaults
-from controlplane.api.stored_columns import AGE, Values, at, field, text
+from controlplane.api.rules import flowcontrol
+from controlplane.api.stored_columns import AGE, Values, field, text
+from controlplane.kube.encoding.values import at
+from controlplane.kube.kinds import names_of
 
 __all__ = ["KINDS"]
 
@@ -21,8 +23,10 @@ _QUEUING: Final = (*_LIMITED, "limitResponse", "queuing")
 
 KINDS: Final = (
     Kind(
-        "flowcontrol.apiserver.k8s.io/v1", "FlowSchema", "flowschemas", (), False, with_status=True,
-        fill=plain_defaults.flow_schema,
+        *names_of("flowcontrol.apiserver.k8s.io/v1", "FlowSchema"),
+        desired=("spec",),
+        with_status=True,
+        fill=flowcontrol.fill_flow_schema,
         status_metadata=(),
         acted_on=False,
         columns=(
@@ -34,9 +38,10 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "flowcontrol.apiserver.k8s.io/v1", "PriorityLevelConfiguration", "prioritylevelconfigurations", (), False,
+        *names_of("flowcontrol.apiserver.k8s.io/v1", "PriorityLevelConfiguration"),
+        desired=("spec",),
         with_status=True,
-        fill=plain_defaults.priority_level,
+        fill=flowcontrol.fill_priority_level,
         status_metadata=(),
         acted_on=False,
         columns=(

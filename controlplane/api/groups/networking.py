@@ -6,8 +6,12 @@ from typing import Final
 
 from controlplane.api.columns import some_of
 from controlplane.api.kind import Kind
-from controlplane.api.rules import network_policy_rules, plain_defaults
-from controlplane.api.stored_columns import AGE, Values, at, field, listed, selector, text
+from controlplane.api.rules import networking as network_policy_rules
+from controlplane.api.rules import networking as networking_rules
+from controlplane.api.stored_columns import AGE, Values, field, listed, selector, text
+from controlplane.kube.encoding.values import at
+from controlplane.kube.kinds import names_of
+from controlplane.kube.names import check_path_segment
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressClass
 
 __all__ = ["KINDS"]
@@ -36,12 +40,15 @@ def _parent(values: Values) -> str:
 
 KINDS: Final = (
     Kind(
-        "networking.k8s.io/v1", "IPAddress", "ipaddresses", ("ip",), False, free_names=True,
+        *names_of("networking.k8s.io/v1", "IPAddress"),
+        check_name=check_path_segment,
         acted_on=False,
         columns=(text("ParentRef", _parent),),
     ),
     Kind(
-        "networking.k8s.io/v1", "Ingress", "ingresses", ("ing",), with_status=True, prefix="ingress",
+        *names_of("networking.k8s.io/v1", "Ingress"),
+        desired=("spec",),
+        with_status=True, prefix="ingress",
         model=Ingress, rules_read_json=True,
         readers="view", writers="edit",
         columns=(
@@ -53,23 +60,24 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "networking.k8s.io/v1", "IngressClass", "ingressclasses", (), False,
-        fill=plain_defaults.ingress_class,
+        *names_of("networking.k8s.io/v1", "IngressClass"),
+        desired=("spec",),
+        fill=networking_rules.fill_ingress_class,
         model=IngressClass, rules_read_json=True,
         columns=(field("Controller", "spec", "controller"), text("Parameters", _parameters), AGE),
     ),
     Kind(
-        "networking.k8s.io/v1", "NetworkPolicy", "networkpolicies", ("netpol",),
-        fill=plain_defaults.network_policy,
-        validate=network_policy_rules.validate,
+        *names_of("networking.k8s.io/v1", "NetworkPolicy"),
+        desired=("spec",),
+        fill=networking_rules.fill_network_policy,
+        validate=network_policy_rules.validate_network_policy,
         acted_on=False,
-        why_unused="only network plugins and agents with --proxy-mode nftables enforce them, and agents filter only "
-        "incoming connections from other machines for pods that run as processes",
         readers="view", writers="edit",
         columns=(text("Pod-Selector", selector("spec", "podSelector")), AGE),
     ),
     Kind(
-        "networking.k8s.io/v1", "ServiceCIDR", "servicecidrs", (), False, with_status=True,
+        *names_of("networking.k8s.io/v1", "ServiceCIDR"),
+        with_status=True,
         status_metadata=(),
         acted_on=False,
         columns=(text("CIDRs", listed("spec", "cidrs", absent="")), AGE),

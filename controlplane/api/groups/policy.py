@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 from controlplane.api.kind import Kind
-from controlplane.api.rules import disruption_rules
-from controlplane.api.stored_columns import AGE, Values, at, field, text
+from controlplane.api.rules import policy as disruption_rules
+from controlplane.api.stored_columns import AGE, Values, field, text
+from controlplane.kube.encoding.values import at
+from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 
 __all__ = ["KINDS"]
@@ -19,7 +21,9 @@ def _said(values: Values, name: str) -> Any:
 
 KINDS: Final = (
     Kind(
-        "policy/v1", "PodDisruptionBudget", "poddisruptionbudgets", ("pdb",), with_status=True, versioned_updates=True,
+        *names_of("policy/v1", "PodDisruptionBudget"),
+        desired=("spec",),
+        with_status=True, versioned_updates=True,
         model=PodDisruptionBudget,
         validate=disruption_rules.validate_disruption_budget,
         readers="view", writers="edit",

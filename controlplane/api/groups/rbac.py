@@ -6,8 +6,11 @@ from typing import Final
 
 from controlplane.api.columns import Column
 from controlplane.api.kind import Kind
-from controlplane.api.rules import plain_defaults, rbac
-from controlplane.api.stored_columns import AGE, CREATED, Values, at, text, wide
+from controlplane.api.rules import rbac
+from controlplane.api.stored_columns import AGE, CREATED, Values, text, wide
+from controlplane.kube.encoding.values import at
+from controlplane.kube.kinds import names_of
+from controlplane.kube.names import check_path_segment
 
 __all__ = ["KINDS"]
 
@@ -31,23 +34,31 @@ _BINDING: Final = (text("Role", _role), AGE, *_SUBJECTS)
 
 KINDS: Final = (
     Kind(
-        "rbac.authorization.k8s.io/v1", "ClusterRole", "clusterroles", (), False, free_names=True,
+        *names_of("rbac.authorization.k8s.io/v1", "ClusterRole"),
+        creates_on_update=True,
+        check_name=check_path_segment,
         columns=(CREATED,),
     ),
     Kind(
-        "rbac.authorization.k8s.io/v1", "ClusterRoleBinding", "clusterrolebindings", (), False, free_names=True,
-        fill=plain_defaults.role_binding,
+        *names_of("rbac.authorization.k8s.io/v1", "ClusterRoleBinding"),
+        creates_on_update=True,
+        check_name=check_path_segment,
+        fill=rbac.fill_role_binding,
         validate_update=rbac.validate_update,
         columns=_BINDING,
     ),
     Kind(
-        "rbac.authorization.k8s.io/v1", "Role", "roles", free_names=True,
+        *names_of("rbac.authorization.k8s.io/v1", "Role"),
+        creates_on_update=True,
+        check_name=check_path_segment,
         readers="admin", writers="admin",
         columns=(CREATED,),
     ),
     Kind(
-        "rbac.authorization.k8s.io/v1", "RoleBinding", "rolebindings", free_names=True,
-        fill=plain_defaults.role_binding,
+        *names_of("rbac.authorization.k8s.io/v1", "RoleBinding"),
+        creates_on_update=True,
+        check_name=check_path_segment,
+        fill=rbac.fill_role_binding,
         validate_update=rbac.validate_update,
         readers="admin", writers="admin",
         columns=_BINDING,

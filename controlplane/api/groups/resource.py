@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.encoding.unstructured import text_at
 from controlplane.api.kind import Kind
-from controlplane.api.rules import device_taint_rules, plain_defaults
-from controlplane.api.stored_columns import AGE, Values, at, field, text, time
+from controlplane.api.rules import resource as device_taint_rules
+from controlplane.api.rules import resource as resource_rules
+from controlplane.api.stored_columns import AGE, Values, field, text, time
+from controlplane.kube.encoding.unstructured import text_at
+from controlplane.kube.encoding.values import at
+from controlplane.kube.kinds import names_of
 
 __all__ = ["KINDS"]
 
@@ -23,7 +26,8 @@ def _claim_state(values: Values) -> str:
 KINDS: Final = (
     Kind("resource.k8s.io/v1", "DeviceClass", "deviceclasses", (), False, acted_on=False),
     Kind(
-        "resource.k8s.io/v1", "DeviceTaintRule", "devicetaintrules", (), False,
+        *names_of("resource.k8s.io/v1", "DeviceTaintRule"),
+        desired=("spec",), returns_deleted=True,
         with_status=True, versioned_updates=True,
         on_create=device_taint_rules.new_rule,
         set_times=device_taint_rules.set_time_added,
@@ -39,19 +43,23 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "resource.k8s.io/v1", "ResourceClaim", "resourceclaims", with_status=True,
-        fill=plain_defaults.resource_claim,
+        *names_of("resource.k8s.io/v1", "ResourceClaim"),
+        returns_deleted=True,
+        with_status=True,
+        fill=resource_rules.fill_resource_claim,
         status_metadata=(),
         acted_on=False,
         columns=(text("State", _claim_state), AGE),
     ),
     Kind(
-        "resource.k8s.io/v1", "ResourceClaimTemplate", "resourceclaimtemplates",
-        fill=plain_defaults.resource_claim_template,
+        *names_of("resource.k8s.io/v1", "ResourceClaimTemplate"),
+        returns_deleted=True,
+        fill=resource_rules.fill_resource_claim_template,
         acted_on=False,
     ),
     Kind(
-        "resource.k8s.io/v1", "ResourceSlice", "resourceslices", (), False,
+        *names_of("resource.k8s.io/v1", "ResourceSlice"),
+        desired=("spec",), returns_deleted=True,
         selectable={path: text_at(*path.split(".")) for path in ("spec.driver", "spec.nodeName", "spec.pool.name")},
         acted_on=False,
         columns=(

@@ -5,15 +5,17 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.kind import Kind
-from controlplane.api.rules import priority_rules
+from controlplane.api.rules import scheduling as priority_rules
 from controlplane.api.stored_columns import AGE, field
+from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.scheduling_v1_pb2 import PriorityClass
 
 __all__ = ["KINDS"]
 
 KINDS: Final = (
     Kind(
-        "scheduling.k8s.io/v1", "PriorityClass", "priorityclasses", ("pc",), False,
+        *names_of("scheduling.k8s.io/v1", "PriorityClass"),
+        desired=("value",),
         model=PriorityClass,
         default=priority_rules.default_priority_class,
         validate=priority_rules.validate_priority_class,

@@ -5,8 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.kind import Kind
-from controlplane.api.rules import plain_defaults, volume_rules
-from controlplane.api.stored_columns import AGE, CREATED, Values, at, count, field, listed, text
+from controlplane.api.rules import storage as storage_rules
+from controlplane.api.stored_columns import AGE, CREATED, Values, count, field, listed, text
+from controlplane.kube import volumes
+from controlplane.kube.encoding.values import at
+from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 
 __all__ = ["KINDS"]
@@ -19,8 +22,10 @@ def _audiences(values: Values) -> str:
 
 KINDS: Final = (
     Kind(
-        "storage.k8s.io/v1", "CSIDriver", "csidrivers", (), False, versioned_updates=True,
-        fill=plain_defaults.csi_driver,
+        *names_of("storage.k8s.io/v1", "CSIDriver"),
+        returns_deleted=True,
+        versioned_updates=True,
+        fill=storage_rules.fill_csi_driver,
         acted_on=False,
         columns=(
             field("AttachRequired", "spec", "attachRequired", absent=True, type="boolean"),
@@ -33,21 +38,25 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "storage.k8s.io/v1", "CSINode", "csinodes", (), False, versioned_updates=True,
+        *names_of("storage.k8s.io/v1", "CSINode"),
+        returns_deleted=True,
+        versioned_updates=True,
         acted_on=False,
         columns=(count("Drivers", "spec", "drivers"), AGE),
     ),
     Kind(
-        "storage.k8s.io/v1", "CSIStorageCapacity", "csistoragecapacities", versioned_updates=True,
+        *names_of("storage.k8s.io/v1", "CSIStorageCapacity"),
+        versioned_updates=True,
         acted_on=False,
         columns=(CREATED,),
     ),
     Kind(
-        "storage.k8s.io/v1", "StorageClass", "storageclasses", ("sc",), False,
+        *names_of("storage.k8s.io/v1", "StorageClass"),
+        returns_deleted=True,
         model=StorageClass,
-        default=volume_rules.default_storage_class,
-        validate=volume_rules.validate_storage_class,
-        validate_update=volume_rules.validate_storage_class_update,
+        default=volumes.default_storage_class,
+        validate=storage_rules.validate_storage_class,
+        validate_update=storage_rules.validate_storage_class_update,
         columns=(
             field("Provisioner", "provisioner"),
             field("ReclaimPolicy", "reclaimPolicy", absent="Delete"),
@@ -57,7 +66,8 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "storage.k8s.io/v1", "VolumeAttachment", "volumeattachments", (), False,
+        *names_of("storage.k8s.io/v1", "VolumeAttachment"),
+        returns_deleted=True,
         with_status=True, versioned_updates=True,
         status_metadata=(),
         acted_on=False,
@@ -70,7 +80,8 @@ KINDS: Final = (
         ),
     ),
     Kind(
-        "storage.k8s.io/v1", "VolumeAttributesClass", "volumeattributesclasses", ("vac",), False,
+        *names_of("storage.k8s.io/v1", "VolumeAttributesClass"),
+        returns_deleted=True,
         acted_on=False,
         columns=(field("DriverName", "driverName"), AGE),
     ),

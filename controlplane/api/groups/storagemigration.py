@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
+from controlplane.api.json_kinds import immutable_spec
 from controlplane.api.kind import Kind
-from controlplane.api.rules import migration_rules
-from controlplane.api.rules.conditions import true_conditions
-from controlplane.api.stored_columns import Values, at, text
-from controlplane.api.workloads import immutable_spec
+from controlplane.api.rules import storagemigration as migration_rules
+from controlplane.api.stored_columns import Values, text
+from controlplane.kube.conditions import true_conditions
+from controlplane.kube.encoding.values import at
+from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.storagemigration_v1_pb2 import StorageVersionMigration
 
 __all__ = ["KINDS"]
@@ -25,7 +27,7 @@ def _state(values: Values) -> str:
 
 KINDS: Final = (
     Kind(
-        "storagemigration.k8s.io/v1", "StorageVersionMigration", "storageversionmigrations", (), False,
+        *names_of("storagemigration.k8s.io/v1", "StorageVersionMigration"),
         with_status=True, versioned_updates=True,
         model=StorageVersionMigration, rules_read_json=True,
         fill=migration_rules.fill,

@@ -16,8 +16,8 @@ from typing import Any, Final, cast
 
 import grpc
 
-from controlplane.api.errors import ApiError, NotFoundError, UnavailableError, bad_request
 from controlplane.base.errors import Code
+from controlplane.kube.errors import ApiError, NotFoundError, UnavailableError, bad_request
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentStub
 from controlplane.transport.channel import ChannelOptions, Credentials, credentials_now, new_channel

@@ -14,11 +14,11 @@ from datetime import UTC, datetime
 from typing import Final
 
 from controlplane.api import lifecycle, registry
-from controlplane.api.encoding.unstructured import set_fields, text_at
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import ObjectStore, Stale, kv_errors, put_op, read_or_skip
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
+from controlplane.kube.encoding.unstructured import set_fields, text_at
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.k8s.core_v1_pb2 import Node

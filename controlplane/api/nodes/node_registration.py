@@ -14,9 +14,14 @@ import logging
 import re
 from typing import Final
 
-from controlplane.api.calls import ResourceCalls
-from controlplane.api.encoding.presence import same
-from controlplane.api.errors import (
+from controlplane.api.nodes.node_pressure import pressures_of, set_pressure_conditions, set_pressure_taints
+from controlplane.api.nodes.podcidr import PodCIDRs
+from controlplane.api.patches.manifests import LAST_APPLIED
+from controlplane.base.clock import Clock
+from controlplane.base.errors import Code
+from controlplane.kube.calls import ResourceCalls
+from controlplane.kube.encoding.presence import same
+from controlplane.kube.errors import (
     AlreadyExistsError,
     ApiError,
     ConflictError,
@@ -24,11 +29,6 @@ from controlplane.api.errors import (
     NotFoundError,
     UnreadableError,
 )
-from controlplane.api.nodes.node_pressure import pressures_of, set_pressure_conditions, set_pressure_taints
-from controlplane.api.nodes.podcidr import PodCIDRs
-from controlplane.api.patches.manifests import LAST_APPLIED
-from controlplane.base.clock import Clock
-from controlplane.base.errors import Code
 from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 

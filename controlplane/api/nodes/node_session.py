@@ -14,14 +14,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final
 
 from controlplane.api.admission.pod_account import without_token_volumes
-from controlplane.api.calls import ResourceCalls
-from controlplane.api.errors import UnavailableError
 from controlplane.api.nodes import metrics_sessions as metrics
 from controlplane.api.nodes.assignments import AssignmentLog
 from controlplane.api.nodes.node_registration import labels_of
 from controlplane.api.nodes.pod_status import PodStatusWriter
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import Code, StatusError
+from controlplane.kube.calls import ResourceCalls
+from controlplane.kube.errors import UnavailableError
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 

@@ -11,11 +11,11 @@ import logging
 from collections.abc import Iterable
 from typing import Final
 
-from controlplane.api.calls import ResourceCalls
-from controlplane.api.errors import ApiError, ConflictError, NotFoundError, UnavailableError, UnreadableError
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.loop_share import admit_write
+from controlplane.kube.calls import ResourceCalls
+from controlplane.kube.errors import ApiError, ConflictError, NotFoundError, UnavailableError, UnreadableError
 from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 

@@ -11,8 +11,8 @@ import ipaddress
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
-from controlplane.api.errors import ApiError
 from controlplane.base.errors import Code
+from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
 from controlplane.store.kv import KVStore
 

@@ -11,13 +11,13 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from controlplane.api.errors import ApiError, UnavailableError, bad_request
-from controlplane.api.nodes.node_kinds import has_kubelet
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import storage
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.errors import Code
+from controlplane.kube.errors import ApiError, UnavailableError, bad_request
+from controlplane.kube.node_kinds import has_kubelet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 

@@ -27,8 +27,6 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from controlplane.api.access.node_access import check_node_session
-from controlplane.api.calls import ResourceCalls
-from controlplane.api.errors import ApiError
 from controlplane.api.nodes import metrics_sessions as metrics
 from controlplane.api.nodes.node_registration import NodeRegistration
 from controlplane.api.nodes.node_session import NodeSession, Send
@@ -40,6 +38,8 @@ from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.identity import Identity
 from controlplane.base.rand import Rand
+from controlplane.kube.calls import ResourceCalls
+from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.internal.v1 import sessions_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2, node_pb2_grpc

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from controlplane.api.encoding.schema import Schema
 from controlplane.api.patches.managed_fields import Path, items_by_step, shown
 from controlplane.api.patches.server_side_apply import merged
+from controlplane.kube.encoding.schema import Schema
 
 __all__ = ["with_configuration"]
 

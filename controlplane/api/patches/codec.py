@@ -1,7 +1,7 @@
 """Convert between manifests (JSON or YAML with ``apiVersion`` and ``kind``) and Kubernetes' messages. This module does
 no I/O and reads no clock.
 
-``api.encoding.jsonpb`` reads the fields of a message. This module determines the kind, turns problems into errors, and
+``kube.encoding.jsonpb`` reads the fields of a message. This module determines the kind, turns problems into errors, and
 adds warnings for fields that are stored but have no effect here.
 """
 
@@ -13,18 +13,18 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from controlplane.api.encoding.documents import DocumentError, dump_yaml, load_json, load_yaml_documents
-from controlplane.api.encoding.envelope import message_of
-from controlplane.api.encoding.jsonpb import MessageReader, to_json, write_out
-from controlplane.api.encoding.presence import fill_implied
-from controlplane.api.encoding.schema import published
-from controlplane.api.encoding.structural import with_defaults
-from controlplane.api.encoding.unstructured import fill, to_values
-from controlplane.api.errors import FieldCause
-from controlplane.api.field_errors import FieldErrors
 from controlplane.api.registry import Kind, built_in, invalid, kind_of, kind_of_manifest
+from controlplane.api.rules.core.pod_warnings import warnings_of
 from controlplane.api.rules.ignored import IGNORED_FIELDS, NEEDS_IMAGES, SERVED_WITH_IMAGE
-from controlplane.api.rules.warnings import warnings_of
+from controlplane.kube.encoding.documents import DocumentError, dump_yaml, load_json, load_yaml_documents
+from controlplane.kube.encoding.envelope import message_of
+from controlplane.kube.encoding.jsonpb import MessageReader, to_json, write_out
+from controlplane.kube.encoding.presence import fill_implied
+from controlplane.kube.encoding.schema import published
+from controlplane.kube.encoding.structural import with_defaults
+from controlplane.kube.encoding.unstructured import fill, to_values
+from controlplane.kube.errors import FieldCause
+from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
@@ -151,7 +151,7 @@ def fields_from_dict(
     )
     warnings = (*ignored, *warnings_of(model))
     if not kind.acted_on:
-        warnings = (f"{kind.resource} are stored, but {kind.why_unused}", *warnings)
+        warnings = (f"{kind.resource} are stored, but nothing in this control plane acts on them", *warnings)
     return message, warnings
 
 

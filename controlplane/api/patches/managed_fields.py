@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from controlplane.api.encoding.schema import Schema
+from controlplane.kube.encoding.schema import Schema
 
 __all__ = [
     "APPLY",

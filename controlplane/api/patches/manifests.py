@@ -12,10 +12,7 @@ from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from controlplane.api.encoding.documents import load_yaml_documents
-from controlplane.api.encoding.schema import Schema, published
 from controlplane.api.ephemeral_containers import EPHEMERAL_CONTAINERS
-from controlplane.api.errors import ApiError, bad_request
 from controlplane.api.lifecycle import POD_PARTS, conflict
 from controlplane.api.patches.codec import as_answered, decode, fields_from_dict, load_json, to_dict
 from controlplane.api.patches.managed_fields import (
@@ -35,6 +32,9 @@ from controlplane.api.registry import Kind
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.errors import Code
 from controlplane.base.limits import ANNOTATIONS_BYTES_MAX
+from controlplane.kube.encoding.documents import load_yaml_documents
+from controlplane.kube.encoding.schema import Schema, published
+from controlplane.kube.errors import ApiError, bad_request
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["LAST_APPLIED", "Manifest", "applied", "check_subresource", "keep_owners", "patched", "server_side_applied"]

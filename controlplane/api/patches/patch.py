@@ -16,10 +16,10 @@ from typing import Any, Final
 import jsonpatch
 import jsonpointer
 
-from controlplane.api.encoding.schema import Schema
-from controlplane.api.errors import ApiError
 from controlplane.base.errors import Code
 from controlplane.base.limits import MIB
+from controlplane.kube.encoding.schema import Schema
+from controlplane.kube.errors import ApiError
 
 __all__ = ["OPERATIONS_MAX", "has_names", "json_patch", "merge_patch", "name_of", "three_way_merge", "without"]
 

@@ -19,8 +19,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from controlplane.api.encoding.schema import Schema
-from controlplane.api.errors import ApiError, ConflictError, FieldCause, bad_request
 from controlplane.api.patches.managed_fields import (
     UPDATE,
     FieldManager,
@@ -33,6 +31,8 @@ from controlplane.api.patches.managed_fields import (
     shown,
 )
 from controlplane.base.errors import Code
+from controlplane.kube.encoding.schema import Schema
+from controlplane.kube.errors import ApiError, ConflictError, FieldCause, bad_request
 
 __all__ = ["FIELDS_MAX", "LAST_APPLIED", "conflict_error", "merged", "server_side_apply"]
 

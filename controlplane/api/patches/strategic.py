@@ -13,9 +13,9 @@ import copy
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from controlplane.api.encoding.schema import Schema
-from controlplane.api.errors import bad_request
 from controlplane.api.patches.patch import has_names, without
+from controlplane.kube.encoding.schema import Schema
+from controlplane.kube.errors import bad_request
 
 __all__ = ["strategic_merge"]
 

@@ -6,26 +6,16 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from controlplane.api.field_errors import FieldErrors
-from controlplane.api.rules.names import check_label_key
+from controlplane.kube.conditions import conditions_of
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.names import check_label_key
 
-__all__ = ["conditions_of", "true_conditions", "validate_conditions"]
+__all__ = ["validate_conditions"]
+
 
 _REASON: Final = re.compile(r"[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?")
 _REASON_MAX: Final = 1024
 _MESSAGE_MAX: Final = 32 * 1024
-
-
-def conditions_of(values: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the conditions of an object that is given as plain values. Malformed items are left out."""
-    status = values.get("status")
-    found = status.get("conditions") if isinstance(status, dict) else None
-    return [one for one in found if isinstance(one, dict)] if isinstance(found, list) else []
-
-
-def true_conditions(values: Mapping[str, Any]) -> list[str]:
-    """Return the types of the conditions whose status is True."""
-    return [str(one.get("type")) for one in conditions_of(values) if one.get("status") == "True"]
 
 
 def validate_conditions(values: Mapping[str, Any], faults: FieldErrors) -> None:

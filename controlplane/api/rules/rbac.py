@@ -13,10 +13,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.field_errors import FieldErrors
 from controlplane.api.rules.users import UserInfo, user_name
-from controlplane.api.rules.validation import selector_matches_labels
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.encoding.values import at, fill_in, items_at
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.labels import selector_matches_labels
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
@@ -27,12 +28,14 @@ __all__ = [
     "RbacPolicy",
     "RbacRole",
     "Rule",
+    "fill_role_binding",
     "parse_binding",
     "parse_role",
     "parse_rules",
     "selects",
     "validate_update",
 ]
+
 
 #: The API group of roles and bindings.
 GROUP: Final = "rbac.authorization.k8s.io"
@@ -262,9 +265,6 @@ def selects(selector: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
         return False
 
 
-# -- from JSON --------------------------------------------------------------------------------------------------------
-
-
 def parse_role(namespace: str, name: str, labels: Mapping[str, str], fields: Mapping[str, Any]) -> RbacRole:
     """Create a role from its metadata and its other fields."""
     selectors = None
@@ -335,3 +335,13 @@ def _mapping(value: Any) -> Mapping[str, Any]:
 def _texts(values: Mapping[str, Any], name: str) -> list[str]:
     listed = values.get(name)
     return [one for one in listed if isinstance(one, str)] if isinstance(listed, list) else []
+
+
+_RBAC: Final = "rbac.authorization.k8s.io"
+
+
+def fill_role_binding(values: dict[str, Any]) -> None:
+    fill_in(values.get("roleRef"), {"apiGroup": _RBAC})
+    for subject in items_at(values, "subjects"):
+        if at(subject, "kind") in ("User", "Group"):
+            fill_in(subject, {"apiGroup": _RBAC})

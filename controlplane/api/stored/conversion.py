@@ -17,8 +17,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from controlplane.api.encoding.unstructured import from_values, to_stored, to_values
-from controlplane.api.errors import ApiError, UnreadableError
 from controlplane.api.extensions.conversion_review import Values, converted_objects, review_of
 from controlplane.api.extensions.webhook_client import Call, WebhookError
 from controlplane.api.kind import Conversion, Kind
@@ -28,6 +26,8 @@ from controlplane.base.cooperative import call_cooperatively, let_others_run
 from controlplane.base.errors import Code
 from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand, new_uuid
+from controlplane.kube.encoding.unstructured import from_values, to_stored, to_values
+from controlplane.kube.errors import ApiError, UnreadableError
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 

@@ -25,11 +25,11 @@ from cryptography.hazmat.primitives.ciphers import algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.padding import PKCS7
 
-from controlplane.api.encoding.config_file import Section, read_config
 from controlplane.api.kinds import BUILT_IN
 from controlplane.api.stored.storage import ENCRYPTED, REGISTRY, prefix_of
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.rand import SystemRand
+from controlplane.kube.encoding.config_file import Section, read_config
 
 __all__ = ["ClosedError", "Encryption", "OpenedValue", "resource_at"]
 

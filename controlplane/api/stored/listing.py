@@ -19,7 +19,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from controlplane.api.errors import ApiError, ExpiredError, FieldCause, bad_request
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
 from controlplane.api.stored.conversion import Converter
@@ -29,6 +28,7 @@ from controlplane.api.stored.selectors import Predicate
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
 from controlplane.base.limits import LIST_PAGE_MAX
+from controlplane.kube.errors import ApiError, ExpiredError, FieldCause, bad_request
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.store.kv import KVStore
 

@@ -17,7 +17,14 @@ from functools import lru_cache
 from typing import Any, Final
 
 from controlplane.api import metrics
-from controlplane.api.errors import (
+from controlplane.api.registry import Kind
+from controlplane.api.stored import places, storage
+from controlplane.api.stored.conversion import Converter
+from controlplane.api.stored.encrypted_store import EncryptedStore
+from controlplane.base.cooperative import call_cooperatively
+from controlplane.base.errors import Code, StatusError
+from controlplane.base.rand import Rand, SystemRand
+from controlplane.kube.errors import (
     ApiError,
     ExpiredError,
     FencedError,
@@ -26,13 +33,6 @@ from controlplane.api.errors import (
     UnreadableError,
     bad_request,
 )
-from controlplane.api.registry import Kind
-from controlplane.api.stored import places, storage
-from controlplane.api.stored.conversion import Converter
-from controlplane.api.stored.encrypted_store import EncryptedStore
-from controlplane.base.cooperative import call_cooperatively
-from controlplane.base.errors import Code, StatusError
-from controlplane.base.rand import Rand, SystemRand
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1 import api_pb2

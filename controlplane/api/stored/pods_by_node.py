@@ -13,7 +13,6 @@ import asyncio
 import logging
 from typing import Final
 
-from controlplane.api.errors import ApiError, ExpiredError
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import storage
 from controlplane.api.stored.listing import Page, list_page
@@ -22,6 +21,7 @@ from controlplane.api.stored.selectors import Predicate
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.limits import TXN_OPS_MAX
+from controlplane.kube.errors import ApiError, ExpiredError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import Event
 from controlplane.store.kv import KVStore

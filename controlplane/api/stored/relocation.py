@@ -14,7 +14,6 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from controlplane.api.errors import FencedError
 from controlplane.api.kinds import BUILT_IN
 from controlplane.api.registry import Kind
 from controlplane.api.replica_group import ReplicaGroup
@@ -24,6 +23,7 @@ from controlplane.api.stored.places import LAYOUT_KEY, MOVED, MOVING
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import OBJECT_BYTES_MAX
+from controlplane.kube.errors import FencedError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1 import api_pb2

@@ -11,9 +11,9 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from controlplane.api.errors import bad_request
 from controlplane.api.registry import Kind
-from controlplane.api.rules.names import check_label_key, check_label_value
+from controlplane.kube.errors import bad_request
+from controlplane.kube.names import check_label_key, check_label_value
 
 __all__ = [
     "Predicate",

@@ -16,14 +16,14 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from controlplane.api.encoding.unstructured import from_stored, to_stored
-from controlplane.api.encoding.utf8 import parse_utf8
-from controlplane.api.errors import ApiError, InvalidError, UnreadableError
 from controlplane.api.registry import Kind
 from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
 from controlplane.base.encoding import LENGTH_BITS, read_varint, varint
 from controlplane.base.errors import Code
 from controlplane.base.text import printable
+from controlplane.kube.encoding.unstructured import from_stored, to_stored
+from controlplane.kube.encoding.utf8 import parse_utf8
+from controlplane.kube.errors import ApiError, InvalidError, UnreadableError
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.k8s.runtime_pb2 import TypeMeta, Unknown
 from controlplane.pb.quarterdeck.v1 import api_pb2

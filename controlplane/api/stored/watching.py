@@ -11,7 +11,6 @@ from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanage
 from functools import partial
 from typing import Final
 
-from controlplane.api.errors import ApiError, ExpiredError, UnavailableError, UnreadableError, bad_request
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
 from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
@@ -23,6 +22,7 @@ from controlplane.api.stored.selectors import Predicate
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.errors import Code
+from controlplane.kube.errors import ApiError, ExpiredError, UnavailableError, UnreadableError, bad_request
 from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1.api_pb2 import WatchEvent

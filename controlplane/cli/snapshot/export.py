@@ -8,10 +8,11 @@ from pathlib import Path
 
 import click
 
+from controlplane.api.patches.codec import to_dict
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import coroutine, err
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
-from controlplane.client.codec import dump_yaml, to_dict
+from controlplane.kube.encoding.documents import dump_yaml
 from controlplane.recovery.resources import Contents, ObjectId, contents_of
 
 #: The folder for objects without a namespace.

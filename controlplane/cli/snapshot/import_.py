@@ -10,13 +10,13 @@ from typing import Any
 import click
 
 from controlplane.api.access.default_roles import OPEN_BINDING
+from controlplane.api.patches.codec import to_dict
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import Client, CommandError, coroutine, err, settings_of
 from controlplane.cli.kinds import label_of, row_of
 from controlplane.cli.manifests import read_manifests, refusal_text
 from controlplane.client import ApiError, NotFoundError, UnavailableError
-from controlplane.client.codec import to_dict
-from controlplane.client.kinds import KindInfo
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyResponse, Unstructured
 from controlplane.recovery.resources import Contents, ObjectId, is_derived, object_of, without_server_fields
 

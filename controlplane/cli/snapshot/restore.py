@@ -35,7 +35,7 @@ from controlplane.config import parse_initial_cluster
 from controlplane.local.cluster import LocalCluster
 
 if TYPE_CHECKING:
-    from controlplane.client.kinds import KindInfo
+    from controlplane.kube.kinds import KindInfo
     from controlplane.recovery.resources import ObjectId
     from controlplane.recovery.restore import LiveRestored, RestorePlan
 

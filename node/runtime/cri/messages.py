@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Final, Literal
 
-from controlplane.client.objects import Amounts, amounts, of_pod
+from controlplane.kube.pod_amounts import Amounts, amounts, of_pod
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, ResourceRequirements, SeccompProfile
 from node.pod_names import hostname_of

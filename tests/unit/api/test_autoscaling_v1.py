@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from controlplane.api.autoscaling_v1 import from_v2, to_v2
-from controlplane.api.encoding.unstructured import fields_of, set_fields, to_values
+from controlplane.kube.encoding.unstructured import fields_of, set_fields, to_values
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 TARGET = {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controlplane.api.field_errors import FieldErrors, once_per_value
+from controlplane.kube.field_errors import FieldErrors, once_per_value
 from controlplane.pb.k8s.core_v1_pb2 import Toleration
 
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.errors import InvalidError
 from controlplane.api.patches.codec import decode
 from controlplane.api.registry import kind_of
 from controlplane.api.stored import storage
+from controlplane.kube.errors import InvalidError
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 from tests.unit.api.support import Cluster, pod
 

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from controlplane.api.binding import _COMMITS_MAX
-from controlplane.api.errors import ApiError, InvalidError, UnavailableError
+from controlplane.kube.errors import ApiError, InvalidError, UnavailableError
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, node, pod
 

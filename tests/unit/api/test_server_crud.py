@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.api.errors import AlreadyExistsError, ApiError, ConflictError, InvalidError, NotFoundError
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.kinds import BUILT_IN
 from controlplane.base.errors import Code
 from controlplane.base.limits import MIB
+from controlplane.kube.errors import AlreadyExistsError, ApiError, ConflictError, InvalidError, NotFoundError
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -70,7 +70,7 @@ async def test_a_generated_name_is_new_each_time(cluster: Cluster) -> None:
     ("name", "namespace", "said"),
     [
         ("", "default", "metadata.name: Required value: name or generateName is required"),
-        ("a/b", "default", 'metadata.name: Invalid value: "a/b": may not be empty'),
+        ("a/b", "default", 'metadata.name: Invalid value: "a/b": a lowercase RFC 1123'),
         ("UP", "default", 'metadata.name: Invalid value: "UP": a lowercase RFC 1123 subdomain must'),
         ("a", "", "metadata.namespace: Required value: a ConfigMap lives in a namespace"),
         ("a" * 254, "default", "must be no more than 253 characters"),

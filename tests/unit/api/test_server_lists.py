@@ -6,9 +6,9 @@ import base64
 
 import pytest
 
-from controlplane.api.errors import ApiError, ExpiredError
 from controlplane.api.stored.listing import token_at, token_at_newest
 from controlplane.base.limits import LIST_PAGE_MAX
+from controlplane.kube.errors import ApiError, ExpiredError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Event
 from controlplane.pb.quarterdeck.v1 import api_pb2

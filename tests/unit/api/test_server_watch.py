@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.errors import ApiError, ExpiredError
 from controlplane.api.stored import watching
 from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
+from controlplane.kube.errors import ApiError, ExpiredError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, config_map, pod

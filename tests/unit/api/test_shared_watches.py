@@ -8,13 +8,13 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 import pytest
 
-from controlplane.api.errors import ExpiredError
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import shared_watches, storage
 from controlplane.api.stored.places import LAYOUT_KEY, MOVED, MOVING
 from controlplane.api.stored.selectors import parse_selectors
 from controlplane.api.stored.watching import open_watch
 from controlplane.base.rand import SeededRand
+from controlplane.kube.errors import ExpiredError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, config_map, node, pod

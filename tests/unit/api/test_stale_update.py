@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.api.errors import ConflictError, InvalidError
+from controlplane.kube.errors import ConflictError, InvalidError
 from tests.unit.api.support import Cluster, pod
 from tests.unit.api.test_server_bind import bind, binding
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.errors import FencedError, UnavailableError
+from controlplane.kube.errors import FencedError, UnavailableError
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, config_map, pod

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from controlplane.base.cron import ScheduleError, parse
+from controlplane.kube.cron import ScheduleError, parse
 
 
 def at(text: str) -> float:

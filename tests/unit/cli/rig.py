@@ -14,15 +14,16 @@ from typing import Any, TypeVar
 import yaml
 from click.testing import CliRunner, Result
 
+from controlplane.api.patches.codec import from_dict
 from controlplane.api.server import ApiServer
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import Rand, SeededRand
 from controlplane.cli.common import Client, CliSettings
 from controlplane.cli.main import cli
-from controlplane.client.codec import from_dict
 from controlplane.client.inprocess import InProcessClient
-from controlplane.client.interface import ApiError, ObjT
+from controlplane.client.interface import ApiError
 from controlplane.etcd.kv import LocalKV
+from controlplane.kube.objects import ObjT
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.store import Store

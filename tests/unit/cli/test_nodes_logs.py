@@ -8,7 +8,7 @@ import pytest
 
 from controlplane.base.errors import Code
 from controlplane.client.interface import ApiError, NotFoundError, UnavailableError
-from controlplane.client.kinds import info_of
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from controlplane.pb.quarterdeck.v1 import api_pb2

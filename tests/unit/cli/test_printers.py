@@ -9,10 +9,10 @@ import pytest
 import yaml
 
 from controlplane.api.columns import node_status, pod_status
+from controlplane.api.patches.codec import from_dict
 from controlplane.cli.diff import show_difference
 from controlplane.cli.printers import row
-from controlplane.client.codec import from_dict
-from controlplane.client.kinds import info_of
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.recovery.resources import Difference, ObjectId
 

@@ -17,6 +17,7 @@ import pytest
 import yaml
 
 from controlplane.api.operator import OperatorService
+from controlplane.api.patches.codec import from_dict
 from controlplane.api.server import ApiServer
 from controlplane.api.service import add_services
 from controlplane.base.clock import SystemClock
@@ -25,7 +26,6 @@ from controlplane.cli import status
 from controlplane.cli.common import CliSettings
 from controlplane.cli.snapshot.save import save_snapshot
 from controlplane.cli.status import gather
-from controlplane.client.codec import from_dict
 from controlplane.client.inprocess import InProcessClient
 from controlplane.etcd.kv import LocalKV
 from controlplane.pb.quarterdeck.v1 import operator_pb2_grpc

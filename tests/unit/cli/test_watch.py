@@ -14,8 +14,9 @@ from controlplane.cli import get as get_module
 from controlplane.cli.common import Client
 from controlplane.cli.get import follow
 from controlplane.cli.show import ObjectPrinter
-from controlplane.client.interface import ObjT, UnavailableError, WatchEvent
-from controlplane.client.kinds import info_of
+from controlplane.client.interface import UnavailableError, WatchEvent
+from controlplane.kube.kinds import info_of
+from controlplane.kube.objects import ObjT
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from tests.fakes.api import FakeApi
 

@@ -12,7 +12,7 @@ from google.rpc import status_pb2  # type: ignore[import-untyped]
 
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.interface import ApiError
-from controlplane.client.kinds import wrap
+from controlplane.kube.kinds import wrap
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.pb.k8s import meta_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, api_pb2_grpc

@@ -27,7 +27,7 @@ from controlplane.client.interface import (
     WatchEvent,
     WatchType,
 )
-from controlplane.client.kinds import wrap
+from controlplane.kube.kinds import wrap
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.client.fakes import SlowClock, pod

@@ -6,8 +6,8 @@ from typing import get_args
 
 import pytest
 
-from controlplane.client.interface import K8sObject
-from controlplane.client.kinds import KINDS, info_of, unwrap, unwrap_any, wrap
+from controlplane.kube.kinds import KINDS, info_of, unwrap, unwrap_any, wrap
+from controlplane.kube.objects import K8sObject
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.client.labels import compile_requirement, compile_selector, selector_text
+from controlplane.kube.labels import compile_requirement, compile_selector, selector_text
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector, LabelSelectorRequirement
 
 

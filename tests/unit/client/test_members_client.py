@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.api.errors import ApiError, UnavailableError
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
 from controlplane.client.members_client import MembersClient
+from controlplane.kube.errors import ApiError, UnavailableError
 
 BEHIND = "etcdserver: can only promote a learner member which is in sync with leader"
 UNSTARTED = "etcdserver: re-configuration failed due to not enough started members"

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.rules.volume_rules import LOCAL_PROVISIONER
 from controlplane.cloud.node_groups import (
     REMOVAL_TAINT,
     GroupPlan,
@@ -17,6 +16,7 @@ from controlplane.cloud.node_groups import (
     waits,
 )
 from controlplane.cloud.provider import NodeGroup
+from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
 from tests.unit.controllers.objects import node, pod
 

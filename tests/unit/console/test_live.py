@@ -14,11 +14,12 @@ from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.client import ApiError, ListResult, NotFoundError, UnavailableError
-from controlplane.client.interface import ObjT, WatchEvent, WatchType
+from controlplane.client.interface import WatchEvent, WatchType
 from controlplane.console.history import ConsoleHistory
 from controlplane.console.live import LiveSections
 from controlplane.console.workload import Selection
 from controlplane.console.writer import LEASE, NAME
+from controlplane.kube.objects import ObjT
 from tests.fakes.api import FakeApi
 from tests.unit.console.rig import FakeMachine, FakeReplicas, node, pod
 

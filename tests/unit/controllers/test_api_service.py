@@ -7,15 +7,15 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from controlplane.api.server import ApiServer
-from controlplane.api.workloads import as_message
 from controlplane.base.rand import SeededRand
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.client.inprocess import InProcessClient
-from controlplane.client.kinds import info_of
 from controlplane.client.shared import SharedInformers
 from controlplane.controllers.api_service import ApiReplica, ApiServiceController
 from controlplane.controllers.endpointslice import EndpointSliceController
 from controlplane.controllers.manager import ControllerManager
+from controlplane.kube.encoding.messages import as_message
+from controlplane.kube.kinds import info_of
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Endpoints, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice

@@ -1,6 +1,6 @@
 """PodCertificateRequests do not accumulate."""
 
-from controlplane.client.kinds import WORKLOADS
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.certificates_v1_pb2 import PodCertificateRequest
 from tests.unit.controllers.test_on_real_api import replica
 from tests.unit.rest.test_certificate_kinds import request
@@ -12,4 +12,4 @@ async def test_a_request_is_deleted_after_a_quarter_of_an_hour() -> None:
         for minutes, left in ((0, 1), (14, 1), (1, 0)):
             r.clock.advance(60 * minutes)
             await r.live(0.3)
-            assert len((await r.client.list(WORKLOADS[PodCertificateRequest].as_type)).items) == left
+            assert len((await r.client.list(info_of(PodCertificateRequest).as_type)).items) == left

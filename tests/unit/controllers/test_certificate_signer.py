@@ -12,11 +12,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from controlplane.api.encoding.unstructured import fields_of
 from controlplane.base.errors import ConfigError
 from controlplane.base.identity import user
 from controlplane.base.pki import Authority, read_certificate
 from controlplane.controllers.certificate_signer import CLIENT_SIGNER, REQUESTS, CertificateSigner
+from controlplane.kube.encoding.unstructured import fields_of
 from tests.unit.controllers import test_on_real_api
 from tests.unit.controllers.test_on_real_api import Replica, replica
 from tests.unit.rest.test_certificate_kinds import KEY

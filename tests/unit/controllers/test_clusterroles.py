@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from controlplane.api.encoding.unstructured import fields_of
+from controlplane.kube.encoding.unstructured import fields_of
 from tests.unit.controllers.workload_rig import fleet
 
 READ = {"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}

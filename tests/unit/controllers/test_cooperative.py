@@ -8,7 +8,7 @@ from contextvars import ContextVar
 
 import pytest
 
-from controlplane.api.rules.set_rules import default_daemon_set
+from controlplane.api.rules.apps import default_daemon_set
 from controlplane.base import cooperative
 from controlplane.base.clock import ManualClock
 from controlplane.base.cooperative import Parts, call_cooperatively, let_others_run, run_cooperatively

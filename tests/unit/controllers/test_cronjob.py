@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from controlplane.client.interface import InvalidError
-from controlplane.client.kinds import info_of
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.batch_v1_pb2 import CronJob, Job
 from tests.unit.controllers.workload_rig import Fleet, fleet
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import Any
 
 from controlplane.client.interface import NotFoundError
-from controlplane.client.kinds import DEFINITIONS, KindInfo
+from controlplane.kube.kinds import DEFINITIONS, KindInfo
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured

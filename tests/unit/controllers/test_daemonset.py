@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from controlplane.client.interface import InvalidError
-from controlplane.client.kinds import KindInfo
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Taint
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from controlplane.client.interface import ApiError, InvalidError, NotFoundError
-from controlplane.client.kinds import info_of
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from controlplane.pb.quarterdeck.v1 import api_pb2

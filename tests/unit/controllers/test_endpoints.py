@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.workloads import as_message
 from controlplane.client.interface import NotFoundError
-from controlplane.client.kinds import info_of
+from controlplane.kube.encoding.messages import as_message
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Endpoints, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.v1 import api_pb2

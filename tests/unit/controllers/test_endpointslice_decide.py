@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from controlplane.client.objects import node_serves
 from controlplane.controllers.endpointslice_decide import ENDPOINTS_PER_SLICE, MANAGED_BY, SlicePlan, decide
+from controlplane.kube.objects import node_serves
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from tests.unit.controllers.objects import node, pod, service, whole

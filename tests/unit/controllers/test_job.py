@@ -9,9 +9,9 @@ import pytest
 
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.client.interface import InvalidError
-from controlplane.client.kinds import info_of
 from controlplane.controllers.job import JobController
 from controlplane.controllers.job_count_decide import FINALIZER
+from controlplane.kube.kinds import info_of
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Pod

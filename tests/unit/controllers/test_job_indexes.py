@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.rules.job_indexes import read_indexes
 from controlplane.client.interface import InvalidError
-from controlplane.client.kinds import info_of
 from controlplane.controllers.replicaset_decide import is_active
+from controlplane.kube.job_indexes import read_indexes
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from tests.unit.controllers.test_job import JOB, RUNS_ON, depose_after_writes, template, true

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from controlplane.client.ingresses import EXCLUDED_LABEL, INGRESSES, PROXY_ANNOTATION, addresses_of
-from controlplane.client.load_balancers import is_on_nodes
 from controlplane.controllers.load_balancer import NodeLoadBalancer
+from controlplane.kube.ingresses import EXCLUDED_LABEL, INGRESSES, PROXY_ANNOTATION, addresses_of
+from controlplane.kube.load_balancers import is_on_nodes
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta

@@ -11,14 +11,11 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding.unstructured import fields_of, set_fields
 from controlplane.api.nodes.node_leases import NodeLeases
 from controlplane.api.nodes.podcidr import PodCIDRs
 from controlplane.base.rand import SeededRand
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.client.interface import FencedError, NotFoundError
-from controlplane.client.kinds import KindInfo
-from controlplane.client.objects import pod_is_ready
 from controlplane.client.shared import SharedInformers
 from controlplane.controllers.agent_status import AgentStatus
 from controlplane.controllers.kubelet_lifecycle import KubeletLifecycle
@@ -28,6 +25,9 @@ from controlplane.controllers.node_leases import LeaseRenewal
 from controlplane.controllers.nodelifecycle import NodeLifecycle
 from controlplane.controllers.nodelifecycle_decide import LifecycleConfig
 from controlplane.controllers.tainteviction import TaintEviction, _stays_s
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.kinds import KindInfo
+from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1.api_pb2 import Fence, Unstructured

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding.unstructured import to_values
 from controlplane.api.registry import built_in
 from controlplane.base.errors import Code
 from controlplane.client.interface import InvalidError, NotFoundError
-from controlplane.client.kinds import info_of
 from controlplane.controllers.podautoscaler import PodAutoscaler
+from controlplane.kube.encoding.unstructured import to_values
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.core_v1_pb2 import Pod

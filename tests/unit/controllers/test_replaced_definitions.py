@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from controlplane.client.kinds import KindInfo
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from tests.unit.api.extensions.test_custom_resources import definition

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from controlplane.client.interface import ApiError, InvalidError
-from controlplane.client.kinds import info_of
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod, ResourceQuota, Service
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from tests.unit.controllers.test_on_real_api import Replica, replica, web

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from controlplane.api.encoding.unstructured import fields_of, set_fields, to_stored
 from controlplane.api.registry import built_in
-from controlplane.client.kinds import KindInfo, info_of
+from controlplane.kube.encoding.unstructured import fields_of, set_fields, to_stored
+from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.rest.tables import ObjectTexts

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding.unstructured import fields_of, set_fields
 from controlplane.client.interface import ApiError, InvalidError, NotFoundError
-from controlplane.client.kinds import KindInfo
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from tests.unit.controllers.test_on_real_api import Replica, replica, web

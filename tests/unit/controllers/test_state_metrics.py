@@ -8,8 +8,8 @@ from typing import Any, cast
 from prometheus_client import CollectorRegistry
 
 from controlplane.client.caches import Caches
-from controlplane.client.kinds import KindInfo
 from controlplane.controllers.state_metrics import PODS_MAX, ObjectMetrics
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from tests.unit.controllers.objects import deployment, node, pod
 

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.rules.conditions import conditions_of, true_conditions
 from controlplane.client.interface import InvalidError
-from controlplane.client.kinds import DEFINITIONS
 from controlplane.controllers import storage_migration
 from controlplane.controllers.storage_migration import MIGRATIONS
+from controlplane.kube.conditions import conditions_of, true_conditions
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.kinds import DEFINITIONS
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.server.webhooks import WebhookConfigurations
 from tests.unit.controllers.test_on_real_api import Replica, replica

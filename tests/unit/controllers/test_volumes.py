@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from controlplane.client.interface import ApiError, InvalidError
-from controlplane.client.kinds import info_of
-from controlplane.client.volumes import read
+from controlplane.client.storage_objects import read
+from controlplane.kube.kinds import info_of
 from controlplane.pb.etcd.rpc_pb2 import PutRequest
 from controlplane.pb.k8s.apps_v1_pb2 import StatefulSet
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod

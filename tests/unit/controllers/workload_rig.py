@@ -18,9 +18,9 @@ import yaml
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.errors import Code
 from controlplane.client.interface import UnavailableError
-from controlplane.client.kinds import info_of
 from controlplane.controllers.nodelifecycle import NodeLifecycle
 from controlplane.controllers.volumes import VolumeController
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import OpenSession, SessionReport

@@ -15,12 +15,12 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from controlplane.api.access.node_access import check_node_request, check_pod_of_node
-from controlplane.api.encoding.unstructured import fields_of, set_fields
 from controlplane.base.errors import StatusError
 from controlplane.base.identity import node
 from controlplane.base.rand import SeededRand
 from controlplane.client.interface import InvalidError, ListResult
 from controlplane.client.typed import TypedClient
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from node.layout import Layout

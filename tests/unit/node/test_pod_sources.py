@@ -10,7 +10,7 @@ import pytest
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
 from controlplane.client.interface import ApiError, NotFoundError, UnavailableError
-from controlplane.client.volumes import LOCAL_PROVISIONER
+from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import ServiceAccountTokenProjection
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from node.pod_sources import ApiSources, BoundVolume, NotNowError, SharedSources

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.api.errors import InvalidError
 from controlplane.api.registry import kind_of
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import put_op
 from controlplane.base.errors import ConfigError, CorruptStateError
 from controlplane.cli.snapshot.source import Source, snapshot_file
+from controlplane.kube.errors import InvalidError
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.etcd.rpc_pb2 import TxnRequest
 from controlplane.pb.k8s.core_v1_pb2 import Service

@@ -15,8 +15,8 @@ import pytest
 from aiohttp import web
 
 from controlplane.api.access.front_proxy import FrontProxy
-from controlplane.api.errors import ApiError, NotFoundError
 from controlplane.api.extension_servers import ExtensionServer
+from controlplane.kube.errors import ApiError, NotFoundError
 from controlplane.rest import aggregator
 from controlplane.rest.extension_discovery import resources_text
 from tests.unit.api.access.test_access import ALICE, binding

@@ -28,7 +28,7 @@ async def _use() -> None:
     from controlplane.api.access.default_roles import DEFAULTS
     from controlplane.api.registry import built_in
     from controlplane.client.inprocess import InProcessClient
-    from controlplane.client.kinds import KindInfo
+    from controlplane.kube.kinds import KindInfo
     from tests.unit.rest.test_server import TABLE, Site
 
     async with Site() as site:

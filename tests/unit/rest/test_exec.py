@@ -10,11 +10,11 @@ from typing import Any
 import aiohttp
 import pytest
 
-from controlplane.api.errors import UnavailableError
 from controlplane.api.service import ResourceService
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code
 from controlplane.base.http import ObservabilityServer
+from controlplane.kube.errors import UnavailableError
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.api_pb2 import ExecInput, ExecOutput
 from controlplane.rest import exec as exec_

@@ -11,9 +11,9 @@ from typing import Any
 import aiohttp
 import pytest
 
-from controlplane.api.errors import ApiError
 from controlplane.api.extensions.admission_match import Webhook
 from controlplane.base.errors import Code
+from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.admission.test_admission import YES, Hooks, rule

@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
 from controlplane.api.access.token_algorithm import TokenAlgorithm
 from controlplane.api.access.token_keys import ALGORITHM_KEY, base64url
-from controlplane.api.errors import ApiError
 from controlplane.base.errors import Code, StatusError
+from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest, RangeRequest
 from controlplane.pb.quarterdeck.v1.api_pb2 import Fence
 from tests.unit.api.access.test_access import ALICE

@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 
 from controlplane.api.destinations import Destination
-from controlplane.api.errors import ApiError
+from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from controlplane.rest.kubelets import Kubelets

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding.schema import REFERENCE, custom
 from controlplane.api.kinds import BUILT_IN, ServedKinds
 from controlplane.api.registry import Kind
+from controlplane.kube.encoding.schema import REFERENCE, custom
 from controlplane.pb.k8s.openapi_v2_pb2 import Document
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.openapi import _references, digest, document, document_text, schemas, v2_document

@@ -12,10 +12,10 @@ import pytest
 from aiohttp import web
 
 from controlplane.api.destinations import Destination, Destinations
-from controlplane.api.errors import ApiError
 from controlplane.base import identity
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.rand import SeededRand
+from controlplane.kube.errors import ApiError
 from controlplane.rest import proxy, relay
 from controlplane.rest.links import LinkRewriter
 from tests.unit.api.access.test_access import ALICE

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding import schema
-from controlplane.api.encoding.unstructured import set_fields
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.kinds import ServedKinds
+from controlplane.kube.encoding import schema
+from controlplane.kube.encoding.unstructured import set_fields
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.rest.openapi import digest
 from tests.unit.api.extensions.test_custom_resources import definition, version

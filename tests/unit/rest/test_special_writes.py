@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding.jsonpb import time_text
+from controlplane.kube.encoding.jsonpb import time_text
 from tests.unit.api.support import pod
 from tests.unit.rest.test_server import Site
 

@@ -9,11 +9,11 @@ from collections.abc import Mapping
 import pytest
 from google.protobuf.message import Message
 
-from controlplane.api.encoding.presence import has_presence
-from controlplane.api.encoding.unstructured import set_fields
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.codec import from_dict
 from controlplane.base.clock import ManualClock, SystemClock
+from controlplane.kube.encoding.presence import has_presence
+from controlplane.kube.encoding.unstructured import set_fields
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod
 from controlplane.pb.k8s.runtime_pb2 import Unknown
 from controlplane.rest import tables

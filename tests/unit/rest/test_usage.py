@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.errors import UnavailableError
 from controlplane.base.errors import Code
+from controlplane.kube.errors import UnavailableError
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, node, pod

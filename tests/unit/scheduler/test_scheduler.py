@@ -10,7 +10,8 @@ import pytest
 
 from controlplane.base.errors import Code
 from controlplane.client.events import EventRecorder
-from controlplane.client.interface import ObjT, UnavailableError
+from controlplane.client.interface import UnavailableError
+from controlplane.kube.objects import ObjT
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.fakes.api import FakeApi

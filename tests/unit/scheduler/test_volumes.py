@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, cast
 
-from controlplane.api.workloads import as_unstructured
 from controlplane.client.caches import Caches
 from controlplane.client.fenced import FencedClient
-from controlplane.client.kinds import KindInfo
+from controlplane.kube.encoding.messages import as_unstructured
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import NodeSelectorTerm, PersistentVolumeClaim, Pod
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 from controlplane.scheduler.plan import Candidate, Placement

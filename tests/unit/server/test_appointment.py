@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from controlplane.api.errors import FencedError
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import SeededRand
 from controlplane.client.fence import acquire_fence
 from controlplane.client.fenced import MANAGER_KEY
+from controlplane.kube.errors import FencedError
 from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest, RangeRequest
 from controlplane.pb.quarterdeck.internal.v1.manager_pb2 import ManagerCall, ManagerOrder, ManagerReport
 from controlplane.pb.quarterdeck.v1 import api_pb2

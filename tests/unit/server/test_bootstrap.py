@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import subprocess
 
-from controlplane.api.errors import NotFoundError
 from controlplane.api.server import ApiServer
 from controlplane.base.errors import Code
+from controlplane.kube.errors import NotFoundError
 from quarterdeck import cluster
 from tests.e2e.support import QD, WEB
 

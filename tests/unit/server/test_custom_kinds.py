@@ -10,8 +10,8 @@ import pytest
 
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
-from controlplane.client.kinds import DEFINITIONS
 from controlplane.client.shared import SharedInformers
+from controlplane.kube.kinds import DEFINITIONS
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.server import custom_kinds
 from controlplane.server.custom_kinds import CustomKinds

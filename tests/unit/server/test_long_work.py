@@ -20,8 +20,8 @@ from controlplane.base.process import uncollected
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.interface import NotFoundError
-from controlplane.client.kinds import DEFINITIONS
 from controlplane.client.shared import SharedInformers
+from controlplane.kube.kinds import DEFINITIONS
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.server.custom_kinds import CustomKinds
 from tests.unit.api.support import Cluster

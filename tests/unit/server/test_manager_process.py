@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import pytest
 
-from controlplane.client.kinds import KINDS
+from controlplane.kube.kinds import KINDS
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.server import manager_process

@@ -12,12 +12,12 @@ import pytest
 
 from controlplane.api import service
 from controlplane.api.access.default_roles import OPEN_BINDING
-from controlplane.api.encoding.unstructured import fields_of
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.codec import decode
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import StatusError
 from controlplane.base.identity import ADMINS, Identity, node, user
+from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd import rpc_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb

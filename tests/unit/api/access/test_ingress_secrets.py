@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controlplane.api.access.ingress_secrets import why_not_for_ingress
-from controlplane.api.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
+from controlplane.kube.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
 from controlplane.pb.quarterdeck.v1.api_pb2 import GetRequest
 from tests.unit.api.support import Cluster, node
 

@@ -8,8 +8,8 @@ from typing import Any
 import grpc
 import pytest
 
-from controlplane.api.access.pod_peers import UNFINISHED
 from controlplane.base.identity import node
+from controlplane.kube.objects import UNFINISHED
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from controlplane.transport.handlers import LocalContext
 from tests.unit.api.access.test_access import ALICE, Gate, RefusedError

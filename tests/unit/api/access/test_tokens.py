@@ -12,11 +12,11 @@ import grpc
 import pytest
 
 from controlplane.api.access.tokens import ServiceAccountTokens
-from controlplane.api.errors import ApiError
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.codec import decode
 from controlplane.api.service import add_services
 from controlplane.base.identity import member
+from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from controlplane.pb.quarterdeck.v1.api_pb2_grpc import ResourcesStub

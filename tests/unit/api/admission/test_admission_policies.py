@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from controlplane.api.cel.program import CelError
-from controlplane.api.errors import ApiError
 from controlplane.api.extensions.admission_policy import conditions_of
 from controlplane.api.request import AuthenticatedCaller
 from controlplane.api.rules.users import UserInfo
@@ -20,6 +19,7 @@ from controlplane.base.identity import ADMINS
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
+from controlplane.kube.errors import ApiError
 from controlplane.server.webhooks import WebhookConfigurations
 from tests.unit.api.support import Cluster
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.errors import ApiError
 from controlplane.api.patches.codec import as_answered
+from controlplane.kube.errors import ApiError
 from tests.unit.api.admission.test_admission import Hooks, patch, rule
 from tests.unit.api.admission.test_admission_policies import MAPS, VERSION, bound, config_map, refused
 from tests.unit.api.admission.test_admission_policies import binding as validating_binding

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from controlplane.api.errors import ApiError, NotFoundError
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.codec import decode
+from controlplane.kube.errors import ApiError, NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, pod

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from controlplane.api.admission.pod_security_standards import LATEST, violations
-from controlplane.api.encoding.jsonpb import MessageReader
-from controlplane.api.errors import ApiError, InvalidError
 from controlplane.api.request import Request
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.errors import Code
+from controlplane.kube.encoding.jsonpb import MessageReader
+from controlplane.kube.errors import ApiError, InvalidError
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod, PodSpec
 from tests.unit.api.support import Cluster, pod
 

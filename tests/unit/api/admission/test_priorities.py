@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.errors import ApiError, InvalidError
+from controlplane.kube.errors import ApiError, InvalidError
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from tests.unit.api.support import Cluster

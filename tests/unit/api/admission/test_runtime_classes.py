@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.errors import ApiError, InvalidError
 from controlplane.base.errors import Code
+from controlplane.kube.errors import ApiError, InvalidError
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from tests.unit.api.support import Cluster, pod, within
 

@@ -7,8 +7,8 @@ from ipaddress import IPv4Address, IPv4Network
 
 import pytest
 
-from controlplane.api.errors import ApiError, InvalidError
 from controlplane.base.errors import ConfigError
+from controlplane.kube.errors import ApiError, InvalidError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from tests.unit.api.support import Cluster, service

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controlplane.api.encoding.documents import DEPTH_MAX, DocumentError, load_json, load_yaml_documents
+from controlplane.kube.encoding.documents import DEPTH_MAX, DocumentError, load_json, load_yaml_documents
 
 
 @pytest.mark.parametrize(

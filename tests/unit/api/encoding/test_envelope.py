@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding.envelope import unpacked
-from controlplane.api.encoding.jsonpb import VALUES_MAX, to_json
-from controlplane.api.errors import ApiError
 from controlplane.api.patches.codec import to_dict
+from controlplane.kube.encoding.envelope import unpacked
+from controlplane.kube.encoding.jsonpb import VALUES_MAX, to_json
+from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, PersistentVolumeClaim, Pod, Secret
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointPort

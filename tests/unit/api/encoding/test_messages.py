@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from google.protobuf.descriptor import Descriptor
 
-from controlplane.api.encoding.envelope import message_of, unpacked
-from controlplane.api.encoding.presence import is_inlined
-from controlplane.api.encoding.schema import Schema, published
 from controlplane.api.patches.codec import as_answered
 from controlplane.api.registry import BUILT_IN, Kind
+from controlplane.kube.encoding.envelope import message_of, unpacked
+from controlplane.kube.encoding.presence import is_inlined
+from controlplane.kube.encoding.schema import Schema, published
 from controlplane.pb.k8s.apps_v1_pb2 import ControllerRevision
 from tests.unit.api.encoding.test_envelope import envelope
 

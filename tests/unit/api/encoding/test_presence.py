@@ -11,9 +11,9 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.text_format import Parse
 
-from controlplane.api.encoding.presence import has_presence, keep_form, same
 from controlplane.api.registry import KINDS
 from controlplane.base.rand import SeededRand
+from controlplane.kube.encoding.presence import has_presence, keep_form, same
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, DeploymentSpec
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodSpec, ResourceRequirements, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointConditions, EndpointPort

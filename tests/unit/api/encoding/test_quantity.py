@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from controlplane.api.encoding.quantity import QuantityError, canonical, to_milli, to_nano, to_whole
+from controlplane.kube.quantity import QuantityError, canonical, to_milli, to_nano, to_whole
 
 
 @pytest.mark.parametrize(

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding.schema import Schema
-from controlplane.api.encoding.structural import check
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import InvalidError
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.codec import fields_from_dict
+from controlplane.kube.encoding.schema import Schema
+from controlplane.kube.encoding.structural import check
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.errors import InvalidError
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.quarterdeck.v1.api_pb2 import ListRequest
 from tests.unit.api.extensions.test_custom_resources import definition, version

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from controlplane.api.encoding.schema import Schema, custom, definition, published, published_kinds
 from controlplane.api.kinds import BUILT_IN
+from controlplane.kube.encoding.schema import Schema, custom, definition, published, published_kinds
 
 
 def at(path: str, api_version: str = "v1", kind: str = "Pod") -> Schema:

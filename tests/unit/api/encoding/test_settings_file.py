@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.api.encoding.config_file import read_settings_file
 from controlplane.base.errors import ConfigError
+from controlplane.kube.encoding.config_file import read_settings_file
 
 
 @pytest.fixture

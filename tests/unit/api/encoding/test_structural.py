@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controlplane.api.encoding.schema import Schema, custom, published
-from controlplane.api.encoding.structural import check, with_defaults
+from controlplane.kube.encoding.schema import Schema, custom, published
+from controlplane.kube.encoding.structural import check, with_defaults
 
 Json = dict[str, Any]
 

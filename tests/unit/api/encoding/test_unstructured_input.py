@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from controlplane.api.errors import ApiError
+from controlplane.kube.errors import ApiError
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster
 

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding.unstructured import to_values
-from controlplane.api.errors import ApiError, ConflictError, ExpiredError, InvalidError
 from controlplane.api.extensions.admission_match import webhook_of
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.extensions.webhook_client import WebhookEndpoint, WebhookError
 from controlplane.api.request import AuthenticatedCaller
 from controlplane.api.rules.users import UserInfo
 from controlplane.api.stored import conversion
+from controlplane.kube.encoding.unstructured import to_values
+from controlplane.kube.errors import ApiError, ConflictError, ExpiredError, InvalidError
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
@@ -324,7 +324,7 @@ def first(review: Json) -> Json:
         (lambda r: first(r)["metadata"].update(name="b"), "must have the same name: a != b"),
         (lambda r: first(r)["metadata"].pop("uid"), "must have the same uid"),
         (lambda r: first(r)["metadata"].update(labels={"a": 1}), "metadata.labels must be a map of strings"),
-        (lambda r: first(r)["metadata"].update(labels={"a": "no good"}), "metadata.labels.a: Invalid value"),
+        (lambda r: first(r)["metadata"].update(labels={"a": "no good"}), "metadata.labels: Invalid value"),
     ],
 )
 async def test_an_invalid_answer_fails_the_request(things: Things, spoil: Callable[[Json], object], told: str) -> None:

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.errors import InvalidError
 from controlplane.api.extensions.custom_resources import JsonPathError, find, kinds_of, parse_path
 from controlplane.api.kinds import ServedKinds
+from controlplane.kube.errors import InvalidError
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster
 

@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 
 from controlplane.api.cel.program import Program
-from controlplane.api.encoding.jsonpb import FAULTS_MAX
-from controlplane.api.encoding.unstructured import set_fields
-from controlplane.api.errors import InvalidError
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.extensions.custom_rules import rules_of
 from controlplane.api.extensions.custom_schema import check_custom_schema
 from controlplane.api.patches.codec import fields_from_dict
 from controlplane.api.registry import Kind
+from controlplane.kube.encoding.jsonpb import FAULTS_MAX
+from controlplane.kube.encoding.unstructured import set_fields
+from controlplane.kube.errors import InvalidError
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from tests.unit.api.extensions.test_custom_resources import definition, version
 from tests.unit.api.support import Cluster, within

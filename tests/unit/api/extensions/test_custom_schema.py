@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding.schema import Schema, published
-from controlplane.api.encoding.structural import check
-from controlplane.api.encoding.unstructured import set_fields
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.extensions.custom_schema import check_custom_schema
+from controlplane.kube.encoding.schema import Schema, published
+from controlplane.kube.encoding.structural import check
+from controlplane.kube.encoding.unstructured import set_fields
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from tests.unit.api.extensions.test_custom_resources import definition, version
 

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding.unstructured import set_fields
-from controlplane.api.errors import InvalidError
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.kinds import ServedKinds
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
+from controlplane.kube.encoding.unstructured import set_fields
+from controlplane.kube.errors import InvalidError
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from tests.unit.api.extensions.test_custom_resources import definition
 from tests.unit.api.support import Cluster

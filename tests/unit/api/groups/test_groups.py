@@ -8,9 +8,9 @@ from importlib import import_module
 import pytest
 
 from controlplane.api import groups
-from controlplane.api.encoding.unstructured import fields_of, set_fields
+from controlplane.api.json_kinds import stored_as_json
 from controlplane.api.registry import BUILT_IN, Kind
-from controlplane.api.workloads import stored_as_json
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.pb.k8s.scheduling_v1_pb2 import PriorityClass
 
 
@@ -48,4 +48,4 @@ def test_an_update_carries_over_what_the_declaration_says() -> None:
 @pytest.mark.parametrize("name", [module.name for module in pkgutil.iter_modules(groups.__path__)])
 def test_a_module_declares_the_kinds_of_its_group(name: str) -> None:
     kinds = import_module(f"{groups.__name__}.{name}").KINDS
-    assert {kind.group.partition(".")[0] or "core" for kind in kinds} == {name}
+    assert {kind.group.partition(".")[0] or "core" for kind in kinds} == {name.partition("_")[0]}

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.errors import ApiError
 from controlplane.api.nodes.podcidr import PodCIDRs
 from controlplane.base.errors import Code
 from controlplane.etcd.kv import LocalKV
+from controlplane.kube.errors import ApiError
 from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft
 

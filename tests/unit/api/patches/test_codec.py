@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 import yaml
 
-from controlplane.api.encoding.documents import DEPTH_MAX, DocumentError, load_json, load_yaml_documents
-from controlplane.api.encoding.jsonpb import FAULTS_MAX
-from controlplane.api.errors import ApiError, InvalidError
 from controlplane.api.patches.codec import decode, dump_yaml, from_dict, load_manifests, to_dict
 from controlplane.api.rules.ignored import IGNORED_FIELDS
+from controlplane.kube.encoding.documents import DEPTH_MAX, DocumentError, load_json, load_yaml_documents
+from controlplane.kube.encoding.jsonpb import FAULTS_MAX
+from controlplane.kube.errors import ApiError, InvalidError
 from controlplane.pb.k8s.core_v1_pb2 import Event, Pod
 from controlplane.pb.k8s.scheduling_v1_pb2 import PriorityClass
 

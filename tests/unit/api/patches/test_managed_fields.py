@@ -6,7 +6,6 @@ import json
 
 import pytest
 
-from controlplane.api.encoding.schema import published
 from controlplane.api.patches.managed_fields import (
     UPDATERS_MAX,
     FieldManager,
@@ -18,6 +17,7 @@ from controlplane.api.patches.managed_fields import (
     updated,
     write_owners,
 )
+from controlplane.kube.encoding.schema import published
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
 DEPLOYMENT = published("apps/v1", "Deployment")

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.api.encoding.presence import same
 from controlplane.api.patches import manifests
 from controlplane.api.patches.codec import from_dict, load_manifests
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.request_warnings import RequestWarnings
+from controlplane.kube.encoding.presence import same
 from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 
 PODS = kind_of_resource("pods")

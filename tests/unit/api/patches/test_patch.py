@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding.schema import Schema, definition, published
-from controlplane.api.errors import ApiError, ConflictError, InvalidError
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.codec import as_answered, fields_from_dict, load_manifests, to_dict
 from controlplane.api.patches.manifests import LAST_APPLIED
 from controlplane.api.patches.patch import OPERATIONS_MAX, json_patch, merge_patch, three_way_merge
 from controlplane.base.limits import MIB, OBJECT_BYTES_MAX
+from controlplane.kube.encoding.schema import Schema, definition, published
+from controlplane.kube.errors import ApiError, ConflictError, InvalidError
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, config_map, node, pod
 

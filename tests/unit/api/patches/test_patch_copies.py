@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.api.errors import ApiError
 from controlplane.api.patches.patch import json_patch
+from controlplane.kube.errors import ApiError
 
 
 def test_copies_that_double_a_document_are_refused() -> None:

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from controlplane.api.encoding.schema import Schema, published
-from controlplane.api.errors import ApiError, ConflictError
 from controlplane.api.patches.managed_fields import FieldManager, applied_fields, fields_of, shown, updated
 from controlplane.api.patches.server_side_apply import FIELDS_MAX, LAST_APPLIED, server_side_apply
+from controlplane.kube.encoding.schema import Schema, published
+from controlplane.kube.errors import ApiError, ConflictError
 
 DEPLOYMENT = published("apps/v1", "Deployment")
 

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controlplane.api.encoding.schema import published
-from controlplane.api.errors import ApiError
 from controlplane.api.patches.strategic import strategic_merge
+from controlplane.kube.encoding.schema import published
+from controlplane.kube.errors import ApiError
 
 PODS = published("v1", "Pod").field("spec")  # type: ignore[union-attr]
 META = published("v1", "Pod").field("metadata")  # type: ignore[union-attr]

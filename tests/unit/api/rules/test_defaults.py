@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.errors import InvalidError
 from controlplane.api.patches.codec import as_answered, from_dict
 from controlplane.api.registry import kind_of
 from controlplane.api.stored import storage
+from controlplane.kube.errors import InvalidError
 from tests.unit.api.support import Cluster, pod
 
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.errors import InvalidError
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.codec import fields_from_dict
+from controlplane.kube.errors import InvalidError
 
 POLICIES = ServedKinds().of_resource("networkpolicies")
 

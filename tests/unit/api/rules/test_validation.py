@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.errors import InvalidError
 from controlplane.api.patches.codec import decode
 from controlplane.api.registry import KINDS
+from controlplane.kube.errors import InvalidError
 from tests.unit.api.support import Cluster
 
 
@@ -58,12 +58,12 @@ def rolling(**fields: Any) -> dict[str, Any]:
 
 WRONG = [
     (meta(labels={"-a": "b"}), "metadata.labels", "name part must be 1 to 63"),
-    (meta(labels={"a": "b c"}), "metadata.labels.a", "a valid label value is empty, or"),
+    (meta(labels={"a": "b c"}), "metadata.labels", "a valid label value is empty, or"),
     (meta(labels={"UP/x": "b"}), "metadata.labels", "prefix part a lowercase RFC 1123 subdomain"),
     (meta(annotations={"a b": ""}), "metadata.annotations", "name part must be"),
-    (meta(annotations={"a": "x" * 262144}), "metadata.annotations", "must have at most 262144 bytes"),
-    (meta(finalizers=["a b"]), "metadata.finalizers[0]", "name part must be"),
-    (meta(ownerReferences=[{"kind": "Pod"}]), "metadata.ownerReferences[0].apiVersion", "Required value"),
+    (meta(annotations={"a": "x" * 262144}), "metadata.annotations", "may not be more than 262144 bytes"),
+    (meta(finalizers=["a b"]), "metadata.finalizers", "name part must be"),
+    (meta(ownerReferences=[{"kind": "Pod"}]), "metadata.ownerReferences.apiVersion", "must not be empty"),
     (meta(name="A"), "metadata.name", "must consist of lower case letters"),
     (meta("Namespace", name="a.b", namespace=""), "metadata.name", "a lowercase RFC 1123 label"),
     ({**meta(), "data": {"a/b": "x"}}, "data[a/b]", "a valid config key must"),

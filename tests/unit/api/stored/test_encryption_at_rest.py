@@ -12,8 +12,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controlplane.api.encoding.unstructured import fields_of
-from controlplane.api.errors import ExpiredError, UnavailableError, UnreadableError
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.server import ApiServer
 from controlplane.api.stored import storage
@@ -21,6 +19,8 @@ from controlplane.api.stored.encrypted_store import EncryptedStore
 from controlplane.api.stored.encryption_at_rest import ClosedError, Encryption
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.rand import SeededRand
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.errors import ExpiredError, UnavailableError, UnreadableError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from tests.unit.api.support import Cluster, config_map, pod

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.encoding.schema import published
 from controlplane.api.patches.patch import three_way_merge
 from controlplane.api.patches.strategic import strategic_merge
+from controlplane.kube.encoding.schema import published
 from tests.unit.api.support import Cluster, config_map, pod, within
 
 MAP = published("v1", "ConfigMap")

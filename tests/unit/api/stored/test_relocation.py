@@ -13,7 +13,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from controlplane.api.errors import AlreadyExistsError, ExpiredError
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import relocation
 from controlplane.api.stored.encrypted_store import EncryptedStore
@@ -25,6 +24,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import OBJECT_BYTES_MAX
 from controlplane.client.fence import acquire_fence
 from controlplane.etcd.kv import LocalKV
+from controlplane.kube.errors import AlreadyExistsError, ExpiredError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Service
 from controlplane.pb.quarterdeck.v1 import api_pb2

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.api.errors import ApiError
 from controlplane.api.stored.selectors import parse_label_selector
+from controlplane.kube.errors import ApiError
 
 
 @pytest.mark.parametrize(

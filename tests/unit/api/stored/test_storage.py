@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.api.errors import ApiError
 from controlplane.api.registry import KINDS, kind_of_resource
 from controlplane.api.stored import storage
+from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.runtime_pb2 import Unknown
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import pod

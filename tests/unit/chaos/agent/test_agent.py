@@ -23,12 +23,12 @@ from chaos.agent.server import ChaosAgentServer
 from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.client.tls import Reloader
 from controlplane.local.pki import Pki
 from controlplane.local.procfs import stat_of
 from controlplane.pb.quarterdeck.v1 import chaos_pb2 as pb
 from controlplane.pb.quarterdeck.v1.chaos_pb2_grpc import ChaosAgentStub
 from controlplane.raft.snapshots import SNAPSHOT_DIR
+from controlplane.transport.tls import Reloader
 
 SLEEP = "import time\nwhile True: time.sleep(1)"
 #: The states of a running process. A process that has just been started may still wait for the disk.

@@ -9,7 +9,7 @@ from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.interface import NotFoundError
-from controlplane.client.kinds import KindInfo
+from controlplane.kube.kinds import KindInfo
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.recovery.resources import ObjectId, contents_of, put_back, without_server_fields

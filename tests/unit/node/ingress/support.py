@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Any
 
 from controlplane.base.rand import SeededRand
-from controlplane.client.ingresses import INGRESSES
 from controlplane.client.inprocess import InProcessClient
+from controlplane.kube.ingresses import INGRESSES
 from tests.unit.api.support import Cluster
 
 IP = "127.0.0.1"

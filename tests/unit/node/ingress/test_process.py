@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from controlplane.client.ingresses import INGRESSES
+from controlplane.kube.ingresses import INGRESSES
 from node.config import AgentConfig
 from node.ingress.process import IngressProcess, server_argv
 from tests.unit.api.support import Cluster

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.client.ingresses import as_ingress
+from controlplane.kube.ingresses import as_ingress
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from node.ingress.routes import IngressRoutes

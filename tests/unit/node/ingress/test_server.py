@@ -18,8 +18,8 @@ from aiohttp import web
 from controlplane.base.errors import Code
 from controlplane.base.identity import node
 from controlplane.base.pki import Authority, read_certificate
-from controlplane.client.ingresses import INGRESSES
 from controlplane.client.interface import NotFoundError, UnavailableError
+from controlplane.kube.ingresses import INGRESSES
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured

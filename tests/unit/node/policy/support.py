@@ -6,7 +6,7 @@ from typing import Any
 
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.codec import decode
-from controlplane.client.network_policies import as_network_policy
+from controlplane.kube.network_policies import as_network_policy
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.networking_v1_pb2 import NetworkPolicy
 from tests.unit.api.support import pod

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.client.network_policies import NETWORK_POLICIES
+from controlplane.kube.network_policies import NETWORK_POLICIES
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.policy.enforcer import PolicyEnforcer
 from tests.unit.api.support import Cluster

@@ -8,7 +8,7 @@ import pytest
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.rand import SeededRand
-from controlplane.client.load_balancers import ON_NODES
+from controlplane.kube.load_balancers import ON_NODES
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from node.proxy.nftables import NftablesProxy
 from node.proxy.table import Frontend, ProxyLocation, ServiceTable

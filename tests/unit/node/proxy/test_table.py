@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from controlplane.client.api_service import LABELS
-from controlplane.client.objects import queue_key
+from controlplane.kube.api_service import LABELS
+from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from node.proxy.table import Frontend, ProxyLocation, ServicePort, ServiceTable, service_key

@@ -1,0 +1,121 @@
+"""Kinds of the core group that contain the spec of a pod."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Final
+
+from controlplane.api import columns
+from controlplane.api.columns import Columns
+from controlplane.api.kind import PROXY_VERBS, Kind, ScalePaths, Subresource
+from controlplane.api.rules.core import pod as pod_rules
+from controlplane.api.rules.core import pod as validation_pod
+from controlplane.api.rules.core import pod_defaults
+from controlplane.api.rules.core import replication_controller as replication_controller_rules
+from controlplane.api.stored_columns import (
+    AGE,
+    TEMPLATE,
+    containers,
+    field,
+    labels,
+    text,
+    wide,
+)
+from controlplane.kube.encoding.unstructured import text_at
+from controlplane.kube.kinds import names_of
+from controlplane.pb.k8s import core_v1_pb2 as core
+
+__all__ = ["KINDS"]
+
+
+def _carry_over_pod(new: core.Pod, old: core.Pod) -> None:
+    pod_defaults.carry_over_affinity(new, old)
+    pod_defaults.carry_over_account(new, old)
+    pod_defaults.carry_over_host_ports(new, old)
+    pod_defaults.carry_over_pod_requests(new, old)
+    pod_defaults.carry_over_priority(new, old)
+    pod_defaults.carry_over_service_links(new, old)
+    pod_defaults.carry_over_tolerations(new, old)
+
+
+def _new_pod(pod: core.Pod) -> None:
+    pod.status.phase = "Pending"
+    pod.status.qosClass = pod_defaults.qos_class(pod.spec)
+
+
+_CONNECT: Final = ("create", "get")
+
+KINDS: Final = (
+    Kind(
+        *names_of("v1", "Pod"),
+        desired=("spec",), returns_deleted=True,
+        categories=("all",),
+        default=pod_defaults.default_pod,
+        carry_over=_carry_over_pod,
+        validate=validation_pod.validate_pod,
+        validate_update=validation_pod.validate_pod_update,
+        validate_status=pod_rules.validate_pod_status,
+        on_create=_new_pod,
+        ask_rules=pod_rules.validate_mirror_update,
+        selectable={
+            "spec.hostNetwork": lambda o: str(o.spec.hostNetwork).lower(),
+            "spec.nodeName": lambda o: o.spec.nodeName,
+            "spec.restartPolicy": lambda o: o.spec.restartPolicy,
+            "spec.schedulerName": lambda o: o.spec.schedulerName,
+            "spec.serviceAccountName": lambda o: o.spec.serviceAccountName,
+            "status.nominatedNodeName": lambda o: o.status.nominatedNodeName,
+            "status.phase": lambda o: o.status.phase,
+            "status.podIP": lambda o: o.status.podIP,
+        },
+        status_metadata=("labels", "annotations", "finalizers"),
+        subresources=(
+            Subresource("ephemeralcontainers", ("get", "patch", "update")),
+            Subresource("resize", ("get", "patch", "update")),
+            Subresource("binding", ("create",), kind="Binding"),
+            Subresource("eviction", ("create",), "policy/v1", "Eviction"),
+            Subresource("log", ("get",)),
+            Subresource("exec", _CONNECT, kind="PodExecOptions"),
+            Subresource("attach", _CONNECT, kind="PodAttachOptions"),
+            Subresource("portforward", _CONNECT, kind="PodPortForwardOptions"),
+            Subresource("proxy", PROXY_VERBS, kind="PodProxyOptions"),
+        ),
+        readers="view", writers="edit",
+        table=Columns(
+            ("Name", "Ready", "Status", "Restarts", "Age", "IP", "Node", "Nominated Node", "Readiness Gates"),
+            columns.pod_row,
+            wide=("IP", "Node", "Nominated Node", "Readiness Gates"),
+        ),
+    ),
+    Kind(
+        *names_of("v1", "PodTemplate"),
+        desired=("template",), returns_deleted=True,
+        fill=pod_defaults.fill_pod_template,
+        template=("template",),
+        acted_on=False,
+        columns=(
+            *(dataclasses.replace(column, priority=0) for column in containers("template", "spec")),
+            text("Pod Labels", labels("template", "metadata", "labels")),
+        ),
+    ),
+    Kind(
+        *names_of("v1", "ReplicationController"),
+        desired=("spec",),
+        with_status=True,
+        scale=ScalePaths(selector=("spec", "selector")),
+        categories=("all",), prefix="controllers", orphans_by_default=True,
+        model=core.ReplicationController,
+        default=replication_controller_rules.default_replication_controller,
+        validate=replication_controller_rules.validate_replication_controller,
+        selectable={"status.replicas": text_at("status", "replicas", absent="0")},
+        template=("spec", "template"),
+        readers="view", writers="edit",
+        columns=(
+            field("Desired", "spec", "replicas", absent=1, type="integer"),
+            field("Current", "status", "replicas", absent=0, type="integer"),
+            field("Ready", "status", "readyReplicas", absent=0, type="integer"),
+            AGE,
+            *containers(*TEMPLATE),
+            wide("Selector", labels("spec", "selector")),
+        ),
+    ),
+)  # fmt: skip

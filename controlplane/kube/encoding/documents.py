@@ -1,0 +1,368 @@
+"""Pure functions that parse YAML and JSON text into plain values, within limits.
+
+The parsers follow the tools of Kubernetes instead of the defaults of Python: duplicate keys are errors, dates remain
+strings, and base-60 numbers and ``NaN`` are not accepted. The size of the text, the nesting depth, the length of
+numbers and the expansion of aliases are limited before any recursive function processes the input.
+
+JSON is not quite a subset of YAML: it escapes characters beyond U+FFFF as surrogate pairs, which YAML refuses.
+Therefore JSON documents are parsed as JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Hashable, Iterator, Mapping
+from typing import Any, Final, NoReturn
+
+import yaml
+
+from controlplane.base.cooperative import let_others_run
+from controlplane.base.errors import Code
+from controlplane.base.text import TextError, decode_text
+from controlplane.base.yaml_limits import check_yaml
+from controlplane.kube.errors import ApiError
+
+__all__ = [
+    "DEPTH_MAX",
+    "DOCUMENT_BYTES_MAX",
+    "DocumentError",
+    "dump_yaml",
+    "load_json",
+    "load_settings",
+    "load_yaml_documents",
+]
+
+#: Maximum nesting depth of lists and mappings in a document. The fields of our kinds are nested at most about 15 levels
+#: deep.
+DEPTH_MAX: Final = 64
+#: Maximum size of a text that is parsed.
+DOCUMENT_BYTES_MAX: Final = 4 * 1024 * 1024
+#: Maximum length of a number. The longest number that any field accepts has 20 digits. Python's own limit does not
+#: apply to hexadecimal numbers.
+_NUMBER_CHARS_MAX: Final = 100
+#: No field accepts integers from this value on.
+_INTEGER_MAX: Final = 1 << 63
+
+
+class DocumentError(ApiError):
+    """The text cannot be parsed (INVALID_ARGUMENT, reason BadRequest).
+
+    The message contains the position and the cause.
+    """
+
+    def __init__(self, message: str) -> None:
+        super().__init__(Code.INVALID_ARGUMENT, message, reason="BadRequest")
+
+
+def load_json(text: str | bytes, repeated: list[str] | None = None) -> Any:
+    """Parse one JSON document.
+
+    With ``repeated``, duplicate keys are not errors: their paths are added to the list, and the last value counts.
+
+    Raises:
+        DocumentError: the text is not JSON, has a duplicate key (without ``repeated``), or is too large or too deep.
+    """
+    _check_size(len(text))
+    doubtful: list[tuple[dict[str, Any], list[str]]] = []
+
+    def last_pairs(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        let_others_run()
+        found = dict(pairs)
+        if len(found) != len(pairs):
+            names = [name for name, _ in pairs]
+            doubtful.append((found, [name for name in found if names.count(name) > 1]))
+        return found
+
+    options = _JSON if repeated is None else {**_JSON, "object_pairs_hook": last_pairs}
+    try:
+        value = json.loads(text, **options)
+        if not text.isascii() or (b"\\u" if isinstance(text, bytes) else "\\u") in text:  # type: ignore[operator]
+            value = _whole(value)
+        if repeated is not None and doubtful:
+            repeated += _paths(value, {id(found): names for found, names in doubtful}, "")
+        return value
+    except (ValueError, RecursionError) as error:
+        raise DocumentError(f"not valid JSON: {error}") from error
+
+
+def _paths(value: Any, repeated: Mapping[int, list[str]], path: str) -> Iterator[str]:
+    """Yield the paths of duplicate keys. ``repeated`` maps the id of each mapping that has some to their names."""
+    if isinstance(value, dict):
+        yield from (f"{path}{name}" for name in repeated.get(id(value), ()))
+        for name, inner in value.items():
+            yield from _paths(inner, repeated, f"{path}{name}.")
+    elif isinstance(value, list):
+        for number, inner in enumerate(value):
+            yield from _paths(inner, repeated, f"{path.removesuffix('.')}[{number}].")
+
+
+def _unique_pairs(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    let_others_run()
+    found = dict(pairs)
+    if len(found) != len(pairs):
+        seen: set[str] = set()
+        for key, _ in pairs:
+            if key in seen:
+                raise ValueError(f"duplicate key {key!r}")
+            seen.add(key)
+    return found
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not a JSON number")
+
+
+def _integer(text: str) -> int:
+    return int(_short(text))
+
+
+def _real(text: str) -> float:
+    """Parse a number. Whole numbers become integers, because Kubernetes accepts ``3.0`` and ``1e+06`` as integers."""
+    value = float(_short(text))
+    if math.isinf(value):
+        raise ValueError(f"the number {text} is too large")
+    return int(value) if value.is_integer() and abs(value) < _INTEGER_MAX else value
+
+
+def _short(number: str) -> str:
+    if len(number) > _NUMBER_CHARS_MAX:
+        raise ValueError(
+            f"the number {number[:12]}… has {len(number)} characters, at most {_NUMBER_CHARS_MAX} are read; "
+            "if it is text, quote it"
+        )
+    return number
+
+
+_JSON: Final[dict[str, Any]] = {
+    "object_pairs_hook": _unique_pairs,
+    "parse_constant": _refuse_constant,
+    "parse_int": _integer,
+    "parse_float": _real,
+}
+_DECODER: Final = json.JSONDecoder(**_JSON)
+
+
+def _whole(value: Any) -> Any:
+    """Return the value if all its strings can be encoded as UTF-8. Half of a surrogate pair is not a character."""
+    try:
+        json.dumps(value, ensure_ascii=False).encode()
+    except UnicodeEncodeError as error:
+        raise ValueError(f"\\u{ord(error.object[error.start]):04x} is half of a surrogate pair") from None
+    return value
+
+
+class _Loader(yaml.CSafeLoader):
+    """A safe YAML loader that interprets scalars as Kubernetes does and refuses duplicate keys."""
+
+    yaml_implicit_resolvers: dict[str, list[tuple[str, re.Pattern[str]]]] = {}  # noqa: RUF012 - filled below
+
+    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Hashable, Any]:
+        seen: set[str] = set()
+        for key, _ in node.value:
+            if key.tag == "tag:yaml.org,2002:merge":
+                continue
+            if not isinstance(key, yaml.ScalarNode):
+                raise yaml.constructor.ConstructorError(None, None, "a mapping key must be a string", key.start_mark)
+            if key.value in seen:
+                raise yaml.constructor.ConstructorError(None, None, f"duplicate key {key.value!r}", key.start_mark)
+            if key.value != key.value.strip("\xa0"):
+                said = f"a no-break space (U+00A0) beside the key {key.value.strip()!r}: use blanks"
+                raise yaml.constructor.ConstructorError(None, None, said, key.start_mark)
+            seen.add(key.value)
+            # JSON keys are strings, so `1: x` has the key "1", and `yes: x` has the key "yes"
+            key.tag = "tag:yaml.org,2002:str"
+        return super().construct_mapping(node, deep)
+
+    def construct_number(self, node: yaml.ScalarNode) -> int | float:
+        """Parse a number as PyYAML does, but also accept octal numbers of YAML 1.2 (``0o600``) and limit the length."""
+        try:
+            text = _short(node.value)
+            if _OCTAL.match(text):
+                return int(text.replace("_", ""), 8)
+            if node.tag == "tag:yaml.org,2002:int":
+                return int(self.construct_yaml_int(node))
+            return _real(text.replace("_", ""))
+        except ValueError as error:
+            raise yaml.constructor.ConstructorError(None, None, str(error), node.start_mark) from error
+
+
+_OCTAL: Final = re.compile(r"[-+]?0o")
+#: JSON has no other types: dates become strings, and sets, pairs and binary values are refused.
+_Loader.yaml_constructors = {
+    tag: constructor
+    for tag, constructor in _Loader.yaml_constructors.items()
+    if tag is None or tag.rpartition(":")[2] in {"null", "bool", "str", "seq", "map"}
+}
+_Loader.yaml_constructors["tag:yaml.org,2002:timestamp"] = _Loader.yaml_constructors["tag:yaml.org,2002:str"]
+_Loader.add_constructor("tag:yaml.org,2002:int", _Loader.construct_number)
+_Loader.add_constructor("tag:yaml.org,2002:float", _Loader.construct_number)
+
+for _tag, _pattern, _first in (
+    ("bool", r"yes|Yes|YES|no|No|NO|true|True|TRUE|false|False|FALSE|on|On|ON|off|Off|OFF", "yYnNtTfFoO"),
+    ("int", r"[-+]?(?:0|[1-9][0-9_]*|0b[0-1_]+|0o?[0-7_]+|0x[0-9a-fA-F_]+)", "-+0123456789"),
+    (
+        "float",
+        r"[-+]?(?:[0-9][0-9_]*(?:\.[0-9_]*(?:[eE][-+]?[0-9]+)?|[eE][-+]?[0-9]+)|\.[0-9][0-9_]*(?:[eE][-+]?[0-9]+)?)",
+        "-+0123456789.",
+    ),
+    ("null", r"~|null|Null|NULL|", "~nN\0"),
+    ("merge", r"<<", "<"),
+):
+    _Loader.add_implicit_resolver(f"tag:yaml.org,2002:{_tag}", re.compile(f"^(?:{_pattern})$"), list(_first))
+_Loader.add_implicit_resolver("tag:yaml.org,2002:null", re.compile(r"^$"), [""])
+
+
+class _SettingsLoader(_Loader):
+    """A loader for files that are not manifests. Only ``true`` and ``false`` are booleans, and ``010`` is a string.
+
+    So a zone can be named ``no``, and a number with a leading zero is refused where a number is required.
+    """
+
+    yaml_implicit_resolvers: dict[str, list[tuple[str, re.Pattern[str]]]] = {}  # noqa: RUF012 - filled below
+
+
+for _tag, _pattern, _first in (
+    ("bool", r"true|True|TRUE|false|False|FALSE", "tTfF"),
+    ("int", r"[-+]?(?:0|[1-9][0-9]*)", "-+0123456789"),
+    ("float", r"[-+]?(?:[0-9]+\.[0-9]*|\.[0-9]+|[0-9]+(?=[eE]))(?:[eE][-+]?[0-9]+)?", "-+0123456789."),
+    ("null", r"~|null|Null|NULL|", "~nN\0"),
+    ("merge", r"<<", "<"),
+):
+    _SettingsLoader.add_implicit_resolver(f"tag:yaml.org,2002:{_tag}", re.compile(f"^(?:{_pattern})$"), list(_first))
+_SettingsLoader.add_implicit_resolver("tag:yaml.org,2002:null", re.compile(r"^$"), [""])
+
+
+def load_settings(text: str) -> Any:
+    """Parse the only document of a settings file, in YAML or JSON. Return None for an empty file.
+
+    Raises:
+        DocumentError: as for :func:`load_yaml_documents`, or the file has several documents.
+    """
+    found = load_yaml_documents(text, _SettingsLoader)
+    if len(found) > 1:
+        raise DocumentError(f"there are {len(found)} documents: want one")
+    return found[0] if found else None
+
+
+def load_yaml_documents(text: str | bytes, loader: type[yaml.CSafeLoader] = _Loader) -> list[Any]:
+    """Parse all documents of a YAML or JSON stream. Empty documents are left out.
+
+    Raises:
+        DocumentError: the text is neither YAML nor JSON, has a duplicate key, is too large or too deep, or its aliases
+            expand to too much. The message contains line and column.
+    """
+    _check_size(len(text))
+    if isinstance(text, bytes):
+        try:
+            text = decode_text(text, "the document")
+        except TextError as error:
+            raise DocumentError(f"not valid YAML: {error.cause}") from error
+    if "\ufeff" in text:  # some editors start files with a byte order mark, and files may be concatenated
+        text = _MARK.sub("", text)
+    found, at, json_fault = _json_values(text)
+    if found and _next(text, at) == len(text):
+        return found
+    # The text may be a YAML flow mapping such as {a: 1}, and YAML may follow JSON. Replace the parsed part with blank
+    # lines, so that line numbers in errors remain correct.
+    text = "\n" * text.count("\n", 0, at) + text[at:]
+    try:
+        check_yaml(text, depth_max=DEPTH_MAX)
+        return found + [d for d in yaml.load_all(text, Loader=loader) if d is not None]
+    except LookupError as error:  # PyYAML does not check that a value fits its explicit tag
+        raise DocumentError(f"not valid YAML: a value does not fit its tag (!!int, !!bool): {error}") from error
+    except (yaml.YAMLError, ValueError) as error:
+        if json_fault is not None and _JSON_KEY.match(text):
+            comment = "; JSON has no // comments" if re.search(r"^\s*//", text, re.MULTILINE) else ""
+            raise DocumentError(f"not valid JSON: {json_fault}{comment}") from json_fault
+        raise DocumentError(f"not valid YAML: {_place(error, text)}") from error
+
+
+_MARK: Final = re.compile("^\ufeff", re.MULTILINE)
+#: Text that may separate JSON values: whitespace, byte order marks, comments, and YAML document markers.
+_BETWEEN: Final = re.compile(r"(?:[\s\ufeff]|^(?:---|\.\.\.)[ \t\r]*$|(?:#|//).*$)*+", re.MULTILINE)
+_JSON_KEY: Final = re.compile(rf'{_BETWEEN.pattern}\{{\s*["/]', re.MULTILINE)
+
+
+def _json_values(text: str) -> tuple[list[Any], int, Exception | None]:
+    """Parse the JSON values at the start of the text, which may follow one another as in the output of ``jq``.
+
+    Return the values and the position where they end. The third result is the error that stopped the parser, if the
+    remaining text starts like JSON.
+    """
+    found: list[Any] = []
+    at = 0
+    try:
+        while text.startswith(("{", "["), begin := _next(text, at)):
+            value, end = _DECODER.raw_decode(text, begin)
+            if _deeper(value, DEPTH_MAX):
+                raise ValueError(f"nested deeper than {DEPTH_MAX} levels")
+            found.append(_whole(value))
+            at = end
+    except (ValueError, RecursionError) as error:
+        return found, at, error
+    return found, at, None
+
+
+def _next(text: str, at: int) -> int:
+    between = _BETWEEN.match(text, at)
+    return between.end() if between else at
+
+
+def _deeper(value: Any, levels: int) -> bool:
+    if not isinstance(value, dict | list):
+        return False
+    inner = value.values() if isinstance(value, dict) else value
+    return levels == 0 or any(_deeper(one, levels - 1) for one in inner)
+
+
+def _check_size(size: int) -> None:
+    if size > DOCUMENT_BYTES_MAX:
+        raise DocumentError(f"the document has {size} bytes; at most {DOCUMENT_BYTES_MAX} are read")
+
+
+def _place(error: Exception, text: str) -> str:
+    """Return line, column and cause of a YAML error, with a hint for common mistakes."""
+    mark = getattr(error, "problem_mark", None)
+    problem = getattr(error, "problem", None) or str(error)
+    if mark is None:
+        return problem
+    lines = text.split("\n")
+    line = lines[mark.line] if mark.line < len(lines) else ""
+    before = next((one.strip() for one in reversed(lines[: mark.line]) if one.strip()), "")
+    if "tab character" in problem or line[mark.column :].startswith("\t"):
+        problem += "; indent with spaces" if "tab character" in problem else ": a tab; indent with spaces"
+    elif "\xa0" in line + before:
+        problem += ": there is a no-break space (U+00A0) where a blank belongs"
+    elif line.startswith("```"):
+        problem += ": it is a Markdown fence, not part of the manifest"
+    elif problem.startswith("mapping values are not allowed"):
+        if re.search(r":\s", line[: mark.column]):
+            problem += ": a value with a colon and a blank in it must be quoted"
+        elif before and ":" not in before:
+            problem += f": the line before it, {_cut(before)!r}, is no `key: value`; if it is a title, begin it with #"
+    return f"line {mark.line + 1}, column {mark.column + 1}: {problem}"
+
+
+def _cut(text: str) -> str:
+    return text if len(text) <= 40 else f"{text[:40]}…"
+
+
+class _Dumper(yaml.CSafeDumper):
+    """Writes block style, multi-line strings as literal blocks, and lists with the indentation of kubectl."""
+
+
+def _represent_str(dumper: yaml.CSafeDumper, text: str) -> yaml.ScalarNode:
+    resolvers = _Loader.yaml_implicit_resolvers.get(text[:1], ())
+    style = "|" if "\n" in text else "'" if any(pattern.match(text) for _, pattern in resolvers) else None
+    return dumper.represent_scalar("tag:yaml.org,2002:str", text, style=style)
+
+
+_Dumper.add_representer(str, _represent_str)
+
+
+def dump_yaml(value: Any) -> str:
+    """Return the value as YAML. Keys keep their order."""
+    text: str = yaml.dump(value, Dumper=_Dumper, sort_keys=False, default_flow_style=False, allow_unicode=True)
+    return text

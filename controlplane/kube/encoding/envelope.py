@@ -1,0 +1,116 @@
+"""Conversion of Kubernetes' protobuf format to JSON values.
+
+``kubectl create``, Helm and controllers written in Go send protobuf, and do not retry with JSON if it is refused.
+kube-apiserver also stores its objects in this format.
+
+The envelope contains apiVersion, kind and the Kubernetes message of that kind. The message is converted to equivalent
+JSON values, so that all later steps are the same for both formats. This also works for kinds that have no message in
+this API.
+"""
+
+from __future__ import annotations
+
+import importlib
+import pkgutil
+from functools import cache
+from typing import Any, Final
+
+from google.protobuf.descriptor import Descriptor
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+from google.protobuf.unknown_fields import UnknownFieldSet
+
+from controlplane.base.encoding import varint
+from controlplane.base.errors import Code
+from controlplane.kube.encoding.jsonpb import VALUES_MAX, to_json
+from controlplane.kube.encoding.presence import leave_out_empty
+from controlplane.kube.encoding.utf8 import parse_utf8
+from controlplane.kube.errors import ApiError, bad_request
+from controlplane.pb import k8s
+from controlplane.pb.k8s import go_pb2, meta_v1_pb2
+from controlplane.pb.k8s.runtime_pb2 import TypeMeta, Unknown
+
+__all__ = ["ENVELOPE", "message_of", "packed", "unpacked"]
+
+#: Every envelope starts with these bytes.
+ENVELOPE: Final = b"k8s\0"
+_RAW_TAG: Final = bytes((Unknown.RAW_FIELD_NUMBER << 3 | 2,))
+
+#: The modules with Kubernetes' messages. A module is imported when its first message arrives, so that a replica starts
+#: faster.
+_MODULES: Final = frozenset(module.name for module in pkgutil.iter_modules(k8s.__path__))
+
+
+def packed(api_version: str, kind: str, *parts: bytes) -> bytes:
+    """Wrap the parts of an encoded message in an envelope. They are copied only once, because a list may be long."""
+    head = Unknown(typeMeta=TypeMeta(apiVersion=api_version, kind=kind)).SerializeToString()
+    return b"".join((ENVELOPE, head, _RAW_TAG, varint(sum(map(len, parts))), *parts))
+
+
+def unpacked(data: bytes) -> dict[str, Any]:
+    """Decode an object to plain JSON values. Empty fields are left out, as in JSON from clients.
+
+    Raises:
+        ApiError: the data has no envelope, or the message of its kind is unknown, damaged or has unknown fields.
+    """
+    envelope = parse_utf8(Unknown, data[len(ENVELOPE) :]) if data.startswith(ENVELOPE) else None
+    if envelope is None:
+        raise bad_request("this is no object in protobuf: it has not Kubernetes' envelope")
+    said = envelope.typeMeta
+    found = message_of(said.apiVersion, said.kind)
+    if found is None:
+        text = f'"{said.kind[:64]}" in version "{said.apiVersion[:64]}" is not read in protobuf here: send JSON'
+        raise ApiError(Code.INVALID_ARGUMENT, text, reason="UnsupportedMediaType")
+    known: type[Message] = GetMessageClass(found)
+    message = parse_utf8(known, envelope.raw)
+    if message is None:
+        raise bad_request(f"this is no {said.kind} in protobuf: its bytes are damaged, or its text is not UTF-8")
+    size = message.ByteSize()
+    message.DiscardUnknownFields()
+    if message.ByteSize() != size:
+        unknown = _unknown(parse_utf8(known, envelope.raw))
+        if unknown:
+            raise bad_request(f"the {said.kind} has {unknown}, which is not known here")
+    if leave_out_empty(message, VALUES_MAX) < 0:
+        raise bad_request(f"the object has more than {VALUES_MAX} values")
+    return {"apiVersion": said.apiVersion, "kind": said.kind, **to_json(message)}
+
+
+def message_of(api_version: str, kind: str) -> Descriptor | None:
+    """Return the descriptor of the Kubernetes message of a kind, or None if it is unknown.
+
+    DeleteOptions have the same message in every API version.
+    """
+    if kind == "DeleteOptions":
+        return meta_v1_pb2.DeleteOptions.DESCRIPTOR
+    group, _, version = api_version.rpartition("/")
+    module = f"{group.partition('.')[0] or 'core'}_{version}_pb2"
+    found = _messages(module) if module in _MODULES else {}
+    return found.get((api_version, kind))
+
+
+@cache
+def _messages(module: str) -> dict[tuple[str, str], Descriptor]:
+    """Return the messages of a module that represent kinds, by API version and name."""
+    file = importlib.import_module(f"{k8s.__name__}.{module}").DESCRIPTOR
+    version = file.GetOptions().Extensions[go_pb2.api_version]
+    kinds = file.message_types_by_name.items()
+    return {(version, name): message for name, message in kinds if "metadata" in message.fields_by_name}
+
+
+def _unknown(message: Any) -> str:
+    """Name the first unknown field that is not empty.
+
+    Newer clients also send empty values for fields that they do not use.
+    """
+    for field in UnknownFieldSet(message):  # type: ignore[attr-defined]  # its stub has no __iter__
+        if field.data:
+            return f"field {field.field_number} of {message.DESCRIPTOR.name}"
+    for descriptor, value in message.ListFields():
+        if descriptor.message_type is None or descriptor.message_type.GetOptions().map_entry:
+            continue
+        for inner in value if descriptor.is_repeated else (value,):
+            found = _unknown(inner)
+            if found:
+                return found
+    return ""

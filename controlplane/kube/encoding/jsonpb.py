@@ -1,0 +1,551 @@
+"""Pure functions that convert between plain JSON values and the protobuf messages of Kubernetes, based on descriptors.
+
+This module handles the special cases of Kubernetes: quantities, times, int-or-string values, inlined messages and
+base64. ``api.patches.codec`` reads ``apiVersion`` and ``kind``.
+
+Reading is strict. The error for an unknown field contains its path and the most similar known field. The error for a
+wrong type contains the path and the allowed values. Writing leaves out unset fields, and empty strings that mean the
+same as an unset field.
+
+One pass over a document collects all its errors, up to :data:`FAULTS_MAX`. A document can have at most
+:data:`VALUES_MAX` values, so that a YAML alias bomb costs little.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import difflib
+import json
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
+from functools import cache, lru_cache, partial
+from typing import Any, Final
+
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.message import Message
+
+from controlplane.kube.encoding.documents import DEPTH_MAX
+from controlplane.kube.encoding.presence import has_presence, implied, is_inlined, is_written_empty
+from controlplane.kube.errors import FieldCause, bad_request
+from controlplane.kube.quantity import QuantityError, canonical
+
+__all__ = ["FAULTS_MAX", "VALUES_MAX", "MessageReader", "time_text", "to_json", "write_out"]
+
+FAULTS_MAX: Final = 20
+VALUES_MAX: Final = 200_000
+
+_META: Final = "k8s.io.apimachinery.pkg.apis.meta.v1."
+_CORE: Final = "k8s.io.api.core.v1."
+_QUANTITY: Final = "k8s.io.apimachinery.pkg.api.resource.Quantity"
+_INT_OR_STRING: Final = "k8s.io.apimachinery.pkg.util.intstr.IntOrString"
+
+_INTEGERS: Final = {
+    FieldDescriptor.CPPTYPE_INT32: (-(1 << 31), (1 << 31) - 1),
+    FieldDescriptor.CPPTYPE_INT64: (-(1 << 63), (1 << 63) - 1),
+    FieldDescriptor.CPPTYPE_UINT32: (0, (1 << 32) - 1),
+    FieldDescriptor.CPPTYPE_UINT64: (0, (1 << 64) - 1),
+}
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_RFC3339: Final = re.compile(
+    r"(?a)(\d{4}-\d{2}-\d{2})[Tt](\d{2}:\d{2}:\d{2})(?:\.(\d{1,9}))?([Zz]|[+-]\d{2}:\d{2})"
+)  # fmt: skip
+
+
+class _WrongValueError(Exception):
+    """A value does not fit its field. The message describes the allowed values."""
+
+
+# -- messages with a special JSON form ------------------------------------------------------------------------------
+
+
+def _time_from(value: Any, message: Any, *, micro: bool) -> None:
+    seconds, nanos = _cached_time(value) if isinstance(value, str) else _parsed_time(value)
+    message.seconds = seconds
+    if micro:
+        message.nanos = nanos
+
+
+def _parsed_time(value: Any) -> tuple[int, int]:
+    """Return the seconds since 1970, and the nanoseconds rounded down to microseconds."""
+    match = _RFC3339.fullmatch(value) if isinstance(value, str) else None
+    if match is None:
+        raise _WrongValueError(f"must be an RFC 3339 time such as 2006-01-02T15:04:05Z, not {_shown(value)}")
+    day, clock, fraction, zone = match.groups()
+    try:
+        at = datetime.fromisoformat(f"{day}T{clock}{'+00:00' if zone in 'Zz' else zone}")
+    except ValueError as error:
+        raise _WrongValueError(f"is no such time: {value} ({error})") from error
+    return (at - _EPOCH) // timedelta(seconds=1), int((fraction or "0").ljust(9, "0")) // 1000 * 1000
+
+
+#: Most times in a status are the same, and they are also those of the other objects of that second.
+_cached_time: Final = lru_cache(1_024)(_parsed_time)
+
+
+@lru_cache(1_024)
+def time_text(seconds: int) -> str:
+    """Format a time as ``2026-01-31T08:00:00Z``. Raises OverflowError if it is outside the range of the calendar."""
+    return f"{(_EPOCH + timedelta(seconds=seconds)).isoformat()[:19]}Z"
+
+
+def _time_to(message: Any, *, micro: bool) -> str | None:
+    if not message.seconds and not message.nanos:
+        return None
+    try:
+        text = time_text(message.seconds)
+    # a time outside the range of the calendar is shown as unset, as Kubernetes does with the zero time
+    except OverflowError:
+        return None
+    return f"{text[:-1]}.{message.nanos // 1000:06d}Z" if micro else text
+
+
+def _quantity_from(value: Any, message: Any) -> None:
+    if isinstance(value, bool) or not isinstance(value, str | int | float):
+        raise _WrongValueError(f"must be a quantity such as 100m or 1Gi, not {_shown(value)}")
+    try:
+        message.string = canonical(str(value))
+    except QuantityError as error:
+        raise _WrongValueError(str(error)) from error
+
+
+def _int_or_string_from(value: Any, message: Any) -> None:
+    if isinstance(value, str):
+        message.type, message.strVal = 1, value
+    elif isinstance(value, int) and not isinstance(value, bool) and abs(value) < 1 << 31:
+        message.type, message.intVal = 0, value
+    else:
+        raise _WrongValueError(f"must be an integer or a string, not {_shown(value)}")
+
+
+def _texts_from(value: Any, message: Any) -> None:
+    if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
+        raise _WrongValueError(f"must be a list of strings, not {_shown(value)}")
+    message.items.extend(value)
+
+
+def _json_from(value: Any, message: Any) -> None:
+    message.Raw = json.dumps(value, separators=(",", ":")).encode()
+
+
+def _extension_from(value: Any, message: Any) -> None:
+    message.raw = json.dumps(value, separators=(",", ":")).encode()
+
+
+def _extension_to(message: Any) -> Any:
+    try:
+        return json.loads(message.raw or b"null")
+    except (ValueError, RecursionError) as error:
+        raise bad_request(f"an object inside the object must be JSON: {error}") from error
+
+
+def _json_to(message: Any) -> Any:
+    try:
+        return json.loads(message.Raw or b"{}")
+    # the stored value may be invalid, and invalid managed fields must not make a list fail
+    except (ValueError, RecursionError):
+        return {}
+
+
+@dataclass(frozen=True, slots=True)
+class _Special:
+    read: Callable[[Any, Any], None]
+    write: Callable[[Any], Any]
+
+
+_SPECIAL: Final[dict[str, _Special]] = {
+    f"{_META}FieldsV1": _Special(_json_from, _json_to),
+    "k8s.io.apimachinery.pkg.runtime.RawExtension": _Special(_extension_from, _extension_to),
+    _QUANTITY: _Special(_quantity_from, lambda m: m.string or "0"),
+    _INT_OR_STRING: _Special(_int_or_string_from, lambda m: m.strVal if m.type else m.intVal),
+    f"{_META}Time": _Special(lambda v, m: _time_from(v, m, micro=False), lambda m: _time_to(m, micro=False)),
+    f"{_META}MicroTime": _Special(lambda v, m: _time_from(v, m, micro=True), lambda m: _time_to(m, micro=True)),
+    **{f"k8s.io.api.{group}.v1.ExtraValue": _Special(_texts_from, lambda m: list(m.items))
+       for group in ("authentication", "authorization", "certificates")},
+    "k8s.io.api.authentication.v1.AttestationValue": _Special(_texts_from, lambda m: list(m.items)),
+}  # fmt: skip
+
+
+# -- cached descriptors ---------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class _Field:
+    """How a JSON field is read.
+
+    Attributes:
+        field: name of the field in its message.
+        owner: full name of that message.
+        holder: field of the parent message that contains an inlined message; empty if the field is not inlined.
+        scalar: converts a plain value, or each item of a list or map. Raises _WrongValueError. None if the values are
+            messages.
+    """
+
+    field: str
+    owner: str
+    holder: str
+    is_map: bool
+    is_repeated: bool
+    scalar: Callable[[Any], Any] | None
+    special: _Special | None
+
+
+@cache
+def _fields_of(descriptor: Descriptor) -> dict[str, _Field]:
+    """Return the fields of a message by their JSON names."""
+    found: dict[str, _Field] = {}
+    for d in descriptor.fields:
+        message = d.message_type
+        if is_inlined(d):
+            assert message is not None
+            found |= {name: replace(inner, holder=d.name) for name, inner in _fields_of(message).items()}
+            continue
+        is_map = message is not None and bool(message.GetOptions().map_entry)
+        value = message.fields_by_name["value"] if is_map and message is not None else d
+        found[d.json_name] = _Field(
+            d.name, descriptor.full_name, "", is_map, bool(d.is_repeated) and not is_map,
+            _scalar(value) if value.message_type is None else None,
+            _SPECIAL.get(value.message_type.full_name) if value.message_type is not None else None,
+        )  # fmt: skip
+    return found
+
+
+# -- reading --------------------------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class MessageReader:
+    """Reads plain values into messages and collects errors.
+
+    Attributes:
+        ignored: full name of a message -> field -> default, for fields that are stored but have no effect. A field with
+            a value other than its default is reported in ``warnings``; with None as the default, every value is
+            reported.
+        faults: the errors, with paths.
+        warnings: paths of fields that are stored but have no effect.
+        unknown: collects the paths of unknown fields, at most FAULTS_MAX. If it is None, unknown fields are errors.
+    """
+
+    ignored: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    faults: list[FieldCause] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    unknown: list[str] | None = None
+    _values_left: int = VALUES_MAX
+
+    def read(self, values: Any, message: Message, path: str = "", depth: int = 0) -> None:
+        """Set the fields of ``message`` from a mapping.
+
+        Errors are added to ``self.faults``; this method does not raise them.
+        """
+        if not _is_mapping(values):
+            self._fault(path, f"must be a mapping, not {_shown(values)}")
+            return
+        if depth > DEPTH_MAX:
+            self._fault(path, f"nested deeper than {DEPTH_MAX} levels")
+            return
+        fields = _fields_of(message.DESCRIPTOR)
+        for name, value in values.items():
+            if len(self.faults) >= FAULTS_MAX:
+                return
+            known = fields.get(name)
+            if known is None:
+                at = _below(path, name)
+                if self.unknown is None:
+                    self._fault(at, _unknown(str(name), fields), "FieldValueUnknown")
+                elif len(self.unknown) < FAULTS_MAX:
+                    self.unknown.append(at)
+                continue
+            self._values_left -= 1
+            if self._values_left < 0:
+                self._fault(_below(path, name), f"the document has more than {VALUES_MAX} values")
+                return
+            if value is None:
+                continue
+            ignored = self.ignored.get(known.owner)
+            if ignored is not None and name in ignored and value != ignored[name] and value not in ({}, []):
+                self.warnings.append(_below(path, name))
+            holder: Any = message
+            if known.holder:
+                holder = getattr(message, known.holder)
+                holder.SetInParent()
+            try:
+                if known.is_map:
+                    self._map(known, value, getattr(holder, known.field), _below(path, name), depth + 1)
+                elif known.is_repeated:
+                    self._list(known, value, getattr(holder, known.field), _below(path, name), depth + 1)
+                elif known.scalar is not None:
+                    setattr(holder, known.field, known.scalar(value))
+                else:
+                    self._message(known, value, getattr(holder, known.field), _below(path, name), depth + 1)
+            except _WrongValueError as error:
+                self._fault(_below(path, name), str(error))
+
+    def _message(self, known: _Field, value: Any, message: Any, at: str, depth: int) -> None:
+        message.SetInParent()
+        if known.special is None:
+            self.read(value, message, at, depth)
+        else:
+            known.special.read(value, message)
+
+    def _list(self, known: _Field, value: Any, target: Any, at: str, depth: int) -> None:
+        if not isinstance(value, list):
+            raise _WrongValueError(f"must be a list, not {_shown(value)}")
+        for index, item in enumerate(value):
+            self._values_left -= 1
+            if self._values_left < 0 or len(self.faults) >= FAULTS_MAX:
+                raise _WrongValueError(f"the document has more than {VALUES_MAX} values or {FAULTS_MAX} faults")
+            if known.scalar is None:
+                self._message(known, item, target.add(), f"{at}[{index}]", depth)
+                continue
+            try:
+                target.append(known.scalar(item))
+            except _WrongValueError as error:
+                self._fault(f"{at}[{index}]", str(error))
+
+    def _map(self, known: _Field, value: Any, target: Any, at: str, depth: int) -> None:
+        if not _is_mapping(value):
+            raise _WrongValueError(f"must be a mapping, not {_shown(value)}")
+        for key, item in value.items():
+            self._values_left -= 1
+            if self._values_left < 0:
+                raise _WrongValueError(f"the document has more than {VALUES_MAX} values")
+            if not isinstance(key, str):
+                self._fault(f"{at}.{key}", f"a key must be a string, not {_shown(key)}")
+                continue
+            try:
+                if known.scalar is None:
+                    # `cpu:` without a value is 0
+                    value = "0" if item is None and known.special is _SPECIAL[_QUANTITY] else item
+                    self._message(known, value, target[key], f"{at}.{key}", depth)
+                else:
+                    target[key] = known.scalar("" if item is None else item)
+            except _WrongValueError as error:
+                self._fault(f"{at}.{key}", str(error))
+
+    def _fault(self, at: str, message: str, reason: str = "FieldValueTypeInvalid") -> None:
+        if len(self.faults) < FAULTS_MAX:
+            self.faults.append(FieldCause(at or "(document)", message, reason))
+
+
+def _is_mapping(value: Any) -> bool:
+    return isinstance(value, dict) or isinstance(value, Mapping)  # noqa: SIM101 - the first test is ten times faster
+
+
+def _unknown(name: str, fields: Mapping[str, _Field]) -> str:
+    by_lower = {known.lower(): known for known in fields}
+    near = difflib.get_close_matches(name.lower(), by_lower, n=1, cutoff=0.6)
+    if near:
+        return f'unknown field; did you mean "{by_lower[near[0]]}"?'
+    return f"unknown field; known here: {', '.join(sorted(fields)) or 'none'}"
+
+
+def _below(path: str, name: Any) -> str:
+    return f"{path}.{name}" if path else str(name)
+
+
+def _scalar(field: FieldDescriptor) -> Callable[[Any], Any]:
+    """Return the function that converts a plain value to the type of a field. The function raises _WrongValueError."""
+    if field.type == FieldDescriptor.TYPE_BYTES:
+        return _bytes
+    if field.cpp_type == FieldDescriptor.CPPTYPE_STRING:
+        return _string
+    if field.cpp_type == FieldDescriptor.CPPTYPE_BOOL:
+        return _boolean
+    return partial(_integer, *_INTEGERS[field.cpp_type])
+
+
+def _bytes(value: Any) -> bytes:
+    if not isinstance(value, str):
+        raise _WrongValueError(f"must be base64 text, not {_shown(value)}")
+    try:
+        return base64.b64decode("".join(value.split()), validate=True)
+    except (binascii.Error, ValueError) as error:
+        raise _WrongValueError(f"must be base64 text: {error}") from error
+
+
+def _string(value: Any) -> str:
+    if not isinstance(value, str):
+        hint = " (quote it)" if isinstance(value, bool | int | float) else ""
+        raise _WrongValueError(f"must be a string{hint}, not {_shown(value)}")
+    if not value.isascii():
+        try:
+            value.encode()
+        except UnicodeEncodeError as error:
+            raise _WrongValueError(f"must be valid Unicode: {error.reason}") from error
+    return value
+
+
+def _boolean(value: Any) -> bool:
+    if not isinstance(value, bool):
+        raise _WrongValueError(f"must be true or false, not {_shown(value)}")
+    return value
+
+
+def _integer(low: int, high: int, value: Any) -> int:
+    if isinstance(value, bool) or not isinstance(value, int):
+        raise _WrongValueError(f"must be an integer, not {_shown(value)}")
+    if not low <= value <= high:
+        raise _WrongValueError(f"must be an integer from {low} to {high}, not {value}")
+    return value
+
+
+def _shown(value: Any) -> str:
+    """Describe a value and its type in the terms of YAML."""
+    if value is None:
+        return "null"
+    if isinstance(value, bool):
+        return f"the boolean {str(value).lower()}"
+    if isinstance(value, int | float):
+        return f"the number {value}"
+    if isinstance(value, str):
+        return f"the string {value if len(value) <= 40 else value[:37] + '...'!r}"
+    return "a list" if isinstance(value, list) else "a mapping"
+
+
+# -- writing --------------------------------------------------------------------------------------------------------
+
+
+def to_json(message: Message) -> dict[str, Any]:
+    """Return the message as plain values. Fields are in the order of their numbers."""
+    written: dict[str, Any] = {}
+    _write(message, written)
+    return written
+
+
+def _write(message: Any, into: dict[str, Any]) -> None:
+    for descriptor, value in message.ListFields():
+        how = _WRITERS.get(descriptor) or _WRITERS.setdefault(descriptor, _FieldWriter(descriptor))
+        if how.is_scalar:
+            if how.has_presence or value != "":
+                into[how.name] = _plain(value) if isinstance(value, bytes) else value
+        elif how.is_inlined:
+            _write(value, into)
+        elif how.is_map:
+            into[how.name] = {key: how.plain(value[key]) for key in sorted(value)}
+        elif how.is_repeated:
+            into[how.name] = [how.plain(item) for item in value[:]]  # a slice is faster than an iterator
+        elif (plain := how.plain(value)) is not None:
+            into[how.name] = plain
+
+
+class _FieldWriter:
+    """Converts the value of one field to JSON. The fields of an inlined message become fields of its parent."""
+
+    def __init__(self, descriptor: FieldDescriptor) -> None:
+        message = descriptor.message_type
+        self.name: str = descriptor.json_name
+        self.has_presence = has_presence(descriptor)
+        self.is_inlined = is_inlined(descriptor)
+        self.is_repeated = bool(descriptor.is_repeated)
+        self.is_scalar = message is None and not self.is_repeated
+        self.is_map = message is not None and bool(message.GetOptions().map_entry)
+        if self.is_map and message is not None:
+            message = message.fields_by_name["value"].message_type
+        self._has_messages = message is not None
+        self._special = None if message is None else _SPECIAL.get(message.full_name)
+
+    def plain(self, value: Any) -> Any:
+        """Convert the value of the field, or one of its items."""
+        if self._special is not None:
+            return self._special.write(value)
+        if not self._has_messages:
+            return _plain(value)
+        written: dict[str, Any] = {}
+        _write(value, written)
+        return written
+
+
+_WRITERS: Final[dict[Any, _FieldWriter]] = {}
+
+
+# -- fields that are written although they are empty ----------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class _WrittenOut:
+    """The values that :func:`write_out` adds to the JSON object of a message.
+
+    Attributes:
+        values: defaults of numbers, booleans and strings that are written although they are absent, by name.
+        objects: names of objects that are written although they are empty.
+        inner: the same for the objects in a field. For lists, this applies to each item.
+    """
+
+    values: dict[str, Any] = field(default_factory=dict)
+    objects: list[str] = field(default_factory=list)
+    inner: dict[str, _WrittenOut] = field(default_factory=dict)
+
+
+def write_out(values: dict[str, Any], descriptor: Descriptor) -> None:
+    """Add the empty fields that Kubernetes writes in JSON but :func:`to_json` leaves out.
+
+    ``values`` is changed in place.
+
+    Examples are ``resources: {}`` of a container and ``status.loadBalancer: {}`` of a Service. JSON patches refer to
+    such fields, and clients access their contents without a check.
+    """
+    _write_out(values, _written_out(descriptor))
+
+
+def _write_out(values: dict[str, Any], what: _WrittenOut) -> None:
+    for name, value in what.values.items():
+        values.setdefault(name, value)
+    for name in what.objects:
+        values.setdefault(name, {})
+    for name, inner in what.inner.items():
+        found = values.get(name)
+        if isinstance(found, dict):
+            _write_out(found, inner)
+        elif isinstance(found, list):
+            for item in found:
+                if isinstance(item, dict):
+                    _write_out(item, inner)
+
+
+@cache
+def _written_out(descriptor: Descriptor) -> _WrittenOut:
+    return _plan(descriptor, {}) or _WrittenOut()
+
+
+def _plan(descriptor: Descriptor, above: dict[str, _WrittenOut]) -> _WrittenOut | None:
+    """Return the values to add to a message, or None if there are none.
+
+    ``above`` has the results of its parent messages.
+    """
+    if descriptor.full_name in above:
+        return above[descriptor.full_name]
+    found = _WrittenOut()
+    above = {**above, descriptor.full_name: found}
+    for d in descriptor.fields:
+        name, message = d.json_name, d.message_type
+        if message is None:
+            if is_written_empty(d):
+                found.values[name] = d.default_value
+            elif (default := implied(d)) is not None:
+                found.values[name] = default
+        elif message.full_name == _QUANTITY:
+            if not d.is_repeated and not has_presence(d):
+                found.values[name] = "0"
+        elif message.full_name not in _SPECIAL and not message.GetOptions().map_entry:
+            inner = _plan(message, above)
+            if is_inlined(d):
+                inner = inner or _WrittenOut()
+                found.values |= inner.values
+                found.objects += inner.objects
+                found.inner |= inner.inner
+                continue
+            if not d.is_repeated and not has_presence(d):
+                found.objects.append(name)
+            if inner is not None:
+                found.inner[name] = inner
+    return found if found.values or found.objects or found.inner else None
+
+
+# -- bytes ----------------------------------------------------------------------------------------------------------
+
+
+def _plain(value: Any) -> Any:
+    """Encode bytes as base64. A string field also returns bytes if its value is not valid UTF-8."""
+    return base64.b64encode(value).decode() if isinstance(value, bytes) else value

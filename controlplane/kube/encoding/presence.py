@@ -1,0 +1,220 @@
+"""Pure functions that compare messages by meaning, because an absent field usually means the same as an empty one.
+
+The two differ only if the field is a pointer in the Go types of Kubernetes, or has a default. Options of the fields
+tell which ones do (``proto/k8s/go.proto``). Protobuf, however, distinguishes them for every field. Clients written in
+Go write every string and number, including empty ones, and our clients leave empty ones out. Both forms represent the
+same object. An object that arrives in the other form must not cause a rollout, a new generation, or an error about an
+immutable field.
+
+Stored objects keep their form. Replicas of the first release compare templates byte by byte, and such a replica may
+lead during an upgrade. Therefore a new version of an object takes over the old form wherever both mean the same
+(:func:`keep_form`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.message import Message
+
+from controlplane.kube.quantity import QuantityError, to_nano
+from controlplane.pb.k8s import go_pb2
+from controlplane.pb.k8s.meta_v1_pb2 import MicroTime, Time
+from controlplane.pb.k8s.resource_pb2 import Quantity
+
+__all__ = [
+    "fill_implied", "has_presence", "implied", "is_inlined", "is_written_empty", "keep_form", "leave_out_empty", "same",
+]  # fmt: skip
+
+
+def same(one: Message, other: Message) -> bool:
+    """Return whether two messages of the same type have the same meaning."""
+    if one == other:
+        return True
+    copy = type(one)()
+    copy.CopyFrom(one)
+    keep_form(copy, other)
+    return copy == other
+
+
+def keep_form(new: Any, old: Any) -> None:
+    """Change ``new`` in place: fields that mean the same as in ``old`` get the form that they have in ``old``.
+
+    Both messages have the same type.
+    """
+    if new == old:
+        return
+    if isinstance(new, Quantity):
+        if _amount(new) == _amount(old):
+            new.CopyFrom(old)
+        return
+    for field in {field.number: field for field, _ in (*new.ListFields(), *old.ListFields())}.values():
+        name = field.name
+        ours, theirs = getattr(new, name), getattr(old, name)
+        if field.is_repeated:
+            if field.message_type is not None:
+                _keep_items(field.message_type, ours, theirs)
+            continue
+        if new.HasField(name) and old.HasField(name):
+            if field.message_type is not None:
+                keep_form(ours, theirs)
+        elif _says_nothing(field, ours if new.HasField(name) else theirs):
+            if new.HasField(name):
+                new.ClearField(name)
+            elif field.message_type is not None:
+                ours.CopyFrom(theirs)
+                ours.SetInParent()
+            else:
+                setattr(new, name, theirs)
+
+
+def _says_nothing(field: FieldDescriptor, value: Any) -> bool:
+    """Return whether a field with this value means the same as an absent field."""
+    if field.message_type is not None:
+        return not has_presence(field) and same(value, type(value)())
+    return value == implied(field) or (not has_presence(field) and not value)
+
+
+def leave_out_empty(message: Any, values_max: int) -> int:
+    """Clear all fields whose empty value means the same as an absent field.
+
+    Clients that send JSON also leave these fields out.
+
+    Returns:
+        ``values_max`` minus the number of values in the message. If there are more values than that, the function stops
+        early and returns a negative number.
+    """
+    left = values_max
+    for field, value in message.ListFields():
+        messages_in, is_kept = _ways(field)
+        left -= len(value) if field.is_repeated else 1
+        for inner in messages_in(value):
+            if left < 0:
+                return left
+            left = leave_out_empty(inner, left)
+        if not is_kept and not (value if field.message_type is None else value.ListFields()):
+            message.ClearField(field.name)
+    return left
+
+
+@cache
+def _ways(field: FieldDescriptor) -> tuple[Callable[[Any], Iterable[Any]], bool]:
+    """Return a function that yields the messages in a field's value, and whether an empty field must be kept."""
+    is_kept = field.is_repeated or has_presence(field) or is_written_empty(field)
+    if field.message_type is None:
+        return (lambda _value: ()), is_kept
+    if not field.message_type.GetOptions().map_entry:
+        return (lambda value: value if field.is_repeated else (value,)), is_kept
+    if field.message_type.fields_by_name["value"].message_type is None:
+        return (lambda _value: ()), is_kept
+    return (lambda value: value.values()), is_kept
+
+
+def fill_implied(message: Any) -> None:
+    """Change a message in place, so that Go clients decode the same values from it as from its JSON. This sets the
+    defaults that are not stored, writes 0 for an empty quantity, and removes times that are zero."""
+    if (plan := _implied_plan(message.DESCRIPTOR)) is not None:
+        _fill(message, plan)
+
+
+@dataclass(frozen=True, slots=True)
+class _ImpliedPlan:
+    """The places of implied values in a message, by field name.
+
+    Attributes:
+        defaults: the values of absent fields.
+        times: the fields that hold a time.
+        single, lists, maps: the plans of the messages in these kinds of fields.
+    """
+
+    defaults: dict[str, str]
+    times: list[str]
+    single: dict[str, _ImpliedPlan]
+    lists: dict[str, _ImpliedPlan]
+    maps: dict[str, _ImpliedPlan]
+
+
+def _fill(message: Any, plan: _ImpliedPlan) -> None:
+    for name, default in plan.defaults.items():
+        if not getattr(message, name):
+            setattr(message, name, default)
+    for name in plan.times:
+        if message.HasField(name) and not (time := getattr(message, name)).seconds and not time.nanos:
+            message.ClearField(name)
+    for name, inner in plan.single.items():
+        if message.HasField(name):
+            _fill(getattr(message, name), inner)
+    for name, inner in plan.lists.items():
+        for item in getattr(message, name)[:]:
+            _fill(item, inner)
+    for name, inner in plan.maps.items():
+        items = getattr(message, name)
+        for key in items:
+            _fill(items[key], inner)
+
+
+@cache
+def _implied_plan(descriptor: Descriptor) -> _ImpliedPlan | None:
+    """Return None if the message implies no values. The message must not contain its own type."""
+    plan = _ImpliedPlan({"string": "0"} if descriptor is Quantity.DESCRIPTOR else {}, [], {}, {}, {})
+    for field in descriptor.fields:
+        kind, plans = field.message_type, plan.lists if field.is_repeated else plan.single
+        if kind is not None and kind.GetOptions().map_entry:
+            kind, plans = kind.fields_by_name["value"].message_type, plan.maps
+        if kind in (Time.DESCRIPTOR, MicroTime.DESCRIPTOR) and plans is plan.single:
+            plan.times.append(field.name)
+        elif kind is not None and (inner := _implied_plan(kind)) is not None:
+            plans[field.name] = inner
+        elif (default := implied(field)) is not None:
+            plan.defaults[field.name] = default
+    return plan if plan.defaults or plan.times or plan.single or plan.lists or plan.maps else None
+
+
+def _keep_items(kind: Descriptor, new: Any, old: Any) -> None:
+    if kind.GetOptions().map_entry:
+        if kind.fields_by_name["value"].message_type is not None:
+            for key in new:
+                if key in old:
+                    keep_form(new[key], old[key])
+    elif len(new) == len(old):  # otherwise the items cannot be matched, and the list has changed anyway
+        for ours, theirs in zip(new, old, strict=True):
+            keep_form(ours, theirs)
+
+
+@cache
+def has_presence(field: FieldDescriptor) -> bool:
+    """Return whether an empty value of the field differs in meaning from an absent field."""
+    options = field.GetOptions().Extensions
+    if field.message_type is None:
+        return bool(options[go_pb2.pointer])
+    return not options[go_pb2.value] and not options[go_pb2.inlined]
+
+
+@cache
+def is_written_empty(field: FieldDescriptor) -> bool:
+    """Return whether clients written in Go include the field in JSON even if it is zero, false or empty."""
+    return bool(field.GetOptions().Extensions[go_pb2.written])
+
+
+@cache
+def is_inlined(field: FieldDescriptor) -> bool:
+    """Return whether the fields of the message in this field are part of the parent's JSON object."""
+    return bool(field.GetOptions().Extensions[go_pb2.inlined])
+
+
+@cache
+def implied(field: FieldDescriptor) -> str | None:
+    """Return the default that an absent field has without being stored, or None."""
+    options = field.GetOptions()
+    return str(options.Extensions[go_pb2.implied]) if options.HasExtension(go_pb2.implied) else None
+
+
+def _amount(quantity: Quantity) -> int | str:
+    try:
+        return to_nano(quantity.string or "0")
+    except QuantityError:
+        return quantity.string

@@ -1,0 +1,212 @@
+"""Pure functions that convert between plain JSON values, ``Unstructured`` messages and stored bytes.
+
+``Unstructured`` represents kinds that have no message of their own. It contains the fields as JSON text with sorted
+keys, so that equal objects have equal bytes. The objects are stored as JSON, like custom resources in Kubernetes.
+kube-apiserver can also read its own kinds in this format. Objects that kube-apiserver stored in protobuf can be read
+here, too.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from controlplane.base.cooperative import let_others_run
+from controlplane.kube.encoding.documents import load_json
+from controlplane.kube.encoding.envelope import ENVELOPE, unpacked
+from controlplane.kube.encoding.jsonpb import MessageReader, to_json
+from controlplane.kube.encoding.schema import Schema
+from controlplane.kube.encoding.structural import check, with_defaults
+from controlplane.kube.errors import ApiError, bad_request
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.pb.quarterdeck.v1 import api_pb2
+
+__all__ = [
+    "COMPARED_AS_BYTES",
+    "by_schema",
+    "check_text",
+    "completed_when_read",
+    "fields_of",
+    "fill",
+    "forgive_by_schema",
+    "from_stored",
+    "from_values",
+    "go_json",
+    "set_fields",
+    "text_at",
+    "to_stored",
+    "to_values",
+]
+
+_OWN: Final = frozenset({"apiVersion", "kind", "metadata", "status"})
+#: API version and name of the kind whose JSON the controllers of Kubernetes compare byte by byte with their own. If a
+#: byte differs, they replace all pods of the StatefulSet or DaemonSet.
+COMPARED_AS_BYTES: Final = ("apps/v1", "ControllerRevision")
+_ESCAPED_BY_GO: Final = "<>&\u2028\u2029"
+
+
+def _text(values: Mapping[str, Any]) -> bytes:
+    let_others_run()
+    try:
+        return json.dumps(values, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()
+    except UnicodeEncodeError as error:
+        raise bad_request(f"a string in the object is not valid Unicode: {error.reason}") from error
+    except ValueError as error:
+        raise bad_request(f"a number in the object is none that JSON has: {error}") from error
+
+
+def go_json(values: Mapping[str, Any]) -> bytes:
+    """Return exactly the bytes that Go's ``json.Marshal`` writes for a map of these values."""
+    text = _text(values)
+    for character in _ESCAPED_BY_GO:
+        text = text.replace(character.encode(), b"\\u%04x" % ord(character))
+    return text
+
+
+def fields_of(obj: api_pb2.Unstructured) -> dict[str, Any]:
+    """Return all fields except apiVersion, kind and metadata, as plain values."""
+    let_others_run()
+    values: dict[str, Any] = json.loads(obj.fields.text or b"{}")
+    if obj.HasField("status"):
+        values["status"] = json.loads(obj.status.text or b"{}")
+    return values
+
+
+def text_at(*path: str, absent: str = "") -> Callable[[api_pb2.Unstructured], str]:
+    """Return a function that reads the value at a path of fields as text, for the field selectors of a kind."""
+
+    def read(obj: api_pb2.Unstructured) -> str:
+        value: Any = fields_of(obj)
+        for name in path:
+            value = value.get(name) if isinstance(value, dict) else None
+        return str(value or absent)
+
+    return read
+
+
+def set_fields(obj: api_pb2.Unstructured, values: Mapping[str, Any]) -> None:
+    """Set all fields except apiVersion, kind and metadata."""
+    obj.fields.text = _text({name: value for name, value in values.items() if name not in _OWN})
+    if isinstance(values.get("status"), Mapping):
+        obj.status.text = _text(values["status"])
+    else:
+        obj.ClearField("status")
+
+
+def check_text(obj: api_pb2.Unstructured) -> None:
+    """Validate and normalize the JSON text in a message from a client. All other functions rely on the normalized form.
+
+    Raises:
+        ApiError: the fields or the status are not JSON objects.
+    """
+    said = [load_json(text or b"{}") for text in (obj.fields.text, obj.status.text)]
+    if not all(isinstance(one, dict) for one in said):
+        raise bad_request(f"the fields and the status of a {obj.kind} must be JSON objects")
+    fields, status = said
+    set_fields(obj, {**fields, "status": status} if obj.HasField("status") else fields)
+
+
+def to_values(obj: api_pb2.Unstructured) -> dict[str, Any]:
+    """Return the whole object as plain values."""
+    head = {"apiVersion": obj.api_version, "kind": obj.kind, "metadata": to_json(obj.metadata)}
+    return {**head, **fields_of(obj)}
+
+
+def fill(obj: api_pb2.Unstructured, values: Mapping[str, Any], reader: MessageReader) -> None:
+    """Set the metadata and fields of an object from a manifest. Errors in the metadata are added to ``reader``."""
+    reader.read(values.get("metadata") or {}, obj.metadata, "metadata")
+    set_fields(obj, values)
+
+
+def by_schema(
+    schema: Callable[[], Schema | None],
+) -> tuple[Callable[[api_pb2.Unstructured], None], Callable[[api_pb2.Unstructured, FieldErrors], None]]:
+    """Return the functions ``default`` and ``validate`` for the registry entry of a kind.
+
+    They use the kind's schema.
+    """
+
+    def default(obj: api_pb2.Unstructured) -> None:
+        found = schema()
+        if found is not None:
+            set_fields(obj, with_defaults(found, _judged(obj)))
+
+    def validate(obj: api_pb2.Unstructured, faults: FieldErrors) -> None:
+        found = schema()
+        if found is not None:
+            faults.causes += check(found, _judged(obj)).faults.causes
+
+    return default, validate
+
+
+def completed_when_read(
+    default: Callable[[api_pb2.Unstructured], None],
+) -> Callable[[api_pb2.Unstructured], api_pb2.Unstructured]:
+    """Return the function ``from_stored`` for the registry entry of a kind.
+
+    It adds defaults that are newer than the object, and removes fields that the schema no longer has.
+    """
+
+    def read(obj: api_pb2.Unstructured) -> api_pb2.Unstructured:
+        default(obj)
+        return obj
+
+    return read
+
+
+def forgive_by_schema(
+    schema: Callable[[], Schema | None],
+) -> Callable[[api_pb2.Unstructured, api_pb2.Unstructured, FieldErrors], None]:
+    """Return the function ``forgive`` for the registry entry of a kind.
+
+    It drops the schema errors of values that an update leaves unchanged.
+    """
+
+    def forgive(new: api_pb2.Unstructured, old: api_pb2.Unstructured, faults: FieldErrors) -> None:
+        found = schema()
+        if found is not None:
+            faults.causes = check(found, _judged(new), old=_judged(old)).faults.causes
+
+    return forgive
+
+
+def _judged(obj: api_pb2.Unstructured) -> dict[str, Any]:
+    """Return the part of an object that its schema validates, as plain values."""
+    head = {"apiVersion": obj.api_version, "kind": obj.kind, "metadata": {"name": obj.metadata.name}}
+    return {**head, **fields_of(obj)}
+
+
+def to_stored(obj: api_pb2.Unstructured, api_version: str) -> bytes:
+    """Encode an object for the store."""
+    encode = go_json if (api_version, obj.kind) == COMPARED_AS_BYTES else _text
+    return encode({**to_values(obj), "apiVersion": api_version}) + b"\n"
+
+
+def from_stored(value: bytes, api_version: str, kind: str) -> api_pb2.Unstructured:
+    """Decode a stored object as one of ``api_version``.
+
+    Raises:
+        ValueError: the value is not an object of that kind. The message contains the reason.
+    """
+    let_others_run()
+    try:
+        values = unpacked(value) if value.startswith(ENVELOPE) else json.loads(value)
+    except ApiError as error:
+        raise ValueError(error.message) from error
+    return from_values(values, api_version, kind)
+
+
+def from_values(values: Any, api_version: str, kind: str) -> api_pb2.Unstructured:
+    """Convert plain values to an object of ``api_version``. Raises ValueError as :func:`from_stored` does."""
+    if not isinstance(values, dict) or values.get("kind") != kind or not isinstance(values.get("metadata"), dict):
+        raise ValueError("no such object in JSON")
+    obj = api_pb2.Unstructured(api_version=api_version, kind=kind)
+    reader = MessageReader()
+    try:
+        fill(obj, values, reader)
+    except ApiError as error:
+        raise ValueError(error.message) from error
+    if reader.faults:
+        raise ValueError(f"{reader.faults[0].field}: {reader.faults[0].message}")
+    return obj

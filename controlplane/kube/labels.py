@@ -1,0 +1,114 @@
+"""Compile the selectors of ``LabelSelector`` and node-selector messages to predicates. All functions are pure.
+
+An empty selector matches everything. The caller must handle a missing selector, because its meaning depends on the
+field.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final, Protocol
+
+from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector, LabelSelectorRequirement
+
+__all__ = [
+    "Labels",
+    "Predicate",
+    "Requirement",
+    "compile_requirement",
+    "compile_selector",
+    "selector_matches_labels",
+    "selector_text",
+]
+
+
+_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,18}")
+
+Labels = Mapping[str, str]
+Predicate = Callable[[Labels], bool]
+
+
+class Requirement(Protocol):
+    """The fields that LabelSelectorRequirement and NodeSelectorRequirement have in common."""
+
+    @property
+    def key(self) -> str: ...
+
+    @property
+    def operator(self) -> str: ...
+
+    @property
+    def values(self) -> Iterable[str]: ...
+
+
+def _as_int(text: str | None) -> int | None:
+    """Parse an integer as Go does. Python would also accept ``1_000``, which is a valid label value."""
+    return int(text) if text is not None and _NUMBER.fullmatch(text) else None
+
+
+def compile_requirement(requirement: Requirement) -> Predicate:
+    """Compile a requirement with the operator In, NotIn, Exists, DoesNotExist, Gt or Lt. As in Kubernetes, NotIn also
+    matches if the label is missing.
+
+    Any other operator matches nothing; validation refuses it earlier.
+    """
+    key, operator = requirement.key, requirement.operator
+    values: Final = frozenset(requirement.values)
+    if operator == "In":
+        return lambda labels: labels.get(key) in values
+    if operator == "NotIn":
+        return lambda labels: labels.get(key) not in values
+    if operator == "Exists":
+        return lambda labels: key in labels
+    if operator == "DoesNotExist":
+        return lambda labels: key not in labels
+    bound = _as_int(next(iter(values), None))
+    if operator in ("Gt", "Lt") and bound is not None:
+        sign = 1 if operator == "Gt" else -1
+
+        def beyond(labels: Labels) -> bool:
+            number = _as_int(labels.get(key))
+            return number is not None and sign * (number - bound) > 0
+
+        return beyond
+    return lambda labels: False
+
+
+def compile_selector(selector: LabelSelector) -> Predicate:
+    """Compile a label selector. All of matchLabels and matchExpressions must match."""
+    wanted = dict(selector.matchLabels)
+    expressions = [compile_requirement(r) for r in selector.matchExpressions]
+
+    def matches(labels: Labels) -> bool:
+        for key, value in wanted.items():
+            if labels.get(key) != value:
+                return False
+        return not expressions or all(e(labels) for e in expressions)
+
+    return matches
+
+
+def selector_text(labels: Labels) -> str:
+    """Format labels as the ``label_selector`` of a list request, such as ``a=b,c=d``."""
+    return ",".join(f"{k}={v}" for k, v in sorted(labels.items()))
+
+
+def selector_matches_labels(selector: LabelSelector, labels: Mapping[str, str]) -> bool:
+    """Whether the labels meet all requirements of the selector. An empty selector matches everything."""
+    return all(labels.get(key) == value for key, value in selector.matchLabels.items()) and all(
+        _holds(requirement, labels.get(requirement.key)) for requirement in selector.matchExpressions
+    )
+
+
+def _holds(requirement: LabelSelectorRequirement, value: str | None) -> bool:
+    match requirement.operator:
+        case "In":
+            return value is not None and value in requirement.values
+        case "NotIn":
+            return value is None or value not in requirement.values
+        case "Exists":
+            return value is not None
+        case "DoesNotExist":
+            return value is None
+    return False  # an unknown operator, which a client wrote directly to the store

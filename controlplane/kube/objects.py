@@ -1,0 +1,172 @@
+"""Functions and constants for objects that several components share: object keys, and the state of nodes and pods. All
+functions are pure."""
+
+from __future__ import annotations
+
+from typing import Final, TypeVar
+
+from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
+from controlplane.pb.k8s.core_v1_pb2 import (
+    ConfigMap,
+    Container,
+    Event,
+    Namespace,
+    Node,
+    Pod,
+    PodSpec,
+    Probe,
+    Service,
+)
+from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
+from controlplane.pb.quarterdeck.v1 import api_pb2
+
+__all__ = [
+    "MIRROR_ANNOTATION",
+    "SHUTTING_DOWN",
+    "SUSPECT_CONDITION",
+    "SUSPECT_TAINT",
+    "UNFINISHED",
+    "K8sObject",
+    "ObjT",
+    "TaintKey",
+    "containers_of",
+    "node_is_ready",
+    "node_is_simulated",
+    "node_is_suspect",
+    "node_relays",
+    "node_serves",
+    "pod_is_finished",
+    "pod_is_ready",
+    "probes_of",
+    "queue_key",
+    "split_key",
+    "state_taint",
+]
+
+
+#: A taint as (key, value, effect).
+TaintKey = tuple[str, str, str]
+
+#: Node condition that is True while a node has lost its session or is late, but is not yet NotReady. The endpoints of a
+#: Suspect node are removed from load balancing, but its pods stay.
+SUSPECT_CONDITION: Final = "Suspect"
+#: Key and effect of the taint of a Suspect node.
+SUSPECT_TAINT: Final = ("quarterdeck.dev/suspect", "NoSchedule")
+#: Message of the Ready condition (False) of a node that is shutting down. Such a node stops its pods in several groups.
+SHUTTING_DOWN: Final = "node is shutting down"
+
+
+def queue_key(obj: K8sObject) -> str:
+    """The key ``namespace/name`` of an object, or ``name`` if it is cluster-scoped."""
+    meta = obj.metadata
+    return f"{meta.namespace}/{meta.name}" if meta.namespace else meta.name
+
+
+def split_key(key: str) -> tuple[str, str]:
+    """Split a key into ``(namespace, name)``. The namespace is empty for cluster-scoped objects."""
+    namespace, _, name = key.rpartition("/")
+    return namespace, name
+
+
+def _condition_status(node: Node, condition_type: str) -> str:
+    for condition in node.status.conditions:
+        if condition.type == condition_type:
+            return condition.status
+    return ""
+
+
+def node_is_ready(node: Node) -> bool:
+    """Whether the Ready condition is True: the agent reports that it can run pods, and the leader receives its
+    reports."""
+    return _condition_status(node, "Ready") == "True"
+
+
+def node_is_suspect(node: Node) -> bool:
+    """Whether the session of the node broke or its heartbeat is late, but the node does not count as dead yet."""
+    return _condition_status(node, SUSPECT_CONDITION) == "True"
+
+
+def node_is_simulated(node: Node) -> bool:
+    """Whether the node has the annotation with which KWOK selects its nodes."""
+    return "kwok.x-k8s.io/node" in node.metadata.annotations
+
+
+def node_serves(node: Node) -> bool:
+    """Whether new pods can be placed on this node: it is ready and not suspect."""
+    return node_is_ready(node) and not node_is_suspect(node)
+
+
+def state_taint(node: Node) -> TaintKey | None:
+    """The taint that keeps new pods off a node in its current state, or None if the node serves. It applies even if the
+    Node object does not have the taint yet."""
+    if node_is_ready(node):
+        return (SUSPECT_TAINT[0], "", SUSPECT_TAINT[1]) if node_is_suspect(node) else None
+    unheard = _condition_status(node, "Ready") == "Unknown"
+    return f"node.kubernetes.io/{'unreachable' if unheard else 'not-ready'}", "", "NoSchedule"
+
+
+def node_relays(node: Node) -> bool:
+    """Whether traffic may be sent to the ready pods on this node. While a node is shutting down, its remaining pods
+    still serve."""
+    if node_is_suspect(node):
+        return False
+    ready = next((c for c in node.status.conditions if c.type == "Ready"), None)
+    return ready is not None and (
+        ready.status == "True" or (ready.status == "False" and ready.message == SHUTTING_DOWN)
+    )
+
+
+def pod_is_finished(pod: Pod) -> bool:
+    """Whether the pod has succeeded or failed, and so will never run again."""
+    return pod.status.phase in ("Succeeded", "Failed")
+
+
+def pod_is_ready(pod: Pod) -> bool:
+    """Whether the Ready condition of the pod is True."""
+    return any(c.type == "Ready" and c.status == "True" for c in pod.status.conditions)
+
+
+#: The annotation of mirror pods, which represent the static pods of a node.
+MIRROR_ANNOTATION: Final = "kubernetes.io/config.mirror"
+
+
+def containers_of(spec: PodSpec) -> tuple[Container, ...]:
+    return (*spec.initContainers, *spec.containers)
+
+
+_PROBES: Final = ("livenessProbe", "readinessProbe", "startupProbe")
+
+
+def probes_of(container: Container) -> dict[str, Probe]:
+    """The probes of a container, by field name."""
+    return {name: getattr(container, name) for name in _PROBES if container.HasField(name)}
+
+
+K8sObject = (
+    Namespace
+    | Node
+    | Pod
+    | ReplicaSet
+    | Deployment
+    | Service
+    | EndpointSlice
+    | ConfigMap
+    | Event
+    | api_pb2.Unstructured
+)
+ObjT = TypeVar(
+    "ObjT",
+    Namespace,
+    Node,
+    Pod,
+    ReplicaSet,
+    Deployment,
+    Service,
+    EndpointSlice,
+    ConfigMap,
+    Event,
+    api_pb2.Unstructured,
+)
+
+#: Selects the pods that may have an address.
+UNFINISHED: Final = "status.phase!=Succeeded,status.phase!=Failed"

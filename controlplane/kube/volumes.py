@@ -1,0 +1,213 @@
+"""Which claims a pod uses, and which PersistentVolumes and nodes suit a claim."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from controlplane.kube.labels import compile_requirement, compile_selector
+from controlplane.kube.quantity import QuantityError, to_nano
+from controlplane.pb.k8s.core_v1_pb2 import (
+    Node,
+    NodeSelector,
+    NodeSelectorTerm,
+    PersistentVolume,
+    PersistentVolumeClaim,
+    PersistentVolumeClaimSpec,
+    Pod,
+    Volume,
+)
+from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
+
+__all__ = [
+    "BOUND_BY_US",
+    "BY_HAND",
+    "CLAIM_FINALIZER",
+    "LOCAL_PROVISIONER",
+    "ON_DEMAND",
+    "SELECTED_NODE",
+    "VOLUME_FINALIZER",
+    "assign",
+    "claim_name",
+    "claim_reference",
+    "claims_of",
+    "default_claim",
+    "default_claim_spec",
+    "default_storage_class",
+    "fits",
+    "is_bound",
+    "is_for",
+    "is_free",
+    "requested",
+    "smallest",
+    "storage_in",
+    "topology_allows",
+    "volume_allows",
+]
+
+
+#: The provisioner that creates directories on nodes. Its volumes have a CSI driver of the same name.
+LOCAL_PROVISIONER: Final = "local.quarterdeck.dev"
+#: These finalizers keep a claim while pods use it, and a volume while it is bound.
+CLAIM_FINALIZER: Final = "kubernetes.io/pvc-protection"
+VOLUME_FINALIZER: Final = "kubernetes.io/pv-protection"
+
+
+def claim_name(pod: Pod, volume: Volume) -> str:
+    """The name of the claim for a pod's volume; empty if the volume has no claim. The claim of an ephemeral volume is
+    named after the pod and the volume."""
+    source = volume.volumeSource
+    if source.HasField("ephemeral"):
+        return f"{pod.metadata.name}-{volume.name}"
+    return source.persistentVolumeClaim.claimName
+
+
+def claims_of(pod: Pod) -> list[str]:
+    """The names of the claims that a pod uses, without duplicates."""
+    return list(dict.fromkeys(name for volume in pod.spec.volumes if (name := claim_name(pod, volume))))
+
+
+def default_claim(claim: PersistentVolumeClaim) -> None:
+    """Set the default volume mode: a file system, not a block device."""
+    default_claim_spec(claim.spec)
+
+
+def default_claim_spec(spec: PersistentVolumeClaimSpec) -> None:
+    """Fill in the defaults of a claim's spec. Claim templates have such a spec too."""
+    spec.volumeMode = spec.volumeMode or "Filesystem"
+
+
+def requested(claim: PersistentVolumeClaim) -> int:
+    """The requested storage of a claim, in billionths of a byte."""
+    return storage_in(claim.spec.resources.requests)
+
+
+def storage_in(amounts: Mapping[str, Any]) -> int:
+    try:
+        return to_nano(amounts["storage"].string) if "storage" in amounts else 0
+    except QuantityError:
+        return 0  # ``_validate_size`` reports this, or a client wrote the value directly to the store
+
+
+def default_storage_class(storage_class: StorageClass) -> None:
+    storage_class.reclaimPolicy = storage_class.reclaimPolicy or "Delete"
+    storage_class.volumeBindingMode = storage_class.volumeBindingMode or "Immediate"
+
+
+#: Annotation of a claim with the node on which the scheduler wants its volume.
+SELECTED_NODE: Final = "volume.kubernetes.io/selected-node"
+#: The binding mode of classes whose claims wait for a pod.
+ON_DEMAND: Final = "WaitForFirstConsumer"
+#: The provisioner of classes whose volumes are created by users.
+BY_HAND: Final = "kubernetes.io/no-provisioner"
+#: Annotation of claims and volumes that the controller bound to each other, as opposed to a user.
+BOUND_BY_US: Final = "pv.kubernetes.io/bound-by-controller"
+
+
+def volume_allows(volume: PersistentVolume, node: Node) -> bool:
+    """Whether the node affinity of the volume allows this node."""
+    affinity = volume.spec.nodeAffinity
+    return not affinity.HasField("required") or _selects(affinity.required, node)
+
+
+def _selects(selector: NodeSelector, node: Node) -> bool:
+    return any(_matches(term, node) for term in selector.nodeSelectorTerms)
+
+
+def _matches(term: NodeSelectorTerm, node: Node) -> bool:
+    if not term.matchExpressions and not term.matchFields:
+        return False
+    fields = {"metadata.name": node.metadata.name}
+    return all(compile_requirement(one)(node.metadata.labels) for one in term.matchExpressions) and all(
+        compile_requirement(one)(fields) for one in term.matchFields
+    )
+
+
+def topology_allows(storage_class: StorageClass, node: Node) -> bool:
+    """Whether the storage class allows volumes on this node."""
+    labels = node.metadata.labels
+    return not storage_class.allowedTopologies or any(
+        all(labels.get(one.key) in one.values for one in term.matchLabelExpressions)
+        for term in storage_class.allowedTopologies
+    )
+
+
+def is_bound(claim: PersistentVolumeClaim) -> bool:
+    """Whether the claim is bound to a volume and its status says so."""
+    return bool(claim.spec.volumeName) and claim.status.phase == "Bound"
+
+
+def is_for(volume: PersistentVolume, claim: PersistentVolumeClaim) -> bool:
+    """Whether the volume is reserved for this claim."""
+    ref, meta = volume.spec.claimRef, claim.metadata
+    if (ref.namespace, ref.name) != (meta.namespace, meta.name):
+        return False
+    return not ref.uid or ref.uid == meta.uid
+
+
+def is_free(volume: PersistentVolume) -> bool:
+    """Whether the volume is available for any claim."""
+    return not volume.spec.HasField("claimRef") and not volume.metadata.HasField("deletionTimestamp")
+
+
+def fits(volume: PersistentVolume, claim: PersistentVolumeClaim) -> str:
+    """Why a volume does not match a claim, in the words of Kubernetes, or an empty string if it matches. Whether the
+    volume is reserved for another claim is not checked."""
+    if not volume.spec.persistentVolumeSource.ListFields():
+        return "volumes of its kind are not served"  # stored before validation refused such volumes
+    if _size(volume.spec.capacity) < _size(claim.spec.resources.requests):
+        return "requested PV is too small"
+    if volume.spec.storageClassName != claim.spec.storageClassName:
+        return "storageClassName does not match"
+    if (volume.spec.volumeMode or "Filesystem") != (claim.spec.volumeMode or "Filesystem"):
+        return "incompatible volumeMode"
+    if not set(claim.spec.accessModes) <= set(volume.spec.accessModes):
+        return "incompatible accessMode"
+    if claim.spec.HasField("selector") and not compile_selector(claim.spec.selector)(volume.metadata.labels):
+        return "the selector does not match"
+    return ""
+
+
+def _size(amounts: Mapping[str, Any]) -> int:
+    try:
+        return to_nano(amounts["storage"].string) if "storage" in amounts else 0
+    except QuantityError:  # the object was stored without the API's validation
+        return 0
+
+
+def smallest(volumes: Iterable[PersistentVolume]) -> PersistentVolume | None:
+    """The smallest volume, or None if there are none."""
+    return min(volumes, key=lambda one: (_size(one.spec.capacity), one.metadata.name), default=None)
+
+
+def assign(options: Sequence[Sequence[PersistentVolume]]) -> list[PersistentVolume] | None:
+    """Assign a different volume to each claim, preferring small ones. Returns None if there are not enough volumes.
+
+    Args:
+        options: the matching volumes for each claim.
+    """
+    by_size = [sorted(volumes, key=lambda one: (_size(one.spec.capacity), one.metadata.name)) for volumes in options]
+    #: Name of a volume → index of the claim that has it.
+    given: dict[str, int] = {}
+
+    def give(claim: int, seen: set[str]) -> bool:
+        for volume in by_size[claim]:
+            name = volume.metadata.name
+            if name not in seen:
+                seen.add(name)
+                if name not in given or give(given[name], seen):  # the claim that has it can take another volume
+                    given[name] = claim
+                    return True
+        return False
+
+    if not all(give(claim, set()) for claim in range(len(options))):
+        return None
+    names = {claim: name for name, claim in given.items()}
+    return [next(one for one in volumes if one.metadata.name == names[i]) for i, volumes in enumerate(options)]
+
+
+def claim_reference(claim: PersistentVolumeClaim) -> dict[str, str]:
+    """The ``claimRef`` of a volume that is bound to this claim."""
+    meta = claim.metadata
+    name = {"namespace": meta.namespace, "name": meta.name, "uid": meta.uid}
+    return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", **name}
