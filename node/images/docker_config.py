@@ -73,6 +73,8 @@ def ask_helper(config: Any, host: str) -> cri.AuthConfig | None:
         said = (done.stdout or done.stderr).decode(errors="replace").strip()
         if _NOT_FOUND in said:
             return None
+        if "secret" in said.lower() and "{" in said:  # the helper has printed its answer before it failed
+            said = f"exit status {done.returncode}"
         raise CredentialHelperError(f"{program} has failed: {printable(said[:_REASON_MAX])}")
     try:
         answer = json.loads(done.stdout)

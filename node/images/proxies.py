@@ -44,6 +44,11 @@ def proxy_for(url: URL, environment: Mapping[str, str]) -> URL | None:
         proxy = URL()
     if proxy.scheme not in ("http", "https") or not proxy.host:
         raise ConfigError(f"the agent's variable {name}: want http://HOST:PORT or https://HOST:PORT")
+    # A slash in the password would turn the user name into the host, which network errors quote.
+    if "@" in proxy.raw_path_qs + proxy.raw_fragment:
+        raise ConfigError(f"the agent's variable {name}: write /, ? and # in the password as %2F, %3F and %23")
+    if max(f"{proxy.user}{proxy.password}") > "\xff":  # aiohttp's error would quote the character
+        raise ConfigError(f"the agent's variable {name}: the user name and the password must be Latin-1 text")
     return proxy
 
 

@@ -11,23 +11,26 @@ The settings are in a file with the format of k3s' ``registries.yaml``::
         auth: {username: me, password: secret}
         tls: {ca_file: /etc/ssl/our-ca.pem}
 
-The file is read at each pull. So it can be created or changed without a restart of the agent.
+The file is read at each pull. So it can be created or changed without a restart of the agent. Errors reach the
+Events of pods, so they never quote a value from the file.
 """
 
 from __future__ import annotations
 
 import ipaddress
 import os
+import re
 import ssl
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-import yaml
 from yarl import URL
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.secret_files import syntax_error, unknown_key
+from controlplane.kube.encoding.documents import DocumentError, load_yaml_documents
 from node.images.archive import get
 from node.images.names import HUB
 
@@ -41,6 +44,19 @@ VARIABLE: Final = "QD_REGISTRIES"
 HUB_HOST: Final = "registry-1.docker.io"
 _EVERY: Final = "*"
 _BYTES_MAX: Final = 1 << 20
+#: The keys in the entries of each section.
+_SECTIONS: Final[Mapping[str, Mapping[str, type]]] = {
+    "mirrors": {"endpoint": list, "fallback": bool},
+    "configs": {"auth": dict, "tls": dict},
+}
+_WANTED: Final[Mapping[type, str]] = {
+    bool: "true or false",
+    dict: "a mapping",
+    list: "a list of URLs, as https://HOST:PORT",
+    str: "text; put numbers in quotes",
+}
+#: Names of entries that errors may show.
+_REGISTRY: Final = re.compile(r"\*|(localhost|[a-z0-9-]+(\.[a-z0-9-]+)+)(:\d+)?")
 #: The keys in ``auth`` and ``tls``, and the types of their values.
 _CONFIG_KEYS: Final[Mapping[str, Mapping[str, type]]] = {
     "auth": dict.fromkeys(("username", "password", "auth", "identitytoken"), str),
@@ -59,7 +75,7 @@ class Endpoint:
     """
 
     url: URL
-    auth: Mapping[str, Any] = field(default_factory=dict)
+    auth: Mapping[str, Any] = field(default_factory=dict, repr=False)
     tls: Mapping[str, Any] = field(default_factory=dict)
 
     def ssl_context(self) -> ssl.SSLContext:
@@ -87,7 +103,7 @@ class Registries:
     """The parsed settings."""
 
     mirrors: Mapping[str, Any] = field(default_factory=dict)
-    configs: Mapping[str, Any] = field(default_factory=dict)
+    configs: Mapping[str, Any] = field(default_factory=dict, repr=False)
 
     def endpoints(self, host: str) -> Sequence[Endpoint]:
         """Return the endpoints of a registry, in the order in which they are tried. Empty if the settings forbid
@@ -148,47 +164,42 @@ def load(file: Path | None) -> Registries:
     if len(text) > _BYTES_MAX:
         raise ConfigError(f"{path}: has more than {_BYTES_MAX >> 20} MiB")
     try:
-        value = yaml.safe_load(text) or {}
-    except (yaml.YAMLError, ValueError, RecursionError) as error:
-        raise ConfigError(f"{path}: is no YAML: {error}") from error
-    return _checked(path, value)
+        documents = load_yaml_documents(text)
+    except DocumentError as error:
+        raise ConfigError(f"{path}: {syntax_error(error.message)}") from None
+    if len(documents) > 1:
+        raise ConfigError(f"{path}: has {len(documents)} documents; want one")
+    return _checked(path, documents[0] if documents else {})
 
 
 def _checked(path: Path, value: Any) -> Registries:
     """Validate the settings. Unknown keys are errors, because a mistyped key may be meant to stop requests to a
-    registry."""
-    if not isinstance(value, dict) or not value.keys() <= {"mirrors", "configs"}:
+    registry. A key without a value counts as empty."""
+    if not isinstance(value, dict) or not value.keys() <= _SECTIONS.keys():
         raise ConfigError(f"{path}: want a mapping with the keys `mirrors` and `configs`")
-    for key in ("mirrors", "configs"):
-        entries = value.get(key) or {}
-        allowed = {"endpoint", "fallback"} if key == "mirrors" else {"auth", "tls"}
-        if not isinstance(entries, dict) or not all(isinstance(one, dict) for one in entries.values()):
-            raise ConfigError(f"{path}: {key}: want a mapping from registries to their settings")
-        for name, entry in entries.items():
-            if unknown := sorted(map(str, entry.keys() - allowed)):
-                raise ConfigError(
-                    f"{path}: {key}: {name}: unknown key {unknown[0]!r}; want {', '.join(sorted(allowed))}"
-                )
-            if not isinstance(entry.get("fallback", True), bool):
-                raise ConfigError(f"{path}: {key}: {name}: fallback: want true or false")
-            if not isinstance(entry.get("endpoint", []), list) or not all(map(_is_url, entry.get("endpoint", []))):
-                raise ConfigError(f"{path}: {key}: {name}: endpoint: want a list of URLs, as https://HOST:PORT")
-            if not all(isinstance(entry.get(one, {}), dict) for one in ("auth", "tls")):
-                raise ConfigError(f"{path}: {key}: {name}: want mappings for auth and tls")
+    for section, keys in _SECTIONS.items():
+        entries = value.get(section) or {}
+        if not isinstance(entries, dict) or not all(isinstance(one, dict | None) for one in entries.values()):
+            raise ConfigError(f"{path}: {section}: want a mapping from registries to their settings")
+        for number, (name, entry) in enumerate(entries.items(), start=1):
+            where = f"{path}: {section}: {name if _REGISTRY.fullmatch(name) else f'entry {number}'}"
+            _check_values(where, entry or {}, keys)
+            if not all(map(_is_url, get(entry, "endpoint", list))):
+                raise ConfigError(f"{where}: endpoint: want {_WANTED[list]}")
             for part, types in _CONFIG_KEYS.items():
-                _check_values(f"{path}: {key}: {name}: {part}", entry.get(part, {}), types)
+                _check_values(f"{where}: {part}", get(entry, part, dict), types)
     return Registries(value.get("mirrors") or {}, value.get("configs") or {})
 
 
-def _check_values(where: str, values: Mapping[str, Any], types: Mapping[str, type]) -> None:
-    """Raise ConfigError for unknown keys and for values of another type. The message does not contain the value, which
-    may be a password."""
-    for key, value in values.items():
+def _check_values(where: str, values: dict[str, Any], types: Mapping[str, type]) -> None:
+    """Raise ConfigError for unknown keys and for values of another type, and remove the keys without a value."""
+    for key, value in list(values.items()):
         if key not in types:
-            raise ConfigError(f"{where}: unknown key {key!r}; want {', '.join(sorted(types))}")
-        if not isinstance(value, types[key]):
-            want = "true or false" if types[key] is bool else "text; put numbers in quotes"
-            raise ConfigError(f"{where}: {key}: want {want}")
+            raise ConfigError(f"{where}: {unknown_key(key, types)}")
+        if value is None:
+            del values[key]
+        elif not isinstance(value, types[key]):
+            raise ConfigError(f"{where}: {key}: want {_WANTED[types[key]]}")
 
 
 def _is_url(text: object) -> bool:

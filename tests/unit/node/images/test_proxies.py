@@ -43,3 +43,10 @@ def test_an_invalid_proxy_is_refused_without_its_password(proxy: str) -> None:
     with pytest.raises(ConfigError, match="HTTPS_PROXY: want http://HOST:PORT") as refused:
         proxy_for(URL("https://registry.test"), {"HTTPS_PROXY": proxy})
     assert "secret" not in str(refused.value)
+
+
+@pytest.mark.parametrize("password", ["12/secret", "12?secret", "#secret", "secret€"])
+def test_a_password_that_network_errors_would_quote_is_refused(password: str) -> None:
+    with pytest.raises(ConfigError, match=r"HTTPS_PROXY: .* the password") as refused:
+        proxy_for(URL("https://registry.test"), {"HTTPS_PROXY": f"http://me:{password}@proxy.test"})
+    assert "secret" not in str(refused.value)

@@ -251,6 +251,7 @@ async def test_a_credential_helper_is_asked_only_for_an_image_that_needs_a_login
             "; cannot run docker-credential-absent, which Docker's config.json names: No such file or directory",
         ),
         ("own", "echo the keyring is locked; exit 1", "; docker-credential-own has failed: the keyring is locked"),
+        ("own", """echo '{"Secret": "hush"}'; exit 3""", "; docker-credential-own has failed: exit status 3"),
         ("own", "echo secret", "; docker-credential-own: its answer is not JSON"),
         ("own", "echo credentials not found in native keychain; exit 1", ""),
     ],
@@ -886,7 +887,7 @@ async def test_settings_that_are_wrong_are_told(node: Node) -> None:
         ("configs: {docker.io: {auth: {password: 12}}}", "auth: password: want text; put numbers in quotes"),
         ("configs: {a: {tls: {insecure_skip_verify: 'yes'}}}", "insecure_skip_verify: want true or false"),
         ("- a", "want a mapping with the keys `mirrors` and `configs`"),
-        ("{", "is no YAML"),
+        ("{", "not valid YAML: line 2"),
     ):
         node.settings.write_text(text)
         reason, said = await refused(node, "nginx")
@@ -906,7 +907,7 @@ async def test_an_image_that_is_here_needs_no_settings(node: Node, registry: Fak
     image = await node.ensure(name)
     node.settings.write_text("{")
     assert await node.ensure(name) is image
-    assert "is no YAML" in (await refused(node, name, "Always"))[1]
+    assert "not valid YAML: line 2" in (await refused(node, name, "Always"))[1]
 
 
 async def test_other_nodes_have_an_image_while_its_registry_is_down(

@@ -1,0 +1,58 @@
+"""Tests of reading registries.yaml, whose errors reach the Events of pods."""
+
+from __future__ import annotations
+
+import traceback
+
+import pytest
+
+from controlplane.base.errors import ConfigError
+from node.images.registries import load
+
+AUTH = "configs:\n  r.example.com:\n    auth:\n      username: me\n      "
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(text):
+        (tmp_path / "registries.yaml").write_text(text)
+        return load(tmp_path / "registries.yaml")
+
+    return read
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        (f"{AUTH}password: @hush\n", "not valid YAML: line 5, column 17: check the indentation"),
+        (f"{AUTH}password: *hush\n", "line 5"),
+        (f"{AUTH}password: !hush\n", "line 5"),
+        (f"{AUTH}password: !!bool hush\n", "not valid YAML"),
+        (f"{AUTH}password: !!int hush\n", "line 5"),
+        (f"{AUTH}password: &hush [*hush]\n", "line 5"),
+        (f"{AUTH}password:\n        hush\n        a: b\n", "line 7"),
+        (f"{AUTH}password:hush: x\n", "r.example.com: auth: unknown key; want auth, identitytoken"),
+        ("configs: {r.example.com: {auth: {password: a,hush}}}", "auth: unknown key; want"),
+        ("configs: {r.example.com: {auth: {password: hush,hush,hush}}}", "a key is repeated"),
+        ('{"configs": {"hush": 1, "hush": 2}}', "a key is repeated"),
+        ("configs: {'me:hush@r.example.com': {tls: 1}}", "configs: entry 1: tls: want a mapping"),
+        ("mirrors: {docker.io: {endpoint: ['https://me:hush@r.example.com']}}", "endpoint: want a list of URLs"),
+    ],
+)
+def test_errors_do_not_quote_a_password(read, text, cause):
+    with pytest.raises(ConfigError, match=cause) as refused:
+        read(text)
+    assert "hush" not in "".join(traceback.format_exception(refused.value))
+
+
+def test_a_repeated_section_is_refused(read):
+    """Regression: the second section replaced the first, and with it `fallback: false`."""
+    with pytest.raises(ConfigError, match="line 3, column 1: a key is repeated"):
+        read("mirrors:\n  docker.io: {fallback: false}\nmirrors:\n  quay.io: {}\n")
+
+
+def test_keys_without_a_value_count_as_empty(read):
+    found = read(f"mirrors:\n  quay.io:\n  docker.io:\n    endpoint:\n    fallback: no\n{AUTH}password:\n    tls:\n")
+    assert [str(one.url) for one in found.endpoints("quay.io")] == ["https://quay.io"]
+    assert found.endpoints("docker.io") == []
+    assert [one.auth for one in found.endpoints("r.example.com")] == [{"username": "me"}]
