@@ -30,7 +30,7 @@ from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.interface import ApiError
 from controlplane.kube.ingresses import PROXY_ANNOTATION
-from controlplane.pb.k8s.core_v1_pb2 import Service
+from controlplane.pb.k8s.core_v1_pb2 import Node, Service
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, Goodbye, Hello, PodStatusReport, Welcome
 from controlplane.transport.tls import Reloader
 from node import metrics
@@ -147,6 +147,7 @@ class Agent:
             clock=clock,
             events=self._events,
             host_ip=config.host_ip,
+            ignored_fields=configs.ignored_fields,
         )
         self.pods = NodePods(
             self._layout,
@@ -155,6 +156,7 @@ class Agent:
             report=self._pod_changed,
             drop=self._pod_gone,
             allocatable=lambda: resources_of(config),
+            read_node=lambda: self._client.get(Node, config.name),
         )
         self._host_ports = HostPorts(
             config.host_ip,

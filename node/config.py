@@ -11,10 +11,10 @@ from pathlib import Path
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.base.process import LEVELS
+from controlplane.kube.quantity import to_nano
 from controlplane.network.kernel import CNI_FOLDER
 from controlplane.transport.tls import TlsFiles
 from node.pressure import Threshold
-from node.quantity import parse_quantity
 from node.runtime.cri.client import has_socket_form
 
 __all__ = ["PROXY_MODES", "RUNTIMES", "AgentConfig", "TaintConfig", "parse_capacity", "parse_labels", "parse_taint"]
@@ -238,7 +238,7 @@ def parse_capacity(text: str) -> dict[str, str]:
         if not separator or key not in _CAPACITY_KEYS:
             raise ConfigError(f"--capacity {pair!r}: want NAME=QUANTITY with NAME one of {', '.join(_CAPACITY_KEYS)}")
         try:
-            positive = parse_quantity(value) > 0
+            positive = to_nano(value) > 0
         except ValueError as error:
             raise ConfigError(f"--capacity {pair!r}: {error}") from error
         if not positive:

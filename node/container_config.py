@@ -12,17 +12,19 @@ from collections.abc import Callable, Mapping
 from typing import Final, Literal
 
 from controlplane.base.clock import Clock
+from controlplane.kube.agent_support import unsupported_in_pod
+from controlplane.kube.quantity import to_nano
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
 from node.api_variables import ApiVariables
 from node.environment import ContainerConfigError, LocalPodInfo, build_env, config_maps_of, expand, secrets_of
+from node.ignored_fields import PodEnvironment, ignored_fields
 from node.layout import Layout
 from node.pod_names import PodNames, hostname_of
 from node.pod_sources import NotNowError, PodSources, SharedSources
-from node.quantity import parse_quantity
 from node.resize import ContainerSize
 from node.runtime.base import HOST_IMAGE, NO_SANDBOX, ContainerConfig, ContainerRuntimeError, CreateError
 from node.service_links import ServiceLinks
-from node.volumes import PodVolumes, mounts_of
+from node.volumes import PodVolumes, VolumeError, mounts_of
 
 __all__ = ["OPEN_FILES_ANNOTATION", "ContainerConfigs", "user_of"]
 
@@ -64,6 +66,7 @@ class ContainerConfigs:
         self._sources = sources
         self._volumes = PodVolumes(layout, sources, clock, in_memory=in_memory)
         self._images = images
+        self._in_memory = in_memory
         self._node_name = node_name
         self._host_ip = host_ip
 
@@ -71,9 +74,13 @@ class ContainerConfigs:
         """Create the configuration of one run of a container, and the pod's volumes.
 
         Raises:
-            ContainerConfigError: an object that the pod refers to does not exist, or cannot be read now.
+            ContainerConfigError: agents do not support a field of the pod, or an object that the pod refers to does not
+                exist or cannot be read now.
             CreateError: a disk operation failed, or a quantity or annotation is invalid.
         """
+        if unsupported := unsupported_in_pod(pod.spec):
+            refusal = VolumeError if unsupported.startswith("spec.volumes") else ContainerConfigError
+            raise refusal(f"this node's agent does not support {unsupported}; the pod needs a kubelet")
         config_maps = {name: await self._sources.config_map(pod, name) for name in sorted(config_maps_of(container))}
         secrets = {name: await self._sources.secret(pod, name) for name in sorted(secrets_of(container))}
         api = await self._api.get() if self._api is not None else {}
@@ -95,7 +102,7 @@ class ContainerConfigs:
             raise ContainerConfigError("command and args cannot contain a NUL character")
         try:
             requests = container.resources.requests
-            asks_cpu = "cpu" in requests and parse_quantity(requests["cpu"].string) > 0
+            asks_cpu = "cpu" in requests and to_nano(requests["cpu"].string) > 0
             open_files = int(pod.metadata.annotations.get(OPEN_FILES_ANNOTATION, "0"))
         except ValueError as error:
             raise CreateError("CreateContainerError", f"resources: {error}") from error
@@ -124,6 +131,14 @@ class ContainerConfigs:
             container=container,
             pull_credentials=await self._pull_credentials(pod) if pulls else (),
         )
+
+    def ignored_fields(self, pod: Pod) -> list[str]:
+        """Return the fields of a pod that have no effect on this node. The pod must have its sandbox."""
+        if unsupported_in_pod(pod.spec):
+            return []  # the pod does not run at all
+        own_network = self._images or self._layout.pod_network(pod.metadata.uid).exists()
+        environment = PodEnvironment(cri=self._images, own_network=own_network, memory_volumes=self._in_memory)
+        return ignored_fields(pod.spec, environment)
 
     async def find_handler(self, pod: Pod) -> str:
         """Return the runtime handler of the pod's RuntimeClass. Empty if the pod names no RuntimeClass.
@@ -167,6 +182,7 @@ class ContainerConfigs:
             path="" if has_image else os.environ.get("PATH", os.defpath),
             allocatable=self._allocatable(),
             api=api,
+            hostname=hostname_of(pod),
         )
 
 

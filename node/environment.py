@@ -15,6 +15,7 @@ from pathlib import Path
 from types import MappingProxyType
 
 from controlplane.base.errors import QuarterdeckError
+from controlplane.kube.quantity import to_nano
 from controlplane.pb.k8s.core_v1_pb2 import (
     ConfigMap,
     ConfigMapEnvSource,
@@ -28,7 +29,6 @@ from controlplane.pb.k8s.core_v1_pb2 import (
     SecretEnvSource,
     SecretKeySelector,
 )
-from node.quantity import parse_quantity, round_up
 
 __all__ = [
     "ContainerConfigError",
@@ -68,6 +68,8 @@ class LocalPodInfo:
     path: str
     #: The allocatable resources of the node. They are the limits of containers without a limit.
     allocatable: Mapping[str, str] = field(default_factory=dict)
+    #: The host name in the pod; empty: the pod has the host's network and name.
+    hostname: str = ""
     #: Variables that name the addresses of the API and of other Services.
     api: Mapping[str, str] = field(default_factory=dict)
 
@@ -127,7 +129,7 @@ def build_env(
         "POD_UID": pod.metadata.uid,
         "POD_IP": facts.pod_ip,
         "NODE_NAME": facts.node_name,
-        "HOSTNAME": pod.spec.hostname or pod.metadata.name,
+        "HOSTNAME": facts.hostname or pod.spec.hostname or pod.metadata.name,
         **facts.api,
     }
     for source in container.envFrom:
@@ -240,5 +242,5 @@ def resource_value(reference: ResourceFieldSelector, pod: Pod, container: str, f
     quantities = owner.resources.limits if side == "limits" else owner.resources.requests
     offered = facts.allocatable.get(resource, "0") if side == "limits" else "0"
     quantity = quantities[resource].string if resource in quantities else offered
-    divisor = parse_quantity(reference.divisor.string or "1") or parse_quantity("1")
-    return str(round_up(f"{parse_quantity(quantity) / divisor:f}"))
+    divisor = to_nano(reference.divisor.string or "1") or to_nano("1")
+    return str(-(-to_nano(quantity) // divisor))

@@ -29,7 +29,16 @@ from node.dns_server import PORT
 from node.layout import Layout
 from node.runtime.base import Mount
 
-__all__ = ["PodNames", "Resolver", "host_resolver", "hostname_of", "hosts_file", "lookups", "resolver_of"]
+__all__ = [
+    "PodNames",
+    "Resolver",
+    "host_resolver",
+    "hostname_of",
+    "hosts_file",
+    "lookups",
+    "resolver_of",
+    "why_hostname_invalid",
+]
 
 log = logging.getLogger("quarterdeck.dns")
 
@@ -37,6 +46,8 @@ log = logging.getLogger("quarterdeck.dns")
 _NAMESERVERS_MAX: Final = 3
 _FILE_BYTES_MAX: Final = 1 << 20
 _HOSTNAME_MAX: Final = 63
+#: The kernel's limit for a host name.
+_FQDN_MAX: Final = 64
 #: musl asks all resolvers at once and accepts the first answer, so there may be no other resolver beside the node's.
 _ONE_BY_ONE: Final = platform.libc_ver()[0] == "glibc"
 #: Lines of every ``hosts`` file. A pod with its own network does not get the host's names.
@@ -148,16 +159,33 @@ def hostname_of(pod: Pod) -> str:
     """Return the host name that the pod's programs see. Empty if the pod has the host's network and so its name."""
     if pod.spec.hostNetwork:
         return ""
-    return pod.spec.hostname or pod.metadata.name[:_HOSTNAME_MAX].rstrip("-.")
+    names = _names_of(pod)
+    return names[0] if pod.spec.setHostnameAsFQDN and len(names[0]) <= _FQDN_MAX else names[-1]
+
+
+def why_hostname_invalid(pod: Pod) -> str:
+    """Return why the pod cannot have the host name that it requests. Empty if it can."""
+    if pod.spec.hostNetwork or not pod.spec.setHostnameAsFQDN or len(full := _names_of(pod)[0]) <= _FQDN_MAX:
+        return ""
+    return f"setHostnameAsFQDN: FQDN {full} is too long: it has {len(full)} characters, and the limit is {_FQDN_MAX}"
+
+
+def _names_of(pod: Pod) -> tuple[str, ...]:
+    """Return the pod's fully qualified name, if it has one, and its short name."""
+    spec = pod.spec
+    if spec.hostnameOverride:
+        return (spec.hostnameOverride,)
+    short = spec.hostname or pod.metadata.name[:_HOSTNAME_MAX].rstrip("-.")
+    if not spec.subdomain:
+        return (short,)
+    return ".".join((short, spec.subdomain, pod.metadata.namespace, "svc", *DOMAIN)), short
 
 
 def hosts_file(pod: Pod, ip: str, host: str) -> str:
     """Return the content of ``hosts``: first the pod's names, then the content of the host's file."""
     entries = [(alias.ip, *alias.hostnames) for alias in pod.spec.hostAliases]
-    if hostname := hostname_of(pod):
-        subdomain = pod.spec.subdomain
-        full = [".".join((hostname, subdomain, pod.metadata.namespace, "svc", *DOMAIN))] if subdomain else []
-        entries.insert(0, (ip, *full, hostname))
+    if not pod.spec.hostNetwork:
+        entries.insert(0, (ip, *_names_of(pod)))
     lines = [" ".join(words) for words in entries if len(_words(words)) == len(words) > 1]
     return "\n".join((_MANAGED_HOST if pod.spec.hostNetwork else _MANAGED, *lines, host))
 

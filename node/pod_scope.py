@@ -42,7 +42,8 @@ class HookProber(Prober, HttpGetter, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class WorkerDeps:
-    """The services that all workers of a node share."""
+    """The services that all workers of a node share. ``ignored_fields`` returns the fields of a pod that have no effect
+    on this node; the pod must have its sandbox."""
 
     runtime: Runtime
     configs: ContainerConfigs
@@ -50,6 +51,7 @@ class WorkerDeps:
     clock: Clock
     events: Events
     host_ip: str
+    ignored_fields: Callable[[Pod], Sequence[str]] = lambda _pod: ()
 
 
 @dataclass(slots=True)

@@ -15,11 +15,13 @@ from typing import Any, Final, Protocol, TypeVar
 
 from controlplane.base.clock import Clock
 from controlplane.client.interface import ApiError, ListResult, NotFoundError
+from controlplane.client.storage_objects import read
+from controlplane.kube.agent_support import unsupported_in_volume
 from controlplane.kube.kinds import info_of
-from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.pb.k8s.certificates_v1_pb2 import ClusterTrustBundle
 from controlplane.pb.k8s.core_v1_pb2 import (
     ConfigMap,
+    PersistentVolume,
     Pod,
     PodCertificateProjection,
     Secret,
@@ -54,14 +56,14 @@ class NotNowError(ContainerConfigError):
 @dataclass(frozen=True, slots=True)
 class BoundVolume:
     """A persistent volume that a claim is bound to. ``handle`` is the name of a directory that an agent created.
-    ``path`` is a path of the host. ``driver`` is the CSI driver of a volume that agents cannot mount."""
+    ``path`` is a path of the host. ``unsupported`` is the field that prevents agents from mounting the volume."""
 
     name: str
     handle: str = ""
     path: str = ""
     type: str = ""
     is_host_path: bool = False
-    driver: str = ""
+    unsupported: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,18 +164,17 @@ class ApiSources:
         name = _spec_of(found).get("volumeName")
         if found is None or not name:
             return None
-        spec = _spec_of(await self._read("persistentvolumes", pod, name, local=False))
+        stored = await self._read("persistentvolumes", pod, name, local=False)
+        volume = None if stored is None else read(stored.unstructured, PersistentVolume)
         # A user can write any volume name into a claim, so check that the volume belongs to the claim.
-        if (spec.get("claimRef") or {}).get("uid") != found.unstructured.metadata.uid:
+        if volume is None or volume.spec.claimRef.uid != found.unstructured.metadata.uid:
             return None
-        if "csi" in spec and (driver := str(spec["csi"].get("driver"))) != LOCAL_PROVISIONER:
-            return BoundVolume(name, driver=driver)
-        if "csi" in spec:
-            return BoundVolume(name, handle=str(spec["csi"].get("volumeHandle", "")))
-        source = spec.get("local") or spec.get("hostPath") or {}
-        return BoundVolume(
-            name, path=source.get("path", ""), type=source.get("type", ""), is_host_path="hostPath" in spec
-        )
+        if unsupported := unsupported_in_volume(volume):
+            return BoundVolume(name, unsupported=unsupported)
+        source = volume.spec.persistentVolumeSource
+        if source.HasField("hostPath"):
+            return BoundVolume(name, path=source.hostPath.path, type=source.hostPath.type, is_host_path=True)
+        return BoundVolume(name, handle=source.csi.volumeHandle, path=source.local.path)
 
     async def runtime_handler(self, pod: Pod, name: str) -> str | None:
         found = await self._read("runtimeclasses", pod, name)

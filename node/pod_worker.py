@@ -29,12 +29,13 @@ from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodStatus
 from node import metrics
 from node.container_end import end_container
 from node.container_worker import ContainerWorker
+from node.pod_names import hostname_of, why_hostname_invalid
 from node.pod_scope import PodScope, WorkerDeps
 from node.pod_status import RESIZE_PENDING, PodState, build_status, usual_waiting_reason
 from node.reconcile import LocalPod, grace_s_of
 from node.resize import Shortage, has_same_size, with_size_of
 from node.restart import ephemeral_containers, is_sidecar
-from node.runtime.base import ContainerInfo, ContainerState, SandboxConfig
+from node.runtime.base import NO_SANDBOX, ContainerInfo, ContainerRuntimeError, ContainerState, SandboxConfig
 
 __all__ = ["PodWorker"]
 
@@ -316,6 +317,8 @@ class PodWorker:
     async def _run_containers(self) -> None:
         await self._scope.until_done(self._make_sandbox, [worker.view for worker in self._workers()])
         self._has_sandbox = True
+        if not self._has_run and (ignored := self._deps.ignored_fields(self.pod)):
+            self._scope.event("Warning", "FieldsIgnored", f"This node runs the pod without {', '.join(ignored)}")
         self._run_ephemeral()
         async with asyncio.TaskGroup() as beside:
             if not await self._initialise(beside):
@@ -328,6 +331,8 @@ class PodWorker:
 
     async def _make_sandbox(self) -> None:
         meta = self.pod.metadata
+        if (why := why_hostname_invalid(self.pod)) and not self._has_run:  # earlier releases started such pods
+            raise ContainerRuntimeError(NO_SANDBOX, why)
         ip = await self._scope.call(
             "run_podsandbox",
             self._deps.runtime.run_pod_sandbox(
@@ -335,7 +340,7 @@ class PodWorker:
                     uid=self.uid,
                     namespace=meta.namespace,
                     name=meta.name,
-                    hostname=self.pod.spec.hostname or meta.name,
+                    hostname=hostname_of(self.pod),
                     ip=self.ip,
                     pod=self.pod,
                     find_handler=partial(self._deps.configs.find_handler, self.pod),
@@ -345,6 +350,10 @@ class PodWorker:
         if ip != self.ip:  # the container runtime has assigned another address
             self._scope.ip = ip
             self._changed()
+
+    @property
+    def _has_run(self) -> bool:
+        return any(worker.view.current is not None for worker in self._workers())
 
     def _workers(self) -> list[ContainerWorker]:
         return [*self._init.values(), *self._main.values()]

@@ -8,22 +8,23 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from controlplane.base.clock import run_until_first
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.base.errors import StatusError
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, PodStatusReport
 from node import metrics
-from node.host_ports import taken_port
+from node.admission import needs_node_object, rejection_of
 from node.layout import Layout, UnsafeNameError, read_json, write_atomic, write_json
 from node.memory_volumes import release_memory
 from node.pod_scope import WorkerDeps
 from node.pod_worker import PodWorker
 from node.podips import NoAddressError, PodIPs
-from node.pressure import is_critical, why_refused
+from node.pressure import why_refused
 from node.reconcile import DesiredPods, Forget, Start, Stop, Update, grace_s_of, reconcile
 from node.resize import find_shortage
 from node.runtime.base import ContainerRuntimeError, ContainerState
@@ -56,6 +57,8 @@ class NodePods:
         report: receives the pods' statuses.
         drop: is called when a pod was removed and has no further reports.
         allocatable: returns the node's allocatable resources by name.
+        read_node: reads the node's object, for pods that no scheduler has checked. Raises StatusError. None: the
+            labels and extended resources in that object are not checked.
     """
 
     def __init__(
@@ -67,6 +70,7 @@ class NodePods:
         report: Callable[[PodStatusReport], None],
         drop: Callable[[str], None],
         allocatable: Callable[[], Mapping[str, str]] = dict,
+        read_node: Callable[[], Awaitable[Node]] | None = None,
     ) -> None:
         self._layout = layout
         self._deps = deps
@@ -74,6 +78,10 @@ class NodePods:
         self._report = report
         self._drop = drop
         self._allocatable = allocatable
+        self._read_node = read_node
+        #: The new pods that wait for the node's object, by UID. None: the object has not been read for this pod yet.
+        self._node_for: dict[str, Node | None] = {}
+        self._node_wanted = asyncio.Event()
         self.desired = DesiredPods()
         self.workers: dict[str, PodWorker] = {}
         self._forgetting: dict[str, asyncio.Task[None]] = {}
@@ -160,7 +168,27 @@ class NodePods:
         self._allocate()
 
     async def run(self) -> None:
-        """Repeat failed actions, until this call is cancelled."""
+        """Repeat failed actions, and read the node's object for new pods, until this call is cancelled."""
+        await run_until_first(self._repeat_failed(), self._read_node_for_pods())
+
+    async def _read_node_for_pods(self) -> None:
+        """Read the object after the pods have arrived, because it may have been changed just before their creation."""
+        while True:
+            await self._node_wanted.wait()
+            self._node_wanted.clear()
+            uids = list(self._node_for)
+            assert self._read_node is not None, "otherwise no pod waits"
+            try:
+                self._node_for |= dict.fromkeys(uids, await self._read_node())
+            except StatusError as error:
+                log.info("event=node_not_read pods=%d reason=%s", len(uids), error)
+                await self._deps.clock.sleep(_RETRY_S)
+            self.reconcile()
+            for uid in uids:
+                if self._node_for[uid] is not None or uid not in self.desired.pods:
+                    del self._node_for[uid]
+
+    async def _repeat_failed(self) -> None:
         while True:
             await self._wake.wait()
             await self._deps.clock.sleep(_RETRY_S)
@@ -266,6 +294,9 @@ class NodePods:
         uid = pod.metadata.uid
         if uid in self._forgetting:
             return  # its directory is being removed; _forget starts the pod afterwards
+        if self._read_node is not None and needs_node_object(pod) and self._node_for.setdefault(uid, None) is None:
+            self._node_wanted.set()
+            return
         now_ms = self._deps.clock.wall_ms()
         try:
             self._layout.make_pod(uid)
@@ -281,28 +312,16 @@ class NodePods:
             self._deps.events.event(pod, "Warning", "FailedCreatePodSandBox", message)
             self._wake.set()
             return
-        reason, why_not = self._why_no_room(pod)
+        running = [one.pod for one in self.workers.values() if one.phase not in _OVER and not one.observed.stopping]
+        rejection = rejection_of(pod, running, self._allocatable(), self._node_for.get(uid))
         self._begin(pod, ip, now_ms)
-        if reason:
-            message = f"Pod was rejected: {why_not}"
+        if rejection is not None:
+            reason, message = rejection.reason, f"Pod was rejected: {rejection.message}"
             self._deps.events.event(pod, "Warning", reason, message)
             self.workers[uid].stop(0, failed_reason=reason, failed_message=message)
         elif why := why_refused(pod, self.pressures):
             self.evict(self.workers[uid], why)  # the pod has not run yet
         self.workers[uid].confirm()
-
-    def _why_no_room(self, pod: Pod) -> tuple[str, str]:
-        """Return the reason and the message with which a new pod is rejected. They are empty if the pod fits.
-
-        The node checks resources only if the pod's author has chosen the node. A scheduler has checked all other pods.
-        """
-        running = [one.pod for one in self.workers.values() if one.phase not in _OVER and not one.observed.stopping]
-        if port := taken_port(pod, running):
-            return "NodePorts", f"Predicate NodePorts failed: host port {port} is used by another pod of the node"
-        was_placed = pod.status.HasField("startTime") or any(c.type == "PodScheduled" for c in pod.status.conditions)
-        if not was_placed and not is_critical(pod) and (shortage := find_shortage(pod, running, self._allocatable())):
-            return f"OutOf{shortage.resource}", shortage.message
-        return "", ""
 
     def _allocate(self) -> None:
         """Allocate the desired sizes for which the node has room. Pods with a high priority come first."""

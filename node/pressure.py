@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from controlplane.base.errors import ConfigError
+from controlplane.kube.quantity import to_whole
 from controlplane.kube.tolerations import tolerates
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
-from node.quantity import round_up
 from node.shutdown import CRITICAL_PRIORITY
 from node.static_pods import is_static
 
@@ -105,7 +105,7 @@ def parse_thresholds(text: str, option: str = "--eviction-hard") -> tuple[Thresh
             threshold = (
                 Threshold(signal, f"{match[2]}%", share=float(match[2]) / 100)
                 if match[2]
-                else Threshold(signal, match[4], quantity=round_up(match[4]))
+                else Threshold(signal, match[4], quantity=to_whole(match[4]))
             )
         except ValueError as error:
             raise ConfigError(f"{option} {part!r}: {error}") from error
@@ -260,7 +260,7 @@ def _asked(pod: Pod, resource: str) -> int:
 def _amount(container: Container, part: str, resource: str) -> int:
     quantities = container.resources.limits if part == "limits" else container.resources.requests
     try:
-        return round_up(quantities[resource].string) if resource in quantities else 0
+        return to_whole(quantities[resource].string) if resource in quantities else 0
     except ValueError:  # stored by a release that did not validate quantities
         return 0
 

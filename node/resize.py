@@ -20,8 +20,6 @@ from controlplane.pb.k8s.resource_pb2 import Quantity
 __all__ = ["ContainerSize", "Shortage", "find_shortage", "has_same_size", "with_size_of"]
 
 _RESIZABLE: Final = ("cpu", "memory")
-#: ``amounts`` counts in billionths. These divisors convert CPU to thousandths of a processor, and memory to bytes.
-_UNITS: Final = {"cpu": 10**6, "memory": 10**9}
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +50,7 @@ class ContainerSize:
 
 @dataclass(frozen=True, slots=True)
 class Shortage:
-    """A resource of which a node has too little for a pod. The amounts are thousandths of a processor, or bytes.
+    """A resource of which a node has too little for a pod. The amounts are thousandths of a processor, or whole units.
 
     Attributes:
         used: the requests of the node's other pods.
@@ -87,7 +85,7 @@ def find_shortage(
     capacity = amounts({name: Quantity(string=text) for name, text in allocatable.items()})
     requested = of_pod(pod.spec, "requests")
     held: Amounts = of_pod(allocated.spec, "requests") if allocated is not None else {}
-    growing = [name for name in _RESIZABLE if name in capacity and requested.get(name, 0) > held.get(name, 0)]
+    growing = [name for name in sorted(requested) if name in capacity and requested[name] > held.get(name, 0)]
     if not growing:
         return None
     taken = [of_pod(other.spec, "requests") for other in others]
@@ -121,4 +119,5 @@ def _sizes(pod: Pod) -> list[ResourceRequirements]:
 
 
 def _in_units(name: str, billionths: int) -> int:
-    return -(-billionths // _UNITS[name])
+    """Convert CPU to thousandths of a processor, and other resources to whole units."""
+    return -(-billionths // (10**6 if name == "cpu" else 10**9))

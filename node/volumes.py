@@ -25,6 +25,7 @@ from controlplane.base import subordinate_ids
 from controlplane.base.clock import Clock
 from controlplane.base.directories import disk_bytes, files_below, make_directory, remove_tree
 from controlplane.kube.labels import compile_selector
+from controlplane.kube.quantity import to_whole
 from controlplane.pb.k8s.core_v1_pb2 import (
     ClusterTrustBundleProjection,
     ConfigMapProjection,
@@ -42,7 +43,6 @@ from node.layout import Layout, UnsafeNameError
 from node.memory_volumes import is_in_memory, make_in_memory
 from node.persistent_volumes import give_to_group
 from node.pod_sources import BoundVolume, NotNowError, PodSources
-from node.quantity import round_up
 from node.runtime.base import Mount
 
 __all__ = ["PodVolumes", "VolumeError", "mounts_of", "oversized"]
@@ -124,8 +124,6 @@ class PodVolumes:
                     raise
             else:
                 _replace(directory, files, _group_of(pod))
-        elif source.HasField("csi"):
-            raise ContainerConfigError(_no_driver(source.csi.driver))
         elif not source.HasField("image"):  # the runtime mounts images
             kinds = "emptyDir, configMap, secret, projected, downwardAPI, hostPath and image volumes, and claims"
             raise ContainerConfigError(f"this node supports only {kinds}")
@@ -242,10 +240,6 @@ async def _trust_anchors(pod: Pod, source: ClusterTrustBundleProjection, objects
         raise _MissingError(missing)
     anchors = {anchor for bundle in bundles for anchor in _CERTIFICATE.findall(bundle.pem)}
     return "".join(f"{anchor}\n" for anchor in sorted(anchors)).encode()
-
-
-def _no_driver(driver: str) -> str:
-    return f"this node cannot use the CSI driver {driver}: agents mount only the volumes of their own provisioner"
 
 
 def _is_made_of_objects(volume: Volume) -> bool:
@@ -409,8 +403,8 @@ def _leads_to_volume(link: Path) -> bool:
 
 def _place_of(layout: Layout, found: BoundVolume) -> Path:
     """Return the directory of a persistent volume on this node. Raises ContainerConfigError: there is none."""
-    if found.driver:
-        raise ContainerConfigError(_no_driver(found.driver))
+    if found.unsupported:
+        raise ContainerConfigError(f"this node's agent does not support {found.unsupported}; the pod needs a kubelet")
     if not found.handle and not found.path.startswith("/"):
         raise ContainerConfigError(f'volume "{found.name}": this kind of volume is not supported')
     try:
@@ -458,7 +452,7 @@ def oversized(layout: Layout, pod: Pod) -> str:
     for volume in pod.spec.volumes:
         limit = volume.volumeSource.emptyDir.sizeLimit.string
         try:
-            bytes_max = round_up(limit or "0")
+            bytes_max = to_whole(limit or "0")
         except ValueError:  # earlier releases did not validate the text, because it had no effect
             continue
         if bytes_max > 0 and disk_bytes(layout.volume(pod.metadata.uid, volume.name)) > bytes_max:

@@ -34,6 +34,7 @@ from controlplane.cloud.node_groups import (
     StableSince,
     absent,
     decide,
+    needs_kubelet,
     nodes_with_data,
     occupies,
     waits,
@@ -258,10 +259,11 @@ class CloudControllers:
         busy |= nodes_with_data(self._storage.volumes.values(), nodes)
         idle = self._idle.at_least(now_s, [name for name in nodes if name not in busy], IDLE_S)
         waiting = [pod for pod in pods if pod.metadata.uid in lasting]
+        for_kubelets = frozenset(pod.metadata.uid for pod in waiting if needs_kubelet(pod, self._storage))
         away = [name for group in found for name in absent(group, nodes)]
         lost = frozenset(self._away.at_least(now_s, away, COMING_S))
         for group in found:
-            plan = decide(group, nodes, waiting, busy=busy, idle=frozenset(idle), lost=lost)
+            plan = decide(group, nodes, waiting, busy=busy, idle=frozenset(idle), lost=lost, for_kubelets=for_kubelets)
             for name in (*plan.close, *plan.open):
                 await self._client.update(_marked(nodes[name], removal=name in plan.close))
             for name in plan.remove:

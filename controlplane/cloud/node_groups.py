@@ -15,10 +15,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from controlplane.client.storage_objects import StorageObjects
 from controlplane.cloud.provider import NodeGroup
+from controlplane.kube.agent_support import unsupported_in_claim, unsupported_in_pod, unsupported_in_volume
+from controlplane.kube.node_kinds import runs_our_agent
+from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import node_is_ready, pod_is_finished
 from controlplane.kube.pod_amounts import amounts, of_pod
-from controlplane.kube.volumes import LOCAL_PROVISIONER, volume_allows
+from controlplane.kube.volumes import LOCAL_PROVISIONER, claims_of, volume_allows
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
 
 __all__ = [
@@ -30,6 +34,7 @@ __all__ = [
     "StableSince",
     "absent",
     "decide",
+    "needs_kubelet",
     "nodes_with_data",
     "occupies",
     "waits",
@@ -67,12 +72,28 @@ class StableSince:
 
 
 def waits(pod: Pod) -> bool:
-    """Whether the scheduler found no node for the pod."""
+    """Whether the scheduler found no node for the pod. Pods with ResourceClaims do not count, because the devices of a
+    new machine are unknown."""
     return (
         not pod.spec.nodeName
+        and not pod.spec.resourceClaims
         and not pod.metadata.HasField("deletionTimestamp")
         and any(one.type == "PodScheduled" and one.reason == "Unschedulable" for one in pod.status.conditions)
     )
+
+
+def needs_kubelet(pod: Pod, storage: StorageObjects) -> bool:
+    """Whether our agents cannot run the pod, or cannot mount the volume of one of its claims."""
+    for name in claims_of(pod):
+        if (claim := storage.claims.get(f"{pod.metadata.namespace}/{name}")) is None:
+            continue
+        volume, storage_class = (
+            storage.volumes.get(claim.spec.volumeName),
+            storage.classes.get(claim.spec.storageClassName),
+        )
+        if unsupported_in_claim(claim, storage_class) if volume is None else unsupported_in_volume(volume):
+            return True
+    return bool(unsupported_in_pod(pod.spec))
 
 
 def nodes_with_data(volumes: Iterable[PersistentVolume], nodes: Mapping[str, Node]) -> frozenset[str]:
@@ -105,6 +126,7 @@ def decide(
     busy: frozenset[str],
     idle: frozenset[str],
     lost: frozenset[str],
+    for_kubelets: frozenset[str] = frozenset(),
 ) -> GroupPlan:
     """Decide how to scale a group.
 
@@ -114,8 +136,12 @@ def decide(
         busy: names of nodes that pods or data need.
         idle: names of nodes that have not been busy for at least ``IDLE_S``.
         lost: names of machines that have been absent for at least ``COMING_S``.
+        for_kubelets: uids of the waiting pods that our agents cannot run.
     """
     there = [nodes[name] for name in group.nodes if name in nodes]
+    # A group without machines is assumed to be like the other nodes. Otherwise it would grow and shrink for ever.
+    if (alike := there or nodes.values()) and all(map(runs_our_agent, alike)):
+        waiting = [pod for pod in waiting if pod.metadata.uid not in for_kubelets]
     closed = {node.metadata.name for node in there if any(taint.key == REMOVAL_TAINT for taint in node.spec.taints)}
     size = len(group.nodes)
     if waiting and closed:
@@ -140,9 +166,6 @@ def _would_fit(pod: Pod, alike: Sequence[Node]) -> bool:
     asked = of_pod(pod.spec, "requests")
     for node in alike:
         room = amounts(node.status.allocatable)
-        labels = node.metadata.labels
-        if all(amount <= room.get(name, 0) for name, amount in asked.items()) and all(
-            labels.get(name) == value for name, value in pod.spec.nodeSelector.items()
-        ):
+        if all(amount <= room.get(name, 0) for name, amount in asked.items()) and selects_node(pod.spec, node):
             return True
     return not alike

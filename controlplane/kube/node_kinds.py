@@ -2,20 +2,31 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from controlplane.pb.k8s.core_v1_pb2 import Node, PodSpec
 
-__all__ = ["has_kubelet", "needs_host_programs", "runs_only_images"]
+__all__ = ["has_kubelet", "needs_host_programs", "runs_only_images", "runs_our_agent"]
 
 #: A kubelet sets this annotation when it registers, unless ``enableControllerAttachDetach`` is off.
 _KUBELET_ANNOTATION: Final = "volumes.kubernetes.io/controller-managed-attach-detach"
 _CRI_RUNTIMES: Final = ("containerd://", "cri-o://", "docker://")
+#: The version of an agent ends with the id of its code.
+_AGENT_VERSION: Final = re.compile(r"v0\.1\.0|v.*\+[0-9a-f]{10}")
 
 
 def has_kubelet(node: Node) -> bool:
     """Return whether Kubernetes' kubelet runs the node, and not one of our agents."""
     return _KUBELET_ANNOTATION in node.metadata.annotations
+
+
+def runs_our_agent(node: Node) -> bool:
+    """Return whether one of our agents runs the node's containers, and not a kubelet or a simulation."""
+    info = node.status.nodeInfo
+    if info.containerRuntimeVersion.startswith(_CRI_RUNTIMES):
+        return not has_kubelet(node) and _AGENT_VERSION.fullmatch(info.kubeletVersion) is not None
+    return not has_kubelet(node) and info.containerRuntimeVersion.startswith("process://")
 
 
 def runs_only_images(node: Node) -> bool:

@@ -21,14 +21,15 @@ from enum import Enum
 
 from controlplane.base.rand import Rand
 from controlplane.base.work_marks import WorkMarks
+from controlplane.kube.agent_support import unsupported_in_pod
 from controlplane.kube.node_kinds import needs_host_programs
 from controlplane.kube.objects import queue_key
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import NodeSelectorTerm, Pod
 from controlplane.scheduler import filters
 from controlplane.scheduler.nodesets import draw, levels, points, rows_of
 from controlplane.scheduler.resources import PODS
 from controlplane.scheduler.table import FULL, Loads, PodFacts, Snapshot, load_of
-from controlplane.scheduler.topology import Relations
+from controlplane.scheduler.topology import Relations, SpreadNodes
 
 __all__ = ["Candidate", "Failure", "Placement", "PodClass", "SchedulingPlan", "Strategy", "message_of", "plan"]
 
@@ -46,7 +47,9 @@ UNSCHEDULABLE = "node(s) were unschedulable"
 NOT_SERVING = "node(s) were not ready"
 NODE_NAME = "node(s) didn't match the requested node name"
 ONLY_IMAGES = "node(s) cannot run `image: host`"
+OUR_AGENT = "node(s) run Quarterdeck's agent, which does not support"
 NODE_AFFINITY = "node(s) didn't match Pod's node affinity/selector"
+VOLUME_AFFINITY = "node(s) didn't match PersistentVolume's node affinity"
 NODE_PORTS = "node(s) didn't have free ports for the requested pod ports"
 TOO_MANY_PODS = "Too many pods"
 
@@ -63,17 +66,25 @@ class Strategy(Enum):
 @dataclass(frozen=True, slots=True)
 class Candidate:
     """A pod to place, with the data that is computed from it once. ``class_key`` is equal for pods that all rules in
-    this module treat alike."""
+    this module treat alike.
+
+    Attributes:
+        unsupported: the field of the pod or of its volumes that our agents cannot run; empty if there is none.
+        volume_terms: the nodes that the pod's claims allow. A node must match one term of each list.
+    """
 
     pod: Pod
     facts: PodFacts
     class_key: tuple[object, ...]
+    unsupported: str = ""
+    volume_terms: Sequence[Sequence[NodeSelectorTerm]] = ()
 
     @staticmethod
     def of(pod: Pod) -> Candidate:
         """Compute the data of a pod."""
         facts = PodFacts.of(pod)
         spec = pod.spec
+        unsupported = unsupported_in_pod(spec)
         class_key = (
             facts.group,
             tuple(sorted(facts.requests.items())),
@@ -82,12 +93,19 @@ class Candidate:
             facts.host_ports,
             spec.nodeName,
             needs_host_programs(spec),
+            unsupported,
             tuple(sorted(spec.nodeSelector.items())),
             spec.affinity.SerializeToString(deterministic=True),
             tuple(t.SerializeToString(deterministic=True) for t in spec.tolerations),
             tuple(c.SerializeToString(deterministic=True) for c in spec.topologySpreadConstraints),
         )
-        return Candidate(pod, facts, class_key)
+        return Candidate(pod, facts, class_key, unsupported)
+
+    def with_claims(self, volume_terms: Sequence[Sequence[NodeSelectorTerm]], unsupported: str) -> Candidate:
+        """Add the constraints of the pod's claims."""
+        terms_key = tuple(tuple(t.SerializeToString(deterministic=True) for t in terms) for terms in volume_terms)
+        class_key = (*self.class_key, terms_key, unsupported)
+        return Candidate(self.pod, self.facts, class_key, self.unsupported or unsupported, volume_terms)
 
     @property
     def related(self) -> bool:
@@ -240,22 +258,31 @@ class PodClass:
         spec = candidate.pod.spec
         present = snapshot.present
         hard_taints, soft_taints = filters.untolerated(snapshot, spec.tolerations)
-        unsuited = present & snapshot.only_images if needs_host_programs(spec) else 0
-        selected = filters.affinity_nodes(snapshot, spec)
-        self._eligible = selected & ~unsuited
         # Constraints that exclude a node regardless of the pods on it. Every other constraint on
-        # nodes belongs in this list too.
-        self._static_failing: list[tuple[str, int]] = [
+        # nodes belongs in one of these lists too.
+        tainted = [
             (UNSCHEDULABLE, filters.cordoned(snapshot, spec.tolerations)),
-            (NODE_NAME, present & ~filters.requested_node(snapshot, spec.nodeName)),
             *(
                 (f"node(s) had untolerated taint {{{key}: {value}}}", nodes)
                 for (key, value, _), nodes in hard_taints.items()
             ),
             (NOT_SERVING, filters.not_serving(snapshot, spec.tolerations)),
-            (NODE_AFFINITY, present & ~selected),
-            (ONLY_IMAGES, unsuited),
         ]
+        unsuited = [
+            (ONLY_IMAGES, snapshot.only_images if needs_host_programs(spec) else 0),
+            (f"{OUR_AGENT} {candidate.unsupported}", snapshot.agents if candidate.unsupported else 0),
+        ]
+        selected = filters.affinity_nodes(snapshot, spec)
+        self._static_failing: list[tuple[str, int]] = [
+            (NODE_NAME, present & ~filters.requested_node(snapshot, spec.nodeName)),
+            *tainted,
+            (NODE_AFFINITY, present & ~selected),
+            *unsuited,
+            *((VOLUME_AFFINITY, present & ~filters.matching(snapshot, terms)) for terms in candidate.volume_terms),
+        ]
+        # A node that has only just missed heartbeats still counts, as it would in Kubernetes.
+        tolerated = present & ~_union(tainted) | snapshot.suspect & snapshot.schedulable
+        self._eligible = SpreadNodes(present & ~_union(unsuited), selected, tolerated)
         self._requests = [(name, amount) for name, amount in facts.requests.items() if amount > 0]
         self._relations = Relations(candidate.pod)
         weights = levels(filters.preferred_weights(snapshot, spec), present)

@@ -9,10 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import lru_cache
 
-from controlplane.kube.pod_amounts import counted_spec
+from controlplane.kube.pod_amounts import counted_spec, of_pod
 from controlplane.kube.quantity import QuantityError, to_nano
-from controlplane.pb.k8s.core_v1_pb2 import Container, Node, Pod
-from controlplane.pb.k8s.resource_pb2 import Quantity
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodSpec
 
 __all__ = ["CPU", "MEMORY", "PODS", "allocatable", "pod_requests", "scoring_requests", "units"]
 
@@ -39,12 +38,12 @@ def units(resource: str, text: str, round_up: bool = True) -> int:
         nano = to_nano(text)
     except QuantityError:
         return 0
+    return _in_units(resource, nano, round_up)
+
+
+def _in_units(resource: str, nano: int, round_up: bool = True) -> int:
     unit = 10**6 if resource == CPU else 10**9
     return -(-nano // unit) if round_up else nano // unit
-
-
-def _amounts(quantities: Mapping[str, Quantity], round_up: bool = True) -> dict[str, int]:
-    return {name: units(name, q.string, round_up) for name, q in quantities.items()}
 
 
 def allocatable(node: Node) -> dict[str, int]:
@@ -53,51 +52,31 @@ def allocatable(node: Node) -> dict[str, int]:
 
     If a node does not report its maximum number of pods, the Kubernetes default of 110 applies.
     """
-    return {PODS: PODS_DEFAULT, **_amounts(node.status.allocatable or node.status.capacity, round_up=False)}
-
-
-def _container_requests(container: Container) -> dict[str, int]:
-    """The requests of a container. If only a limit is set, it also counts as the request."""
-    return {**_amounts(container.resources.limits), **_amounts(container.resources.requests)}
+    quantities = node.status.allocatable or node.status.capacity
+    return {PODS: PODS_DEFAULT, **{name: units(name, one.string, round_up=False) for name, one in quantities.items()}}
 
 
 def pod_requests(pod: Pod) -> dict[str, int]:
-    """The requests of a pod at its peak.
+    """The requests of a pod at its peak, with its overhead. During a resize, the larger size counts."""
+    requests = of_pod(_with_requests(counted_spec(pod)), "requests")
+    return {name: _in_units(name, nano) for name, nano in requests.items()}
 
-    This is the larger of two sums: all containers and sidecars, or an init container and the sidecars started before
-    it. Requests at the pod level replace this amount. The pod overhead is added at the end. During a resize,
-    the larger size counts.
-    """
-    spec = counted_spec(pod)
-    total: dict[str, int] = {}
-    for container in spec.containers:
-        _add(total, _container_requests(container))
-    sidecars: dict[str, int] = {}
-    peak: dict[str, int] = {}
-    for container in spec.initContainers:
-        asked = _container_requests(container)
-        if container.restartPolicy == "Always":
-            _add(total, asked)
-            _add(sidecars, asked)
-            asked = dict(sidecars)
-        else:
-            _add(asked, sidecars)
-        for name, amount in asked.items():
-            peak[name] = max(peak.get(name, 0), amount)
-    for name, amount in peak.items():
-        total[name] = max(total.get(name, 0), amount)
-    if spec.HasField("resources"):
-        total.update(_amounts(spec.resources.requests))
-    _add(total, _amounts(spec.overhead))
-    return total
+
+def _with_requests(spec: PodSpec) -> PodSpec:
+    """Let a limit without a request count as the request. The API sets this default, but early releases did not."""
+    sizes = (container.resources for container in (*spec.initContainers, *spec.containers))
+    if all(name in size.requests for size in sizes for name in size.limits):
+        return spec
+    completed = PodSpec()
+    completed.CopyFrom(spec)
+    for container in (*completed.initContainers, *completed.containers):
+        size = container.resources
+        for name in size.limits.keys() - size.requests.keys():
+            size.requests[name].CopyFrom(size.limits[name])
+    return completed
 
 
 def scoring_requests(pod: Pod, requests: Mapping[str, int]) -> tuple[int, int]:
     """The CPU and memory of a pod for scoring. If the pod requests none, each container counts with a small default."""
     count = len(pod.spec.containers)
     return requests.get(CPU) or SCORING_CPU_M * count, requests.get(MEMORY) or SCORING_MEMORY_BYTES * count
-
-
-def _add(total: dict[str, int], more: Mapping[str, int]) -> None:
-    for name, amount in more.items():
-        total[name] = total.get(name, 0) + amount

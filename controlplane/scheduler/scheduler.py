@@ -23,7 +23,7 @@ from controlplane.base.work_marks import WorkMarks
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.fenced import FencedClient, NotLeadingError
 from controlplane.client.interface import ApiClient, ApiError, ConflictError, FencedError, NotFoundError
-from controlplane.kube.node_kinds import runs_only_images
+from controlplane.kube.node_kinds import runs_only_images, runs_our_agent
 from controlplane.kube.objects import node_is_ready, node_serves, pod_is_finished, queue_key
 from controlplane.kube.pod_amounts import may_be_resized
 from controlplane.kube.volumes import claims_of
@@ -212,7 +212,7 @@ class Scheduler:
         else:
             self._gated.discard(uid)
             known = self._queue.candidate(uid)
-            if known is not None and old is not None and old.spec == new.spec:
+            if known is not None and old is not None and old.spec == new.spec and _counts_alike(old, new):
                 candidate = dataclasses.replace(known, pod=new)
             else:
                 candidate = Candidate.of(new)
@@ -270,7 +270,7 @@ class Scheduler:
         metrics.ALGORITHM.observe(self._clock.monotonic() - started)
         for placement in decided.placements:
             self._table.assume(placement.candidate.facts, placement.node_name)
-        failures = (*map(self._claims.explained, decided.failures), *refused)
+        failures = (*decided.failures, *refused)
         for failure in failures:
             self._put_back(failure.candidate.facts.uid)
         try:
@@ -441,7 +441,12 @@ def _may_take_more(old: Node, new: Node) -> bool:
         any((taint.key, taint.value, taint.effect) not in taints for taint in old.spec.taints)
         or old.metadata.labels != new.metadata.labels
         or old.status.allocatable != new.status.allocatable
+        or _program_differs(old, new)
     )
+
+
+def _program_differs(old: Node, new: Node) -> bool:
+    return (runs_only_images(old), runs_our_agent(old)) != (runs_only_images(new), runs_our_agent(new))
 
 
 def _node_differs(old: Node, new: Node) -> bool:
@@ -452,5 +457,5 @@ def _node_differs(old: Node, new: Node) -> bool:
         or old.metadata.labels != new.metadata.labels
         or old.status.allocatable != new.status.allocatable
         or old.status.capacity != new.status.capacity
-        or runs_only_images(old) != runs_only_images(new)
+        or _program_differs(old, new)
     )

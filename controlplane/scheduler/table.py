@@ -18,7 +18,7 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
-from controlplane.kube.node_kinds import runs_only_images
+from controlplane.kube.node_kinds import runs_only_images, runs_our_agent
 from controlplane.kube.objects import (
     SUSPECT_TAINT,
     node_is_ready,
@@ -219,6 +219,8 @@ class Snapshot:
     suspect: int = 0
     #: Nodes that cannot run ``image: host``.
     only_images: int = 0
+    #: Nodes of our agents, which cannot run all that a kubelet can.
+    agents: int = 0
     labels: dict[str, LabelIndex] = field(default_factory=dict)
     #: Namespace → its labels.
     namespaces: dict[str, Mapping[str, str]] = field(default_factory=dict)
@@ -369,6 +371,7 @@ class NodeTable:
         now.schedulable = now.schedulable & ~here | (0 if node.spec.unschedulable else here)
         now.serving = now.serving & ~here | (here if node_serves(node) else 0)
         now.only_images = now.only_images & ~here | (here if runs_only_images(node) else 0)
+        now.agents = now.agents & ~here | (here if runs_our_agent(node) else 0)
         now.suspect = now.suspect & ~here | (here if node_is_ready(node) and node_is_suspect(node) else 0)
         taints = frozenset((t.key, t.value, t.effect) for t in node.spec.taints)
         self._set_state(row, state_taint(node))

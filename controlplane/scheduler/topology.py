@@ -17,7 +17,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod, PodAffinityTerm, TopologySpread
 from controlplane.scheduler.nodesets import Planes, add, counted, levels, plus, points
 from controlplane.scheduler.table import AntiTerm, Group, LabelIndex, Snapshot
 
-__all__ = ["MISSING_LABEL", "Relations", "TopologyVerdict"]
+__all__ = ["MISSING_LABEL", "Relations", "SpreadNodes", "TopologyVerdict"]
 
 SPREAD = "node(s) didn't match pod topology spread constraints"
 MISSING_LABEL = "node(s) didn't match pod topology spread constraints (missing required label)"
@@ -70,17 +70,37 @@ def _nothing(labels: Labels) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
+class SpreadNodes:
+    """The nodes that may form the domains over which a pod is spread.
+
+    Attributes:
+        able: the nodes whose program can run the pod. Other nodes never count.
+        selected: the nodes that match the pod's node selector and node affinity, for ``nodeAffinityPolicy: Honor``.
+        tolerated: the nodes whose taints the pod tolerates, for ``nodeTaintsPolicy: Honor``.
+    """
+
+    able: int
+    selected: int
+    tolerated: int
+
+
+@dataclass(frozen=True, slots=True)
 class _Spread:
     max_skew: int
     topology_key: str
     matches: Predicate
     min_domains: int
     hard: bool
+    honours_affinity: bool
+    honours_taints: bool
 
     @staticmethod
     def of(constraint: TopologySpreadConstraint, labels: Labels) -> _Spread:
-        base = compile_selector(constraint.labelSelector) if constraint.HasField("labelSelector") else _nothing
+        selector = constraint.labelSelector
         keys = [k for k in constraint.matchLabelKeys if k in labels]
+        # As in kube-scheduler, and unlike in pod affinity, an empty selector counts no pods.
+        counts_pods = constraint.HasField("labelSelector") and (keys or selector.ByteSize())
+        base = compile_selector(selector) if counts_pods else _nothing
 
         def matches(other: Labels) -> bool:
             return base(other) and all(other.get(k) == labels[k] for k in keys)
@@ -91,7 +111,14 @@ class _Spread:
             matches=matches,
             min_domains=constraint.minDomains or 1,
             hard=constraint.whenUnsatisfiable != "ScheduleAnyway",
+            honours_affinity=constraint.nodeAffinityPolicy != "Ignore",
+            honours_taints=constraint.nodeTaintsPolicy == "Honor",
         )
+
+    def eligible(self, nodes: SpreadNodes) -> int:
+        """The nodes that count under the policies of this constraint."""
+        found = nodes.able & nodes.selected if self.honours_affinity else nodes.able
+        return found & nodes.tolerated if self.honours_taints else found
 
 
 @lru_cache(maxsize=4096)
@@ -144,7 +171,11 @@ class Relations:
             (spread, _Census(partial(self._is_sibling, spread)))
             for spread in (_Spread.of(c, self._labels) for c in pod.spec.topologySpreadConstraints)
         ]
-        self._near = self._terms(affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution)
+        self._near = [
+            _Term.of(term, self._namespace)
+            for term in affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution
+        ]
+        self._partners = _Census(self._is_partner)
         self._apart = self._terms(affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution)
         self._preferred = [
             (sign * weighted.weight, *self._counted(weighted.podAffinityTerm))
@@ -160,6 +191,10 @@ class Relations:
 
     def _is_sibling(self, spread: _Spread, group: Group, _namespaces: Mapping[str, Labels]) -> bool:
         return group.namespace == self._namespace and not group.going and spread.matches(group.label_map)
+
+    def _is_partner(self, group: Group, namespaces: Mapping[str, Labels]) -> bool:
+        """Whether pods satisfy the required affinity. As in kube-scheduler, one pod must match all its terms."""
+        return all(term.covers_group(group, namespaces) for term in self._near)
 
     def _terms(self, terms: Iterable[PodAffinityTerm]) -> list[tuple[_Term, _Census]]:
         return [self._counted(term) for term in terms]
@@ -178,20 +213,17 @@ class Relations:
             self._foreign_seen = len(snapshot.anti_terms)
         return self._own or bool(self._foreign)
 
-    def judge(self, snapshot: Snapshot, eligible: int) -> TopologyVerdict:
-        """Evaluate the constraints for every node.
-
-        Args:
-            snapshot: the nodes and their pods.
-            eligible: the nodes that match the pod's own node selector and node affinity. Only these form spread
-                domains.
-        """
+    def judge(self, snapshot: Snapshot, nodes: SpreadNodes) -> TopologyVerdict:
+        """Evaluate the constraints for every node."""
         verdict = TopologyVerdict([], [])
         for spread, census in self._spread:
+            eligible = spread.eligible(nodes)
+            for other, _ in self._spread:  # a node needs the labels of all hard, or of all soft constraints
+                if other.hard == spread.hard:
+                    eligible &= _domains(snapshot, other.topology_key).nodes
             self._judge_spread(snapshot, spread, census.take(snapshot), eligible, verdict)
-        for term, census in self._near:
-            near = self._near_nodes(snapshot, term, census.take(snapshot))
-            verdict.failing.append((AFFINITY, snapshot.present & ~near))
+        if self._near:
+            verdict.failing.append((AFFINITY, snapshot.present & ~self._near_nodes(snapshot)))
         for term, census in self._apart:
             taken = _with_pods(_domains(snapshot, term.topology_key), census.take(snapshot))
             verdict.failing.append((ANTI_AFFINITY, taken))
@@ -202,11 +234,17 @@ class Relations:
             verdict.scores.append(self._judge_preferred(snapshot))
         return verdict
 
-    def _near_nodes(self, snapshot: Snapshot, term: _Term, pods: Planes) -> int:
-        domains = _domains(snapshot, term.topology_key)
-        if not pods and term.covers(self._namespace, self._labels, snapshot.namespaces):
-            return domains.nodes  # the first pod of a group with affinity to itself may go to any domain
-        return _with_pods(domains, pods)
+    def _near_nodes(self, snapshot: Snapshot) -> int:
+        pods = self._partners.take(snapshot)
+        topologies = [_domains(snapshot, term.topology_key) for term in self._near]
+        # The first pod of a group with affinity to itself may go to any domain.
+        is_first = not any(counted(pods) & domains.nodes for domains in topologies) and all(
+            term.covers(self._namespace, self._labels, snapshot.namespaces) for term in self._near
+        )
+        near = snapshot.present
+        for domains in topologies:
+            near &= domains.nodes if is_first else _with_pods(domains, pods)
+        return near
 
     def _judge_spread(
         self, snapshot: Snapshot, spread: _Spread, pods: Planes, eligible: int, verdict: TopologyVerdict

@@ -1,9 +1,11 @@
 """Restrict pods to the nodes that their PersistentVolumeClaims allow.
 
-Before planning, :meth:`PodClaims.admit` adds the constraints of the claims to the pod's node affinity. So the plan
-needs no knowledge of volumes. After planning, :meth:`PodClaims.hold` delays pods whose claims have no volume yet. It
-writes the chosen node into the claims, and the volume is created there. The pod is then scheduled again, and can go
-only to that node.
+Before planning, :meth:`PodClaims.admit` turns the claims into node selector terms, and notes the volumes that our
+agents cannot mount. So the plan needs no knowledge of volumes. Pods with ResourceClaims are refused, because this
+scheduler does not allocate devices.
+
+After planning, :meth:`PodClaims.hold` delays pods whose claims have no volume yet. It writes the chosen node into the
+claims, and the volume is created there. The pod is then scheduled again, and can go only to that node.
 
 If several claims of a pod need volumes that users created, the node must have a volume for each of them. These volumes
 are reserved together, so that no claim gets the volume that another one needs.
@@ -11,7 +13,6 @@ are reserved together, so that no claim gets the volume that another one needs.
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
@@ -22,6 +23,7 @@ from controlplane.client.caches import Caches
 from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError
 from controlplane.client.storage_objects import StorageObjects, read
+from controlplane.kube.agent_support import unsupported_in_claim, unsupported_in_volume
 from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import pod_is_finished, queue_key
 from controlplane.kube.volumes import (
@@ -41,7 +43,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, NodeSelectorTerm, PersistentVo
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 from controlplane.scheduler.filters import matching
 from controlplane.scheduler.nodesets import rows_of
-from controlplane.scheduler.plan import NODE_AFFINITY, Candidate, Failure, Placement
+from controlplane.scheduler.plan import Candidate, Failure, Placement
 from controlplane.scheduler.table import NodeTable
 
 __all__ = ["PodClaims"]
@@ -51,9 +53,10 @@ log = logging.getLogger("quarterdeck.scheduler")
 _CLAIM_ROW: Final[Any] = info_of(PersistentVolumeClaim).as_type
 _VOLUME_ROW: Final[Any] = info_of(PersistentVolume).as_type
 _FOR_ONE: Final = "ReadWriteOncePod"
-#: Maximum number of terms in the node affinity of a pod combined with that of its volumes.
-_TERMS_MAX: Final = 100
-_NODE_AFFINITY: Final = "node(s) didn't match PersistentVolume's node affinity"
+_NO_ALLOCATION: Final = (
+    "spec.resourceClaims needs an allocation of devices, which this scheduler does not make; "
+    "let kube-scheduler place the pod on the node of a kubelet"
+)
 _NO_VOLUMES: Final = "node(s) didn't find available persistent volumes to bind"
 
 Terms = list[NodeSelectorTerm]
@@ -95,7 +98,7 @@ class PodClaims:
         #: Claim → uids of the pods with a node that use it.
         self._users: defaultdict[str, set[str]] = defaultdict(set)
         #: Pod uid → constraints from its claims, for pods that wait for a node.
-        self._terms_of: dict[str, Terms | None] = {}
+        self._constraints: dict[str, tuple[list[Terms], str]] = {}
         self._pods = caches.of(Pod)
         self._pods.on_change(self._pod_changed)
 
@@ -105,7 +108,7 @@ class PodClaims:
             return
         uses = new is not None and bool(new.spec.nodeName) and not pod_is_finished(new)
         if new is None or new.spec.nodeName:
-            self._terms_of.pop(pod.metadata.uid, None)
+            self._constraints.pop(pod.metadata.uid, None)
         for name in claims_of(pod):
             key = f"{pod.metadata.namespace}/{name}"
             if uses:
@@ -127,16 +130,12 @@ class PodClaims:
         admitted: list[Candidate] = []
         refused: list[Failure] = []
         for candidate in candidates:
-            if not claims_of(candidate.pod):
-                admitted.append(candidate)
-                continue
             try:
-                parts = [await self._terms(candidate.pod, name) for name in claims_of(candidate.pod)]
-                if rivals := self._rivals(candidate.pod):
-                    parts.append([self._with_volumes_for(rivals)])
-                terms = _all_of(parts)
-                admitted.append(_tied_candidate(candidate, terms))
-                self._terms_of[candidate.facts.uid] = terms
+                if candidate.pod.spec.resourceClaims:
+                    raise _RefusedError(_NO_ALLOCATION)
+                if claims_of(candidate.pod):
+                    self._constraints[candidate.facts.uid] = await self._of_claims(candidate.pod)
+                admitted.append(self.tied(candidate))
             except _RefusedError as error:
                 refused.append(_Refused(candidate, len(self._nodes.list()), {}, str(error)))
             except ApiError as error:
@@ -145,10 +144,20 @@ class PodClaims:
 
     def tied(self, candidate: Candidate) -> Candidate:
         """The pod with the constraints of its claims at its last admission."""
-        return _tied_candidate(candidate, self._terms_of.get(candidate.facts.uid))
+        constraints = self._constraints.get(candidate.facts.uid)
+        return candidate if constraints is None else candidate.with_claims(*constraints)
 
-    async def _terms(self, pod: Pod, name: str) -> Terms | None:
-        """The nodes that one claim allows, or None if it allows all nodes. Raises _RefusedError."""
+    async def _of_claims(self, pod: Pod) -> tuple[list[Terms], str]:
+        """The arguments of :meth:`Candidate.with_claims`. Raises _RefusedError."""
+        found = [await self._of_claim(pod, name) for name in claims_of(pod)]
+        parts = [terms for terms, _ in found if terms is not None]
+        if rivals := self._rivals(pod):
+            parts.append([self._with_volumes_for(rivals)])
+        return parts, next((unsupported for _, unsupported in found if unsupported), "")
+
+    async def _of_claim(self, pod: Pod, name: str) -> tuple[Terms | None, str]:
+        """The nodes that one claim allows (None: all nodes), and the part of its volume that our agents do not support.
+        Raises _RefusedError."""
         key = f"{pod.metadata.namespace}/{name}"
         claim = self._stored.claims.get(key) or await self._find(_CLAIM_ROW, name, pod.metadata.namespace)
         if claim is None:
@@ -170,17 +179,19 @@ class PodClaims:
             )
             if volume is None:
                 raise _RefusedError(f'persistentvolume "{claim.spec.volumeName}" not found')
-            return _of_volume(volume)
+            return _of_volume(volume), unsupported_in_volume(volume)
         storage_class = self._stored.classes.get(claim.spec.storageClassName)
         if storage_class is None or storage_class.volumeBindingMode != ON_DEMAND:
             raise _RefusedError("pod has unbound immediate PersistentVolumeClaims")
+        volumes = self._stored.available(claim) if storage_class.provisioner == BY_HAND else []
+        unsupported = unsupported_in_claim(claim, storage_class) or min(map(unsupported_in_volume, volumes), default="")
         if selected := claim.metadata.annotations.get(SELECTED_NODE, ""):
-            return [_named([selected])]
-        return self._unbound(claim, storage_class)
+            return [_named([selected])], unsupported
+        return self._unbound(storage_class, volumes), unsupported
 
-    def _unbound(self, claim: PersistentVolumeClaim, storage_class: StorageClass) -> Terms | None:
+    def _unbound(self, storage_class: StorageClass, volumes: Sequence[PersistentVolume]) -> Terms | None:
         if storage_class.provisioner == BY_HAND:
-            found = [_of_volume(volume) for volume in self._stored.available(claim)]
+            found = [_of_volume(volume) for volume in volumes]
             if not found:
                 raise _RefusedError(f"{len(self._nodes.list())} {_NO_VOLUMES}")
             return None if None in found else _any_of(term for terms in found for term in terms or ())
@@ -230,15 +241,6 @@ class PodClaims:
         return read(found, PersistentVolumeClaim if row is _CLAIM_ROW else PersistentVolume)
 
     # -- after planning ------------------------------------------------------------------------------------------------
-
-    def explained(self, failure: Failure) -> Failure:
-        """Report the failure of a pod in the words for volumes, if its node affinity comes only from its claims."""
-        meta = failure.candidate.pod.metadata
-        pod = self._pods.get(meta.name, meta.namespace)
-        if pod is None or not claims_of(pod) or pod.spec.nodeSelector or pod.spec.affinity.HasField("nodeAffinity"):
-            return failure  # the node affinity may be the pod's own
-        reasons = {_NODE_AFFINITY if one == NODE_AFFINITY else one: count for one, count in failure.reasons.items()}
-        return dataclasses.replace(failure, reasons=reasons)
 
     async def hold(self, placements: Sequence[Placement]) -> set[str]:
         """Request or reserve the volumes that claims do not have yet. Returns the uids of pods that must wait for them
@@ -355,47 +357,3 @@ def _any_of(terms: Iterable[NodeSelectorTerm]) -> Terms:
         merged.append(NodeSelectorTerm())
         merged[-1].matchExpressions.add(key=key, operator="In", values=list(found))
     return [*merged, *others.values()]
-
-
-def _all_of(parts: Iterable[Terms | None]) -> Terms | None:
-    """Terms that match the nodes that all parts match. Raises _RefusedError if there are too many terms."""
-    made: Terms | None = None
-    for part in parts:
-        if part is None:
-            continue
-        if made is None:
-            made = part
-            continue
-        if len(made) * len(part) > _TERMS_MAX:
-            raise _RefusedError(
-                f"the node affinities of the pod and its volumes have more than {_TERMS_MAX} terms in total"
-            )
-        made = [_both(one, other) for one in made for other in part]
-    return made
-
-
-def _both(one: NodeSelectorTerm, other: NodeSelectorTerm) -> NodeSelectorTerm:
-    term = NodeSelectorTerm()
-    for part in (one, other):
-        if not part.matchExpressions and not part.matchFields:
-            return NodeSelectorTerm()  # an empty term matches no node
-        term.MergeFrom(part)
-    return term
-
-
-def _tied_candidate(candidate: Candidate, terms: Terms | None) -> Candidate:
-    return Candidate.of(_tied(candidate.pod, terms)) if terms is not None else candidate
-
-
-def _tied(pod: Pod, terms: Terms) -> Pod:
-    """A copy of the pod with these terms added to its node affinity."""
-    tied = Pod()
-    tied.CopyFrom(pod)
-    affinity = tied.spec.affinity.nodeAffinity
-    own = affinity.requiredDuringSchedulingIgnoredDuringExecution
-    said = list(own.nodeSelectorTerms) if affinity.HasField("requiredDuringSchedulingIgnoredDuringExecution") else None
-    together = _all_of([said, terms]) or [NodeSelectorTerm()]
-    own.SetInParent()
-    del own.nodeSelectorTerms[:]
-    own.nodeSelectorTerms.extend(together)
-    return tied

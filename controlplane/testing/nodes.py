@@ -101,7 +101,13 @@ class SimulatedNode:
         )
         self._ips = PodIPs(layout.root / "podips.json")
         self._pods = NodePods(
-            layout, deps, self._ips, report=self._report, drop=self._outbox.drop, allocatable=lambda: _CAPACITY
+            layout,
+            deps,
+            self._ips,
+            report=self._report,
+            drop=self._outbox.drop,
+            allocatable=lambda: _CAPACITY,
+            read_node=self._read_node,
         )
         self._volumes = PersistentVolumes(layout, clock)
         self.server = AgentServer(self._pods, self.runtime, clock, volumes=self._volumes)
@@ -182,6 +188,11 @@ class SimulatedNode:
             case "status_ack":
                 if self._outbox.ack(message.status_ack.sequence):
                     self._to_send.set()
+
+    async def _read_node(self) -> Node:
+        if self.is_cut or not self._replicas.running:
+            raise UnavailableError(Code.UNAVAILABLE, "no replica can be reached", reason="Unavailable")
+        return await self._replicas.one().app.client.get(Node, self.name)
 
     def _report(self, report: PodStatusReport) -> None:
         if self._outbox.put(report):

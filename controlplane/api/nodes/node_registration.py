@@ -6,12 +6,15 @@ agent's taints apply only when the Node is created. Later, taints, cordon and co
 except those for a shortage of resources (``node_pressure``). Only a Node without a Ready condition gets one, so that
 pods can be scheduled to it at once. If nothing has changed, nothing is written: after a fail-over, thousands of agents
 register within a second.
+
+Extended resources, such as ``example.com/dongle``, that others add to the capacity are kept and become allocatable.
 """
 
 from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Mapping
 from typing import Final
 
 from controlplane.api.nodes.node_pressure import pressures_of, set_pressure_conditions, set_pressure_taints
@@ -30,9 +33,10 @@ from controlplane.kube.errors import (
     UnreadableError,
 )
 from controlplane.pb.k8s import core_v1_pb2
+from controlplane.pb.k8s.resource_pb2 import Quantity
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 
-__all__ = ["NodeRegistration", "labels_of"]
+__all__ = ["NodeRegistration", "has_unapplied_capacity", "labels_of"]
 
 log = logging.getLogger("quarterdeck.sessions")
 
@@ -45,6 +49,8 @@ _ROUNDS_MAX: Final = 10
 #: all other nodes report a problem.
 _NETWORK_CONDITION: Final = "PodNetworkDegraded"
 _PROBLEM_CHARS_MAX: Final = 1024
+#: The annotation with the extended resources that the agent has reported. They go when it no longer reports them.
+_AGENT_RESOURCES: Final = "quarterdeck.dev/agent-resources"
 
 
 class NodeRegistration:
@@ -75,7 +81,7 @@ class NodeRegistration:
                     stored = await self._create(name, hello.node)
                 else:
                     stored = await self._update(stored, hello.node)
-                return await self._update_status(stored, hello)
+                return await self._note_resources(await self._update_status(stored, hello), hello.node)
             except (ConflictError, AlreadyExistsError, NotFoundError):
                 continue  # the Node has changed since it was read, so read it again
             except UnreadableError as error:
@@ -130,6 +136,10 @@ class NodeRegistration:
             capacity=said.status.capacity, allocatable=said.status.allocatable, addresses=said.status.addresses
         )
         status.MergeFrom(theirs)
+        of_agent = {*said.status.capacity, *stored.metadata.annotations.get(_AGENT_RESOURCES, "").split(",")}
+        for name, amount in _extended(stored.status.capacity).items():
+            if name not in of_agent:
+                status.capacity[name].string = status.allocatable[name].string = amount
         status.daemonEndpoints.CopyFrom(said.status.daemonEndpoints)
         status.nodeInfo.CopyFrom(said.status.nodeInfo)
         if not any(condition.type == "Ready" for condition in status.conditions):
@@ -139,6 +149,27 @@ class NodeRegistration:
         if same(wanted, stored):
             return stored
         return (await self._api.update_status(api_pb2.UpdateRequest(object=api_pb2.Object(node=wanted)))).node
+
+    async def _note_resources(self, stored: core_v1_pb2.Node, said: core_v1_pb2.Node) -> core_v1_pb2.Node:
+        """Record the agent's extended resources. This follows the write of the status, which needs the earlier list."""
+        names = ",".join(sorted(_extended(said.status.capacity)))
+        if names == stored.metadata.annotations.get(_AGENT_RESOURCES, ""):
+            return stored
+        wanted = core_v1_pb2.Node()
+        wanted.CopyFrom(stored)
+        wanted.metadata.annotations[_AGENT_RESOURCES] = names
+        if not names:
+            del wanted.metadata.annotations[_AGENT_RESOURCES]
+        return (await self._api.update(api_pb2.UpdateRequest(object=api_pb2.Object(node=wanted)))).node
+
+
+def has_unapplied_capacity(node: core_v1_pb2.Node) -> bool:
+    """Whether a client has changed an extended resource, so that the node must be registered again."""
+    return _extended(node.status.capacity) != _extended(node.status.allocatable)
+
+
+def _extended(quantities: Mapping[str, Quantity]) -> dict[str, str]:
+    return {name: quantity.string for name, quantity in quantities.items() if "/" in name}
 
 
 def labels_of(said: core_v1_pb2.Node) -> dict[str, str]:

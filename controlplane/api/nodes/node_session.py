@@ -16,7 +16,7 @@ from typing import Final
 from controlplane.api.admission.pod_account import without_token_volumes
 from controlplane.api.nodes import metrics_sessions as metrics
 from controlplane.api.nodes.assignments import AssignmentLog
-from controlplane.api.nodes.node_registration import labels_of
+from controlplane.api.nodes.node_registration import has_unapplied_capacity, labels_of
 from controlplane.api.nodes.pod_status import PodStatusWriter
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import Code, StatusError
@@ -59,7 +59,7 @@ class NodeSession:
         #: Why the node cannot run pods now; empty if it can. ``on_ready`` is called when this changes.
         self.not_ready = hello.not_ready[:_NOT_READY_CHARS_MAX]
         self._on_ready = on_ready
-        self._pressed = asyncio.Event()
+        self._status_outdated = asyncio.Event()
         self._labels = labels_of(hello.node).keys()
         self._projected_volumes = hello.projected_volumes
         #: Time of the last message, on this replica's monotonic clock.
@@ -126,8 +126,10 @@ class NodeSession:
     def node_changed(self, node: Node | None) -> None:
         """Handle a change of the Node object (None: it was deleted). If the object or labels of the agent are missing,
         the session is renewed as in :meth:`renew` at the next message of the agent. An agent that is dead sends none,
-        so its Node is not created again."""
+        so its Node is not created again. A change of the extended resources is applied at once."""
         self._unregistered = node is None or not self._labels <= node.metadata.labels.keys()
+        if node is not None and has_unapplied_capacity(node):
+            self._status_outdated.set()
 
     async def run(
         self,
@@ -140,7 +142,7 @@ class NodeSession:
         self._welcomed = await welcome()
         await send(node_pb2.ReplicaMessage(welcome=self._welcomed))
         await run_until_first(
-            self._read(requests), self._write(send), self._list(welcome), self._store(), self._tell_pressures(welcome)
+            self._read(requests), self._write(send), self._list(welcome), self._store(), self._register_again(welcome)
         )
 
     async def _read(self, requests: AsyncIterator[node_pb2.AgentMessage]) -> None:
@@ -174,12 +176,12 @@ class NodeSession:
         if [one.type for one in said.conditions] != list(pressures):
             said.ClearField("conditions")
             said.conditions.extend(NodeCondition(type=one) for one in pressures)
-            self._pressed.set()
+            self._status_outdated.set()
 
     def _note_network_problem(self, problem: str) -> None:
         if self._hello.network_problem != problem:
             self._hello.network_problem = problem
-            self._pressed.set()
+            self._status_outdated.set()
 
     def _note_not_ready(self, why: str) -> None:
         if self.not_ready != why:
@@ -187,15 +189,15 @@ class NodeSession:
             self.not_ready = why
             self._on_ready()
 
-    async def _tell_pressures(self, welcome: Callable[[], Awaitable[node_pb2.Welcome]]) -> None:
+    async def _register_again(self, welcome: Callable[[], Awaitable[node_pb2.Welcome]]) -> None:
         while True:
-            await self._pressed.wait()
-            self._pressed.clear()
+            await self._status_outdated.wait()
+            self._status_outdated.clear()
             try:
                 await welcome()
             except UnavailableError as error:
-                log.info("pressures wait node=%s reason=%s", self.node_name, error)
-                self._pressed.set()
+                log.info("registration waits node=%s reason=%s", self.node_name, error)
+                self._status_outdated.set()
                 await self._clock.sleep(_LIST_RETRY_S)
 
     def _accept(self, batch: node_pb2.StatusBatch) -> None:

@@ -11,7 +11,6 @@ import pytest
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, PodSecurityContext, Secret, SecurityContext
 from node.container_config import user_of
 from node.environment import ContainerConfigError, LocalPodInfo, build_env, config_maps_of, expand, secrets_of
-from node.quantity import parse_quantity, round_up
 from tests.unit.node.support import make_pod
 
 FACTS = LocalPodInfo("node-1", "127.0.0.1", "127.130.1.2", Path("/v"), "/bin")
@@ -129,16 +128,3 @@ def test_a_container_runs_as_the_user_it_asks_for_or_not_at_all(
             user_of(pod, pod.spec.containers[0], agent, agent)
     else:
         assert user_of(pod, pod.spec.containers[0], agent, agent) == run_as
-
-
-@pytest.mark.parametrize(
-    ("text", "value"), [("2", 2), ("100m", 1), ("1.5Gi", 1610612736), ("1e3", 1000), ("64Mi", 2**26)]
-)
-def test_quantities(text: str, value: int) -> None:
-    assert round_up(text) == value
-
-
-@pytest.mark.parametrize("text", ["", "1x", "Mi", "1 Gi", "--1"])
-def test_what_is_no_quantity(text: str) -> None:
-    with pytest.raises(ValueError, match="not a quantity"):
-        parse_quantity(text)

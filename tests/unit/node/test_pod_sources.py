@@ -49,7 +49,7 @@ class Replicas:
             found.unstructured.fields.text = json.dumps({"handler": f"{name}-handler"}).encode()
         elif resource in self.specs:
             spec = (self.specs | (self.old_specs if serializable else {}))[resource]
-            found.unstructured.metadata.uid = "c1"
+            found.unstructured.metadata.name, found.unstructured.metadata.uid = name, "c1"
             found.unstructured.fields.text = json.dumps({"spec": spec}).encode()
         else:
             found.unstructured.fields.text = json.dumps({"data": {"k": "c2FsdA=="}}).encode()
@@ -110,7 +110,7 @@ async def test_a_replica_that_is_behind_is_no_proof_that_there_is_nothing() -> N
     ("spec", "bound"),
     [
         ({"csi": {"driver": LOCAL_PROVISIONER, "volumeHandle": "pvc-1"}}, BoundVolume("pv", handle="pvc-1")),
-        ({"csi": {"driver": "other", "volumeHandle": "pvc-1"}}, BoundVolume("pv", driver="other")),
+        ({"nfs": {"path": "/srv"}}, BoundVolume("pv", unsupported='spec.nfs of PersistentVolume "pv"')),
         ({"local": {"path": "/disk"}}, BoundVolume("pv", path="/disk")),
         ({"hostPath": {"path": "/srv", "type": ""}}, BoundVolume("pv", path="/srv", is_host_path=True)),
     ],

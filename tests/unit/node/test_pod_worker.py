@@ -289,7 +289,7 @@ async def test_a_volume_that_cannot_be_mounted_keeps_the_container_waiting_and_a
     pod.spec.volumes.add(name="disk").volumeSource.csi.driver = "disks.example.com"
     worker = await bench.begin(pod)
     waiting = worker.status().containerStatuses[0].state.waiting
-    assert (waiting.reason, "cannot use the CSI driver disks.example.com" in waiting.message) == (
+    assert (waiting.reason, "csi (driver disks.example.com)" in waiting.message) == (
         "ContainerCreating",
         True,
     )

@@ -65,7 +65,10 @@ class PlainCluster:
         for term in affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution:
             app = term.labelSelector.matchLabels["app"]
             first = made.metadata.labels["app"] == app and not any(
-                p.metadata.labels["app"] == app for pods in self.pods.values() for p in pods
+                p.metadata.labels["app"] == app
+                for other, pods in self.pods.items()
+                for p in pods
+                if self.near(other, term.topologyKey)
             )
             if not (self.near(name, term.topologyKey) if first else self.apps_near(name, term)):
                 return False

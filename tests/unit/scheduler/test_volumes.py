@@ -5,15 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, cast
 
+import pytest
+
+from controlplane.base.rand import SystemRand
 from controlplane.client.caches import Caches
 from controlplane.client.fenced import FencedClient
 from controlplane.kube.encoding.messages import as_unstructured
 from controlplane.kube.kinds import KindInfo
-from controlplane.pb.k8s.core_v1_pb2 import NodeSelectorTerm, PersistentVolumeClaim, Pod
+from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, PersistentVolumeClaim, Pod
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
-from controlplane.scheduler.plan import Candidate, Placement
+from controlplane.scheduler.plan import Candidate, Placement, plan
 from controlplane.scheduler.volumes import PodClaims
-from tests.unit.scheduler.objects import pod
+from tests.unit.scheduler.objects import node, pod, table
+from tests.unit.scheduler.test_agent_support import with_runtime
 
 CLASS = StorageClass(provisioner="local.quarterdeck.dev", volumeBindingMode="WaitForFirstConsumer")
 CLASS.metadata.name = "local"
@@ -73,30 +77,32 @@ async def test_a_pod_is_not_bound_before_the_cache_knows_its_claim() -> None:
     assert world.patched == [{"volume.kubernetes.io/selected-node": "node-1"}]
 
 
-async def test_a_pod_keeps_its_own_wishes_beside_those_of_its_claims() -> None:
+@pytest.mark.parametrize(("zone", "placed"), [("a", ["node-1"]), ("b", [])])
+async def test_a_node_must_suit_both_the_pod_and_its_claims(zone: str, placed: list[str]) -> None:
     world = World()
     world.claim.metadata.annotations["volume.kubernetes.io/selected-node"] = "node-1"
-    wishes = user("a")
-    own = wishes.spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution
-    for zone in "ab":
-        own.nodeSelectorTerms.add().matchExpressions.add(key="zone", operator="In", values=[zone])
-    (candidate,), _ = await world.pod_claims.admit([Candidate.of(wishes)])
-    affinity = candidate.pod.spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution
-    wanted = []
-    for zone in "ab":
-        wanted.append(NodeSelectorTerm())
-        wanted[-1].matchExpressions.add(key="zone", operator="In", values=[zone])
-        wanted[-1].matchFields.add(key="metadata.name", operator="In", values=["node-1"])
-    assert list(affinity.nodeSelectorTerms) == wanted
+    selective = user("a")
+    selective.spec.nodeSelector["zone"] = zone
+    admitted, _ = await world.pod_claims.admit([Candidate.of(selective)])
+    nodes = table(*(node(f"node-{n}", labels={"zone": one}) for n, one in enumerate("aab", start=1)))
+    assert [one.node_name for one in plan(nodes.snapshot(), admitted, SystemRand()).placements] == placed
 
 
-async def test_too_many_wishes_are_refused_for_this_pod_alone() -> None:
+async def test_a_pod_whose_claim_has_an_nfs_volume_stays_away_from_agents() -> None:
     world = World()
-    world.claim.metadata.annotations["volume.kubernetes.io/selected-node"] = "node-1"
-    greedy = user("greedy")
-    own = greedy.spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution
-    for number in range(101):
-        own.nodeSelectorTerms.add().matchExpressions.add(key="n", operator="In", values=[str(number)])
-    admitted, refused = await world.pod_claims.admit([Candidate.of(greedy), Candidate.of(user("b"))])
+    world.claim.spec.volumeName, world.claim.status.phase = "media", "Bound"
+    volume = PersistentVolume(metadata={"name": "media"}, spec={"persistentVolumeSource": {"nfs": {"path": "/"}}})
+    world.tell["PersistentVolume"](None, as_unstructured(volume, "v1"))
+    waiting = Candidate.of(user("a"))
+    admitted, _ = await world.pod_claims.admit([Candidate.of(pod("plain")), waiting])
+    (failure,) = plan(table(with_runtime("n")).snapshot(), admitted, SystemRand()).failures
+    assert failure.message.endswith('which does not support spec.nfs of PersistentVolume "media".')
+    assert world.pod_claims.tied(waiting).unsupported, "preemption must not evict pods from agents for it"
+
+
+async def test_a_pod_with_resource_claims_is_refused_on_every_node() -> None:
+    with_device = pod("a")
+    with_device.spec.resourceClaims.add(name="gpu")
+    admitted, (refused,) = await World().pod_claims.admit([Candidate.of(with_device), Candidate.of(pod("b"))])
     assert [one.pod.metadata.name for one in admitted] == ["b"]
-    assert "more than 100 terms in total" in refused[0].message
+    assert "spec.resourceClaims needs an allocation of devices, which this scheduler does not make" in refused.message

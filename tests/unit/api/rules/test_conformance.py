@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from controlplane.pb.k8s.core_v1_pb2 import Pod
-from tests.conformance.fields import fields_of, why_refused
+from tests.conformance.fields import field_tables
 from tests.conformance.page import PAGE, page
 
 
@@ -12,7 +11,5 @@ def test_the_page_is_what_the_code_says() -> None:
     assert PAGE.read_text(encoding="utf-8") == page()
 
 
-def test_fields_that_are_refused_are_found_by_trying_them() -> None:
-    refused = {field.name: why for path, field in fields_of(Pod) if (why := why_refused(Pod, path, field))}
-    assert refused["resourceClaims"].startswith("ResourceClaims are not served")
-    assert "nodeSelector" not in refused
+def test_fields_that_need_a_kubelet_are_found_by_trying_them() -> None:
+    assert "| needs a kubelet | `spec` | resourceClaims |" in field_tables().splitlines()

@@ -1,0 +1,91 @@
+"""Tell which parts of a pod, and of the volumes of its claims, our agents cannot run.
+
+The API stores every field of Kubernetes, because a kubelet can run the pod. The scheduler, the DaemonSet controller and
+the node groups use this module to keep such a pod away from our agents. An agent uses it to refuse the pod, because the
+pod would not behave as its author expects. Fields that a pod can do without are in ``node.ignored_fields``.
+
+Each function returns the first unsupported field, in words that can follow "does not support", or an empty string.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from controlplane.kube.volumes import BY_HAND, LOCAL_PROVISIONER
+from controlplane.pb.k8s.core_v1_pb2 import (
+    Container,
+    PersistentVolume,
+    PersistentVolumeClaim,
+    PodSpec,
+    VolumeSource,
+)
+from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
+
+__all__ = ["VOLUME_SOURCES", "unsupported_in_claim", "unsupported_in_pod", "unsupported_in_volume"]
+
+#: The sources of a pod's volumes that agents provide.
+VOLUME_SOURCES: Final = frozenset(
+    {
+        "configMap", "downwardAPI", "emptyDir", "ephemeral", "hostPath", "image", "persistentVolumeClaim", "projected",
+        "secret",
+    }
+)  # fmt: skip
+#: The prefix of the provisioners for the disks of clouds that Kubernetes once contained.
+_IN_TREE: Final = "kubernetes.io/"
+
+
+def unsupported_in_pod(spec: PodSpec) -> str:
+    """Check a pod without its claims."""
+    for index, volume in enumerate(spec.volumes):
+        if field := _in_source(volume.volumeSource):
+            return f"spec.volumes[{index}].{field}"
+    for group, containers in (("initContainers", spec.initContainers), ("containers", spec.containers)):
+        for index, container in enumerate(containers):
+            if field := _in_container(container):
+                return f"spec.{group}[{index}].{field}"
+    return "spec.resourceClaims" if spec.resourceClaims else ""
+
+
+def _in_source(source: VolumeSource) -> str:
+    if source.ephemeral.volumeClaimTemplate.spec.volumeMode == "Block":
+        return "ephemeral.volumeClaimTemplate.spec.volumeMode (Block)"
+    if source.HasField("csi"):
+        return f"csi (driver {source.csi.driver})"
+    return next((field.name for field, _ in source.ListFields() if field.name not in VOLUME_SOURCES), "")
+
+
+def _in_container(container: Container) -> str:
+    for index, variable in enumerate(container.env):
+        if variable.valueFrom.HasField("fileKeyRef") and not variable.valueFrom.fileKeyRef.optional:
+            return f"env[{index}].valueFrom.fileKeyRef"
+    if container.volumeDevices:
+        return "volumeDevices"
+    return "restartPolicyRules" if container.restartPolicyRules else ""
+
+
+def unsupported_in_volume(volume: PersistentVolume) -> str:
+    """Check a PersistentVolume. Agents mount directories: host paths, local volumes, and those of our provisioner."""
+    source = volume.spec.persistentVolumeSource
+    where = f'of PersistentVolume "{volume.metadata.name}"'
+    if volume.spec.volumeMode == "Block":
+        return f"spec.volumeMode (Block) {where}"
+    if source.HasField("csi") and source.csi.driver != LOCAL_PROVISIONER:
+        return f"spec.csi (driver {source.csi.driver}) {where}"
+    others = (field.name for field, _ in source.ListFields() if field.name not in ("csi", "hostPath", "local"))
+    return next((f"spec.{name} {where}" for name in others), "")
+
+
+def unsupported_in_claim(claim: PersistentVolumeClaim, storage_class: StorageClass | None) -> str:
+    """Check a claim that has no volume yet.
+
+    A provisioner whose name has no slash is taken for a CSI driver, because only their names may not contain one. Other
+    provisioners, such as ``rancher.io/local-path``, may create directories. Their volumes are checked when they exist.
+    """
+    where = f'of PersistentVolumeClaim "{claim.metadata.name}"'
+    if claim.spec.volumeMode == "Block":
+        return f"spec.volumeMode (Block) {where}"
+    if storage_class is None or (provisioner := storage_class.provisioner) in (LOCAL_PROVISIONER, BY_HAND):
+        return ""
+    if "/" not in provisioner or provisioner.startswith(_IN_TREE):
+        return f"spec.storageClassName (provisioner {provisioner}) {where}"
+    return ""

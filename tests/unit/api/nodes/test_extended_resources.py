@@ -1,0 +1,51 @@
+"""Extended resources in the capacity of a Node become allocatable, as with a kubelet."""
+
+from __future__ import annotations
+
+from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, Hello
+from tests.unit.api.nodes.test_sessions import rig
+
+__all__ = ["rig"]
+
+STICK, GPU = "example.com/stick", "example.com/gpu"
+
+
+async def start_agent(rig, *extended):
+    resources = {name: {"string": "1"} for name in ("cpu", *extended)}
+    said = Node(status={"capacity": resources, "allocatable": resources})
+    await rig.agent("n1").send(AgentMessage(hello=Hello(node_name="n1", node=said, protocol_version=1)))
+    await rig.pass_time(1)
+
+
+async def advertise(rig, amount):
+    node = await rig.client.get(Node, "n1")
+    node.status.capacity[STICK].string = amount
+    if not amount:
+        del node.status.capacity[STICK]
+    await rig.client.update_status(node)
+    await rig.pass_time(1)
+
+
+async def allocatable(rig):
+    status = (await rig.client.get(Node, "n1")).status
+    assert status.allocatable == status.capacity
+    return {name: one.string for name, one in status.allocatable.items()}
+
+
+async def test_allocatable_follows_the_capacity(rig):
+    """Regression: an extended resource never became allocatable."""
+    await start_agent(rig)
+    for amount, extended in (("2", {STICK: "2"}), ("3", {STICK: "3"}), ("", {})):
+        await advertise(rig, amount)
+        assert await allocatable(rig) == {"cpu": "1", **extended}
+
+
+async def test_a_restart_removes_only_resources_that_the_agent_had_reported(rig):
+    await start_agent(rig, GPU)
+    await advertise(rig, "2")
+    await start_agent(rig, GPU)
+    assert await allocatable(rig) == {"cpu": "1", GPU: "1", STICK: "2"}
+    await start_agent(rig)
+    assert await allocatable(rig) == {"cpu": "1", STICK: "2"}
+    assert not (await rig.client.get(Node, "n1")).metadata.annotations
