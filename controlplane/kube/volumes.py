@@ -23,6 +23,7 @@ __all__ = [
     "BOUND_BY_US",
     "BY_HAND",
     "CLAIM_FINALIZER",
+    "CLASS_ANNOTATION",
     "LOCAL_PROVISIONER",
     "ON_DEMAND",
     "SELECTED_NODE",
@@ -31,6 +32,7 @@ __all__ = [
     "claim_name",
     "claim_reference",
     "claims_of",
+    "class_of",
     "default_claim",
     "default_claim_spec",
     "default_storage_class",
@@ -51,6 +53,8 @@ LOCAL_PROVISIONER: Final = "local.quarterdeck.dev"
 #: These finalizers keep a claim while pods use it, and a volume while it is bound.
 CLAIM_FINALIZER: Final = "kubernetes.io/pvc-protection"
 VOLUME_FINALIZER: Final = "kubernetes.io/pv-protection"
+#: The annotation that named the StorageClass of a claim or volume before the field did.
+CLASS_ANNOTATION: Final = "volume.beta.kubernetes.io/storage-class"
 
 
 def claim_name(pod: Pod, volume: Volume) -> str:
@@ -74,7 +78,13 @@ def default_claim(claim: PersistentVolumeClaim) -> None:
 
 def default_claim_spec(spec: PersistentVolumeClaimSpec) -> None:
     """Fill in the defaults of a claim's spec. Claim templates have such a spec too."""
-    spec.volumeMode = spec.volumeMode or "Filesystem"
+    if not spec.HasField("volumeMode"):
+        spec.volumeMode = "Filesystem"
+
+
+def class_of(obj: PersistentVolume | PersistentVolumeClaim) -> str:
+    """The name of the StorageClass of a claim or volume. The annotation has precedence over the field."""
+    return obj.metadata.annotations.get(CLASS_ANNOTATION, obj.spec.storageClassName)
 
 
 def requested(claim: PersistentVolumeClaim) -> int:
@@ -83,10 +93,11 @@ def requested(claim: PersistentVolumeClaim) -> int:
 
 
 def storage_in(amounts: Mapping[str, Any]) -> int:
+    """The amount of storage in a list of resources, in billionths of a byte. Zero if it is absent or malformed."""
     try:
         return to_nano(amounts["storage"].string) if "storage" in amounts else 0
     except QuantityError:
-        return 0  # ``_validate_size`` reports this, or a client wrote the value directly to the store
+        return 0
 
 
 def default_storage_class(storage_class: StorageClass) -> None:
