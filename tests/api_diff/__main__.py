@@ -20,18 +20,28 @@ from tests.api_diff import data
 from tests.api_diff.cases import Run
 from tests.api_diff.comparison import Aspect
 from tests.api_diff.creates import run_creates
+from tests.api_diff.deletions import run_deletions
 from tests.api_diff.launch import own_servers
+from tests.api_diff.misuses import run_misuses
 from tests.api_diff.newer import run_newer
+from tests.api_diff.patches import run_patches
+from tests.api_diff.protobuf import run_protobuf
 from tests.api_diff.sampling import all_samples
 from tests.api_diff.sequences import run_sequences
 from tests.api_diff.servers import Pair, Server, SetUpError
+from tests.api_diff.subresources import run_subresources
 from tests.api_diff.updates import run_additions, run_updates
 
 MODES: Final = {
     "create": run_creates,
     "update": run_updates,
     "addition": run_additions,
+    "patch": run_patches,
     "sequence": run_sequences,
+    "deletion": run_deletions,
+    "subresource": run_subresources,
+    "misuse": run_misuses,
+    "protobuf": run_protobuf,
     "newer": run_newer,
 }
 
@@ -72,9 +82,9 @@ def main() -> int:
     except (SetUpError, OSError, KeyboardInterrupt) as error:
         print(f"api-diff: {str(error) or 'interrupted'}", file=sys.stderr)
         return 2
-    run.results.print(args.top, [aspect for aspect in Aspect if aspect not in args.hide])
     if args.json:
         args.json.write_text(json.dumps(run.results.as_json(), indent=1))
+    run.results.print(args.top, [aspect for aspect in Aspect if aspect not in args.hide])
     return 1 if run.results.groups else 0
 
 

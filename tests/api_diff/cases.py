@@ -9,10 +9,11 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
 
+from tests.api_diff.comparison import Difference, compare
 from tests.api_diff.mistakes import Change, Vocabulary, changes_of, pairs_of
 from tests.api_diff.results import Case, Results
 from tests.api_diff.sampling import Sample, all_samples, written
-from tests.api_diff.servers import Answer, Pair
+from tests.api_diff.servers import Answer, Answers, Pair
 
 
 @dataclass(frozen=True)
@@ -87,3 +88,8 @@ def case_of(mode: str, sample: Sample, change: Change, *requests: Any) -> Case:
 def is_understood(answer: Answer) -> bool:
     """Whether a server has taken all of a valid sample. If not, each of its cases would show the same difference."""
     return answer.accepted and not any(text.startswith("unknown field") for text in answer.warnings)
+
+
+def usual_differences(created: Answers) -> list[Difference]:
+    """Return the differences between two new objects. The mode for creates reports them, so other modes need not."""
+    return compare(*created, ())[1]

@@ -43,12 +43,19 @@ class Difference:
 CHOSEN: Final = re.compile(
     r"(items\[\]\.)?(metadata\.(uid|creationTimestamp|deletionTimestamp)|details\.uid|.*controller-uid"
     r"|spec\.(clusterIP|clusterIPs\[\]|healthCheckNodePort|ports\[\]\.nodePort|boundObjectRef\.uid)"
-    r"|status\.(lastPhaseTransitionTime|conditions\[\]\.last\w+Time|token|expirationTimestamp))"
+    r"|status\.(lastPhaseTransitionTime|conditions\[\]\.last\w+Time|token|expirationTimestamp|disruptedPods\..*))"
 )
 #: Paths that are not compared as a part of the object.
 SKIPPED: Final = re.compile(r"(items\[\]\.)?metadata\.(resourceVersion|managedFields|generation)")
-#: The fields that describe the user who asks for a certificate. The two servers have different users.
-_REQUESTER: Final = re.compile(r"(items\[\]\.)?spec\.(username|uid|groups|extra)")
+#: The fields that describe the test's user, who is not the same on both servers.
+_PERSONAL: Final = {
+    "CertificateSigningRequest": r"spec\.(username|uid|groups|extra)",
+    "CertificateSigningRequestList": r"items\[\]\.spec\.(username|uid|groups|extra)",
+    "SelfSubjectReview": r"status\.userInfo\.(uid|groups|extra)",
+    "SelfSubjectRulesReview": r"status\.(resourceRules|nonResourceRules)",
+}
+#: Explanations in the answer to a review.
+_WORDING: Final = re.compile(r"status\.(error|evaluationError|reason)")
 
 
 def unequal(left: Any, right: Any, place: Place = ()) -> Iterator[tuple[Place, Any, Any]]:
@@ -79,16 +86,18 @@ def without_chance(obj: Object) -> Object:
 
 
 def compare_objects(theirs: Object, ours: Object) -> Iterator[Difference]:
-    is_request = theirs.get("kind", "").startswith("CertificateSigningRequest")
+    kind = theirs.get("kind", "")
     for place, left, right in unequal(theirs, ours):
-        if is_request and _REQUESTER.match(general(shown(place))):
+        path = general(shown(place))
+        is_reworded = kind.endswith("Review") and _WORDING.fullmatch(path) and ABSENT not in (left, right)
+        if is_reworded or (kind in _PERSONAL and re.match(_PERSONAL[kind], path)):
             continue
         # An absent field and an empty one mean the same to most typed clients, but not to JSON patches or CEL.
         # Keys of labels and selectors count even without a value.
         is_key = len(place) > 1 and place[-2] in FREE_MAPS
         is_form = not is_key and all(value is ABSENT or not value for value in (left, right))
         name = "empty or absent" if is_form else "other value"
-        yield Difference(Aspect.OBJECT, name, general(shown(place)), brief(left), brief(right))
+        yield Difference(Aspect.OBJECT, name, path, brief(left), brief(right))
     left, right = (obj.get("metadata", {}).get("generation", ABSENT) for obj in (theirs, ours))
     if left != right:
         yield Difference(Aspect.GENERATION, "generation", "metadata.generation", brief(left), brief(right))
@@ -172,7 +181,9 @@ def compare(theirs: Answer, ours: Answer, place: Place) -> tuple[list[Aspect], l
     if theirs.code != ours.code or (not ours.accepted and theirs.body.get("reason") != ours.body.get("reason")):
         name = f"{ours.code} instead of {theirs.code}"
         found.append(Difference(Aspect.STATUS, name, general(shown(place)), str(theirs), str(ours)))
-    if ours.accepted:
+    if theirs.protobuf and not ours.protobuf:
+        found.append(Difference(Aspect.STATUS, "JSON instead of protobuf", "", str(theirs), str(ours)))
+    elif ours.accepted:
         aspects += [Aspect.OBJECT, Aspect.GENERATION, Aspect.OWNERS, Aspect.WARNINGS]
         left, right = without_chance(theirs.body), without_chance(ours.body)
         found += [*compare_objects(left, right), *compare_owners(left, right), *compare_warnings(theirs, ours)]

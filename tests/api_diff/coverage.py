@@ -11,7 +11,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from controlplane.api.encoding.schema import REFERENCE, definition, published_kinds
+from controlplane.kube.encoding.schema import REFERENCE, definition, published_kinds
 from tests.api_diff import data
 from tests.api_diff.sampling import all_samples
 from tests.api_diff.values import Object

@@ -129,7 +129,7 @@ class Vocabulary:
         if names[-2:] == ["template", "spec"] or (sample["kind"], names) == ("Pod", ["spec"]):
             return "pod"
         name = re.sub(r"\w+Probe|postStart|preStop", "handler", ".".join(names[-depth:]))
-        name = name.replace("initContainers", "containers")
+        name = re.sub("initContainers|ephemeralContainers", "containers", name)
         is_shared = sample["kind"] == "Pod" or "template" in names
         return name if is_shared and names[-1:] != ["spec"] else f"{sample['kind']}.{name}"
 

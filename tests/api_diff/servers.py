@@ -24,6 +24,7 @@ MERGE_PATCH: Final = "application/merge-patch+json"
 JSON_PATCH: Final = "application/json-patch+json"
 STRATEGIC_PATCH: Final = "application/strategic-merge-patch+json"
 APPLY_PATCH: Final = "application/apply-patch+yaml"
+PROTOBUF: Final = "application/vnd.kubernetes.protobuf"
 DRY_RUN: Final = {"dryRun": "All"}
 #: In place of a status code: the server closed the connection. A kube-apiserver does so when its handler panics.
 NO_ANSWER: Final = 0
@@ -52,6 +53,8 @@ class Answer:
     code: int
     body: Object
     warnings: tuple[str, ...] = ()
+    #: The body of an answer in protobuf.
+    protobuf: bytes = b""
 
     @property
     def accepted(self) -> bool:
@@ -127,6 +130,8 @@ class Server:
         except (ConnectionError, http.client.IncompleteRead) as error:
             self.close()
             return Answer(NO_ANSWER, {"message": str(error)})
+        if response.headers["Content-Type"] == PROTOBUF:
+            return Answer(response.status, {}, protobuf=data)
         try:
             parsed = json.loads(data)
         except ValueError:
