@@ -87,6 +87,9 @@ def without_chance(obj: Object) -> Object:
 
 def compare_objects(theirs: Object, ours: Object) -> Iterator[Difference]:
     kind = theirs.get("kind", "")
+    if kind != ours.get("kind", ""):  # all other fields would differ too
+        yield Difference(Aspect.OBJECT, "other kind", "kind", brief(kind), brief(ours.get("kind", ABSENT)))
+        return
     for place, left, right in unequal(theirs, ours):
         path = general(shown(place))
         is_reworded = kind.endswith("Review") and _WORDING.fullmatch(path) and ABSENT not in (left, right)
