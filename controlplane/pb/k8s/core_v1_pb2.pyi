@@ -187,6 +187,31 @@ class AzureFilePersistentVolumeSource(_message.Message):
 Global___AzureFilePersistentVolumeSource: _TypeAlias = AzureFilePersistentVolumeSource  # noqa: Y015
 
 @_typing.final
+class AzureFileVolumeSource(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECRETNAME_FIELD_NUMBER: _builtins.int
+    SHARENAME_FIELD_NUMBER: _builtins.int
+    READONLY_FIELD_NUMBER: _builtins.int
+    secretName: _builtins.str
+    shareName: _builtins.str
+    readOnly: _builtins.bool
+    def __init__(
+        self,
+        *,
+        secretName: _builtins.str | None = ...,
+        shareName: _builtins.str | None = ...,
+        readOnly: _builtins.bool | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["readOnly", b"readOnly", "secretName", b"secretName", "shareName", b"shareName"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["readOnly", b"readOnly", "secretName", b"secretName", "shareName", b"shareName"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AzureFileVolumeSource: _TypeAlias = AzureFileVolumeSource  # noqa: Y015
+
+@_typing.final
 class Binding(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -396,6 +421,42 @@ class CephFSPersistentVolumeSource(_message.Message):
 Global___CephFSPersistentVolumeSource: _TypeAlias = CephFSPersistentVolumeSource  # noqa: Y015
 
 @_typing.final
+class CephFSVolumeSource(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MONITORS_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    SECRETFILE_FIELD_NUMBER: _builtins.int
+    SECRETREF_FIELD_NUMBER: _builtins.int
+    READONLY_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    user: _builtins.str
+    secretFile: _builtins.str
+    readOnly: _builtins.bool
+    @_builtins.property
+    def monitors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def secretRef(self) -> Global___LocalObjectReference: ...
+    def __init__(
+        self,
+        *,
+        monitors: _abc.Iterable[_builtins.str] | None = ...,
+        path: _builtins.str | None = ...,
+        user: _builtins.str | None = ...,
+        secretFile: _builtins.str | None = ...,
+        secretRef: Global___LocalObjectReference | None = ...,
+        readOnly: _builtins.bool | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "readOnly", b"readOnly", "secretFile", b"secretFile", "secretRef", b"secretRef", "user", b"user"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["monitors", b"monitors", "path", b"path", "readOnly", b"readOnly", "secretFile", b"secretFile", "secretRef", b"secretRef", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CephFSVolumeSource: _TypeAlias = CephFSVolumeSource  # noqa: Y015
+
+@_typing.final
 class CinderPersistentVolumeSource(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -423,6 +484,35 @@ class CinderPersistentVolumeSource(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CinderPersistentVolumeSource: _TypeAlias = CinderPersistentVolumeSource  # noqa: Y015
+
+@_typing.final
+class CinderVolumeSource(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUMEID_FIELD_NUMBER: _builtins.int
+    FSTYPE_FIELD_NUMBER: _builtins.int
+    READONLY_FIELD_NUMBER: _builtins.int
+    SECRETREF_FIELD_NUMBER: _builtins.int
+    volumeID: _builtins.str
+    fsType: _builtins.str
+    readOnly: _builtins.bool
+    @_builtins.property
+    def secretRef(self) -> Global___LocalObjectReference: ...
+    def __init__(
+        self,
+        *,
+        volumeID: _builtins.str | None = ...,
+        fsType: _builtins.str | None = ...,
+        readOnly: _builtins.bool | None = ...,
+        secretRef: Global___LocalObjectReference | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fsType", b"fsType", "readOnly", b"readOnly", "secretRef", b"secretRef", "volumeID", b"volumeID"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fsType", b"fsType", "readOnly", b"readOnly", "secretRef", b"secretRef", "volumeID", b"volumeID"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CinderVolumeSource: _TypeAlias = CinderVolumeSource  # noqa: Y015
 
 @_typing.final
 class ClientIPConfig(_message.Message):
@@ -1902,6 +1992,59 @@ class FlexPersistentVolumeSource(_message.Message):
 Global___FlexPersistentVolumeSource: _TypeAlias = FlexPersistentVolumeSource  # noqa: Y015
 
 @_typing.final
+class FlexVolumeSource(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class OptionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str | None = ...,
+            value: _builtins.str | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    DRIVER_FIELD_NUMBER: _builtins.int
+    FSTYPE_FIELD_NUMBER: _builtins.int
+    SECRETREF_FIELD_NUMBER: _builtins.int
+    READONLY_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    driver: _builtins.str
+    fsType: _builtins.str
+    readOnly: _builtins.bool
+    @_builtins.property
+    def secretRef(self) -> Global___LocalObjectReference: ...
+    @_builtins.property
+    def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        driver: _builtins.str | None = ...,
+        fsType: _builtins.str | None = ...,
+        secretRef: Global___LocalObjectReference | None = ...,
+        readOnly: _builtins.bool | None = ...,
+        options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "fsType", b"fsType", "readOnly", b"readOnly", "secretRef", b"secretRef"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "fsType", b"fsType", "options", b"options", "readOnly", b"readOnly", "secretRef", b"secretRef"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FlexVolumeSource: _TypeAlias = FlexVolumeSource  # noqa: Y015
+
+@_typing.final
 class FlockerVolumeSource(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1977,6 +2120,31 @@ class GRPCAction(_message.Message):
 Global___GRPCAction: _TypeAlias = GRPCAction  # noqa: Y015
 
 @_typing.final
+class GitRepoVolumeSource(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    repository: _builtins.str
+    revision: _builtins.str
+    directory: _builtins.str
+    def __init__(
+        self,
+        *,
+        repository: _builtins.str | None = ...,
+        revision: _builtins.str | None = ...,
+        directory: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "repository", b"repository", "revision", b"revision"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "repository", b"repository", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GitRepoVolumeSource: _TypeAlias = GitRepoVolumeSource  # noqa: Y015
+
+@_typing.final
 class GlusterfsPersistentVolumeSource(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2003,6 +2171,31 @@ class GlusterfsPersistentVolumeSource(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GlusterfsPersistentVolumeSource: _TypeAlias = GlusterfsPersistentVolumeSource  # noqa: Y015
+
+@_typing.final
+class GlusterfsVolumeSource(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENDPOINTS_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    READONLY_FIELD_NUMBER: _builtins.int
+    endpoints: _builtins.str
+    path: _builtins.str
+    readOnly: _builtins.bool
+    def __init__(
+        self,
+        *,
+        endpoints: _builtins.str | None = ...,
+        path: _builtins.str | None = ...,
+        readOnly: _builtins.bool | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "path", b"path", "readOnly", b"readOnly"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "path", b"path", "readOnly", b"readOnly"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GlusterfsVolumeSource: _TypeAlias = GlusterfsVolumeSource  # noqa: Y015
 
 @_typing.final
 class HTTPGetAction(_message.Message):
@@ -2176,6 +2369,57 @@ class ISCSIPersistentVolumeSource(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ISCSIPersistentVolumeSource: _TypeAlias = ISCSIPersistentVolumeSource  # noqa: Y015
+
+@_typing.final
+class ISCSIVolumeSource(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGETPORTAL_FIELD_NUMBER: _builtins.int
+    IQN_FIELD_NUMBER: _builtins.int
+    LUN_FIELD_NUMBER: _builtins.int
+    ISCSIINTERFACE_FIELD_NUMBER: _builtins.int
+    FSTYPE_FIELD_NUMBER: _builtins.int
+    READONLY_FIELD_NUMBER: _builtins.int
+    PORTALS_FIELD_NUMBER: _builtins.int
+    CHAPAUTHDISCOVERY_FIELD_NUMBER: _builtins.int
+    CHAPAUTHSESSION_FIELD_NUMBER: _builtins.int
+    SECRETREF_FIELD_NUMBER: _builtins.int
+    INITIATORNAME_FIELD_NUMBER: _builtins.int
+    targetPortal: _builtins.str
+    iqn: _builtins.str
+    lun: _builtins.int
+    iscsiInterface: _builtins.str
+    fsType: _builtins.str
+    readOnly: _builtins.bool
+    chapAuthDiscovery: _builtins.bool
+    chapAuthSession: _builtins.bool
+    initiatorName: _builtins.str
+    @_builtins.property
+    def portals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def secretRef(self) -> Global___LocalObjectReference: ...
+    def __init__(
+        self,
+        *,
+        targetPortal: _builtins.str | None = ...,
+        iqn: _builtins.str | None = ...,
+        lun: _builtins.int | None = ...,
+        iscsiInterface: _builtins.str | None = ...,
+        fsType: _builtins.str | None = ...,
+        readOnly: _builtins.bool | None = ...,
+        portals: _abc.Iterable[_builtins.str] | None = ...,
+        chapAuthDiscovery: _builtins.bool | None = ...,
+        chapAuthSession: _builtins.bool | None = ...,
+        secretRef: Global___LocalObjectReference | None = ...,
+        initiatorName: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["chapAuthDiscovery", b"chapAuthDiscovery", "chapAuthSession", b"chapAuthSession", "fsType", b"fsType", "initiatorName", b"initiatorName", "iqn", b"iqn", "iscsiInterface", b"iscsiInterface", "lun", b"lun", "readOnly", b"readOnly", "secretRef", b"secretRef", "targetPortal", b"targetPortal"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chapAuthDiscovery", b"chapAuthDiscovery", "chapAuthSession", b"chapAuthSession", "fsType", b"fsType", "initiatorName", b"initiatorName", "iqn", b"iqn", "iscsiInterface", b"iscsiInterface", "lun", b"lun", "portals", b"portals", "readOnly", b"readOnly", "secretRef", b"secretRef", "targetPortal", b"targetPortal"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ISCSIVolumeSource: _TypeAlias = ISCSIVolumeSource  # noqa: Y015
 
 @_typing.final
 class ImageVolumeSource(_message.Message):
@@ -5123,6 +5367,48 @@ class RBDPersistentVolumeSource(_message.Message):
 Global___RBDPersistentVolumeSource: _TypeAlias = RBDPersistentVolumeSource  # noqa: Y015
 
 @_typing.final
+class RBDVolumeSource(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MONITORS_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
+    FSTYPE_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    KEYRING_FIELD_NUMBER: _builtins.int
+    SECRETREF_FIELD_NUMBER: _builtins.int
+    READONLY_FIELD_NUMBER: _builtins.int
+    image: _builtins.str
+    fsType: _builtins.str
+    pool: _builtins.str
+    user: _builtins.str
+    keyring: _builtins.str
+    readOnly: _builtins.bool
+    @_builtins.property
+    def monitors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def secretRef(self) -> Global___LocalObjectReference: ...
+    def __init__(
+        self,
+        *,
+        monitors: _abc.Iterable[_builtins.str] | None = ...,
+        image: _builtins.str | None = ...,
+        fsType: _builtins.str | None = ...,
+        pool: _builtins.str | None = ...,
+        user: _builtins.str | None = ...,
+        keyring: _builtins.str | None = ...,
+        secretRef: Global___LocalObjectReference | None = ...,
+        readOnly: _builtins.bool | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fsType", b"fsType", "image", b"image", "keyring", b"keyring", "pool", b"pool", "readOnly", b"readOnly", "secretRef", b"secretRef", "user", b"user"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fsType", b"fsType", "image", b"image", "keyring", b"keyring", "monitors", b"monitors", "pool", b"pool", "readOnly", b"readOnly", "secretRef", b"secretRef", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RBDVolumeSource: _TypeAlias = RBDVolumeSource  # noqa: Y015
+
+@_typing.final
 class ReplicationController(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -5650,6 +5936,53 @@ class ScaleIOPersistentVolumeSource(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ScaleIOPersistentVolumeSource: _TypeAlias = ScaleIOPersistentVolumeSource  # noqa: Y015
+
+@_typing.final
+class ScaleIOVolumeSource(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GATEWAY_FIELD_NUMBER: _builtins.int
+    SYSTEM_FIELD_NUMBER: _builtins.int
+    SECRETREF_FIELD_NUMBER: _builtins.int
+    SSLENABLED_FIELD_NUMBER: _builtins.int
+    PROTECTIONDOMAIN_FIELD_NUMBER: _builtins.int
+    STORAGEPOOL_FIELD_NUMBER: _builtins.int
+    STORAGEMODE_FIELD_NUMBER: _builtins.int
+    VOLUMENAME_FIELD_NUMBER: _builtins.int
+    FSTYPE_FIELD_NUMBER: _builtins.int
+    READONLY_FIELD_NUMBER: _builtins.int
+    gateway: _builtins.str
+    system: _builtins.str
+    sslEnabled: _builtins.bool
+    protectionDomain: _builtins.str
+    storagePool: _builtins.str
+    storageMode: _builtins.str
+    volumeName: _builtins.str
+    fsType: _builtins.str
+    readOnly: _builtins.bool
+    @_builtins.property
+    def secretRef(self) -> Global___LocalObjectReference: ...
+    def __init__(
+        self,
+        *,
+        gateway: _builtins.str | None = ...,
+        system: _builtins.str | None = ...,
+        secretRef: Global___LocalObjectReference | None = ...,
+        sslEnabled: _builtins.bool | None = ...,
+        protectionDomain: _builtins.str | None = ...,
+        storagePool: _builtins.str | None = ...,
+        storageMode: _builtins.str | None = ...,
+        volumeName: _builtins.str | None = ...,
+        fsType: _builtins.str | None = ...,
+        readOnly: _builtins.bool | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fsType", b"fsType", "gateway", b"gateway", "protectionDomain", b"protectionDomain", "readOnly", b"readOnly", "secretRef", b"secretRef", "sslEnabled", b"sslEnabled", "storageMode", b"storageMode", "storagePool", b"storagePool", "system", b"system", "volumeName", b"volumeName"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fsType", b"fsType", "gateway", b"gateway", "protectionDomain", b"protectionDomain", "readOnly", b"readOnly", "secretRef", b"secretRef", "sslEnabled", b"sslEnabled", "storageMode", b"storageMode", "storagePool", b"storagePool", "system", b"system", "volumeName", b"volumeName"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScaleIOVolumeSource: _TypeAlias = ScaleIOVolumeSource  # noqa: Y015
 
 @_typing.final
 class ScopeSelector(_message.Message):
@@ -6301,6 +6634,38 @@ class StorageOSPersistentVolumeSource(_message.Message):
 Global___StorageOSPersistentVolumeSource: _TypeAlias = StorageOSPersistentVolumeSource  # noqa: Y015
 
 @_typing.final
+class StorageOSVolumeSource(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUMENAME_FIELD_NUMBER: _builtins.int
+    VOLUMENAMESPACE_FIELD_NUMBER: _builtins.int
+    FSTYPE_FIELD_NUMBER: _builtins.int
+    READONLY_FIELD_NUMBER: _builtins.int
+    SECRETREF_FIELD_NUMBER: _builtins.int
+    volumeName: _builtins.str
+    volumeNamespace: _builtins.str
+    fsType: _builtins.str
+    readOnly: _builtins.bool
+    @_builtins.property
+    def secretRef(self) -> Global___LocalObjectReference: ...
+    def __init__(
+        self,
+        *,
+        volumeName: _builtins.str | None = ...,
+        volumeNamespace: _builtins.str | None = ...,
+        fsType: _builtins.str | None = ...,
+        readOnly: _builtins.bool | None = ...,
+        secretRef: Global___LocalObjectReference | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fsType", b"fsType", "readOnly", b"readOnly", "secretRef", b"secretRef", "volumeName", b"volumeName", "volumeNamespace", b"volumeNamespace"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fsType", b"fsType", "readOnly", b"readOnly", "secretRef", b"secretRef", "volumeName", b"volumeName", "volumeNamespace", b"volumeNamespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StorageOSVolumeSource: _TypeAlias = StorageOSVolumeSource  # noqa: Y015
+
+@_typing.final
 class Sysctl(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -6842,51 +7207,131 @@ class VolumeSource(_message.Message):
 
     HOSTPATH_FIELD_NUMBER: _builtins.int
     EMPTYDIR_FIELD_NUMBER: _builtins.int
+    GCEPERSISTENTDISK_FIELD_NUMBER: _builtins.int
+    AWSELASTICBLOCKSTORE_FIELD_NUMBER: _builtins.int
+    GITREPO_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
+    NFS_FIELD_NUMBER: _builtins.int
+    ISCSI_FIELD_NUMBER: _builtins.int
+    GLUSTERFS_FIELD_NUMBER: _builtins.int
     PERSISTENTVOLUMECLAIM_FIELD_NUMBER: _builtins.int
+    RBD_FIELD_NUMBER: _builtins.int
+    FLEXVOLUME_FIELD_NUMBER: _builtins.int
+    CINDER_FIELD_NUMBER: _builtins.int
+    CEPHFS_FIELD_NUMBER: _builtins.int
+    FLOCKER_FIELD_NUMBER: _builtins.int
     DOWNWARDAPI_FIELD_NUMBER: _builtins.int
+    FC_FIELD_NUMBER: _builtins.int
+    AZUREFILE_FIELD_NUMBER: _builtins.int
     CONFIGMAP_FIELD_NUMBER: _builtins.int
+    VSPHEREVOLUME_FIELD_NUMBER: _builtins.int
+    QUOBYTE_FIELD_NUMBER: _builtins.int
+    AZUREDISK_FIELD_NUMBER: _builtins.int
+    PHOTONPERSISTENTDISK_FIELD_NUMBER: _builtins.int
     PROJECTED_FIELD_NUMBER: _builtins.int
+    PORTWORXVOLUME_FIELD_NUMBER: _builtins.int
+    SCALEIO_FIELD_NUMBER: _builtins.int
+    STORAGEOS_FIELD_NUMBER: _builtins.int
+    CSI_FIELD_NUMBER: _builtins.int
     EPHEMERAL_FIELD_NUMBER: _builtins.int
     IMAGE_FIELD_NUMBER: _builtins.int
-    CSI_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hostPath(self) -> Global___HostPathVolumeSource: ...
     @_builtins.property
     def emptyDir(self) -> Global___EmptyDirVolumeSource: ...
     @_builtins.property
+    def gcePersistentDisk(self) -> Global___GCEPersistentDiskVolumeSource: ...
+    @_builtins.property
+    def awsElasticBlockStore(self) -> Global___AWSElasticBlockStoreVolumeSource: ...
+    @_builtins.property
+    def gitRepo(self) -> Global___GitRepoVolumeSource: ...
+    @_builtins.property
     def secret(self) -> Global___SecretVolumeSource: ...
+    @_builtins.property
+    def nfs(self) -> Global___NFSVolumeSource: ...
+    @_builtins.property
+    def iscsi(self) -> Global___ISCSIVolumeSource: ...
+    @_builtins.property
+    def glusterfs(self) -> Global___GlusterfsVolumeSource: ...
     @_builtins.property
     def persistentVolumeClaim(self) -> Global___PersistentVolumeClaimVolumeSource: ...
     @_builtins.property
+    def rbd(self) -> Global___RBDVolumeSource: ...
+    @_builtins.property
+    def flexVolume(self) -> Global___FlexVolumeSource: ...
+    @_builtins.property
+    def cinder(self) -> Global___CinderVolumeSource: ...
+    @_builtins.property
+    def cephfs(self) -> Global___CephFSVolumeSource: ...
+    @_builtins.property
+    def flocker(self) -> Global___FlockerVolumeSource: ...
+    @_builtins.property
     def downwardAPI(self) -> Global___DownwardAPIVolumeSource: ...
+    @_builtins.property
+    def fc(self) -> Global___FCVolumeSource: ...
+    @_builtins.property
+    def azureFile(self) -> Global___AzureFileVolumeSource: ...
     @_builtins.property
     def configMap(self) -> Global___ConfigMapVolumeSource: ...
     @_builtins.property
+    def vsphereVolume(self) -> Global___VsphereVirtualDiskVolumeSource: ...
+    @_builtins.property
+    def quobyte(self) -> Global___QuobyteVolumeSource: ...
+    @_builtins.property
+    def azureDisk(self) -> Global___AzureDiskVolumeSource: ...
+    @_builtins.property
+    def photonPersistentDisk(self) -> Global___PhotonPersistentDiskVolumeSource: ...
+    @_builtins.property
     def projected(self) -> Global___ProjectedVolumeSource: ...
+    @_builtins.property
+    def portworxVolume(self) -> Global___PortworxVolumeSource: ...
+    @_builtins.property
+    def scaleIO(self) -> Global___ScaleIOVolumeSource: ...
+    @_builtins.property
+    def storageos(self) -> Global___StorageOSVolumeSource: ...
+    @_builtins.property
+    def csi(self) -> Global___CSIVolumeSource: ...
     @_builtins.property
     def ephemeral(self) -> Global___EphemeralVolumeSource: ...
     @_builtins.property
     def image(self) -> Global___ImageVolumeSource: ...
-    @_builtins.property
-    def csi(self) -> Global___CSIVolumeSource: ...
     def __init__(
         self,
         *,
         hostPath: Global___HostPathVolumeSource | None = ...,
         emptyDir: Global___EmptyDirVolumeSource | None = ...,
+        gcePersistentDisk: Global___GCEPersistentDiskVolumeSource | None = ...,
+        awsElasticBlockStore: Global___AWSElasticBlockStoreVolumeSource | None = ...,
+        gitRepo: Global___GitRepoVolumeSource | None = ...,
         secret: Global___SecretVolumeSource | None = ...,
+        nfs: Global___NFSVolumeSource | None = ...,
+        iscsi: Global___ISCSIVolumeSource | None = ...,
+        glusterfs: Global___GlusterfsVolumeSource | None = ...,
         persistentVolumeClaim: Global___PersistentVolumeClaimVolumeSource | None = ...,
+        rbd: Global___RBDVolumeSource | None = ...,
+        flexVolume: Global___FlexVolumeSource | None = ...,
+        cinder: Global___CinderVolumeSource | None = ...,
+        cephfs: Global___CephFSVolumeSource | None = ...,
+        flocker: Global___FlockerVolumeSource | None = ...,
         downwardAPI: Global___DownwardAPIVolumeSource | None = ...,
+        fc: Global___FCVolumeSource | None = ...,
+        azureFile: Global___AzureFileVolumeSource | None = ...,
         configMap: Global___ConfigMapVolumeSource | None = ...,
+        vsphereVolume: Global___VsphereVirtualDiskVolumeSource | None = ...,
+        quobyte: Global___QuobyteVolumeSource | None = ...,
+        azureDisk: Global___AzureDiskVolumeSource | None = ...,
+        photonPersistentDisk: Global___PhotonPersistentDiskVolumeSource | None = ...,
         projected: Global___ProjectedVolumeSource | None = ...,
+        portworxVolume: Global___PortworxVolumeSource | None = ...,
+        scaleIO: Global___ScaleIOVolumeSource | None = ...,
+        storageos: Global___StorageOSVolumeSource | None = ...,
+        csi: Global___CSIVolumeSource | None = ...,
         ephemeral: Global___EphemeralVolumeSource | None = ...,
         image: Global___ImageVolumeSource | None = ...,
-        csi: Global___CSIVolumeSource | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["configMap", b"configMap", "csi", b"csi", "downwardAPI", b"downwardAPI", "emptyDir", b"emptyDir", "ephemeral", b"ephemeral", "hostPath", b"hostPath", "image", b"image", "persistentVolumeClaim", b"persistentVolumeClaim", "projected", b"projected", "secret", b"secret"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["awsElasticBlockStore", b"awsElasticBlockStore", "azureDisk", b"azureDisk", "azureFile", b"azureFile", "cephfs", b"cephfs", "cinder", b"cinder", "configMap", b"configMap", "csi", b"csi", "downwardAPI", b"downwardAPI", "emptyDir", b"emptyDir", "ephemeral", b"ephemeral", "fc", b"fc", "flexVolume", b"flexVolume", "flocker", b"flocker", "gcePersistentDisk", b"gcePersistentDisk", "gitRepo", b"gitRepo", "glusterfs", b"glusterfs", "hostPath", b"hostPath", "image", b"image", "iscsi", b"iscsi", "nfs", b"nfs", "persistentVolumeClaim", b"persistentVolumeClaim", "photonPersistentDisk", b"photonPersistentDisk", "portworxVolume", b"portworxVolume", "projected", b"projected", "quobyte", b"quobyte", "rbd", b"rbd", "scaleIO", b"scaleIO", "secret", b"secret", "storageos", b"storageos", "vsphereVolume", b"vsphereVolume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configMap", b"configMap", "csi", b"csi", "downwardAPI", b"downwardAPI", "emptyDir", b"emptyDir", "ephemeral", b"ephemeral", "hostPath", b"hostPath", "image", b"image", "persistentVolumeClaim", b"persistentVolumeClaim", "projected", b"projected", "secret", b"secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awsElasticBlockStore", b"awsElasticBlockStore", "azureDisk", b"azureDisk", "azureFile", b"azureFile", "cephfs", b"cephfs", "cinder", b"cinder", "configMap", b"configMap", "csi", b"csi", "downwardAPI", b"downwardAPI", "emptyDir", b"emptyDir", "ephemeral", b"ephemeral", "fc", b"fc", "flexVolume", b"flexVolume", "flocker", b"flocker", "gcePersistentDisk", b"gcePersistentDisk", "gitRepo", b"gitRepo", "glusterfs", b"glusterfs", "hostPath", b"hostPath", "image", b"image", "iscsi", b"iscsi", "nfs", b"nfs", "persistentVolumeClaim", b"persistentVolumeClaim", "photonPersistentDisk", b"photonPersistentDisk", "portworxVolume", b"portworxVolume", "projected", b"projected", "quobyte", b"quobyte", "rbd", b"rbd", "scaleIO", b"scaleIO", "secret", b"secret", "storageos", b"storageos", "vsphereVolume", b"vsphereVolume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
