@@ -7,32 +7,20 @@ Kubernetes' documentation.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Final
 
-from controlplane.api.registry import Kind, invalid
-from controlplane.api.rules.core.pod import validate_container
-from controlplane.api.rules.core.pod_defaults import default_container
-from controlplane.api.rules.core.pod_served import unserved
-from controlplane.kube.encoding.presence import same
+from controlplane.api.kind import Kind, invalid
+from controlplane.api.rules.core.pod import validate_changed_pod
+from controlplane.api.rules.core.pod_defaults import default_container, prepare_pod_update
+from controlplane.kube.encoding.presence import keep_form, same
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.objects import MIRROR_ANNOTATION
-from controlplane.pb.k8s.core_v1_pb2 import Container, EphemeralContainer, Lifecycle, Pod, ResourceRequirements
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 
-__all__ = ["EPHEMERAL_CONTAINERS", "as_container", "with_ephemeral_containers"]
+__all__ = ["EPHEMERAL_CONTAINERS", "with_ephemeral_containers"]
 
 #: The name of the subresource.
 EPHEMERAL_CONTAINERS: Final = "ephemeralcontainers"
-#: Fields that ephemeral containers may not have: they take no part in the pod's service, and get no resources.
-_NOT_FOR_THEM: Final = (
-    "ports", "resources", "livenessProbe", "readinessProbe", "startupProbe", "lifecycle", "resizePolicy",
-    "restartPolicy", "restartPolicyRules",
-)  # fmt: skip
-
-
-def as_container(ephemeral: EphemeralContainer) -> Container:
-    """Convert an ephemeral container to a Container. The fields of both have the same numbers."""
-    return Container.FromString(ephemeral.ephemeralContainerCommon.SerializeToString())
 
 
 def with_ephemeral_containers(kind: Kind, wanted: Pod, old: Pod) -> Pod:
@@ -45,16 +33,16 @@ def with_ephemeral_containers(kind: Kind, wanted: Pod, old: Pod) -> Pod:
     new.CopyFrom(old)
     del new.spec.ephemeralContainers[:]
     new.spec.ephemeralContainers.extend(wanted.spec.ephemeralContainers)
-    before = {one.ephemeralContainerCommon.name: one for one in old.spec.ephemeralContainers}
     for one in new.spec.ephemeralContainers:
-        container = as_container(one)
-        default_container(container)
-        one.ephemeralContainerCommon.ParseFromString(container.SerializeToString())
+        default_container(one.ephemeralContainerCommon)
+    keep_form(new, old)
+    prepare_pod_update(new, old)
     faults = FieldErrors()
     if MIRROR_ANNOTATION in old.metadata.annotations:
-        faults.forbidden("", "static pods do not support ephemeral containers")
-    _check_kept(before, new.spec.ephemeralContainers, faults)
-    _check_new(before, new, faults)
+        faults.forbidden("[]", "static pods do not support ephemeral containers")
+    else:
+        validate_changed_pod(new, old, faults)
+        _validate_kept(new, old, faults)
     if faults.causes:
         raise invalid(kind, old.metadata.name, faults)
     if new.spec != old.spec:
@@ -62,38 +50,10 @@ def with_ephemeral_containers(kind: Kind, wanted: Pod, old: Pod) -> Pod:
     return new
 
 
-def _check_kept(before: dict[str, EphemeralContainer], now: Sequence[EphemeralContainer], faults: FieldErrors) -> None:
-    known = {one.ephemeralContainerCommon.name: one for one in now}
-    for name, old in before.items():
-        if name not in known:
-            faults.forbidden("spec.ephemeralContainers", f'existing ephemeral containers "{name}" may not be removed')
-        elif not same(known[name], old):
-            faults.forbidden("spec.ephemeralContainers", f'existing ephemeral containers "{name}" may not be changed')
-
-
-def _check_new(before: dict[str, EphemeralContainer], pod: Pod, faults: FieldErrors) -> None:
-    spec = pod.spec
-    others = {container.name for container in (*spec.initContainers, *spec.containers)}
-    names, volumes = set(others), {volume.name for volume in spec.volumes}
-    for index, one in enumerate(spec.ephemeralContainers):
-        container, path = as_container(one), f"spec.ephemeralContainers[{index}]"
-        if container.name in names:
-            faults.duplicate(f"{path}.name", container.name)
-        names.add(container.name)
-        if container.name in before:
-            continue  # it was validated when it was added
-        for field, value in container.ListFields():
-            if field.name in _NOT_FOR_THEM and value not in (ResourceRequirements(), Lifecycle()):
-                faults.forbidden(f"{path}.{field.name}", "cannot be set for an Ephemeral Container")
-                container.ClearField(field.name)  # type: ignore[arg-type]
-        validate_container(container, path, volumes, faults)
-        for field_path, why in unserved(container):
-            faults.forbidden(f"{path}.{field_path}", why)
-        for number, mount in enumerate(container.volumeMounts):
-            for name in ("subPath", "subPathExpr"):
-                if getattr(mount, name):
-                    at = f"{path}.volumeMounts[{number}].{name}"
-                    faults.forbidden(at, "cannot be set for an Ephemeral Container")
-        if one.targetContainerName and one.targetContainerName not in others:
-            at = f"{path}.targetContainerName"
-            faults.invalid(at, one.targetContainerName, f"no such container; the pod has: {', '.join(sorted(others))}")
+def _validate_kept(new: Pod, old: Pod, faults: FieldErrors) -> None:
+    kept = {one.ephemeralContainerCommon.name: one for one in new.spec.ephemeralContainers}
+    for stored in old.spec.ephemeralContainers:
+        name = stored.ephemeralContainerCommon.name
+        if name not in kept or not same(kept[name], stored):
+            verb = "changed" if name in kept else "removed"
+            faults.forbidden("spec.ephemeralContainers", f'existing ephemeral containers "{name}" may not be {verb}')

@@ -10,16 +10,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from controlplane.api.registry import Kind, invalid
-from controlplane.api.rules.core.pod import validate_resources
-from controlplane.api.rules.core.pod_defaults import fill_pod_requests, fill_requests, qos_class
-from controlplane.api.rules.core.pod_served import validate_pod_resources
-from controlplane.api.rules.meta import forgive_stored
+from controlplane.api.kind import Kind, invalid
+from controlplane.api.rules.core.pod import validate_changed_pod
+from controlplane.api.rules.core.pod_defaults import default_pod, prepare_pod_update
+from controlplane.api.rules.core.pod_resources import fill_pod_resources, qos_class
+from controlplane.kube.encoding.presence import keep_form
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.kube.pod_amounts import amounts
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodSpec, ResourceRequirements
-from controlplane.pb.k8s.resource_pb2 import Quantity
 
 __all__ = ["RESIZE", "applied_sizes", "with_new_size"]
 
@@ -36,17 +35,18 @@ def with_new_size(kind: Kind, wanted: Pod, old: Pod) -> Pod:
     Raises:
         InvalidError: the new size is invalid, or the pod cannot be resized.
     """
-    new, faults = Pod(), FieldErrors()
-    new.CopyFrom(old)
-    _take_sizes(new.spec, wanted.spec, faults)
-    if not faults.causes and new.spec != old.spec:
-        _validate_sizes(new.spec, faults)
-        forgive_stored(faults, lambda before: _validate_sizes(old.spec, before))
-        _validate_change(new.spec, old.spec, faults)
-        _check_resizable(old, faults)
-        new.metadata.generation = max(old.metadata.generation, 1) + 1
+    new, faults = _resized(wanted, old), FieldErrors()
+    if MIRROR_ANNOTATION in old.metadata.annotations:
+        faults.forbidden("[]", "static pods cannot be resized: change the pod's file on its node")
+    elif old.spec.os.name == "windows":
+        faults.forbidden("[]", "windows pods cannot be resized")
+    else:
+        validate_changed_pod(new, old, faults)
+        _validate_change(new.spec, old, faults)
     if faults.causes:
         raise invalid(kind, old.metadata.name, faults)
+    if new.spec != old.spec:
+        new.metadata.generation = max(old.metadata.generation, 1) + 1
     return new
 
 
@@ -59,80 +59,84 @@ def applied_sizes(spec: Mapping[str, Any]) -> dict[str, Any]:
     return kept
 
 
-def _take_sizes(spec: PodSpec, wanted: PodSpec, faults: FieldErrors) -> None:
+def _resized(wanted: Pod, old: Pod) -> Pod:
+    """The stored pod with the wanted sizes. Other containers than the stored ones are taken as they are, and validation
+    refuses them."""
+    new, sent = Pod(), Pod(spec=wanted.spec)
+    new.CopyFrom(old)
+    default_pod(sent)
     for group in _GROUPS:
-        ours, theirs = getattr(spec, group), getattr(wanted, group)
+        ours, theirs = getattr(new.spec, group), getattr(sent.spec, group)
         if [one.name for one in ours] != [one.name for one in theirs]:
-            faults.forbidden(f"spec.{group}", "containers may not be added, removed, renamed or reordered on resize")
+            del ours[:]
+            ours.extend(theirs)
             continue
-        for container, sent in zip(ours, theirs, strict=True):
-            if container.resources != sent.resources:
-                container.resources.CopyFrom(sent.resources)
+        for container, sized in zip(ours, theirs, strict=True):
+            container.resources.CopyFrom(sized.resources)
             del container.resizePolicy[:]
-            container.resizePolicy.extend(sent.resizePolicy)
-    fill_requests(spec)
-    if spec.resources != wanted.resources:
-        spec.resources.CopyFrom(wanted.resources)
-        fill_pod_requests(spec)
+            container.resizePolicy.extend(sized.resizePolicy)
+    if sent.spec.HasField("resources"):
+        new.spec.resources.CopyFrom(sent.spec.resources)
+    keep_form(new, old)
+    prepare_pod_update(new, old)
+    if new.spec != old.spec:
+        fill_pod_resources(new.spec)
+    return new
 
 
-def _validate_sizes(spec: PodSpec, faults: FieldErrors) -> None:
+def _validate_change(spec: PodSpec, old: Pod, faults: FieldErrors) -> None:
+    stored_class = old.status.qosClass or qos_class(old.spec)
+    if qos_class(spec) != stored_class:
+        faults.invalid("spec", stored_class, "Pod QOS Class may not change as a result of resizing")
+    # A node that supports resizing reports the resources of each running container.
+    running = next((one for one in old.status.containerStatuses if one.state.HasField("running")), None)
+    if running is not None and not running.HasField("resources"):
+        why = f"Pod running on node without support for resize: upgrade the agent of node {old.spec.nodeName}"
+        faults.forbidden("spec", why)
+    _validate_resources_change(spec.resources, old.spec.resources, "spec.resources", "spec", faults)
+    if not _has_same_containers(spec, old.spec, faults):
+        return
     for group in _GROUPS:
-        for index, container in enumerate(getattr(spec, group)):
-            path = f"spec.{group}[{index}]"
-            validate_resources(container.resources, f"{path}.resources", faults)
-            runs_once = group == "initContainers" and container.restartPolicy != "Always"
-            _validate_policy(container, path, faults, may_restart=spec.restartPolicy != "Never" and not runs_once)
-    validate_resources(ResourceRequirements(limits=spec.resources.limits), "spec.resources", faults)
-    validate_resources(ResourceRequirements(requests=spec.resources.requests), "spec.resources", faults)
-    validate_pod_resources(spec, "spec.resources", faults)
+        for index, (one, before) in enumerate(zip(getattr(spec, group), getattr(old.spec, group), strict=True)):
+            _validate_container_change(one, before, f"spec.{group}[{index}]", faults, is_init=group != "containers")
 
 
-def _validate_policy(container: Container, path: str, faults: FieldErrors, *, may_restart: bool) -> None:
-    names: set[str] = set()
-    for index, policy in enumerate(container.resizePolicy):
-        at = f"{path}.resizePolicy[{index}]"
-        if policy.resourceName in names:
-            faults.duplicate(f"{at}.resourceName", policy.resourceName)
-        names.add(policy.resourceName)
-        faults.one_of(f"{at}.resourceName", policy.resourceName, _RESIZABLE)
-        faults.one_of(f"{at}.restartPolicy", policy.restartPolicy, ("NotRequired", "RestartContainer"))
-        if policy.restartPolicy == "RestartContainer" and not may_restart:
-            why = "must be 'NotRequired' for a container that runs only once"
-            faults.invalid(f"{at}.restartPolicy", policy.restartPolicy, why)
-
-
-def _validate_change(new: PodSpec, old: PodSpec, faults: FieldErrors) -> None:
-    if qos_class(new) != qos_class(old):
-        faults.invalid("spec", qos_class(old), "Pod QOS Class may not change as a result of resizing")
+def _has_same_containers(spec: PodSpec, stored: PodSpec, faults: FieldErrors) -> bool:
+    known_causes = len(faults.causes)
     for group in _GROUPS:
-        for index, (one, before) in enumerate(zip(getattr(new, group), getattr(old, group), strict=True)):
-            _validate_resources_change(one.resources, before.resources, f"spec.{group}[{index}].resources", faults)
-    _validate_resources_change(new.resources, old.resources, "spec.resources", faults)
+        containers, before = getattr(spec, group), getattr(stored, group)
+        if len(containers) != len(before):
+            faults.forbidden(f"spec.{group}", f"{group} may not be added or removed on resize")
+            continue
+        for index, container in enumerate(containers):
+            if container.name != before[index].name:
+                faults.forbidden(f"spec.{group}[{index}].name", f"{group} may not be renamed or reordered on resize")
+    return len(faults.causes) == known_causes
+
+
+def _validate_container_change(
+    new: Container, old: Container, path: str, faults: FieldErrors, *, is_init: bool
+) -> None:
+    whole = path if is_init else "spec"
+    _validate_resources_change(new.resources, old.resources, f"{path}.resources", whole, faults)
+    if new.resizePolicy != old.resizePolicy:
+        faults.forbidden(whole, "only cpu and memory resources are mutable, not `resizePolicy`")
+    restarts = any(policy.restartPolicy == "RestartContainer" for policy in new.resizePolicy)
+    if is_init and new.restartPolicy != "Always" and restarts and new != old:
+        faults.forbidden(path, "an init container that runs only once cannot be restarted for a resize")
 
 
 def _validate_resources_change(
-    new: ResourceRequirements, old: ResourceRequirements, path: str, faults: FieldErrors
+    new: ResourceRequirements, old: ResourceRequirements, path: str, whole: str, faults: FieldErrors
 ) -> None:
+    """``whole`` is the path at which Kubernetes reports a change of another resource than CPU and memory."""
     for part in ("requests", "limits"):
-        now, before = amounts(getattr(new, part)), amounts(getattr(old, part))
-        # A limit of zero means that there is no limit.
-        kept = {name for name in now if now[name] or part == "requests" or not before.get(name)}
-        if any(name in before and name not in kept for name in _RESIZABLE):
+        if not set(getattr(old, part)) <= set(getattr(new, part)):
             faults.forbidden(f"{path}.{part}", f"resource {part} cannot be removed")
-    fixed = [(_fixed(one.requests), _fixed(one.limits), list(one.claims)) for one in (new, old)]
-    if fixed[0] != fixed[1]:
-        faults.forbidden(path, "only cpu and memory resources are mutable")
+    if _fixed(new) != _fixed(old):
+        faults.forbidden(whole, "only cpu and memory resources are mutable")
 
 
-def _fixed(quantities: Mapping[str, Quantity]) -> dict[str, int]:
-    return {name: amount for name, amount in amounts(quantities).items() if name not in _RESIZABLE}
-
-
-def _check_resizable(pod: Pod, faults: FieldErrors) -> None:
-    if MIRROR_ANNOTATION in pod.metadata.annotations:
-        faults.forbidden("spec", "static pods cannot be resized: change the pod's file on its node")
-    # An agent that supports resizing reports the resources of each running container.
-    elif any(one.state.HasField("running") and not one.HasField("resources") for one in pod.status.containerStatuses):
-        why = f"Pod running on node without support for resize: upgrade the agent of node {pod.spec.nodeName}"
-        faults.forbidden("spec", why)
+def _fixed(resources: ResourceRequirements) -> object:
+    parts = (amounts(resources.requests), amounts(resources.limits))
+    return [{name: part[name] for name in part if name not in _RESIZABLE} for part in parts], list(resources.claims)

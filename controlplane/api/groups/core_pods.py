@@ -8,10 +8,16 @@ from typing import Final
 from controlplane.api import columns
 from controlplane.api.columns import Columns
 from controlplane.api.kind import PROXY_VERBS, Kind, ScalePaths, Subresource
-from controlplane.api.rules.core import pod as pod_rules
-from controlplane.api.rules.core import pod as validation_pod
-from controlplane.api.rules.core import pod_defaults
-from controlplane.api.rules.core import replication_controller as replication_controller_rules
+from controlplane.api.rules.core import (
+    pod,
+    pod_annotations,
+    pod_defaults,
+    pod_status,
+    pod_template,
+    pod_update,
+    pod_warnings,
+    replication_controller,
+)
 from controlplane.api.stored_columns import (
     AGE,
     TEMPLATE,
@@ -28,21 +34,6 @@ from controlplane.pb.k8s import core_v1_pb2 as core
 __all__ = ["KINDS"]
 
 
-def _carry_over_pod(new: core.Pod, old: core.Pod) -> None:
-    pod_defaults.carry_over_affinity(new, old)
-    pod_defaults.carry_over_account(new, old)
-    pod_defaults.carry_over_host_ports(new, old)
-    pod_defaults.carry_over_pod_requests(new, old)
-    pod_defaults.carry_over_priority(new, old)
-    pod_defaults.carry_over_service_links(new, old)
-    pod_defaults.carry_over_tolerations(new, old)
-
-
-def _new_pod(pod: core.Pod) -> None:
-    pod.status.phase = "Pending"
-    pod.status.qosClass = pod_defaults.qos_class(pod.spec)
-
-
 _CONNECT: Final = ("create", "get")
 
 KINDS: Final = (
@@ -51,12 +42,17 @@ KINDS: Final = (
         desired=("spec",), returns_deleted=True,
         categories=("all",),
         default=pod_defaults.default_pod,
-        carry_over=_carry_over_pod,
-        validate=validation_pod.validate_pod,
-        validate_update=validation_pod.validate_pod_update,
-        validate_status=pod_rules.validate_pod_status,
-        on_create=_new_pod,
-        ask_rules=pod_rules.validate_mirror_update,
+        carry_over=pod_defaults.carry_over_pod,
+        on_create=pod_defaults.prepare_new_pod,
+        on_update=pod_defaults.prepare_pod_update,
+        on_status=pod_status.complete_pod_status,
+        validate=pod.validate_pod,
+        validate_create=pod.validate_new_pod,
+        validate_update=pod_update.validate_pod_update,
+        validate_status=pod_status.validate_pod_status,
+        validate_status_update=pod_status.validate_pod_status_update,
+        ask_rules=pod_annotations.validate_annotation_changes,
+        warnings=pod_warnings.pod_warnings,
         selectable={
             "spec.hostNetwork": lambda o: str(o.spec.hostNetwork).lower(),
             "spec.nodeName": lambda o: o.spec.nodeName,
@@ -89,7 +85,11 @@ KINDS: Final = (
     Kind(
         *names_of("v1", "PodTemplate"),
         desired=("template",), returns_deleted=True,
-        fill=pod_defaults.fill_pod_template,
+        model=core.PodTemplate,
+        fill=pod_template.fill,
+        default=pod_template.default,
+        validate=pod_template.validate,
+        warnings=pod_template.warnings,
         template=("template",),
         acted_on=False,
         columns=(
@@ -104,8 +104,10 @@ KINDS: Final = (
         scale=ScalePaths(selector=("spec", "selector")),
         categories=("all",), prefix="controllers", orphans_by_default=True,
         model=core.ReplicationController,
-        default=replication_controller_rules.default_replication_controller,
-        validate=replication_controller_rules.validate_replication_controller,
+        default=replication_controller.default_replication_controller,
+        validate=replication_controller.validate,
+        validate_status=replication_controller.validate_status,
+        warnings=replication_controller.warnings,
         selectable={"status.replicas": text_at("status", "replicas", absent="0")},
         template=("spec", "template"),
         readers="view", writers="edit",

@@ -1,300 +1,315 @@
-"""Defaults of pods and pod templates."""
+"""Defaults of pods and pod templates. The functions change their messages in place.
+
+They also drop the fields whose feature gate is off by default, as Kubernetes does. The exception is ``stopSignal``,
+because agents act on it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any, Final
+import re
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final, TypeVar
 
-from controlplane.kube.encoding.jsonpb import MessageReader, to_json, write_out
-from controlplane.kube.encoding.values import at
-from controlplane.kube.objects import containers_of, probes_of
-from controlplane.kube.pod_amounts import is_of_pods, of_containers, written
-from controlplane.kube.volumes import default_claim_spec
-from controlplane.pb.k8s.core_v1_pb2 import (
-    Affinity,
-    Container,
-    ContainerPort,
-    Pod,
-    PodAffinityTerm,
-    PodSpec,
-    Probe,
-)
-from controlplane.pb.k8s.resource_pb2 import Quantity
+from google.protobuf.message import Message
+
+from controlplane.api.rules.core.claim import default_claim_spec
+from controlplane.api.rules.core.pod_annotations import copy_app_armor_annotations
+from controlplane.api.rules.core.pod_resources import fill_pod_resources, fill_requests, qos_class, round_up_resources
+from controlplane.api.rules.core.pod_scheduling import pod_terms
+from controlplane.api.rules.core.pod_volume_sources import default_storage_source
+from controlplane.api.rules.core.quantities import round_up
+from controlplane.kube.encoding.presence import keep_form, same
+from controlplane.kube.objects import containers_of
+from controlplane.pb.k8s import core_v1_pb2 as core
 
 __all__ = [
     "TOKEN_VOLUME",
-    "carry_over_account",
-    "carry_over_affinity",
-    "carry_over_host_ports",
-    "carry_over_pod_requests",
-    "carry_over_priority",
-    "carry_over_service_links",
-    "carry_over_tolerations",
+    "add_default_tolerations",
+    "carry_over_pod",
     "default_container",
     "default_pod",
     "default_pod_spec",
-    "fill_pod_requests",
-    "fill_pod_template",
-    "fill_requests",
+    "default_pod_template",
+    "keep_undefaulted",
+    "prepare_new_pod",
+    "prepare_pod_update",
     "qos_class",
-]
+]  # fmt: skip
+
+MessageT = TypeVar("MessageT", bound=Message)
 
 #: Prefix of the volumes that the server adds to new pods (``admission.pod_account``).
 TOKEN_VOLUME: Final = "kube-api-access-"  # noqa: S105
 #: How long a pod stays on a failed node, by the taint of that node. Kubernetes waits 300 s in both cases; here, the
 #: pods of an unreachable node are replaced within seconds.
 _FAILED_NODE_S: Final = {"node.kubernetes.io/not-ready": 300, "node.kubernetes.io/unreachable": 0}
+#: Old kubelets would run the containers in these annotations, which no admission step has seen.
+_DROPPED_ANNOTATIONS: Final = tuple(
+    f"pod.{stage}.kubernetes.io/{name}"
+    for stage in ("alpha", "beta")
+    for name in ("init-containers", "init-container-statuses")
+)
+_PROBE_DEFAULTS: Final = {"timeoutSeconds": 1, "periodSeconds": 10, "successThreshold": 1, "failureThreshold": 3}
+_STOP_SIGNAL: Final = re.compile(
+    r"SIG(ABRT|ALRM|BUS|CH?LD|CONT|FPE|HUP|ILL|INT|IOT?|KILL|PIPE|POLL|PROF|PWR|QUIT|SEGV|STKFLT|STOP|SYS|TERM|TRAP"
+    r"|TSTP|TTIN|TTOU|URG|USR[12]|VTALRM|WINCH|XCPU|XFSZ|RTMIN(\+([1-9]|1[0-5]))?|RTMAX(-([1-9]|1[0-4]))?)"
+)
+_HOST_LABEL: Final = r"[a-zA-Z0-9]+(-+[a-zA-Z0-9]+)*"
+_REGISTRY: Final = re.compile(rf"({_HOST_LABEL}(\.{_HOST_LABEL})*|\[[a-fA-F0-9:]+\])(:[0-9]+)?")
+_LATEST_IMAGE: Final = re.compile(
+    r"(?P<repository>[a-z0-9]+(([./]|__?|-+)[a-z0-9]+)*)"
+    r"(:latest(@(sha256:[0-9a-f]{64}|sha384:[0-9a-f]{96}|sha512:[0-9a-f]{128}))?)?"
+)
+_IMAGE_ID: Final = re.compile(r"[0-9a-f]{64}")
+_REPOSITORY_CHARS_MAX: Final = 255
 
 
-def default_pod(pod: Pod) -> None:
-    """Fill in the defaults of a pod. Its requests default to its limits. Some defaults apply only when the pod is
-    created."""
-    default_pod_spec(pod.spec)
-    fill_requests(pod.spec)
-    if pod.status.phase:  # the other defaults must not change a stored pod
-        return
-    if not pod.spec.HasField("enableServiceLinks"):
-        pod.spec.enableServiceLinks = True
-    _add_tolerations(pod.spec)
-    fill_pod_requests(pod.spec)
-    for port in _host_ports(pod.spec):
-        port.hostPort = port.hostPort or port.containerPort
-    if pod.spec.HasField("affinity"):
-        for term in _pod_terms(pod.spec.affinity):
-            _resolve_label_keys(term, pod.metadata.labels)
+# -- pods -------------------------------------------------------------------------------------------------------------
 
 
-def fill_pod_requests(spec: PodSpec) -> None:
-    """Fill in the pod-level requests of a pod that has pod-level resources. They default to the sum of the containers'
-    requests, or else to the pod-level limits."""
-    own = spec.resources
-    if not own.limits and not own.requests:
-        return
-    for name, amount in of_containers(spec, "requests").items():
-        if is_of_pods(name) and name not in own.requests:
-            own.requests[name].string = written(name, amount)
-    for name, limit in own.limits.items():
-        if name not in own.requests:
-            own.requests[name].CopyFrom(limit)
+def default_pod(pod: core.Pod) -> None:
+    """Fill in the defaults of a template, and those that only pods get, such as requests that equal the limits."""
+    spec = pod.spec
+    default_pod_template(pod)
+    fill_requests(spec)
+    add_default_tolerations(spec)
+    if spec.terminationGracePeriodSeconds < 0:
+        spec.terminationGracePeriodSeconds = 1
+    if not spec.HasField("enableServiceLinks"):
+        spec.enableServiceLinks = True
+    for container in containers_of(spec) if spec.hostNetwork else ():
+        for port in container.ports:
+            port.hostPort = port.hostPort or port.containerPort
 
 
-def carry_over_pod_requests(new: Pod, old: Pod) -> None:
-    """Keep the pod-level requests that were filled in at creation, because a manifest that is applied again lacks
-    them."""
-    if new.spec.resources.limits == old.spec.resources.limits:
-        for name, request in old.spec.resources.requests.items():
-            if name not in new.spec.resources.requests:
-                new.spec.resources.requests[name].CopyFrom(request)
-
-
-def _add_tolerations(spec: PodSpec) -> None:
+def add_default_tolerations(spec: core.PodSpec) -> None:
     """Add tolerations that limit how long the pod stays on a failed node, unless the pod has its own."""
+    tolerated = {one.key for one in spec.tolerations if one.effect in ("", "NoExecute")}
     for key, seconds in _FAILED_NODE_S.items():
-        if not any(t.key in ("", key) and t.effect in ("", "NoExecute") for t in spec.tolerations):
+        if key not in tolerated and "" not in tolerated:
             spec.tolerations.add(key=key, operator="Exists", effect="NoExecute", tolerationSeconds=seconds)
 
 
-def carry_over_tolerations(new: Pod, old: Pod) -> None:
-    """Keep the tolerations that were added at creation, because a manifest that is applied again lacks them."""
-    named = {toleration.key for toleration in new.spec.tolerations}
-    new.spec.tolerations.extend(t for t in old.spec.tolerations if t.key in _FAILED_NODE_S.keys() - named)
+def prepare_new_pod(pod: core.Pod) -> list[str]:
+    """Derive the fields that depend on the final spec and labels of a new pod, set its first status, and return
+    warnings. Call this once, after all mutations."""
+    spec, labels = pod.spec, pod.metadata.labels
+    if spec.HasField("affinity"):
+        for _, term in pod_terms(spec.affinity, ""):
+            _merge_label_keys(term, term.matchLabelKeys, "In", labels)
+            _merge_label_keys(term, term.mismatchLabelKeys, "NotIn", labels)
+    for constraint in spec.topologySpreadConstraints:
+        _merge_label_keys(constraint, constraint.matchLabelKeys, "In", labels)
+    if spec.HasField("resources"):
+        fill_pod_resources(spec)
+    pod.status.phase, pod.status.qosClass = "Pending", qos_class(spec)
+    if spec.schedulingGates:
+        message = "Scheduling is blocked due to non-empty scheduling gates"
+        gated = pod.status.conditions.add(
+            type="PodScheduled", status="False", reason="SchedulingGated", message=message
+        )
+        gated.lastTransitionTime.CopyFrom(pod.metadata.creationTimestamp)
+    return copy_app_armor_annotations(pod)
 
 
-def _host_ports(spec: PodSpec) -> list[ContainerPort]:
-    """The ports that a pod with ``hostNetwork`` uses on its node."""
-    return [port for container in containers_of(spec) for port in container.ports] if spec.hostNetwork else []
+def _merge_label_keys(term: Any, keys: Iterable[str], operator: str, labels: Mapping[str, str]) -> None:
+    """Make the selector of a term compare these labels of other pods with the pod's own values."""
+    for key in keys if term.HasField("labelSelector") else ():
+        if key in labels:
+            term.labelSelector.matchExpressions.add(key=key, operator=operator, values=[labels[key]])
 
 
-def carry_over_host_ports(new: Pod, old: Pod) -> None:
-    """Keep the ``hostPort`` values of the stored pod. With ``hostNetwork``, a missing ``hostPort`` means the same as
-    the container port."""
-    for port, stored in zip(_host_ports(new.spec), _host_ports(old.spec), strict=False):
-        if port.containerPort == stored.containerPort and {port.hostPort, stored.hostPort} <= {0, port.containerPort}:
-            if stored.HasField("hostPort"):
-                port.hostPort = stored.hostPort
-            else:
-                port.ClearField("hostPort")
-
-
-def carry_over_service_links(new: Pod, old: Pod) -> None:
-    """Keep the stored form if both values mean the same, because earlier releases did not store the default."""
-    wanted, stored = (pod.spec.enableServiceLinks or not pod.spec.HasField("enableServiceLinks") for pod in (new, old))
-    if wanted != stored:
+def carry_over_pod(new: core.Pod, old: core.Pod) -> None:
+    """Keep the priority and the pod-level resources that the server filled in, if an update leaves them out."""
+    spec, stored = new.spec, old.spec
+    for name in ("priority", "preemptionPolicy"):
+        if stored.HasField(name) and not spec.HasField(name):
+            setattr(spec, name, getattr(stored, name))
+    if not stored.HasField("resources") or spec.resources == stored.resources:
         return
-    if old.spec.HasField("enableServiceLinks"):
-        new.spec.enableServiceLinks = stored
-    else:
-        new.spec.ClearField("enableServiceLinks")
+    completed = core.PodSpec()
+    completed.CopyFrom(spec)
+    fill_requests(completed)
+    fill_pod_resources(completed)
+    if not spec.HasField("resources") or same(completed.resources, stored.resources):
+        spec.resources.CopyFrom(stored.resources)
 
 
-def carry_over_affinity(new: Pod, old: Pod) -> None:
-    """Keep the label selectors that were added to affinity terms at creation, because a manifest that is applied again
-    lacks them."""
-    if new.spec.affinity != old.spec.affinity and _as_written(new.spec.affinity) == _as_written(old.spec.affinity):
-        new.spec.affinity.CopyFrom(old.spec.affinity)
+def prepare_pod_update(new: core.Pod, old: core.Pod) -> None:
+    if new.spec != old.spec:
+        keep_undefaulted(new, old, default_pod)
 
 
-def carry_over_account(new: Pod, old: Pod) -> None:
-    """Keep the service account and the token volume that were added at creation, because a manifest that is applied
-    again lacks them."""
-    if not new.spec.serviceAccountName:
-        new.spec.serviceAccountName, new.spec.serviceAccount = old.spec.serviceAccountName, old.spec.serviceAccount
-    known = {volume.name for volume in new.spec.volumes}
-    added = [volume for volume in old.spec.volumes if volume.name.startswith(TOKEN_VOLUME) and volume.name not in known]
-    new.spec.volumes.extend(added)
-    names = {volume.name for volume in added}
-    before = {c.name: c for c in (*old.spec.initContainers, *old.spec.containers)}
-    for container in (*new.spec.initContainers, *new.spec.containers):
-        if container.name in before:
-            mounts = before[container.name].volumeMounts
-            container.volumeMounts.extend(mount for mount in mounts if mount.name in names)
+def keep_undefaulted(new: MessageT, old: MessageT, default: Callable[[MessageT], None]) -> None:
+    """Undo in ``new`` the effects of ``default`` that an earlier release did not apply to the stored ``old``. Otherwise
+    any update would change an immutable field of a pod, or start a rollout."""
+    defaulted = type(old)()
+    defaulted.CopyFrom(old)
+    default(defaulted)
+    keep_form(defaulted, old)
+    _restore(new, defaulted, old)
 
 
-def carry_over_priority(new: Pod, old: Pod) -> None:
-    """Keep the priority that was filled in at creation, because a manifest that is applied again lacks it."""
-    if not new.spec.priorityClassName and old.spec.priorityClassName:
-        new.spec.priorityClassName = old.spec.priorityClassName
-    if not new.spec.HasField("priority") and old.spec.HasField("priority"):
-        new.spec.priority = old.spec.priority
-    if not new.spec.preemptionPolicy and old.spec.preemptionPolicy:
-        new.spec.preemptionPolicy = old.spec.preemptionPolicy
-
-
-def _as_written(affinity: Affinity) -> Affinity:
-    """The affinity without the expressions that :func:`_resolve_label_keys` adds."""
-    written = Affinity()
-    written.CopyFrom(affinity)
-    for term in _pod_terms(written):
-        added = (*term.matchLabelKeys, *term.mismatchLabelKeys)
-        kept = [e for e in term.labelSelector.matchExpressions if e.key not in added]
-        if len(kept) < len(term.labelSelector.matchExpressions):
-            del term.labelSelector.matchExpressions[:]
-            term.labelSelector.matchExpressions.extend(kept)
-    return written
-
-
-def _pod_terms(affinity: Affinity) -> Iterator[PodAffinityTerm]:
-    for part in (affinity.podAffinity, affinity.podAntiAffinity):
-        yield from part.requiredDuringSchedulingIgnoredDuringExecution
-        for preferred in part.preferredDuringSchedulingIgnoredDuringExecution:
-            yield preferred.podAffinityTerm
-
-
-def _resolve_label_keys(term: PodAffinityTerm, labels: Mapping[str, str]) -> None:
-    """Add expressions to the label selector of a term. ``matchLabelKeys: [k]`` selects pods that have the same value of
-    the label k as this pod. ``mismatchLabelKeys`` selects pods with other values."""
-    if not term.HasField("labelSelector"):
+def _restore(new: Any, defaulted: Any, stored: Any) -> None:
+    if defaulted == stored:
         return
-    for keys, operator in ((term.matchLabelKeys, "In"), (term.mismatchLabelKeys, "NotIn")):
-        for key in keys:
-            if key in labels:
-                term.labelSelector.matchExpressions.add(key=key, operator=operator, values=[labels[key]])
+    ours, completed, original = (dict(one.ListFields()) for one in (new, defaulted, stored))
+    for field in {**completed, **original}:
+        value, default, before = ours.get(field), completed.get(field), original.get(field)
+        if value == default:
+            new.ClearField(field.name)
+            new.MergeFrom(type(new)(**{field.name: before}))
+        elif field.message_type is None or None in (value, default, before) or isinstance(value, Mapping):
+            continue
+        elif field.is_repeated:
+            for items in zip(value, default, before, strict=False):
+                _restore(*items)
+        else:
+            _restore(value, default, before)
 
 
-def default_pod_spec(spec: PodSpec) -> None:
-    """Fill in the defaults of a pod's or template's spec, except requests."""
-    spec.restartPolicy = spec.restartPolicy or "Always"
-    spec.dnsPolicy = spec.dnsPolicy or "ClusterFirst"
-    spec.schedulerName = spec.schedulerName or "default-scheduler"
-    if not spec.HasField("terminationGracePeriodSeconds"):
-        spec.terminationGracePeriodSeconds = 30
-    if spec.serviceAccountName and not spec.serviceAccount:
-        spec.serviceAccount = spec.serviceAccountName
+# -- templates --------------------------------------------------------------------------------------------------------
+
+
+def default_pod_template(template: core.PodTemplateSpec | core.Pod) -> None:
+    """Fill in the defaults of a pod template."""
+    if annotations := template.metadata.annotations:
+        for key in _DROPPED_ANNOTATIONS:
+            if key in annotations:
+                del annotations[key]
+    default_pod_spec(template.spec)
+
+
+def default_pod_spec(spec: core.PodSpec) -> None:
+    """Fill in the defaults of the spec of a pod template."""
+    for volume in spec.volumes:
+        _default_volume_source(volume.volumeSource)
     for container in containers_of(spec):
         default_container(container)
-    for volume in spec.volumes:
-        source = volume.volumeSource
-        if not source.ListFields():
-            source.emptyDir.SetInParent()
-        for projection in source.projected.sources:
-            if projection.HasField("serviceAccountToken"):
-                projection.serviceAccountToken.expirationSeconds = (
-                    projection.serviceAccountToken.expirationSeconds or 3600
-                )
-        for name in ("configMap", "secret", "projected", "downwardAPI"):
-            if source.HasField(name):
-                member = getattr(source, name)
-                if not member.HasField("defaultMode"):
-                    member.defaultMode = 0o644
-        if source.HasField("image") and not source.image.pullPolicy:
-            source.image.pullPolicy = _pull_policy(source.image.reference)
-        if source.HasField("ephemeral"):
-            default_claim_spec(source.ephemeral.volumeClaimTemplate.spec)
-    for constraint in spec.topologySpreadConstraints:
-        constraint.whenUnsatisfiable = constraint.whenUnsatisfiable or "DoNotSchedule"
+    for ephemeral in spec.ephemeralContainers:
+        default_container(ephemeral.ephemeralContainerCommon)
+    spec.restartPolicy = spec.restartPolicy or "Always"
+    if not spec.HasField("terminationGracePeriodSeconds"):
+        spec.terminationGracePeriodSeconds = 30
+    spec.dnsPolicy = spec.dnsPolicy or "ClusterFirst"
+    if account := spec.serviceAccountName or spec.serviceAccount:
+        spec.serviceAccountName = spec.serviceAccount = account
+    spec.schedulerName = spec.schedulerName or "default-scheduler"
+    if spec.overhead:
+        round_up(spec.overhead)
+    if spec.HasField("resources"):
+        round_up_resources(spec.resources)
+    spec.ClearField("schedulingGroup")
+    spec.ClearField("evictionResponders")
 
 
-def fill_requests(spec: PodSpec) -> None:
-    """Set missing requests to the limits."""
-    for container in containers_of(spec):
-        limits, requests = container.resources.limits, container.resources.requests
-        for name in limits:
-            if name not in requests:
-                requests[name].CopyFrom(limits[name])
+def _default_volume_source(source: core.VolumeSource) -> None:
+    if not (members := source.ListFields()):
+        source.emptyDir.SetInParent()
+    for field, member in members:
+        name = field.name
+        if name in ("configMap", "secret", "projected", "downwardAPI"):
+            if not member.HasField("defaultMode"):
+                member.defaultMode = 0o644
+            member.ClearField("defaultUser")
+            is_projected = name == "projected"
+            for part in [part for one in member.sources for _, part in one.ListFields()] if is_projected else [member]:
+                _default_files(part)
+        elif name == "emptyDir":
+            member.ClearField("mode")
+        elif name == "image":
+            member.pullPolicy = member.pullPolicy or _pull_policy(member.reference)
+        elif name == "ephemeral" and member.HasField("volumeClaimTemplate"):
+            default_claim_spec(claim := member.volumeClaimTemplate.spec)
+            round_up(claim.resources.limits)
+            round_up(claim.resources.requests)
+        else:
+            default_storage_source(name, member)
 
 
-def default_container(container: Container) -> None:
-    """Fill in the defaults of a container, init container or ephemeral container, except requests."""
+def _default_files(source: Any) -> None:
+    """Complete a source of files, which has a list of items or is a single item itself."""
+    for item in getattr(source, "items", (source,)):
+        item.ClearField("user")
+    if isinstance(source, core.ServiceAccountTokenProjection) and not source.HasField("expirationSeconds"):
+        source.expirationSeconds = 3_600
+
+
+def default_container(container: core.Container | core.EphemeralContainerCommon) -> None:
+    """Fill in the defaults of a container, except requests."""
+    for field, value in container.ListFields():
+        if rule := _CONTAINER_DEFAULTS.get(field.name):
+            for part in value if field.is_repeated else (value,):
+                rule(part)
+    if container.HasField("lifecycle") and container.lifecycle.HasField("stopSignal"):
+        _drop_unknown_signal(container)
     container.terminationMessagePath = container.terminationMessagePath or "/dev/termination-log"
     container.terminationMessagePolicy = container.terminationMessagePolicy or "File"
-    if not container.imagePullPolicy:
-        container.imagePullPolicy = _pull_policy(container.image)
-    for port in container.ports:
-        port.protocol = port.protocol or "TCP"
-    for probe in probes_of(container).values():
-        _default_probe(probe)
-    for variable in container.env:
-        if variable.HasField("valueFrom") and variable.valueFrom.HasField("fieldRef"):
-            variable.valueFrom.fieldRef.apiVersion = variable.valueFrom.fieldRef.apiVersion or "v1"
+    container.imagePullPolicy = container.imagePullPolicy or _pull_policy(container.image)
+
+
+def _default_port(port: core.ContainerPort) -> None:
+    port.protocol = port.protocol or "TCP"
+
+
+def _default_variable(variable: core.EnvVar) -> None:
+    if variable.HasField("valueFrom"):
+        source = variable.valueFrom
+        if source.HasField("fieldRef"):
+            source.fieldRef.apiVersion = source.fieldRef.apiVersion or "v1"
+        if source.HasField("fileKeyRef") and not source.fileKeyRef.HasField("optional"):
+            source.fileKeyRef.optional = False
+
+
+def _default_mount(mount: core.VolumeMount) -> None:
+    mount.ClearField("bindMountOptions")
+
+
+def _default_probe(probe: core.Probe) -> None:
+    for name, default in _PROBE_DEFAULTS.items():
+        setattr(probe, name, getattr(probe, name) or default)
+    if probe.handler.HasField("httpGet"):
+        get = probe.handler.httpGet
+        get.scheme, get.path = get.scheme or "HTTP", get.path or "/"
+        get.ClearField("protocol")
+    if probe.handler.HasField("grpc"):
+        probe.handler.grpc.ClearField("mode")
+
+
+def _default_lifecycle(lifecycle: core.Lifecycle) -> None:
+    for hook in (lifecycle.postStart, lifecycle.preStop):
+        if hook.HasField("httpGet"):
+            hook.httpGet.ClearField("protocol")
+
+
+def _drop_unknown_signal(container: core.Container | core.EphemeralContainerCommon) -> None:
+    if not _STOP_SIGNAL.fullmatch(container.lifecycle.stopSignal):
+        container.lifecycle.ClearField("stopSignal")
+        if not container.lifecycle.ListFields():
+            container.ClearField("lifecycle")
 
 
 def _pull_policy(image: str) -> str:
-    tag = image.rpartition("/")[2].partition(":")[2]
-    return "Always" if tag in ("", "latest") and "@" not in image and image != "host" else "IfNotPresent"
+    """Always for a well-formed image with the tag ``latest``, or with neither tag nor digest. The image ``host`` stands
+    for the programs of the node, and is never pulled."""
+    first, slash, rest = image.partition("/")
+    has_registry = slash and (first == "localhost" or first != first.lower() or "." in first or ":" in first)
+    if has_registry and not _REGISTRY.fullmatch(first):
+        has_registry = False  # it may still be the first part of a repository
+    found = _LATEST_IMAGE.fullmatch(rest if has_registry else image)
+    if found is None or image == "host" or _IMAGE_ID.fullmatch(image):
+        return "IfNotPresent"
+    repository = found["repository"] if slash else f"library/{found['repository']}"
+    return "Always" if len(repository) <= _REPOSITORY_CHARS_MAX else "IfNotPresent"
 
 
-def _default_probe(probe: Probe) -> None:
-    probe.timeoutSeconds = probe.timeoutSeconds or 1
-    probe.periodSeconds = probe.periodSeconds or 10
-    probe.successThreshold = probe.successThreshold or 1
-    probe.failureThreshold = probe.failureThreshold or 3
-    if probe.handler.HasField("httpGet"):
-        get = probe.handler.httpGet
-        get.scheme = get.scheme or "HTTP"
-        get.path = get.path or "/"
-
-
-def qos_class(spec: PodSpec) -> str:
-    """The QoS class of a pod: Guaranteed, Burstable or BestEffort. It depends on the pod-level resources for CPU and
-    memory, or else on those of the containers."""
-    whole = spec.resources
-    is_whole = any(map(is_of_pods, (*whole.requests, *whole.limits)))
-    resources = [whole] if is_whole else [container.resources for container in containers_of(spec)]
-    if not any(_computes(one.requests) or _computes(one.limits) for one in resources):
-        return "BestEffort"
-    guaranteed = all(
-        name in one.limits
-        and _computes({name: one.limits[name]})
-        and (name not in one.requests or one.requests[name] == one.limits[name])
-        for one in resources
-        for name in ("cpu", "memory")
-    )
-    return "Guaranteed" if guaranteed else "Burstable"
-
-
-def _computes(quantities: Mapping[str, Quantity]) -> bool:
-    return any(name in ("cpu", "memory") and quantities[name].string not in ("", "0") for name in quantities)
-
-
-def _pods(template: Any) -> None:
-    """Fill in the defaults of a pod template."""
-    reader, pods = MessageReader(unknown=[]), PodSpec()
-    reader.read(at(template, "spec") or {}, pods)
-    if isinstance(template, dict) and not reader.faults:
-        default_pod_spec(pods)
-        template["spec"] = spec = to_json(pods)
-        write_out(spec, pods.DESCRIPTOR)
-
-
-def fill_pod_template(values: dict[str, Any]) -> None:
-    _pods(values.get("template"))
+_CONTAINER_DEFAULTS: Final[dict[str, Callable[[Any], None]]] = {
+    "ports": _default_port,
+    "env": _default_variable,
+    "resources": round_up_resources,
+    "volumeMounts": _default_mount,
+    "livenessProbe": _default_probe,
+    "readinessProbe": _default_probe,
+    "lifecycle": _default_lifecycle,
+    "startupProbe": _default_probe,
+}

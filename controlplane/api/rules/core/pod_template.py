@@ -1,0 +1,40 @@
+"""Defaults, validation and warnings of the kind PodTemplate."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from controlplane.api.rules.core.pod import validate_template
+from controlplane.api.rules.core.pod_defaults import default_pod_spec, default_pod_template
+from controlplane.api.rules.core.pod_warnings import template_warnings
+from controlplane.kube.encoding.jsonpb import MessageReader, to_json, write_out
+from controlplane.kube.encoding.presence import same
+from controlplane.kube.encoding.values import at
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.pb.k8s.core_v1_pb2 import PodSpec, PodTemplate
+
+__all__ = ["default", "fill", "validate", "warnings"]
+
+
+def default(obj: PodTemplate) -> None:
+    default_pod_template(obj.template)
+
+
+def fill(values: dict[str, Any]) -> None:
+    """Fill in the defaults as JSON, for answers with an object that an earlier release stored without them."""
+    reader, spec = MessageReader(unknown=[]), PodSpec()
+    reader.read(at(values, "template", "spec") or {}, spec)
+    if isinstance(values.get("template"), dict) and not reader.faults:
+        default_pod_spec(spec)
+        values["template"]["spec"] = written = to_json(spec)
+        write_out(written, spec.DESCRIPTOR)
+
+
+def validate(obj: PodTemplate, faults: FieldErrors) -> None:
+    validate_template(obj.template, "template", faults)
+
+
+def warnings(new: PodTemplate, old: PodTemplate | None) -> Iterator[str]:
+    if old is None or not same(new.template, old.template):
+        yield from template_warnings(new.template, "template")
