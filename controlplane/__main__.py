@@ -92,6 +92,11 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
     envvar="QUARTERDECK_CONTROLLERS",
     help="Controllers to run, as for kube-controller-manager: *,-job-controller.",
 )
+@_setting(
+    "--disable-admission-plugins",
+    envvar="QUARTERDECK_DISABLE_ADMISSION_PLUGINS",
+    help="Admission steps to switch off, as for kube-apiserver: ServiceAccount,DefaultStorageClass.",
+)
 @click.option(
     "--scheduler/--no-scheduler",
     default=DEFAULTS["scheduler"],
@@ -152,6 +157,7 @@ def main(
     cloud_provider: str,
     cloud_config: Path | None,
     controllers: str,
+    disable_admission_plugins: str,
     scheduler: bool,
     log_level: str,
     grpc_front: Front,
@@ -225,6 +231,7 @@ def main(
             cloud_provider=cloud_provider,
             cloud_config=cloud_config,
             controllers=controllers,
+            disable_admission_plugins=disable_admission_plugins,
             scheduler=scheduler,
         )
         config.validate()

@@ -19,6 +19,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.limits import MIB, QUOTA_BYTES_DEFAULT, REQUEST_BYTES_MAX
 from controlplane.base.options import parse_retention, split_address
 from controlplane.external.config import StoreConfig
+from controlplane.kube.admission_plugins import parse_plugins
 from controlplane.raft.config import MemberConfig, RaftConfig
 from controlplane.recovery.config import BackupConfig
 from controlplane.transport.tls import TlsFiles
@@ -116,6 +117,7 @@ class ReplicaConfig:
             Empty: none. Must be the same on all replicas.
         cloud_config: the provider's configuration file.
         controllers: the controllers that run, in the format of kube-controller-manager's flag.
+        disable_admission_plugins: the admission plugins that do not run, in the format of kube-apiserver's flag.
         scheduler: whether the built-in scheduler assigns pods to nodes.
     """
 
@@ -153,6 +155,7 @@ class ReplicaConfig:
     cloud_config: Path | None = None
     controllers: str = "*"
     scheduler: bool = True
+    disable_admission_plugins: str = ""
 
     @property
     def me(self) -> MemberConfig:
@@ -236,6 +239,7 @@ class ReplicaConfig:
         if self.audit is not None:
             self.audit.validate()
         ControllerChoice.parse(self.controllers)
+        parse_plugins(self.disable_admission_plugins)
         if self.snapshot_entries < 100:
             raise ConfigError(f"snapshot entries {self.snapshot_entries}: want at least 100")
 
@@ -258,6 +262,7 @@ _SHARED: Final = (
     "max_request_bytes",
     "cloud_provider",
     "controllers",
+    "disable_admission_plugins",
     "auto_compaction_mode",
     "auto_compaction_retention",
 )

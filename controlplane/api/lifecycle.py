@@ -57,14 +57,15 @@ _SUFFIX_ALPHABET: Final = "bcdfghjklmnpqrstvwxz2456789"
 _GENERATED_NAME_MAX: Final = 63
 
 
-def prepare_create(kind: Kind, obj: Any, *, now_s: int, rand: Rand) -> None:
+def prepare_create(kind: Kind, obj: Any, *, now_s: int, rand: Rand, by_control_plane: bool = False) -> None:
     """Turn a client's object into a new object, in place: set identity, times and defaults. Most
     validation comes later, because admission webhooks may still complete the object.
 
     Raises:
         InvalidError: the namespace is not allowed, or a string is not UTF-8.
     """
-    _check_text(kind, obj)
+    if not by_control_plane:  # a controller copies its strings from a stored object, so they need no check
+        _check_text(kind, obj)
     meta = obj.metadata
     faults = FieldErrors()
     if meta.resourceVersion:
@@ -160,8 +161,8 @@ def merge_status(kind: Kind, new: Any, old: Any, warn: Warn) -> Any:
         _take_metadata(kind, merged, new, old)
     if new.status != old.status and not (kind.is_typed and same(new.status, old.status)):
         merged.status.CopyFrom(new.status)
-        kind.on_status(merged, old)
     if merged != old:
+        kind.on_status(merged, old)
         kind.check_status(merged, old, warn)
     return merged
 

@@ -7,7 +7,7 @@ and ``lifecycle``, and what the answer is. ``writes`` commits the change. ``serv
 from __future__ import annotations
 
 import copy
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final
@@ -17,14 +17,9 @@ from controlplane.api.access.gate import Access
 from controlplane.api.access.permissions import make_default_roles
 from controlplane.api.access.tokens import ServiceAccountTokens
 from controlplane.api.admission.addresses import DEFAULT_SERVICE_CIDR, ServiceAddresses
-from controlplane.api.admission.claims import ClaimClasses, make_local_class
-from controlplane.api.admission.definition_names import DEFINITIONS, check_kind_is_free
-from controlplane.api.admission.ingress_classes import IngressClasses
-from controlplane.api.admission.pod_account import PodAccounts
-from controlplane.api.admission.priorities import PodPriorities
-from controlplane.api.admission.quotas import NamespaceLimits
+from controlplane.api.admission.chain import AdmissionChain
+from controlplane.api.admission.claims import make_local_class
 from controlplane.api.admission.reviews import Admission
-from controlplane.api.admission.runtime_classes import RuntimeClasses
 from controlplane.api.binding import bind
 from controlplane.api.eviction import take_from_budget
 from controlplane.api.kinds import ServedKinds
@@ -44,7 +39,7 @@ from controlplane.api.writes import ATTEMPTS_MAX, Change, WriteResult, Writes, r
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
-from controlplane.base.rand import Rand, SeededRand, SystemRand
+from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.encoding.unstructured import check_text
 from controlplane.kube.errors import AlreadyExistsError, ConflictError, NotFoundError, UnreadableError, bad_request
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
@@ -69,6 +64,7 @@ class ApiServer:
         service_cidr: the address range of Services. It must be the same on all replicas.
         agents: the connection to the nodes' agents. With None, requests that only an agent can answer are refused.
         certificates: whether callers must present a client certificate; see ``access.gate``.
+        disabled_plugins: the admission plugins that do not run; see ``admission.chain``.
     """
 
     def __init__(
@@ -80,6 +76,7 @@ class ApiServer:
         service_cidr: str = DEFAULT_SERVICE_CIDR,
         agents: AgentCalls | None = None,
         certificates: bool = False,
+        disabled_plugins: Collection[str] = (),
     ) -> None:
         self._kv = kv
         self._clock = clock or SystemClock()
@@ -88,29 +85,14 @@ class ApiServer:
         self._pods_by_node = PodsByNode(kv, self._clock)
         self._shared_watches = SharedWatches(kv, self._clock)
         self._addresses = ServiceAddresses(kv, rand, service_cidr)
-        self._pod_accounts = PodAccounts(self._store, self._clock)
-        self.served_kinds = ServedKinds()
-        self.admission = Admission(self._store, self.served_kinds, self._clock, rand)
-        ranges, quotas = map(self.served_kinds.of_resource, ("limitranges", "resourcequotas"))
-        self.priorities = PodPriorities(self._store, self.served_kinds.of_resource("priorityclasses"))
-        self._storage_classes = self.served_kinds.of_resource("storageclasses")
-        self.claim_classes = ClaimClasses(self._store, self._storage_classes)
-        self._ingress_classes = IngressClasses(self._store, self.served_kinds.of_resource("ingressclasses"))
-        self.limits = NamespaceLimits(self._store, ranges, quotas)
+        self.served_kinds = kinds = ServedKinds()
         tokens = ServiceAccountTokens(self._store, self._clock, rand)
-        self.access = Access(self._store, self.served_kinds, self._clock, tokens, certificates=certificates)
+        self.access = Access(self._store, kinds, self._clock, tokens, certificates=certificates)
+        self.admission = Admission(self._store, kinds, self._clock, rand, disabled_plugins)
         self.admission.policies.why = self.access.why
-        self._writes = Writes(
-            self._store,
-            self._addresses,
-            self.access,
-            self.admission,
-            self.limits,
-            self.claim_classes,
-            RuntimeClasses(self._store, self.served_kinds.of_resource("runtimeclasses")),
-            self._clock,
-            rand,
-        )
+        self.chain = AdmissionChain(self._store, kinds, self.access, self._clock, rand, disabled_plugins)
+        self.limits, self.priorities = self.chain.limits, self.chain.priorities
+        self._writes = Writes(self._store, self._addresses, self.admission, self.chain, self._clock, rand)
         self.running = RunningPods(self._store, agents)
         #: The caller of writes without an origin, and whether webhooks review them.
         self._own: tuple[AuthenticatedCaller, bool] = (CONTROL_PLANE, True)
@@ -134,6 +116,7 @@ class ApiServer:
         """Create the objects that every cluster has: the protected namespaces with their default service accounts, the
         default roles, a StorageClass, and the keys that reserve node ports. Idempotent; the leader calls it."""
         api = self.acting_as(is_reviewed=False)
+        await self.chain.earlier_rules.end()
         for name in lifecycle.PROTECTED_NAMESPACES:
             namespace = Namespace()
             namespace.metadata.name = name
@@ -143,9 +126,11 @@ class ApiServer:
                 with suppress(AlreadyExistsError):
                     await api.create(api_pb2.CreateRequest(object=wrapped))
         await make_default_roles(api, self._store, now_s=self._now_s(), rand=self._rand)
-        await make_local_class(self._store, self._storage_classes, now_s=self._now_s(), rand=self._rand)
+        await make_local_class(
+            self._store, self.served_kinds.of_resource("storageclasses"), now_s=self._now_s(), rand=self._rand
+        )
         ingresses = self.served_kinds.of_resource("ingresses")
-        await self._ingress_classes.make_built_in(ingresses, now_s=self._now_s(), rand=self._rand)
+        await self.chain.ingress_classes.make_built_in(ingresses, now_s=self._now_s(), rand=self._rand)
         await self._addresses.reserve_stored_ports()
 
     # -- reads ----------------------------------------------------------------------------------------------------
@@ -234,26 +219,7 @@ class ApiServer:
         kind, obj = await self._sent(request.object)
         # A client may have copied the object from another one, which had these entries.
         obj.metadata.ClearField("managedFields")
-        return _wrap(kind, (await self._create(origin or self._own_request(), kind, obj, request.options)).obj)
-
-    async def _create(self, origin: Request, kind: Kind, obj: Any, options: api_pb2.WriteOptions) -> WriteResult:
-        return await self._writes.create(origin, kind, obj, options, partial(self._complete, kind, options))
-
-    async def _complete(self, kind: Kind, options: api_pb2.WriteOptions, obj: Any) -> None:
-        """Complete a new object from other objects, such as its service account and the default classes."""
-        if kind is _PODS and obj.metadata.namespace:
-            # With a request id, the random name of the token volume is derived from that id, so that a retry creates an
-            # identical pod.
-            rand = SeededRand(f"account {options.request_id.hex()}") if options.request_id else self._rand
-            await self._pod_accounts.admit(obj, rand, tls=self.access.certificates)
-            await self.limits.complete(obj)
-            await self.priorities.complete(obj)
-        elif kind.qualified == "persistentvolumeclaims":
-            await self.claim_classes.complete(obj)
-        elif kind.qualified == "ingresses.networking.k8s.io":
-            await self._ingress_classes.complete(obj)
-        elif kind is DEFINITIONS:
-            await check_kind_is_free(obj, self.served_kinds, self._store)
+        return _wrap(kind, (await self._writes.create(origin or self._own_request(), kind, obj, request.options)).obj)
 
     async def _sent(self, wrapped: api_pb2.Object) -> tuple[Kind, Any]:
         kind, obj = self.served_kinds.of_object(wrapped)
@@ -418,7 +384,7 @@ class ApiServer:
         then.CopyFrom(options)
         then.request_id = attempt_id(options.request_id, ATTEMPTS_MAX)
         try:
-            return await self._create(origin, kind, await call_cooperatively(sent_bytes, new), then), True
+            return await self._writes.create(origin, kind, await call_cooperatively(sent_bytes, new), then), True
         except AlreadyExistsError:  # another client has just created it
             return await modify(), False
 

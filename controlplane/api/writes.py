@@ -20,21 +20,14 @@ from functools import partial
 from typing import Any, Final
 
 from controlplane.api import lifecycle
-from controlplane.api.access.gate import Access
-from controlplane.api.access.tokens import ServiceAccountTokens
 from controlplane.api.admission.addresses import AddressPlan, ServiceAddresses
-from controlplane.api.admission.claims import ClaimClasses, grows
-from controlplane.api.admission.pod_security import PodSecurity
-from controlplane.api.admission.quotas import NamespaceLimits
-from controlplane.api.admission.reviews import Admission, Complete, Review
-from controlplane.api.admission.runtime_classes import RuntimeClasses
-from controlplane.api.admission.token_secrets import TokenSecrets
+from controlplane.api.admission.chain import AdmissionChain
+from controlplane.api.admission.reviews import Admission
+from controlplane.api.admission.step import Write
 from controlplane.api.apply_across_versions import take_from_other_versions
 from controlplane.api.patches.manifests import keep_owners
-from controlplane.api.pod_resize import RESIZE
-from controlplane.api.registry import Kind, kind_of_resource
+from controlplane.api.registry import Kind
 from controlplane.api.request import CONTROL_PLANE, Request
-from controlplane.api.signing_requests import SIGNING_REQUESTS, sign
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import (
     Committed,
@@ -56,7 +49,6 @@ from controlplane.kube.errors import (
     ApiError,
     ConflictError,
     InvalidError,
-    NotFoundError,
     UnavailableError,
     bad_request,
 )
@@ -69,9 +61,6 @@ _audit = logging.getLogger("quarterdeck.audit")
 
 #: Number of attempts of one write against concurrent writers. After that, the client is told to try again.
 ATTEMPTS_MAX: Final = 16
-_NAMESPACES: Final = kind_of_resource("namespaces")
-_PODS: Final = kind_of_resource("pods")
-_SECRETS: Final = "secrets"
 _RENEWAL: Final = ("update", "leases.coordination.k8s.io")
 #: A revision that no key has, not even a missing key.
 _NO_REVISION: Final = -1
@@ -128,41 +117,27 @@ class Writes:
         self,
         store: ObjectStore,
         addresses: ServiceAddresses,
-        access: Access,
         admission: Admission,
-        limits: NamespaceLimits,
-        claim_classes: ClaimClasses,
-        runtime_classes: RuntimeClasses,
+        chain: AdmissionChain,
         clock: Clock,
         rand: Rand,
     ) -> None:
         self._store = store
-        self._limits = limits
-        self._claim_classes = claim_classes
-        self._runtime_classes = runtime_classes
         self._addresses = addresses
-        self._access = access
         self._admission = admission
-        self._pod_security = PodSecurity(store)
-        self._token_secrets = TokenSecrets(store, ServiceAccountTokens(store, clock, rand))
+        self._chain = chain
         self._clock = clock
         self._rand = rand
 
-    async def create(
-        self, request: Request, kind: Kind, wanted: Any, options: api_pb2.WriteOptions, complete: Complete
-    ) -> WriteResult:
-        """Create an object. Raises ApiError and its subclasses.
-
-        As in Kubernetes, ``complete`` runs first, and again if a policy or webhook changes the object. So an injected
-        container gets the pod's token and the default resources, too.
-        """
+    async def create(self, request: Request, kind: Kind, wanted: Any, options: api_pb2.WriteOptions) -> WriteResult:
+        """Create an object. Raises ApiError and its subclasses."""
         _check_writable(kind)
         if kind.is_terminating:  # the object could outlive its definition
             text = f"create not allowed while custom resource definition is terminating: {kind.qualified}"
             raise ApiError(Code.INVALID_ARGUMENT, text, reason="MethodNotAllowed")
-        await complete(wanted)
         review = await self._admission.review(request, "CREATE", kind, options)
         size = wanted.ByteSize()
+        prepare = partial(lifecycle.prepare_create, by_control_plane=request.caller is CONTROL_PLANE)
         for attempt in range(ATTEMPTS_MAX):
             request.begin_step("admission")
             request_id = attempt_id(options.request_id, attempt)
@@ -170,32 +145,31 @@ class Writes:
             obj.CopyFrom(wanted)
             # With a request id, the name and uid are derived from it, so that a retry creates the very same object.
             rand = SeededRand(request_id.hex()) if request_id else self._rand
-            await call_cooperatively(size, lifecycle.prepare_create, kind, obj, now_s=self._now_s(), rand=rand)
+            await call_cooperatively(size, prepare, kind, obj, now_s=self._now_s(), rand=rand)
             meta = obj.metadata
             commit_id = attempt_id(request_id, 0, b"create " + _identity(kind, obj))
+            write = Write(request, kind, "CREATE", obj, None, options, review=review, serializable=attempt == 0)
             try:
-                obj, home, plan = await self._prepare_new(
-                    request, kind, obj, review, complete, serializable=attempt == 0
-                )
+                plan = await self._admit_new(write, wanted)
                 if options.dry_run:
-                    await self._limits.charge(kind, obj)
+                    await self._chain.charge(write)
             except ApiError as error:
                 return await self._first_outcome(error, kind, meta, commit_id, options)
+            obj = write.new
             value, raw = await self._encoded(kind, obj, size)
             if options.dry_run:
                 if await self._store.get(kind, meta.namespace, meta.name) is not None:
                     raise _exists(kind, meta.name)
                 return WriteResult(obj, True)
             key, layout = await self._store.new_key(kind, meta.namespace, meta.name, serializable=attempt == 0)
-            compare = {} if home is None else {storage.storage_key(_NAMESPACES, "", meta.namespace): home.mod_revision}
-            async with self._limits.turn(kind, meta.namespace):
+            async with self._chain.quota_turn(kind, meta.namespace):
                 try:
-                    charge = await self._limits.charge(kind, obj)
+                    charge = await self._chain.charge(write)
                 except ApiError as error:
                     return await self._first_outcome(error, kind, meta, commit_id, options)
                 request.begin_commit(kind, raw)
                 result = await self._store.commit(
-                    {key: 0, **compare, **plan.compare, **charge.compare},
+                    {key: 0, **write.compare, **plan.compare, **charge.compare},
                     [put_op(key, value), *plan.ops, *charge.ops],
                     request_id=commit_id,
                     first_attempt_index=options.born_index,
@@ -204,7 +178,7 @@ class Writes:
                 )
             if isinstance(result, Committed):
                 record(request, kind, meta.namespace, meta.name, "create", result.revision)
-                read_revision = home.read_revision if home is not None else 0
+                read_revision = write.namespace.read_revision if write.namespace is not None else 0
                 return WriteResult(await self._written(kind, obj, result, read_revision, options), True)
             there = result.found[key] or (layout and (await self._store.find(kind, meta.namespace, meta.name))[0])
             if there and wanted.metadata.name:
@@ -212,38 +186,18 @@ class Writes:
             plan.refuse_taken(result.found)
         raise _contended(kind, wanted.metadata.name)
 
-    async def _prepare_new(
-        self, request: Request, kind: Kind, obj: Any, review: Review | None, complete: Complete, *, serializable: bool
-    ) -> tuple[Any, Stored | None, AddressPlan]:
-        """Complete and check a new object. Returns the object to store, its namespace, and the addresses that it
-        takes."""
-        home: Stored | None = None
-        if kind.namespaced:
-            home = await self._open_namespace(
-                kind, obj.metadata.namespace, obj.metadata.name, serializable=serializable
-            )
-        if kind.qualified == SIGNING_REQUESTS:
-            sign(obj, request.caller.user)
-        if review is not None:
-            obj = await review.mutated(obj, None, complete)
-        if kind is _PODS:  # at this point, because a webhook may have set the class
-            await self._runtime_classes.complete(obj)
-        elif kind.qualified == _SECRETS:
-            await self._token_secrets.complete(obj, None)
-        elif kind.qualified == SIGNING_REQUESTS:  # again, because a webhook may have changed the user
-            sign(obj, request.caller.user)
+    async def _admit_new(self, write: Write, sent: Any) -> AddressPlan:
+        """Complete and check a new object, which the caller sent as ``sent``. Returns the addresses that it takes."""
+        await self._chain.mutate(write)
+        kind, obj, request = write.kind, write.new, write.request
         plan = await self._plan(kind, obj, None)
         finish = partial(lifecycle.finish_create, by_control_plane=request.caller is CONTROL_PLANE)
-        await call_cooperatively(obj.ByteSize(), finish, kind, obj, request.warnings.warn)
-        await self._access.admit(request, kind, obj, None)
-        if home is not None and self._pod_security.concerns(request, kind, obj, None, ""):
-            self._pod_security.check(request, kind, obj, home)
-        elif kind is _NAMESPACES:
-            await self._pod_security.check_namespace(request, obj, None)
-        if review is not None:
-            await review.validated(obj, None)
-        await self._limits.check(kind, obj)
-        return obj, home, plan
+        try:
+            await call_cooperatively(obj.ByteSize(), finish, kind, obj, request.warnings.warn)
+        except InvalidError as error:
+            await self._chain.earlier_rules.forgive(write, sent, error)
+        await self._chain.validate(write)
+        return plan
 
     async def modify(
         self,
@@ -277,9 +231,8 @@ class Writes:
                 keep_owners(kind, new, old, options.field_manager, subresource, self._now_s())
             return new
 
-        review = await self._admission.review(
-            request, "DELETE" if verb == "delete" else "UPDATE", kind, options, subresource=subresource
-        )
+        operation = "DELETE" if verb == "delete" else "UPDATE"
+        review = await self._admission.review(request, operation, kind, options, subresource=subresource)
         # A webhook's answer is valid only for the state that it saw. So the first read is linearizable, which avoids a
         # second review or conversion.
         fresh = options.dry_run or review is not None or kind.conversion is not None
@@ -292,18 +245,9 @@ class Writes:
             try:
                 stored = await self._store.require(kind, namespace, name, serializable=not fresh)
                 is_outdated = wanted_revision not in (0, stored.mod_revision)
-                step = await self._prepare(
-                    request,
-                    kind,
-                    stored,
-                    owned_change,
-                    review,
-                    subresource,
-                    sent_bytes=sent_bytes or target.ByteSize(),
-                    verb=verb,
-                    force=force,
-                    fresh=fresh,
-                )
+                write = Write(request, kind, operation, None, stored.message(), options, subresource, review, not fresh)
+                sent = sent_bytes or target.ByteSize()
+                step = await self._prepare(write, stored, owned_change, sent_bytes=sent, verb=verb, force=force)
                 if is_outdated and not options.request_id:
                     raise lifecycle.conflict(kind, name)
             except ApiError as error:
@@ -367,52 +311,28 @@ class Writes:
         record(request, kind, namespace, name, "delete", result.revision)
 
     async def _prepare(
-        self,
-        request: Request,
-        kind: Kind,
-        stored: Stored,
-        change: Change,
-        review: Review | None,
-        subresource: str,
-        *,
-        sent_bytes: int,
-        verb: str,
-        force: bool,
-        fresh: bool,
+        self, write: Write, stored: Stored, change: Change, *, sent_bytes: int, verb: str, force: bool
     ) -> _Step:
         """Apply a change to a stored object, check the result, and prepare its transaction. ``sent_bytes`` is the size
-        of what the client sent. With ``fresh``, other objects are read with a quorum, too."""
-        old = stored.message()
-        new = await call_cooperatively(len(stored.raw) + sent_bytes, change, old)
-        size, is_deletion = new.ByteSize(), verb == "delete"
+        of what the client sent."""
+        kind, old, request = write.kind, write.old, write.request
+        write.new = await call_cooperatively(len(stored.raw) + sent_bytes, change, old)
         if verb == "apply":
-            await take_from_other_versions(self._store.converter, kind, new, old, force=force)
-        if review is not None:
-            mutated = await review.mutated(None if is_deletion else new, old)
-            new = new if is_deletion else mutated
-        if kind.qualified == _SECRETS and not is_deletion:
-            await self._token_secrets.complete(new, old)
+            await take_from_other_versions(self._store.converter, kind, write.new, old, force=force)
+        await self._chain.mutate(write)
+        new, size = write.new, write.new.ByteSize()
         gone = lifecycle.is_gone(kind, new)
-        plan = await self._plan(kind, None if gone else new, old) if gone or not subresource else AddressPlan()
-        if not is_deletion and not subresource:
+        plan = await self._plan(kind, None if gone else new, old) if gone or not write.subresource else AddressPlan()
+        if verb != "delete" and not write.subresource:
             finish = partial(lifecycle.finish_update, by_control_plane=request.caller is CONTROL_PLANE)
             await call_cooperatively(size, finish, kind, new, old, request.warnings.warn)
-        await self._access.admit(request, kind, new, old)
-        if not is_deletion and not gone:
-            await self._check_pod_security(request, kind, new, old, subresource, plan, fresh=fresh)
-        claim_grows = not gone and grows(kind, new, old)
-        if claim_grows:
-            await self._claim_classes.check_growth(new)
-        # The type and the ports of a Service count in quotas, and an update can change them.
-        if claim_grows or subresource == RESIZE or (kind.qualified == "services" and not gone):
-            await self._limits.check(kind, new)
-            charge = await self._limits.charge(kind, new, old)
-            plan.compare.update(charge.compare)
-            plan.ops.extend(charge.ops)
-        if review is not None:
-            await review.validated(None if is_deletion else new, old)
+        await self._chain.validate(write)
+        plan.compare.update(write.compare)
         if gone:
             return _Step(new, b"", delete_op(stored.key), plan, gone=True, unchanged=False)
+        charge = await self._chain.charge(write)
+        plan.compare.update(charge.compare)
+        plan.ops.extend(charge.ops)
         value, raw = await self._encoded(kind, new, size)
         unchanged = raw == stored.raw and _has_storage_version(stored)
         return _Step(new, raw, put_op(stored.key, value), plan, gone=False, unchanged=unchanged)
@@ -425,19 +345,6 @@ class Writes:
             raw = obj.SerializeToString(deterministic=True)
         _check_size(kind, obj, value)
         return value, raw
-
-    async def _check_pod_security(
-        self, request: Request, kind: Kind, new: Any, old: Any, subresource: str, plan: AddressPlan, *, fresh: bool
-    ) -> None:
-        if kind is _NAMESPACES and not subresource and new.metadata.labels != old.metadata.labels:
-            await self._pod_security.check_namespace(request, new, old)
-        if not self._pod_security.concerns(request, kind, new, old, subresource):
-            return
-        home = await self._store.get(_NAMESPACES, "", new.metadata.namespace, serializable=not fresh)
-        if home is not None:
-            self._pod_security.check(request, kind, new, home)
-            if kind is _PODS:  # only pods can be refused; other kinds get warnings
-                plan.compare[home.key] = home.mod_revision
 
     async def _written(
         self, kind: Kind, obj: Any, committed: Committed, read_revision: int, options: api_pb2.WriteOptions
@@ -476,23 +383,6 @@ class Writes:
             if stored is not None:  # None: the first attempt was a deletion
                 return WriteResult(stored.message(), True)
         raise error
-
-    async def _open_namespace(self, kind: Kind, namespace: str, name: str, *, serializable: bool) -> Stored:
-        """The namespace of a new object. An error is never based on a stale read."""
-        stored = await self._store.get(_NAMESPACES, "", namespace, serializable=serializable)
-        terminating = stored is not None and stored.message().metadata.HasField("deletionTimestamp")
-        if stored is not None and not terminating:
-            return stored
-        if serializable:
-            return await self._open_namespace(kind, namespace, name, serializable=False)
-        if stored is None:
-            raise NotFoundError(Code.NOT_FOUND, f'namespaces "{namespace}" not found', reason="NotFound")
-        raise ApiError(
-            Code.PERMISSION_DENIED,
-            f'{kind.qualified} "{name}" is forbidden: unable to create new content in namespace {namespace} '
-            "because it is being terminated",
-            reason="Forbidden",
-        )
 
     async def _plan(self, kind: Kind, new: Any, old: Any) -> AddressPlan:
         if kind.qualified != "services":

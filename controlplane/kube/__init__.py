@@ -4,8 +4,9 @@ clock, except that ``encoding`` reads its schemas and settings files.
 Start with ``kinds`` for the names of the kinds, and ``objects`` for keys and for the state of nodes and pods.
 
 - Values: ``names``, ``labels``, ``quantity``, ``cron``, ``job_indexes``, ``conditions``.
-- Pods and nodes: ``pod_amounts``, ``pod_states``, ``tolerations``, ``node_kinds``.
+- Pods and nodes: ``pod_amounts``, ``pod_states``, ``tolerations``, ``node_kinds``, ``node_selection``,
+  ``agent_support``.
 - Other kinds: ``volumes``, ``ingresses``, ``network_policies``, ``load_balancers``, ``api_service``.
-- Calls of the API and their errors: ``calls``, ``errors``, ``field_errors``.
+- Calls of the API and their errors: ``calls``, ``errors``, ``field_errors``, ``admission_plugins``.
 - JSON, YAML, protobuf and schemas: ``encoding``.
 """

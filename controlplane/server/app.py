@@ -61,6 +61,7 @@ from controlplane.client.shared import SharedInformers
 from controlplane.cloud.provider import load_provider
 from controlplane.config import AuditConfig, ReplicaConfig
 from controlplane.etcd import metrics as etcd_metrics
+from controlplane.kube.admission_plugins import parse_plugins
 from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2_grpc
@@ -210,6 +211,7 @@ class App:
             service_cidr=config.service_cidr,
             agents=self._nodes,
             certificates=self.tls is not None,
+            disabled_plugins=parse_plugins(config.disable_admission_plugins),
         )
         # With an etcd cluster, only running replicas are known. An old replica may be restarting at the moment.
         raft = self.backend.raft if isinstance(self.backend, EmbeddedBackend) else None

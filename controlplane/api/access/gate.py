@@ -325,8 +325,8 @@ class Access:
         ``old`` is None for a new object.
 
         Raises:
-            ApiError: Forbidden. An apply would create an object that the caller may not create, a role or binding
-                would grant permissions that the caller does not have, or a kubelet would exceed its node.
+            ApiError: Forbidden. An apply would create an object that the caller may not create, or a role or
+                binding would grant permissions that the caller does not have.
         """
         caller = request.caller
         if not caller.limited:
@@ -335,19 +335,27 @@ class Access:
             attributes = attributes_of(kind, "create", new.metadata.namespace, "")
             if not await self.why(caller.user, attributes):
                 raise forbidden(caller.user, attributes)
-        if (node := node_of(caller.user)) and (problem := why_restricted(node, kind, new, old)):
-            note_denied("kubelet", str(caller), request.operation.verb, problem)
-            raise _refused(kind.qualified, new.metadata.name, problem)
-        for signer, domain in signer_permissions(kind, new, old):
-            if not await self.why(caller.user, signer) and not await self.why(caller.user, domain):
-                problem = f'user not permitted to {signer.verb} for signerName "{signer.name}"'
-                raise _refused(kind.qualified, new.metadata.name, problem)
         if kind.group == GROUP and not (old is not None and _grants(old) == _grants(new)):
             problem = self._escalates(caller.user, kind, new)
             if problem:
                 await self._permissions.refresh(anew=True)
                 problem = self._escalates(caller.user, kind, new)
             if problem:
+                raise _refused(kind.qualified, new.metadata.name, problem)
+
+    def restrict_node(self, request: Request, kind: Kind, new: Any, old: Any) -> None:
+        """Raise ApiError (Forbidden) if a kubelet's write exceeds its node. See :meth:`admit` for the arguments."""
+        caller = request.caller
+        if caller.limited and (node := node_of(caller.user)) and (problem := why_restricted(node, kind, new, old)):
+            note_denied("kubelet", str(caller), request.operation.verb, problem)
+            raise _refused(kind.qualified, new.metadata.name, problem)
+
+    async def check_signer(self, request: Request, kind: Kind, new: Any, old: Any, verb: str) -> None:
+        """Raise ApiError (Forbidden) if a write needs the permission ``verb`` for a signer, and the caller lacks it."""
+        user = request.caller.user
+        for signer, domain in signer_permissions(kind, new, old) if request.caller.limited else ():
+            if signer.verb == verb and not await self.why(user, signer) and not await self.why(user, domain):
+                problem = f'user not permitted to {verb} for signerName "{signer.name}"'
                 raise _refused(kind.qualified, new.metadata.name, problem)
 
     def _escalates(self, user: UserInfo, kind: Kind, obj: Any) -> str:

@@ -10,16 +10,17 @@ from collections.abc import Iterable
 from functools import cache
 from typing import Any, Final
 
+from controlplane.api.access.node_access import names_in
+from controlplane.api.admission.step import Write
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.registry import kind_of_resource
 from controlplane.api.rules.core.pod_defaults import TOKEN_VOLUME
 from controlplane.api.stored.objects import ObjectStore, Stored
 from controlplane.base.clock import Clock
-from controlplane.base.errors import Code
-from controlplane.base.rand import Rand
+from controlplane.base.rand import Rand, SeededRand
 from controlplane.kube.encoding.unstructured import fields_of
-from controlplane.kube.errors import ApiError
-from controlplane.kube.objects import MIRROR_ANNOTATION
+from controlplane.kube.encoding.values import at, items_at
+from controlplane.kube.names import check_path_segment
+from controlplane.kube.objects import MIRROR_ANNOTATION, containers_of
 from controlplane.pb.k8s.core_v1_pb2 import LocalObjectReference, Pod, VolumeSource
 
 __all__ = ["ROOT_CERTIFICATES", "PodAccounts", "without_token_volumes"]
@@ -27,44 +28,48 @@ __all__ = ["ROOT_CERTIFICATES", "PodAccounts", "without_token_volumes"]
 #: The ConfigMap in each namespace that contains the CA certificate of the API.
 ROOT_CERTIFICATES: Final = "kube-root-ca.crt"
 _DEFAULT: Final = "default"
+#: An account with this annotation limits its pods to the Secrets that it lists.
+_ONLY_LISTED_SECRETS: Final = "kubernetes.io/enforce-mountable-secrets"
+_TRUE: Final = ("1", "t", "T", "true", "True", "TRUE")
 _PLACE: Final = "/var/run/secrets/kubernetes.io/serviceaccount"
 #: Requested lifetime of the token. Kubernetes uses the same value: an hour and some seconds for the request.
 _TOKEN_S: Final = 3_607
 #: How long a pod waits for the default account of a new namespace, and the polling interval.
 _WAIT_S: Final = 2.0
 _STEP_S: Final = 0.05
-_NAMESPACES: Final = kind_of_resource("namespaces")
 _SUFFIX_ALPHABET: Final = "bcdfghjklmnpqrstvwxz2456789"
 
 
 class PodAccounts:
-    """Sets the service account of new pods."""
+    """Sets the service account of new pods. ``tls`` tells whether the API has a CA certificate."""
 
-    def __init__(self, store: ObjectStore, clock: Clock) -> None:
+    def __init__(self, store: ObjectStore, clock: Clock, rand: Rand, *, tls: bool) -> None:
+        self._rand = rand
+        self._tls = tls
         self._store = store
         self._clock = clock
         self._accounts = ServedKinds().of_resource("serviceaccounts")
 
-    async def admit(self, pod: Pod, rand: Rand, *, tls: bool) -> None:
-        """Set the service account of a new pod and mount its token. ``tls``: whether the API has a CA certificate.
+    async def admit(self, write: Write) -> None:
+        """Set the service account of a new pod and mount its token.
 
         Raises:
             ApiError: Forbidden, the service account does not exist; or the store does not answer.
         """
+        pod = write.new
         if MIRROR_ANNOTATION in pod.metadata.annotations:
+            _check_mirror(write)
             return  # a static pod already runs, without a service account
         name = pod.spec.serviceAccountName or pod.spec.serviceAccount or _DEFAULT
         pod.spec.serviceAccountName = pod.spec.serviceAccount = name
         stored = await self._find(pod.metadata.namespace, name)
-        if stored is None and await self._store.get(_NAMESPACES, "", pod.metadata.namespace) is None:
-            return  # the namespace does not exist, so a later check refuses the pod
         if stored is None and name == _DEFAULT:
             stored = await self._appearing(pod.metadata.namespace)
         if stored is None:
             why = f'error looking up service account {pod.metadata.namespace}/{name}: serviceaccount "{name}" not found'
-            text = f'pods "{pod.metadata.name or pod.metadata.generateName}" is forbidden: {why}'
-            raise ApiError(Code.PERMISSION_DENIED, text, reason="Forbidden")
-        account = fields_of(stored.message())
+            raise write.forbidden(why)
+        message = stored.message()
+        account = fields_of(message)
         if not pod.spec.imagePullSecrets:
             names = [one.get("name") for one in account.get("imagePullSecrets") or ()]
             pod.spec.imagePullSecrets.extend(LocalObjectReference(name=one) for one in names if one)
@@ -72,9 +77,15 @@ class PodAccounts:
         if pod.spec.HasField("automountServiceAccountToken"):
             mounts = pod.spec.automountServiceAccountToken
         if mounts:
-            _mount_token(pod, rand, tls=tls)
+            # With a request id, the name of the volume is derived from that id, so that a retry creates the same pod.
+            request_id = write.options.request_id
+            _mount_token(pod, SeededRand(f"account {request_id.hex()}") if request_id else self._rand, tls=self._tls)
+        if message.metadata.annotations.get(_ONLY_LISTED_SECRETS) in _TRUE:
+            _check_secrets(write, account)
 
     async def _find(self, namespace: str, name: str) -> Stored | None:
+        if check_path_segment(name):
+            return None
         # Read without a quorum first. If this replica does not know the account, it may lag, so read again with a
         # quorum.
         return await self._store.get(self._accounts, namespace, name, serializable=True) or await self._store.get(
@@ -89,6 +100,34 @@ class PodAccounts:
             await self._clock.sleep(_STEP_S)
             found = await self._find(namespace, _DEFAULT)
         return found
+
+
+def _check_mirror(write: Write) -> None:
+    """Refuse a mirror pod that names credentials. The annotation would otherwise skip the check of the account."""
+    spec = write.new.spec
+    if spec.serviceAccountName or spec.serviceAccount:
+        raise write.forbidden("a mirror pod may not reference service accounts")
+    if any(names_in(write.new, "secrets")):
+        raise write.forbidden("a mirror pod may not reference secrets")
+    if any(one.HasField("serviceAccountToken") for v in spec.volumes for one in v.volumeSource.projected.sources):
+        raise write.forbidden("a mirror pod may not use ServiceAccountToken volume projections")
+
+
+def _check_secrets(write: Write, account: dict[str, Any]) -> None:
+    """Refuse a pod that uses Secrets which its account does not list."""
+    spec = write.new.spec
+    containers = containers_of(spec)
+    mounted = (
+        *(volume.volumeSource.secret.secretName for volume in spec.volumes),
+        *(one.valueFrom.secretKeyRef.localObjectReference.name for c in containers for one in c.env),
+        *(one.secretRef.localObjectReference.name for c in containers for one in c.envFrom),
+    )
+    for field, used in (("secrets", mounted), ("imagePullSecrets", [one.name for one in spec.imagePullSecrets])):
+        listed = {"", *(at(one, "name") for one in items_at(account, field))}
+        for name in used:
+            if name not in listed:
+                why = f"service account {spec.serviceAccountName} does not reference that secret in {field}"
+                raise write.forbidden(f'Secret "{name}" is not allowed because {why}')
 
 
 def _mount_token(pod: Pod, rand: Rand, *, tls: bool) -> None:

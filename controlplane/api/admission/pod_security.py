@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from controlplane.api.admission.pod_security_standards import LATEST, LEVELS, Violation, violations
+from controlplane.api.admission.step import Write
 from controlplane.api.registry import Kind, invalid, kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.stored.listing import list_page
@@ -91,13 +92,27 @@ class PodSecurity:
     def __init__(self, store: ObjectStore) -> None:
         self._store = store
 
-    def concerns(self, request: Request, kind: Kind, new: Any, old: Any, subresource: str) -> bool:
-        """Return whether a write must be checked. ``old`` is the stored object, or None for a new one."""
+    async def admit(self, write: Write) -> None:
+        """Check a new or changed pod, workload or namespace. Raises ApiError."""
+        kind, new, old = write.kind, write.new, write.old
+        if kind is _NAMESPACES:
+            if old is None or new.metadata.labels != old.metadata.labels:
+                await self._check_namespace(write.request, new, old)
+            return
         if kind is _PODS:
-            return subresource != "status" and (old is None or _images(new.spec) != _images(old.spec))
-        return bool(kind.template) and not subresource and request.warnings.is_read
+            if old is not None and _images(new.spec) == _images(old.spec):
+                return
+        elif not kind.template or not write.request.warnings.is_read:
+            return
+        home = write.namespace or await self._store.get(
+            _NAMESPACES, "", new.metadata.namespace, serializable=write.serializable
+        )
+        if home is not None:
+            self._check(write.request, kind, new, home)
+            if kind is _PODS:  # only pods can be refused; other kinds get warnings
+                write.compare[home.key] = home.mod_revision
 
-    def check(self, request: Request, kind: Kind, obj: Any, home: Stored) -> None:
+    def _check(self, request: Request, kind: Kind, obj: Any, home: Stored) -> None:
         """Check a pod, or a workload with a pod template, against the policies of its namespace.
 
         Raises:
@@ -122,7 +137,7 @@ class PodSecurity:
         if found[policies.warn]:
             warnings.warn([f'would violate PodSecurity "{policies.warn}": {found[policies.warn]}'])
 
-    async def check_namespace(self, request: Request, new: Namespace, old: Namespace | None) -> None:
+    async def _check_namespace(self, request: Request, new: Namespace, old: Namespace | None) -> None:
         """Check the labels of a namespace. Warn about existing pods that violate a new, stricter level.
 
         Raises:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -159,7 +159,8 @@ class ParamsError(Exception):
 class AdmissionPolicies:
     """The policies that a replica knows. The object is false if there are none."""
 
-    def __init__(self, store: ObjectStore, kinds: KindTable) -> None:
+    def __init__(self, store: ObjectStore, kinds: KindTable, disabled: Collection[str] = ()) -> None:
+        self._disabled = disabled
         #: Answers authorization checks of expressions. None if authorization is not available.
         self.why: Why | None = None
         self._store = store
@@ -172,11 +173,11 @@ class AdmissionPolicies:
 
     def set(self, policies: Iterable[Unstructured], bindings: Iterable[Unstructured]) -> None:
         """Replace the known ValidatingAdmissionPolicies and their bindings."""
-        self.validating = _bound(policies, bindings)
+        self.validating = () if "ValidatingAdmissionPolicy" in self._disabled else _bound(policies, bindings)
 
     def set_mutating(self, policies: Iterable[Unstructured], bindings: Iterable[Unstructured]) -> None:
         """Replace the known MutatingAdmissionPolicies and their bindings."""
-        self.mutating = _bound(policies, bindings)
+        self.mutating = () if "MutatingAdmissionPolicy" in self._disabled else _bound(policies, bindings)
 
     def concern(self, asked: AdmissionRequest) -> bool:
         """Return whether a policy can match requests like this one, regardless of the object's name."""

@@ -9,15 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from controlplane.api.admission.earlier_rules import EarlierRules
+from controlplane.api.admission.step import Write
 from controlplane.api.registry import Kind
-from controlplane.api.rules.core.pod_served import is_made_by_controller
 from controlplane.api.rules.scheduling import SYSTEM
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
-from controlplane.base.errors import Code
 from controlplane.kube.encoding.unstructured import fields_of
-from controlplane.kube.errors import ApiError
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import PodSpec
 
 __all__ = ["PodPriorities"]
 
@@ -31,47 +30,40 @@ class PodPriorities:
         may_have: as in ``quotas.NamespaceLimits``.
     """
 
-    def __init__(self, store: ObjectStore, classes: Kind) -> None:
+    def __init__(self, store: ObjectStore, classes: Kind, earlier_rules: EarlierRules) -> None:
+        self._earlier_rules = earlier_rules
         self.may_have: Callable[[str], bool] = lambda _resource: True
         self._store = store
         self._classes = classes
 
-    async def complete(self, pod: Pod) -> None:
-        """Set the priority of a new pod.
-
-        If the pod names no class and no class is the default, the pod keeps its own priority, or gets 0.
+    async def complete(self, write: Write) -> None:
+        """Set the priority of a new pod from its class, or else from the default class. Without either, it is 0.
 
         Raises:
             ApiError: Forbidden, the class does not exist, or its priority or preemption policy differs from the pod's
                 own.
         """
-        spec = pod.spec
+        spec = write.new.spec
         if spec.priorityClassName:
             found = await self._find(spec.priorityClassName)
-            if found is None:
-                if is_made_by_controller(pod.metadata):
-                    return  # its template may be older than the support for priority classes
-                raise _forbidden(pod, f"no PriorityClass with name {spec.priorityClassName} was found")
-        else:
-            default = await self._default()
-            if default is None:
-                spec.priority, spec.preemptionPolicy = spec.priority, spec.preemptionPolicy or _PREEMPT
-                return
+        elif (default := await self._default()) is not None:
             found, spec.priorityClassName = default
-        value, policy = found
-        if spec.HasField("priority") and spec.priority != value:
-            raise _forbidden(
-                pod,
-                f"the integer value of priority ({spec.priority}) must not be provided in pod spec; priority admission "
-                f"controller computed {value} from the given PriorityClass name",
-            )
-        if spec.preemptionPolicy and spec.preemptionPolicy != policy:
-            raise _forbidden(
-                pod,
-                f"the string value of PreemptionPolicy ({spec.preemptionPolicy}) must not be provided in pod spec; "
-                f"priority admission controller computed {policy} from the given PriorityClass name",
-            )
-        spec.priority, spec.preemptionPolicy = value, policy
+        else:
+            found = 0, _PREEMPT
+        why = _contradiction(spec, found)
+        if found is not None and not why:
+            spec.priority, spec.preemptionPolicy = found
+        elif not await self._earlier_rules.apply_to(write):
+            raise write.forbidden(why)
+
+    async def check_single_default(self, write: Write) -> None:
+        """Refuse a second PriorityClass with ``globalDefault``. Raises ApiError: Forbidden."""
+        if not fields_of(write.new).get("globalDefault") or (write.old and fields_of(write.old).get("globalDefault")):
+            return
+        for other in (await list_page(self._store.kv, self._classes, "")).objects():
+            if fields_of(other).get("globalDefault"):
+                why = f"PriorityClass {other.metadata.name} is already marked as default. Only one default can exist"
+                raise write.forbidden(why)
 
     async def _default(self) -> tuple[tuple[int, str], str] | None:
         """Return the priority, preemption policy and name of the default class, or None."""
@@ -95,6 +87,19 @@ def _read(fields: Mapping[str, Any]) -> tuple[int, str]:
     return int(fields.get("value", 0)), str(fields.get("preemptionPolicy") or _PREEMPT)
 
 
-def _forbidden(pod: Pod, why: str) -> ApiError:
-    text = f'pods "{pod.metadata.name or pod.metadata.generateName}" is forbidden: {why}'
-    return ApiError(Code.PERMISSION_DENIED, text, reason="Forbidden")
+def _contradiction(spec: PodSpec, found: tuple[int, str] | None) -> str:
+    """Return why a pod cannot have the priority and the policy of its class, or an empty string."""
+    if found is None:
+        return f"no PriorityClass with name {spec.priorityClassName} was found"
+    value, policy = found
+    if spec.HasField("priority") and spec.priority != value:
+        return (
+            f"the integer value of priority ({spec.priority}) must not be provided in pod spec; priority admission "
+            f"controller computed {value} from the given PriorityClass name"
+        )
+    if spec.HasField("preemptionPolicy") and spec.preemptionPolicy != policy:
+        return (
+            f"the string value of PreemptionPolicy ({spec.preemptionPolicy}) must not be provided in pod spec; "
+            f"priority admission controller computed {policy} from the given PriorityClass name"
+        )
+    return ""

@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -65,7 +65,7 @@ Complete = Callable[[Any], Awaitable[None]]
 
 
 class Admission:
-    """The webhooks and admission policies that a replica knows.
+    """The webhooks and admission policies that a replica knows, except those of ``disabled`` plugins.
 
     Attributes:
         look: loads the webhook configurations while they are not loaded yet; None when they are loaded.
@@ -73,9 +73,12 @@ class Admission:
         policies: the validating and mutating admission policies.
     """
 
-    def __init__(self, store: ObjectStore, kinds: ServedKinds, clock: Clock, rand: Rand) -> None:
+    def __init__(
+        self, store: ObjectStore, kinds: ServedKinds, clock: Clock, rand: Rand, disabled: Collection[str] = ()
+    ) -> None:
+        self._disabled = disabled
         self.look: Callable[[], Awaitable[None]] | None = None
-        self.policies = AdmissionPolicies(store, kinds)
+        self.policies = AdmissionPolicies(store, kinds, disabled)
         self.converter = store.converter
         self._store = store
         self._kinds = kinds
@@ -94,7 +97,8 @@ class Admission:
 
     def set(self, mutating: Iterable[Webhook], validating: Iterable[Webhook]) -> None:
         """Replace the known webhooks. They are called in the given order."""
-        self._mutating, self._validating = tuple(mutating), tuple(validating)
+        self._mutating = () if "MutatingAdmissionWebhook" in self._disabled else tuple(mutating)
+        self._validating = () if "ValidatingAdmissionWebhook" in self._disabled else tuple(validating)
         self._found = {}
         self._failing.intersection_update(one.name for one in self.webhooks)
 

@@ -82,6 +82,7 @@ class Cluster:
         name: str = "r1",
         seed: int = 1,
         agents: AgentCalls | None = None,
+        disabled_plugins: tuple[str, ...] = (),
     ) -> None:
         self.store = Store()
         if join is None:
@@ -91,7 +92,14 @@ class Cluster:
         self.clock: ManualClock = ManualClock() if join is None else join.clock
         rand = SeededRand(seed)
         self.kv = LocalKV(self.raft, self.store, clock=self.clock, rand=rand)
-        self.api = ApiServer(self.kv, clock=self.clock, rand=rand, service_cidr=service_cidr, agents=agents)
+        self.api = ApiServer(
+            self.kv,
+            clock=self.clock,
+            rand=rand,
+            service_cidr=service_cidr,
+            agents=agents,
+            disabled_plugins=disabled_plugins,
+        )
 
     async def start(self) -> Cluster:
         await self.api.bootstrap()

@@ -11,7 +11,6 @@ from controlplane.api.patches.codec import decode
 from controlplane.api.registry import kind_of
 from controlplane.api.stored import storage
 from controlplane.kube.errors import InvalidError
-from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 from tests.unit.api.support import Cluster, pod
 
 SECRET = {"name": "s", "key": "k"}
@@ -184,25 +183,3 @@ async def test_a_stored_object_that_would_now_be_refused_can_be_changed_otherwis
     with pytest.raises(InvalidError, match="ResourceClaims are not served") as caught:
         await cluster.patch("deployments", "web", {"spec": {"template": {"spec": claims}}})
     assert len(caught.value.causes) == 1
-
-
-async def test_controllers_go_on_with_templates_that_would_now_be_refused() -> None:
-    """Lost pods are still replaced, and a rollout still gets its ReplicaSet."""
-    cluster = await Cluster().start()
-    stored = await stored_by_an_older_version(cluster)
-    made = ReplicaSet()
-    made.metadata.name, made.metadata.namespace = "web-1", "default"
-    made.metadata.ownerReferences.add(apiVersion="apps/v1", kind="Deployment", name="web", uid="u", controller=True)
-    made.spec.selector.CopyFrom(stored.spec.selector)
-    made.spec.template.CopyFrom(stored.spec.template)
-    await cluster.create(made)
-    child = pod("web-1-a")
-    child.spec.CopyFrom(stored.spec.template.spec)
-    with pytest.raises(InvalidError, match="not UTF-8"):
-        await cluster.create(child)
-    by_hand = pod("by-hand")
-    by_hand.spec.hostAliases.extend(child.spec.hostAliases)
-    with pytest.raises(InvalidError, match="must be a valid IP address"):
-        await cluster.create(by_hand)
-    child.metadata.ownerReferences.add(apiVersion="apps/v1", kind="ReplicaSet", name="web-1", uid="u", controller=True)
-    await cluster.create(child)

@@ -51,17 +51,26 @@ async def test_pods_without_a_class_get_the_default_one(cluster: Cluster) -> Non
     assert (updated.spec.priorityClassName, updated.spec.priority) == ("usual", 7)
 
 
-async def test_a_class_that_is_not_there_is_refused_but_not_to_controllers(cluster: Cluster) -> None:
+async def test_a_class_that_is_not_there_is_refused_whatever_owner_the_pod_names(cluster: Cluster) -> None:
     with pytest.raises(ApiError, match='pods "one" is forbidden: no PriorityClass with name high was found'):
         await cluster.create(pod("one", "high"))
-    assert not (await cluster.create(pod("one", "high", owned=True))).spec.priority
+    with pytest.raises(ApiError, match="no PriorityClass with name high"):
+        await cluster.create(pod("one", "high", owned=True))
 
 
 async def test_a_pod_cannot_choose_another_number_than_its_class_has(cluster: Cluster) -> None:
     await cluster.apply(priority_class("high", 1000))
     with pytest.raises(ApiError, match=r"the integer value of priority \(5\) must not be provided in pod spec"):
         await cluster.create(pod("one", "high", priority=5))
-    assert (await cluster.create(pod("one", priority=5))).spec.priority == 5
+    with pytest.raises(ApiError, match="controller computed 0"):
+        await cluster.create(pod("one", priority=5))
+
+
+async def test_only_one_class_can_be_the_default(cluster: Cluster) -> None:
+    await cluster.apply(priority_class("first", 1, globalDefault=True))
+    await cluster.apply(priority_class("first", 1, globalDefault=True, description="changed"))
+    with pytest.raises(ApiError, match="PriorityClass first is already marked as default"):
+        await cluster.apply(priority_class("second", 2, globalDefault=True))
 
 
 @pytest.mark.parametrize(
@@ -88,9 +97,8 @@ async def test_a_pod_gets_the_preemption_policy_of_its_class(cluster: Cluster) -
     said = r"the string value of PreemptionPolicy \(Never\) must not be provided in pod spec"
     with pytest.raises(ApiError, match=said):
         await cluster.create(pod("c", "high", preemptionPolicy="Never"))
-    assert (await cluster.create(pod("c", preemptionPolicy="Never"))).spec.preemptionPolicy == "Never"
-    with pytest.raises(InvalidError, match="preemptionPolicy"):
-        await cluster.create(pod("d", preemptionPolicy="Sometimes"))
+    with pytest.raises(ApiError, match=said):
+        await cluster.create(pod("c", preemptionPolicy="Never"))
 
 
 async def test_the_value_of_a_class_stays(cluster: Cluster) -> None:

@@ -1,0 +1,62 @@
+"""The admission steps that need nothing but the written object."""
+
+from __future__ import annotations
+
+import base64
+from typing import Final
+
+from controlplane.api.admission.step import Write
+from controlplane.api.request import CONTROL_PLANE
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.encoding.values import at
+from controlplane.kube.volumes import CLAIM_FINALIZER, VOLUME_FINALIZER
+
+__all__ = ["protect_storage", "refuse_master_certificates", "taint_new_node", "tolerate_failed_nodes"]
+
+_NOT_READY: Final = "node.kubernetes.io/not-ready"
+#: How long a pod stays on a failed node, by the taint of that node. Kubernetes waits 300 s in both cases; here, the
+#: pods of an unreachable node are replaced within seconds.
+_FAILED_NODE_S: Final = {_NOT_READY: 300, "node.kubernetes.io/unreachable": 0}
+
+
+async def tolerate_failed_nodes(write: Write) -> None:
+    """Add tolerations that limit how long a new pod stays on a failed node, unless the pod has its own."""
+    tolerations = write.new.spec.tolerations
+    own = {one.key for one in tolerations[:] if one.effect in ("", "NoExecute")}
+    for key, seconds in _FAILED_NODE_S.items():
+        if key not in own and "" not in own:
+            tolerations.add(key=key, operator="Exists", effect="NoExecute", tolerationSeconds=seconds)
+
+
+async def taint_new_node(write: Write) -> None:
+    """Keep pods off a new node until a controller has seen that it is ready. The node of an agent needs no taint,
+    because the control plane creates it while the agent's session is open."""
+    taints = write.new.spec.taints
+    if write.request.caller is not CONTROL_PLANE and all(
+        (t.key, t.effect) != (_NOT_READY, "NoSchedule") for t in taints
+    ):
+        taints.add(key=_NOT_READY, effect="NoSchedule")
+
+
+async def protect_storage(write: Write) -> None:
+    """Add the finalizer that keeps a claim while pods use it, and a volume while it is bound."""
+    finalizer = CLAIM_FINALIZER if write.kind.namespaced else VOLUME_FINALIZER
+    if finalizer not in write.new.metadata.finalizers:
+        write.new.metadata.finalizers.append(finalizer)
+
+
+async def refuse_master_certificates(write: Write) -> None:
+    """Refuse a request for a client certificate of the group ``system:masters``, which no role can limit."""
+    from cryptography import x509  # imported here because it is slow to load
+
+    spec = fields_of(write.new).get("spec")
+    if at(spec, "signerName") != "kubernetes.io/kube-apiserver-client":
+        return
+    try:
+        subject = x509.load_pem_x509_csr(base64.b64decode(at(spec, "request") or "")).subject
+    except (ValueError, x509.InvalidVersion) as error:
+        raise write.forbidden(f"failed to parse CSR: {error}") from error
+    if any(one.value == "system:masters" for one in subject.get_attributes_for_oid(x509.NameOID.ORGANIZATION_NAME)):
+        raise write.forbidden(
+            "use of kubernetes.io/kube-apiserver-client signer with system:masters group is not allowed"
+        )
