@@ -11,13 +11,16 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from controlplane.api.kind import Kind
-from controlplane.kube.errors import bad_request
+from controlplane.base.errors import Code
+from controlplane.kube.errors import DecodingError
 
 __all__ = ["RequestWarnings"]
 
 #: Limits for one warning of an admission webhook, and for all warnings of a request together.
 _WARNING_CHARS_MAX: Final = 1_024
 _WARNINGS_CHARS_MAX: Final = 4_096
+#: Number of unknown and duplicate fields that are reported.
+_FAULTS_MAX: Final = 40
 
 
 @dataclass(slots=True)
@@ -27,6 +30,7 @@ class RequestWarnings:
     Attributes:
         validation: how unknown and duplicate fields are treated: Ignore, Warn or Strict.
         unknown, repeated: the paths of such fields; None: the decoder refuses them.
+        repeated_in_yaml: the messages about duplicate keys in a YAML body.
         warnings: all other warnings.
         annotations: annotations for the request's audit event.
         created: whether a patch created its object.
@@ -40,6 +44,7 @@ class RequestWarnings:
     annotations: dict[str, str] = field(default_factory=dict)
     created: bool = False
     is_read: bool = True
+    repeated_in_yaml: list[str] = field(default_factory=list)
 
     def warn(self, texts: Iterable[str]) -> None:
         """Add warnings. Duplicates are dropped, and so are warnings that would no longer fit into the headers of an
@@ -59,12 +64,14 @@ class RequestWarnings:
 
     def _faults(self) -> list[str]:
         unknown = [f'unknown field "{path}"' for path in dict.fromkeys(self.unknown or ())]
-        return [*unknown, *(f'duplicate field "{path}"' for path in dict.fromkeys(self.repeated or ()))]
+        repeated = [f'duplicate field "{path}"' for path in dict.fromkeys(self.repeated or ())]
+        return [text[:_WARNING_CHARS_MAX] for text in (*self.repeated_in_yaml, *unknown, *repeated)[:_FAULTS_MAX]]
 
     def check(self, kind: Kind) -> None:
-        """Raise ApiError (BadRequest) if the request is strict and has unknown or duplicate fields."""
+        """Raise DecodingError if the request is strict and has unknown or duplicate fields."""
         if self.validation == "Strict" and (faults := self._faults()):
-            raise bad_request(
+            text = (
                 f'{kind.kind} in version "{kind.version}" cannot be handled as a {kind.kind}: strict decoding error: '
                 f"{', '.join(faults)}"
             )
+            raise DecodingError(Code.INVALID_ARGUMENT, text, reason="BadRequest")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from controlplane.base.errors import Code, StatusError
 
@@ -11,11 +12,14 @@ __all__ = [
     "AlreadyExistsError",
     "ApiError",
     "ConflictError",
+    "DecodingError",
+    "ErrorSubject",
     "ExpiredError",
     "FencedError",
     "FieldCause",
     "InvalidError",
     "NotFoundError",
+    "UidConflictError",
     "UnavailableError",
     "UnreadableError",
     "bad_request",
@@ -31,11 +35,21 @@ class FieldCause:
     reason: str = ""
 
 
+class ErrorSubject(NamedTuple):
+    """The object that an error is about, as in the ``details`` of Kubernetes' Status. ``kind`` is a kind such as
+    ``Pod`` if the reason is Invalid, and otherwise a resource such as ``pods``."""
+
+    kind: str = ""
+    name: str = ""
+    group: str = ""
+
+
 class ApiError(StatusError):
     """A request to the resource API failed.
 
     ``reason`` is the reason in Kubernetes' terms (NotFound, Conflict, Invalid, ...). ``http_code`` is an HTTP code that
-    an admission webhook chose; 0 means that the code follows from ``code`` and ``reason``.
+    an admission webhook chose; 0 means that the code follows from ``code`` and ``reason``. Without a ``subject``,
+    the error is about the object of the request. ``retry_after_s`` tells HTTP clients when to try again.
     """
 
     def __init__(
@@ -47,9 +61,13 @@ class ApiError(StatusError):
         causes: Sequence[FieldCause] = (),
         unknown_outcome: bool = False,
         http_code: int = 0,
+        subject: ErrorSubject | None = None,
+        retry_after_s: int = 0,
     ) -> None:
         super().__init__(code, message, unknown_outcome=unknown_outcome)
         self.http_code = http_code
+        self.subject = subject
+        self.retry_after_s = retry_after_s
         self.reason = reason
         self.causes = tuple(causes)
 
@@ -66,12 +84,21 @@ class ConflictError(ApiError):
     """The resource version is not the stored one (ABORTED). Read the object again and repeat the change."""
 
 
+class UidConflictError(ConflictError):
+    """The uid in an update is not that of the stored object."""
+
+
 class FencedError(ApiError):
     """The writer is no longer the leader (FAILED_PRECONDITION, reason Fenced)."""
 
 
 class InvalidError(ApiError):
     """The object is invalid (INVALID_ARGUMENT). ``causes`` lists the fields with errors."""
+
+
+class DecodingError(InvalidError):
+    """An object has values of a wrong type, or unknown or duplicate fields. The HTTP API reports this as a bad request,
+    or as an invalid patch."""
 
 
 class ExpiredError(ApiError):

@@ -8,22 +8,23 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import decode, load_json
-from controlplane.api.registry import Kind
+from controlplane.api.patches.codec import load_json, message_class, read_object
+from controlplane.api.registry import built_in
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
 from controlplane.kube.encoding.documents import load_yaml_documents
 from controlplane.kube.encoding.envelope import unpacked
-from controlplane.kube.errors import ApiError, bad_request
+from controlplane.kube.errors import ApiError, DecodingError, bad_request
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.rest.parameters import REQUEST
+from controlplane.rest.parameters import REQUEST, RequestTarget
 
-__all__ = ["NAMED", "PROTOBUF", "YAML", "read", "sent", "value", "values"]
+__all__ = ["JSON", "NAMED", "PROTOBUF", "YAML", "read", "sent", "value", "values"]
 
 PROTOBUF: Final = "application/vnd.kubernetes.protobuf"
 YAML: Final = "application/yaml"
+JSON: Final = "application/json"
+_FORMATS: Final = (JSON, YAML, PROTOBUF)
 #: The object name in the request body, for error messages.
 NAMED: Final = web.RequestKey("name", str)
 _READ_S: Final = 60.0
@@ -50,47 +51,52 @@ async def read(request: web.Request) -> bytes:
         raise ApiError(Code.RESOURCE_EXHAUSTED, str(error.text), reason="RequestEntityTooLarge") from error
 
 
-async def sent(kinds: ServedKinds, request: web.Request, kind: Kind, namespace: str, name: str) -> api_pb2.Object:
-    """Read the object in the body. If it has no name or namespace, it gets those in the path.
+async def sent(request: web.Request, target: RequestTarget) -> api_pb2.Object:
+    """Read the object in the body. If it has no namespace, it gets the one in the path.
 
     Raises:
-        ApiError: the object cannot be read, is invalid, or does not match the path.
+        ApiError: the object cannot be read, or does not match the path.
     """
-    body, warnings = await read(request), request[REQUEST].warnings
-    said = await _value_of(body, request.content_type, warnings.repeated)
-    return await call_cooperatively(len(body), _object_of, said, kinds, request, warnings, kind, namespace, name)
+    kind, warnings = target.kind, request[REQUEST].warnings
+    is_custom = built_in(kind.api_version, kind.kind) is None
+    content_type = _content_type(request, (JSON, YAML) if is_custom else _FORMATS)
+    body = await read(request)
+    if not body:
+        raise bad_request(f"the body is empty: send a {kind.kind}")
+    said = await _value_of(body, content_type, warnings, keep_floats=message_class(kind) is not None)
+    return await call_cooperatively(len(body), _object_of, {} if said is None else said, request, target, is_custom)
 
 
-def _object_of(
-    said: Any,
-    kinds: ServedKinds,
-    request: web.Request,
-    warnings: RequestWarnings,
-    kind: Kind,
-    namespace: str,
-    name: str,
-) -> api_pb2.Object:
-    if isinstance(said, dict):  # clients may omit the fields that the path contains
-        said = {"apiVersion": kind.api_version, "kind": kind.kind, **said}
-        given_meta = said.get("metadata")
-        if isinstance(given_meta, dict) and isinstance(given_meta.get("name"), str):
-            request[NAMED] = given_meta["name"]
-    decoded = decode(said, kinds.of_manifest, warnings.unknown)
-    warnings.warnings += decoded.warnings
-    warnings.check(decoded.kind)
-    # Compare names, because the definition of a custom kind may have changed meanwhile.
-    if decoded.kind.request_name != kind.request_name:
-        text = f"the object is a {decoded.kind.kind} ({decoded.kind.api_version}), and the path is of {kind.resource}"
-        raise bad_request(text)
-    meta = decoded.message.metadata
-    for field, given in (("namespace", namespace), ("name", name)):
-        if getattr(meta, field) not in ("", given) and (given or field == "namespace"):
-            text = f"the {field} of the provided object does not match the {field} sent on the request"
-            raise bad_request(f"{text}: {getattr(meta, field)!r}, {given!r}")
-        if given:
-            setattr(meta, field, given)
+def _object_of(said: Any, request: web.Request, target: RequestTarget, is_custom: bool) -> api_pb2.Object:
+    kind, warnings = target.kind, request[REQUEST].warnings
+    if not isinstance(said, dict):
+        raise bad_request(f"the body is not a valid {kind.kind}: it must be an object")
+    given_meta = said.get("metadata")
+    if isinstance(given_meta, dict) and isinstance(given_meta.get("name"), str):
+        request[NAMED] = given_meta["name"]
+    for field, wanted in (("apiVersion", kind.api_version), ("kind", kind.kind)):
+        given = said.get(field)
+        if given != wanted and (is_custom or given not in (None, "")):
+            raise bad_request(f"the {field} of the object ({str(given or '')[:64]}) is not that of the path ({wanted})")
+    try:
+        obj = read_object(kind, said, warnings.unknown, like_go=True)
+    except DecodingError as error:
+        problems = ", ".join(f"{cause.field}: {cause.message}" for cause in error.causes)
+        text = f'{kind.kind} in version "{kind.version}" cannot be handled as a {kind.kind}: {problems}'
+        raise bad_request(text) from error
+    warnings.check(kind)
+    meta = obj.metadata
+    if not kind.namespaced:
+        meta.ClearField("namespace")
+    elif meta.namespace in ("", target.namespace):
+        meta.namespace = target.namespace
+    else:
+        text = "the namespace of the provided object does not match the namespace sent on the request"
+        raise bad_request(f"{text}: {meta.namespace!r}, {target.namespace!r}")
+    if target.name and meta.name != target.name:
+        raise bad_request(f"the name of the object ({meta.name}) does not match the name on the URL ({target.name})")
     wrapped = api_pb2.Object()
-    getattr(wrapped, kind.field).CopyFrom(decoded.message)
+    getattr(wrapped, kind.field).CopyFrom(obj)
     return wrapped
 
 
@@ -100,24 +106,33 @@ async def value(request: web.Request) -> Any:
     Raises:
         ApiError: the body cannot be read.
     """
-    return await _value_of(await read(request), request.content_type)
-
-
-async def _value_of(body: bytes, content_type: str, repeated: list[str] | None = None) -> Any:
+    body = await read(request)
     if not body:
         return None
+    content_type = JSON if request.method == "PATCH" else _content_type(request, _FORMATS)
+    return await _value_of(body, content_type, request[REQUEST].warnings)
+
+
+def _content_type(request: web.Request, supported: tuple[str, ...]) -> str:
+    found = request.content_type if request.headers.get("Content-Type") else JSON
+    if found not in supported:
+        text = f"the body of the request was in an unknown format; accepted: {', '.join(supported)}"
+        raise ApiError(Code.INVALID_ARGUMENT, text, reason="UnsupportedMediaType")
+    return found
+
+
+async def _value_of(body: bytes, content_type: str, warnings: RequestWarnings, *, keep_floats: bool = False) -> Any:
     if content_type == YAML:  # parsing YAML takes long
-        return await asyncio.to_thread(values, body, content_type)
-    return await call_cooperatively(len(body), values, body, content_type, repeated)
+        return await asyncio.to_thread(values, body, content_type, warnings.repeated_in_yaml)
+    repeated = [] if warnings.repeated is None else warnings.repeated
+    return await call_cooperatively(len(body), values, body, content_type, repeated, keep_floats=keep_floats)
 
 
-def values(body: bytes, content_type: str, repeated: list[str] | None = None) -> Any:
-    """Like :func:`value`, for a body that has been read already. ``repeated`` is the same as in :func:`load_json`."""
+def values(body: bytes, content_type: str, repeated: list[str] | None = None, *, keep_floats: bool = False) -> Any:
+    """Like :func:`value`, for a body that has been read already. The options are those of :func:`load_json`."""
     if content_type == PROTOBUF:
-        return unpacked(body)
+        return unpacked(body, drops_unknown=True)
     if content_type != YAML:
-        return load_json(body, repeated)
-    documents = load_yaml_documents(body)
-    if len(documents) != 1:
-        raise bad_request(f"the body has {len(documents)} YAML documents: send one object with each request")
-    return documents[0]
+        return load_json(body, repeated, keep_floats=keep_floats)
+    # Kubernetes ignores all documents but the first.
+    return next(iter(load_yaml_documents(body, repeated=repeated)), None)

@@ -589,12 +589,12 @@ class KubernetesApi:
     # -- writes -----------------------------------------------------------------------------------------------------
 
     async def _create(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        wrapped = await bodies.sent(self.kinds, request, target.kind, target.namespace, target.name)
+        wrapped = await bodies.sent(request, target)
         asked = api_pb2.CreateRequest(object=wrapped, options=parameters.write_options(request))
         return await self._written(request, target.kind, await self._object("Create", asked, request), status=201)
 
     async def _update(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        wrapped = await bodies.sent(self.kinds, request, target.kind, target.namespace, target.name)
+        wrapped = await bodies.sent(request, target)
         method = "UpdateStatus" if target.subresource else "Update"
         asked = api_pb2.UpdateRequest(object=wrapped, options=parameters.write_options(request))
         return await self._written(request, target.kind, await self._object(method, asked, request))
@@ -607,7 +607,7 @@ class KubernetesApi:
     async def _set_pod_part(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         """Set the ephemeral containers or the size of a pod. All other fields of the Pod in the body are ignored, so
         the change is made by a patch."""
-        pod = (await bodies.sent(self.kinds, request, target.kind, target.namespace, target.name)).pod
+        pod = (await bodies.sent(request, target)).pod
         patch: list[Any] = [{"op": "replace", "path": "/spec", "value": to_json(pod.spec)}]
         if version := pod.metadata.resourceVersion:
             patch.append({"op": "add", "path": "/metadata/resourceVersion", "value": version})

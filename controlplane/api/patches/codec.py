@@ -1,29 +1,29 @@
 """Convert between manifests (JSON or YAML with ``apiVersion`` and ``kind``) and Kubernetes' messages. This module does
 no I/O and reads no clock.
 
-``kube.encoding.jsonpb`` reads the fields of a message. This module determines the kind, turns problems into errors, and
-adds warnings for fields that are stored but have no effect here.
+``kube.encoding.jsonpb`` reads the fields of a message. This module determines the kind, and turns problems into errors.
+Built-in kinds that are stored as JSON are read with their message too, so that they get the same errors and the same
+canonical values.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
 
 from controlplane.api.registry import Kind, built_in, invalid, kind_of, kind_of_manifest
-from controlplane.api.rules.core.pod_warnings import warnings_of
-from controlplane.api.rules.ignored import IGNORED_FIELDS, NEEDS_IMAGES, SERVED_WITH_IMAGE
+from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.documents import DocumentError, dump_yaml, load_json, load_yaml_documents
 from controlplane.kube.encoding.envelope import message_of
-from controlplane.kube.encoding.jsonpb import MessageReader, to_json, write_out
+from controlplane.kube.encoding.jsonpb import MessageReader, fields_v1_values, to_json
 from controlplane.kube.encoding.presence import fill_implied
-from controlplane.kube.encoding.schema import published
-from controlplane.kube.encoding.structural import with_defaults
-from controlplane.kube.encoding.unstructured import fill, to_values
-from controlplane.kube.errors import FieldCause
+from controlplane.kube.encoding.structural import check, with_defaults
+from controlplane.kube.encoding.unstructured import fields_of, fill, set_fields, to_values
+from controlplane.kube.errors import DecodingError, FieldCause
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -39,23 +39,32 @@ __all__ = [
     "from_dict",
     "load_json",
     "load_manifests",
+    "message_class",
+    "read_object",
     "to_dict",
 ]
 
 
-#: Top-level fields that do not describe the desired state.
-_NOT_WANTED: Final = frozenset({"apiVersion", "kind", "metadata", "status"})
-#: The values that Kubernetes writes for required fields without a value, by their type in the schema.
-_EMPTY: Final = {"boolean": False, "integer": 0}
+_TYPE_META: Final = ("apiVersion", "kind")
 
 
 @dataclass(frozen=True, slots=True)
 class DecodedManifest:
-    """A manifest as a message. ``warnings`` name the fields that are stored but have no effect here."""
+    """A manifest as a message."""
 
     kind: Kind
     message: Any
-    warnings: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
+
+
+def message_class(kind: Kind) -> type[Any] | None:
+    """Kubernetes' message of a kind. None for custom kinds and their definitions, which exist only as JSON."""
+    return _message_class(kind.api_version, kind.kind)
+
+
+def _message_class(api_version: str, kind: str) -> type[Any] | None:
+    descriptor = message_of(api_version, kind) if built_in(api_version, kind) else None
+    return None if descriptor is None else GetMessageClass(descriptor)
 
 
 def to_dict(obj: Message) -> dict[str, Any]:
@@ -71,30 +80,48 @@ def to_dict(obj: Message) -> dict[str, Any]:
 
 
 def as_answered(obj: Message) -> dict[str, Any]:
-    """The object as in :func:`to_dict`, with the empty fields and the defaults that Kubernetes writes into every
-    answer."""
-    values = to_dict(obj)
-    kind = built_in(values["apiVersion"], values["kind"])
-    if kind is not None and kind.fill is not None:
-        kind.fill(values)
-    message = message_of(values["apiVersion"], values["kind"])
-    if message is not None:
-        write_out(values, message)
-    elif (schema := published(values["apiVersion"], values["kind"])) and (status := schema.field("status")):
-        required = {name: status.field(name) for name in status.node.get("required", ())}
-        values.setdefault("status", {name: _EMPTY[field.type] for name, field in required.items() if field})
-    if isinstance(obj, Pod):
-        values["spec"].setdefault("enableServiceLinks", True)  # earlier releases did not store it
-    return values
+    """The object as plain values in exactly the form of Kubernetes' answers; see ``kube.encoding.answers``."""
+    if not isinstance(obj, Unstructured):
+        kind = kind_of(obj)
+        values = {"apiVersion": kind.api_version, "kind": kind.kind, **answer_json(obj)}
+        if isinstance(obj, Pod):
+            values["spec"].setdefault("enableServiceLinks", True)  # earlier releases did not store it
+        return values
+    head, fields = {"apiVersion": obj.api_version, "kind": obj.kind}, _completed_fields(obj)
+    if (known := _message_class(obj.api_version, obj.kind)) is not None:
+        message, reader = known(metadata=obj.metadata), MessageReader(unknown=[])
+        reader.read(fields, message)
+        if not reader.faults:  # otherwise the client sees the stored values, so that it can repair them
+            return {**head, **answer_json(message)}
+    return {**head, "metadata": answer_json(obj.metadata), **fields}
 
 
-def as_answered_message(obj: Message) -> bytes:
-    """Serialize an object as protobuf, with the same defaults as in :func:`as_answered`. This changes ``obj``."""
+def as_answered_message(obj: Any) -> bytes:
+    """Serialize an object as protobuf, with the same content as in :func:`as_answered`. This changes ``obj``. Its kind
+    must have a :func:`message_class`."""
+    if isinstance(obj, Unstructured):
+        known = _message_class(obj.api_version, obj.kind)
+        assert known is not None
+        fields, obj = _completed_fields(obj), known(metadata=obj.metadata)
+        MessageReader(unknown=[]).read(fields, obj)
     obj.DiscardUnknownFields()  # they include values of a wrong type, for which Go clients would refuse a whole list
     fill_implied(obj)
     if isinstance(obj, Pod) and not obj.spec.HasField("enableServiceLinks"):
         obj.spec.enableServiceLinks = True
-    return obj.SerializeToString(deterministic=True)
+    for entry in obj.metadata.managedFields:
+        # Go clients could not convert an object with invalid JSON, which a client of the etcd API may have stored.
+        if entry.HasField("fieldsV1") and fields_v1_values(entry.fieldsV1.Raw) == {}:
+            entry.fieldsV1.Raw = b"{}"
+    encoded: bytes = obj.SerializeToString(deterministic=True)
+    return encoded
+
+
+def _completed_fields(obj: Unstructured) -> dict[str, Any]:
+    """The fields of an object, with the defaults that earlier releases did not store."""
+    fields, kind = fields_of(obj), built_in(obj.api_version, obj.kind)
+    if kind is not None and kind.fill is not None:
+        kind.fill(fields)
+    return fields
 
 
 def from_dict(manifest: Mapping[str, Any]) -> Any:
@@ -112,7 +139,7 @@ def decode(
     of_manifest: Callable[[object, object], Kind] = kind_of_manifest,
     unknown: list[str] | None = None,
 ) -> DecodedManifest:
-    """Convert a manifest as :func:`from_dict` does, and return its kind and warnings too.
+    """Convert a manifest as :func:`from_dict` does, and return its kind too.
 
     Args:
         of_manifest: finds the kind for an ``apiVersion`` and a ``kind``.
@@ -121,75 +148,60 @@ def decode(
     if not isinstance(manifest, Mapping):
         raise DocumentError("a manifest must be a mapping with apiVersion, kind and metadata")
     kind = of_manifest(manifest.get("apiVersion"), manifest.get("kind"))
-    message, warnings = fields_from_dict(kind, manifest, unknown)
-    return DecodedManifest(kind, message, warnings)
+    return DecodedManifest(kind, read_object(kind, manifest, unknown))
 
 
 def fields_from_dict(
     kind: Kind, manifest: Mapping[str, Any], unknown: list[str] | None = None
 ) -> tuple[Any, tuple[str, ...]]:
-    """Read the fields of an object whose kind is known. Returns the message and the warnings. ``apiVersion`` and
-    ``kind`` are ignored. ``unknown`` is as in :func:`decode`."""
-    reader = MessageReader(IGNORED_FIELDS, unknown=unknown)
-    message = model = kind.new_object()
+    """Return the result of :func:`read_object`, and no warnings."""
+    return read_object(kind, manifest, unknown), ()
+
+
+def read_object(
+    kind: Kind, manifest: Mapping[str, Any], unknown: list[str] | None = None, *, like_go: bool = False
+) -> Any:
+    """Read an object whose kind is known. ``apiVersion`` and ``kind`` are ignored.
+
+    Args:
+        unknown: as in :func:`decode`.
+        like_go: as in :class:`MessageReader`.
+
+    Raises:
+        DecodingError: fields are unknown or have the wrong type.
+    """
+    reader, obj = MessageReader(unknown=unknown, like_go=like_go), kind.new_object()
+    fields = {name: value for name, value in manifest.items() if name not in _TYPE_META}
     if kind.is_typed:
-        reader.read({key: value for key, value in manifest.items() if key not in ("apiVersion", "kind")}, message)
+        reader.read(fields, obj)
+    elif (known := message_class(kind)) is not None:
+        reader.read(fields, message := known())
+        obj.metadata.CopyFrom(message.metadata)
+        message.ClearField("metadata")
+        set_fields(obj, to_json(message))
     else:
-        known = _known(kind, manifest, reader)
-        fill(message, known, reader)
-        if kind.model is not None:
-            closer, model = MessageReader(IGNORED_FIELDS, unknown=[]), kind.model()
-            closer.read({name: said for name, said in known.items() if name not in _NOT_WANTED}, model)
-            reader.warnings += closer.warnings
+        fill(obj, _known(kind, fields, reader), reader)
     if reader.faults:
-        raise invalid(kind, _name(manifest), FieldErrors(reader.faults))
+        if kind.qualified == "secrets":  # errors get into logs, so they must not show the values
+            reader.faults = [replace(one, message=one.message.partition(", not ")[0]) for one in reader.faults]
+        error = invalid(kind, _name(manifest), FieldErrors(reader.faults))
+        raise DecodingError(error.code, error.message, reason=error.reason, causes=error.causes)
     if (manifest.get("metadata") or {}).get("managedFields") == []:
         # An empty entry stands for an empty list, which clears the managed fields; a message cannot hold an empty list.
-        message.metadata.managedFields.add()
-    ignored = (
-        f"{path}: {_why_ignored(path)}" for path in dict.fromkeys(reader.warnings) if not _is_served(path, manifest)
-    )
-    warnings = (*ignored, *warnings_of(model))
-    if not kind.acted_on:
-        warnings = (f"{kind.resource} are stored, but nothing in this control plane acts on them", *warnings)
-    return message, warnings
-
-
-def _is_served(path: str, manifest: Mapping[str, Any]) -> bool:
-    """Whether a field has an effect because its container has an image."""
-    container, found, _ = path.rpartition("].")
-    if not found or path.rpartition(".")[2] not in SERVED_WITH_IMAGE:
-        return False
-    value: Any = manifest
-    try:
-        for step in container.replace("[", ".").split("."):
-            value = value[int(step) if step.isdecimal() else step]
-        return bool(value["image"] != "host")
-    except (LookupError, TypeError):  # for example, the container of a partial configuration has no image
-        return False
-
-
-def _why_ignored(path: str) -> str:
-    name = path.rpartition(".")[2]
-    if name in SERVED_WITH_IMAGE:
-        return "acted on only in containers with an image, not with `image: host`"
-    if name == "medium":
-        return "acted on only by nodes whose agent runs as root"
-    if name == "sysctls":
-        return "acted on only in pods that have their own network, not with `image: host`"
-    if name in NEEDS_IMAGES:
-        return "acted on only by nodes that run containers of images (--runtime cri)"
-    return "kept, but not acted on by this control plane"
+        obj.metadata.managedFields.add()
+    return obj
 
 
 def _known(kind: Kind, manifest: Mapping[str, Any], reader: MessageReader) -> Mapping[str, Any]:
-    """The fields that the schema of an untyped kind knows. ``reader`` collects the unknown ones."""
+    """The fields that the schema of a kind without a message knows. ``reader`` collects the unknown ones."""
     schema = kind.schema() if kind.schema is not None else None
     if schema is None:
         return manifest
     unknown: list[str] = []
-    fields = {name: value for name, value in manifest.items() if name not in ("apiVersion", "kind", "metadata")}
+    fields = {name: value for name, value in manifest.items() if name != "metadata"}
     known = with_defaults(schema, fields, unknown)
+    if schema.lenient:  # Kubernetes reads this kind into a Go type
+        reader.faults += [one for one in check(schema, known).faults.causes if one.reason == "FieldValueTypeInvalid"]
     if reader.unknown is None:
         reader.faults += [FieldCause(path, "unknown field", "FieldValueUnknown") for path in unknown]
     else:

@@ -13,7 +13,9 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Hashable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from functools import partial
 from typing import Any, Final, NoReturn
 
 import yaml
@@ -32,6 +34,7 @@ __all__ = [
     "load_json",
     "load_settings",
     "load_yaml_documents",
+    "refuse_constant",
 ]
 
 #: Maximum nesting depth of lists and mappings in a document. The fields of our kinds are nested at most about 15 levels
@@ -56,10 +59,12 @@ class DocumentError(ApiError):
         super().__init__(Code.INVALID_ARGUMENT, message, reason="BadRequest")
 
 
-def load_json(text: str | bytes, repeated: list[str] | None = None) -> Any:
+def load_json(text: str | bytes, repeated: list[str] | None = None, *, keep_floats: bool = False) -> Any:
     """Parse one JSON document.
 
     With ``repeated``, duplicate keys are not errors: their paths are added to the list, and the last value counts.
+    As in Go, invalid UTF-8 and halves of surrogate pairs then become U+FFFD. With ``keep_floats``, ``3.0`` is not an
+    integer.
 
     Raises:
         DocumentError: the text is not JSON, has a duplicate key (without ``repeated``), or is too large or too deep.
@@ -71,20 +76,32 @@ def load_json(text: str | bytes, repeated: list[str] | None = None) -> Any:
         let_others_run()
         found = dict(pairs)
         if len(found) != len(pairs):
-            names = [name for name, _ in pairs]
-            doubtful.append((found, [name for name in found if names.count(name) > 1]))
+            counts = Counter(name for name, _ in pairs)
+            doubtful.append((found, [name for name, count in counts.items() if count > 1]))
         return found
 
     options = _JSON if repeated is None else {**_JSON, "object_pairs_hook": last_pairs}
+    if keep_floats:
+        options = {**options, "parse_float": _float}
+    if repeated is not None and isinstance(text, bytes):
+        text = text.decode(errors="replace")
+    if repeated is not None and isinstance(text, str) and _SURROGATE.search(text):
+        text = _ESCAPE.sub(lambda found: found[1] or "\ufffd", text)
     try:
         value = json.loads(text, **options)
-        if not text.isascii() or (b"\\u" if isinstance(text, bytes) else "\\u") in text:  # type: ignore[operator]
+        escape = b"\\u" if isinstance(text, bytes) else "\\u"
+        if repeated is None and (not text.isascii() or escape in text):  # type: ignore[operator]
             value = _whole(value)
         if repeated is not None and doubtful:
             repeated += _paths(value, {id(found): names for found, names in doubtful}, "")
         return value
     except (ValueError, RecursionError) as error:
         raise DocumentError(f"not valid JSON: {error}") from error
+
+
+_SURROGATE: Final = re.compile(r"\\u[dD][89a-fA-F]")
+#: An escaped backslash or a surrogate pair in the first group, or else half of a pair.
+_ESCAPE: Final = re.compile(r"(?i)(\\\\|\\ud[89ab][\da-f]{2}\\ud[c-f][\da-f]{2})|\\ud[89a-f][\da-f]{2}")
 
 
 def _paths(value: Any, repeated: Mapping[int, list[str]], path: str) -> Iterator[str]:
@@ -110,7 +127,8 @@ def _unique_pairs(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-def _refuse_constant(name: str) -> NoReturn:
+def refuse_constant(name: str) -> NoReturn:
+    """Raise ValueError for ``NaN`` and ``Infinity``, which only Python's JSON parser accepts."""
     raise ValueError(f"{name} is not a JSON number")
 
 
@@ -118,11 +136,16 @@ def _integer(text: str) -> int:
     return int(_short(text))
 
 
-def _real(text: str) -> float:
-    """Parse a number. Whole numbers become integers, because Kubernetes accepts ``3.0`` and ``1e+06`` as integers."""
+def _float(text: str) -> float:
     value = float(_short(text))
     if math.isinf(value):
         raise ValueError(f"the number {text} is too large")
+    return value
+
+
+def _real(text: str) -> float:
+    """Parse a number. Whole numbers become integers, because kubectl accepts ``3.0`` and ``1e+06`` as integers."""
+    value = _float(text)
     return int(value) if value.is_integer() and abs(value) < _INTEGER_MAX else value
 
 
@@ -137,7 +160,7 @@ def _short(number: str) -> str:
 
 _JSON: Final[dict[str, Any]] = {
     "object_pairs_hook": _unique_pairs,
-    "parse_constant": _refuse_constant,
+    "parse_constant": refuse_constant,
     "parse_int": _integer,
     "parse_float": _real,
 }
@@ -154,18 +177,28 @@ def _whole(value: Any) -> Any:
 
 
 class _Loader(yaml.CSafeLoader):
-    """A safe YAML loader that interprets scalars as Kubernetes does and refuses duplicate keys."""
+    """A safe YAML loader that interprets scalars as Kubernetes does.
+
+    Args:
+        repeated: collects a message for each duplicate key. With None, duplicate keys are refused.
+    """
 
     yaml_implicit_resolvers: dict[str, list[tuple[str, re.Pattern[str]]]] = {}  # noqa: RUF012 - filled below
 
+    def __init__(self, stream: str, repeated: list[str] | None = None) -> None:
+        super().__init__(stream)
+        self._repeated = repeated
+
     def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Hashable, Any]:
         seen: set[str] = set()
-        for key, _ in node.value:
+        for key, value in node.value:
             if key.tag == "tag:yaml.org,2002:merge":
                 continue
             if not isinstance(key, yaml.ScalarNode):
                 raise yaml.constructor.ConstructorError(None, None, "a mapping key must be a string", key.start_mark)
-            if key.value in seen:
+            if key.value in seen and self._repeated is not None:
+                self._repeated.append(f'line {value.start_mark.line + 1}: key "{key.value}" already set in map')
+            elif key.value in seen:
                 raise yaml.constructor.ConstructorError(None, None, f"duplicate key {key.value!r}", key.start_mark)
             if key.value != key.value.strip("\xa0"):
                 said = f"a no-break space (U+00A0) beside the key {key.value.strip()!r}: use blanks"
@@ -246,8 +279,12 @@ def load_settings(text: str) -> Any:
     return found[0] if found else None
 
 
-def load_yaml_documents(text: str | bytes, loader: type[yaml.CSafeLoader] = _Loader) -> list[Any]:
+def load_yaml_documents(
+    text: str | bytes, loader: Callable[..., yaml.CSafeLoader] = _Loader, *, repeated: list[str] | None = None
+) -> list[Any]:
     """Parse all documents of a YAML or JSON stream. Empty documents are left out.
+
+    With ``repeated``, duplicate keys are not errors: the list gets a message for each, and the last value counts.
 
     Raises:
         DocumentError: the text is neither YAML nor JSON, has a duplicate key, is too large or too deep, or its aliases
@@ -269,7 +306,8 @@ def load_yaml_documents(text: str | bytes, loader: type[yaml.CSafeLoader] = _Loa
     text = "\n" * text.count("\n", 0, at) + text[at:]
     try:
         check_yaml(text, depth_max=DEPTH_MAX)
-        return found + [d for d in yaml.load_all(text, Loader=loader) if d is not None]
+        make: Any = partial(loader, repeated=repeated)
+        return found + [d for d in yaml.load_all(text, Loader=make) if d is not None]
     except LookupError as error:  # PyYAML does not check that a value fits its explicit tag
         raise DocumentError(f"not valid YAML: a value does not fit its tag (!!int, !!bool): {error}") from error
     except (yaml.YAMLError, ValueError) as error:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import importlib
 import pkgutil
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor
@@ -47,11 +47,12 @@ def packed(api_version: str, kind: str, *parts: bytes) -> bytes:
     return b"".join((ENVELOPE, head, _RAW_TAG, varint(sum(map(len, parts))), *parts))
 
 
-def unpacked(data: bytes) -> dict[str, Any]:
+def unpacked(data: bytes, *, drops_unknown: bool = False) -> dict[str, Any]:
     """Decode an object to plain JSON values. Empty fields are left out, as in JSON from clients.
 
     Raises:
-        ApiError: the data has no envelope, or the message of its kind is unknown, damaged or has unknown fields.
+        ApiError: the data has no envelope, or the message of its kind is unknown or damaged. Without
+            ``drops_unknown``, unknown fields are an error too.
     """
     envelope = parse_utf8(Unknown, data[len(ENVELOPE) :]) if data.startswith(ENVELOPE) else None
     if envelope is None:
@@ -67,7 +68,7 @@ def unpacked(data: bytes) -> dict[str, Any]:
         raise bad_request(f"this is no {said.kind} in protobuf: its bytes are damaged, or its text is not UTF-8")
     size = message.ByteSize()
     message.DiscardUnknownFields()
-    if message.ByteSize() != size:
+    if not drops_unknown and message.ByteSize() != size:
         unknown = _unknown(parse_utf8(known, envelope.raw))
         if unknown:
             raise bad_request(f"the {said.kind} has {unknown}, which is not known here")
@@ -76,6 +77,7 @@ def unpacked(data: bytes) -> dict[str, Any]:
     return {"apiVersion": said.apiVersion, "kind": said.kind, **to_json(message)}
 
 
+@lru_cache(1_024)
 def message_of(api_version: str, kind: str) -> Descriptor | None:
     """Return the descriptor of the Kubernetes message of a kind, or None if it is unknown.
 
@@ -83,6 +85,8 @@ def message_of(api_version: str, kind: str) -> Descriptor | None:
     """
     if kind == "DeleteOptions":
         return meta_v1_pb2.DeleteOptions.DESCRIPTOR
+    if (api_version, kind) == ("v1", "Status"):
+        return meta_v1_pb2.Status.DESCRIPTOR
     group, _, version = api_version.rpartition("/")
     module = f"{group.partition('.')[0] or 'core'}_{version}_pb2"
     found = _messages(module) if module in _MODULES else {}

@@ -5,7 +5,7 @@ base64. ``api.patches.codec`` reads ``apiVersion`` and ``kind``.
 
 Reading is strict. The error for an unknown field contains its path and the most similar known field. The error for a
 wrong type contains the path and the allowed values. Writing leaves out unset fields, and empty strings that mean the
-same as an unset field.
+same as an unset field; ``answers`` has the form that clients get.
 
 One pass over a document collects all its errors, up to :data:`FAULTS_MAX`. A document can have at most
 :data:`VALUES_MAX` values, so that a YAML alias bomb costs little.
@@ -27,18 +27,20 @@ from typing import Any, Final
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from controlplane.kube.encoding.documents import DEPTH_MAX
+from controlplane.kube.encoding.documents import DEPTH_MAX, refuse_constant
 from controlplane.kube.encoding.presence import has_presence, implied, is_inlined, is_written_empty
 from controlplane.kube.errors import FieldCause, bad_request
 from controlplane.kube.quantity import QuantityError, canonical
 
-__all__ = ["FAULTS_MAX", "VALUES_MAX", "MessageReader", "time_text", "to_json", "write_out"]
+__all__ = [
+    "FAULTS_MAX", "VALUES_MAX", "MessageReader", "escaped_as_by_go", "fields_v1_values", "scalar_to_json",
+    "special_writer", "time_text", "to_json", "write_out",
+]  # fmt: skip
 
 FAULTS_MAX: Final = 20
 VALUES_MAX: Final = 200_000
 
 _META: Final = "k8s.io.apimachinery.pkg.apis.meta.v1."
-_CORE: Final = "k8s.io.api.core.v1."
 _QUANTITY: Final = "k8s.io.apimachinery.pkg.api.resource.Quantity"
 _INT_OR_STRING: Final = "k8s.io.apimachinery.pkg.util.intstr.IntOrString"
 
@@ -49,9 +51,16 @@ _INTEGERS: Final = {
     FieldDescriptor.CPPTYPE_UINT64: (0, (1 << 64) - 1),
 }
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+#: The seconds of Go's zero time, 0001-01-01T00:00:00Z, which means the same as no time.
+_ZERO_TIME_S: Final = -62_135_596_800
 _RFC3339: Final = re.compile(
-    r"(?a)(\d{4}-\d{2}-\d{2})[Tt](\d{2}:\d{2}:\d{2})(?:\.(\d{1,9}))?([Zz]|[+-]\d{2}:\d{2})"
-)  # fmt: skip
+    r"(?a)(\d{4})-(\d\d)-(\d\d)[Tt](\d\d?):(\d\d):(\d\d)(?:[.,](\d+))?(?:[Zz]|([+-])([01]\d|2[0-4]):([0-5]\d|60))"
+)
+#: What Go accepts of the texts that can be read, and a description. Stored objects may have the other texts.
+_TIME_IN_GO: Final = re.compile(r"[^tz]*"), "an RFC 3339 time such as 2006-01-02T15:04:05Z"
+_MICRO_TIME_IN_GO: Final = re.compile(r"[^tz]*[.,]\d{6}[Z+-].*"), "a time such as 2006-01-02T15:04:05.000000Z"
+_BASE64_IN_GO: Final = re.compile(r"[\w+/=\r\n]*"), "base64 text"
+_ESCAPED_BY_GO: Final = "<>&\u2028\u2029"
 
 
 class _WrongValueError(Exception):
@@ -63,6 +72,8 @@ class _WrongValueError(Exception):
 
 def _time_from(value: Any, message: Any, *, micro: bool) -> None:
     seconds, nanos = _cached_time(value) if isinstance(value, str) else _parsed_time(value)
+    if seconds == _ZERO_TIME_S:
+        return
     message.seconds = seconds
     if micro:
         message.nanos = nanos
@@ -73,12 +84,14 @@ def _parsed_time(value: Any) -> tuple[int, int]:
     match = _RFC3339.fullmatch(value) if isinstance(value, str) else None
     if match is None:
         raise _WrongValueError(f"must be an RFC 3339 time such as 2006-01-02T15:04:05Z, not {_shown(value)}")
-    day, clock, fraction, zone = match.groups()
+    year, month, day, hour, minute, second = map(int, match.groups()[:6])
+    fraction, sign, hours, minutes = match.groups("0")[6:]
     try:
-        at = datetime.fromisoformat(f"{day}T{clock}{'+00:00' if zone in 'Zz' else zone}")
+        at = datetime(year, month, day, hour, minute, second, tzinfo=UTC)
     except ValueError as error:
-        raise _WrongValueError(f"is no such time: {value} ({error})") from error
-    return (at - _EPOCH) // timedelta(seconds=1), int((fraction or "0").ljust(9, "0")) // 1000 * 1000
+        raise _WrongValueError(f"is not a valid time: {_shown(value)} ({error})") from error
+    offset_s = (int(hours) * 60 + int(minutes)) * (-60 if sign == "-" else 60)
+    return (at - _EPOCH) // timedelta(seconds=1) - offset_s, int(fraction[:6].ljust(6, "0")) * 1000
 
 
 #: Most times in a status are the same, and they are also those of the other objects of that second.
@@ -106,7 +119,7 @@ def _quantity_from(value: Any, message: Any) -> None:
     if isinstance(value, bool) or not isinstance(value, str | int | float):
         raise _WrongValueError(f"must be a quantity such as 100m or 1Gi, not {_shown(value)}")
     try:
-        message.string = canonical(str(value))
+        message.string = canonical(str(value).strip())
     except QuantityError as error:
         raise _WrongValueError(str(error)) from error
 
@@ -114,16 +127,16 @@ def _quantity_from(value: Any, message: Any) -> None:
 def _int_or_string_from(value: Any, message: Any) -> None:
     if isinstance(value, str):
         message.type, message.strVal = 1, value
-    elif isinstance(value, int) and not isinstance(value, bool) and abs(value) < 1 << 31:
+    elif isinstance(value, int) and not isinstance(value, bool) and -(1 << 31) <= value < 1 << 31:
         message.type, message.intVal = 0, value
     else:
         raise _WrongValueError(f"must be an integer or a string, not {_shown(value)}")
 
 
 def _texts_from(value: Any, message: Any) -> None:
-    if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
+    if not isinstance(value, list) or not all(isinstance(item, str | None) for item in value):
         raise _WrongValueError(f"must be a list of strings, not {_shown(value)}")
-    message.items.extend(value)
+    message.items.extend(item or "" for item in value)
 
 
 def _json_from(value: Any, message: Any) -> None:
@@ -131,7 +144,15 @@ def _json_from(value: Any, message: Any) -> None:
 
 
 def _extension_from(value: Any, message: Any) -> None:
-    message.raw = json.dumps(value, separators=(",", ":")).encode()
+    text = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
+    message.raw = escaped_as_by_go(_string(text).encode())
+
+
+def escaped_as_by_go(text: bytes) -> bytes:
+    """Escape the characters of a JSON text that Go escapes. Some controllers compare embedded objects byte by byte."""
+    for character in _ESCAPED_BY_GO:
+        text = text.replace(character.encode(), b"\\u%04x" % ord(character))
+    return text
 
 
 def _extension_to(message: Any) -> Any:
@@ -141,12 +162,15 @@ def _extension_to(message: Any) -> Any:
         raise bad_request(f"an object inside the object must be JSON: {error}") from error
 
 
-def _json_to(message: Any) -> Any:
+def fields_v1_values(raw: bytes) -> Any:
+    """Parse the JSON of managed fields. Invalid JSON counts as no fields, because it must not make a list fail."""
     try:
-        return json.loads(message.Raw or b"{}")
-    # the stored value may be invalid, and invalid managed fields must not make a list fail
+        return _STRICT_JSON.decode(raw.decode())
     except (ValueError, RecursionError):
         return {}
+
+
+_STRICT_JSON: Final = json.JSONDecoder(parse_constant=refuse_constant)
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +180,7 @@ class _Special:
 
 
 _SPECIAL: Final[dict[str, _Special]] = {
-    f"{_META}FieldsV1": _Special(_json_from, _json_to),
+    f"{_META}FieldsV1": _Special(_json_from, lambda m: fields_v1_values(m.Raw)),
     "k8s.io.apimachinery.pkg.runtime.RawExtension": _Special(_extension_from, _extension_to),
     _QUANTITY: _Special(_quantity_from, lambda m: m.string or "0"),
     _INT_OR_STRING: _Special(_int_or_string_from, lambda m: m.strVal if m.type else m.intVal),
@@ -168,6 +192,12 @@ _SPECIAL: Final[dict[str, _Special]] = {
 }  # fmt: skip
 
 
+def special_writer(message: Descriptor) -> Callable[[Any], Any] | None:
+    """Return the function that converts a message with a special JSON form, such as a time. None for other messages."""
+    special = _SPECIAL.get(message.full_name)
+    return None if special is None else special.write
+
+
 # -- cached descriptors ---------------------------------------------------------------------------------------------
 
 
@@ -177,19 +207,21 @@ class _Field:
 
     Attributes:
         field: name of the field in its message.
-        owner: full name of that message.
         holder: field of the parent message that contains an inlined message; empty if the field is not inlined.
         scalar: converts a plain value, or each item of a list or map. Raises _WrongValueError. None if the values are
             messages.
+        zero: the value of a null in a list or map of plain values.
+        in_go: the texts that Go accepts and their description, if it accepts fewer texts than this module.
     """
 
     field: str
-    owner: str
     holder: str
     is_map: bool
     is_repeated: bool
     scalar: Callable[[Any], Any] | None
     special: _Special | None
+    zero: Any
+    in_go: tuple[re.Pattern[str], str] | None
 
 
 @cache
@@ -205,11 +237,24 @@ def _fields_of(descriptor: Descriptor) -> dict[str, _Field]:
         is_map = message is not None and bool(message.GetOptions().map_entry)
         value = message.fields_by_name["value"] if is_map and message is not None else d
         found[d.json_name] = _Field(
-            d.name, descriptor.full_name, "", is_map, bool(d.is_repeated) and not is_map,
+            d.name, "", is_map, bool(d.is_repeated) and not is_map,
             _scalar(value) if value.message_type is None else None,
             _SPECIAL.get(value.message_type.full_name) if value.message_type is not None else None,
+            _zero(value), _in_go(value),
         )  # fmt: skip
     return found
+
+
+def _zero(field: FieldDescriptor) -> Any:
+    if field.cpp_type == FieldDescriptor.CPPTYPE_STRING:
+        return ""
+    return False if field.cpp_type == FieldDescriptor.CPPTYPE_BOOL else 0
+
+
+def _in_go(field: FieldDescriptor) -> tuple[re.Pattern[str], str] | None:
+    if field.message_type is None:
+        return _BASE64_IN_GO if field.type == FieldDescriptor.TYPE_BYTES else None
+    return {f"{_META}Time": _TIME_IN_GO, f"{_META}MicroTime": _MICRO_TIME_IN_GO}.get(field.message_type.full_name)
 
 
 # -- reading --------------------------------------------------------------------------------------------------------
@@ -220,18 +265,14 @@ class MessageReader:
     """Reads plain values into messages and collects errors.
 
     Attributes:
-        ignored: full name of a message -> field -> default, for fields that are stored but have no effect. A field with
-            a value other than its default is reported in ``warnings``; with None as the default, every value is
-            reported.
         faults: the errors, with paths.
-        warnings: paths of fields that are stored but have no effect.
         unknown: collects the paths of unknown fields, at most FAULTS_MAX. If it is None, unknown fields are errors.
+        like_go: whether times and base64 must have exactly the form that Go accepts.
     """
 
-    ignored: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     faults: list[FieldCause] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
     unknown: list[str] | None = None
+    like_go: bool = False
     _values_left: int = VALUES_MAX
 
     def read(self, values: Any, message: Message, path: str = "", depth: int = 0) -> None:
@@ -263,14 +304,13 @@ class MessageReader:
                 return
             if value is None:
                 continue
-            ignored = self.ignored.get(known.owner)
-            if ignored is not None and name in ignored and value != ignored[name] and value not in ({}, []):
-                self.warnings.append(_below(path, name))
             holder: Any = message
             if known.holder:
                 holder = getattr(message, known.holder)
                 holder.SetInParent()
             try:
+                if known.in_go is not None and self.like_go:
+                    _check_texts(value, *known.in_go)
                 if known.is_map:
                     self._map(known, value, getattr(holder, known.field), _below(path, name), depth + 1)
                 elif known.is_repeated:
@@ -284,6 +324,8 @@ class MessageReader:
 
     def _message(self, known: _Field, value: Any, message: Any, at: str, depth: int) -> None:
         message.SetInParent()
+        if value is None:  # a null in a list or map is the empty value of its type
+            return
         if known.special is None:
             self.read(value, message, at, depth)
         else:
@@ -300,7 +342,7 @@ class MessageReader:
                 self._message(known, item, target.add(), f"{at}[{index}]", depth)
                 continue
             try:
-                target.append(known.scalar(item))
+                target.append(known.scalar(known.zero if item is None else item))
             except _WrongValueError as error:
                 self._fault(f"{at}[{index}]", str(error))
 
@@ -320,13 +362,20 @@ class MessageReader:
                     value = "0" if item is None and known.special is _SPECIAL[_QUANTITY] else item
                     self._message(known, value, target[key], f"{at}.{key}", depth)
                 else:
-                    target[key] = known.scalar("" if item is None else item)
+                    target[key] = known.scalar(known.zero if item is None else item)
             except _WrongValueError as error:
                 self._fault(f"{at}.{key}", str(error))
 
     def _fault(self, at: str, message: str, reason: str = "FieldValueTypeInvalid") -> None:
         if len(self.faults) < FAULTS_MAX:
             self.faults.append(FieldCause(at or "(document)", message, reason))
+
+
+def _check_texts(value: Any, pattern: re.Pattern[str], description: str) -> None:
+    """Check a text, or the texts of a list or map."""
+    for one in value.values() if isinstance(value, dict) else value if isinstance(value, list) else (value,):
+        if isinstance(one, str) and not pattern.fullmatch(one):
+            raise _WrongValueError(f"must be {description}")
 
 
 def _is_mapping(value: Any) -> bool:
@@ -357,10 +406,15 @@ def _scalar(field: FieldDescriptor) -> Callable[[Any], Any]:
 
 
 def _bytes(value: Any) -> bytes:
+    if isinstance(value, list):  # Go also reads bytes from a list of numbers
+        return bytes(_integer(0, 255, 0 if item is None else item) for item in value)
     if not isinstance(value, str):
         raise _WrongValueError(f"must be base64 text, not {_shown(value)}")
+    text = "".join(value.split())
+    if len(text) % 4 or text.endswith("==="):
+        raise _WrongValueError("must be base64 text: the padding is wrong")
     try:
-        return base64.b64decode("".join(value.split()), validate=True)
+        return base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError) as error:
         raise _WrongValueError(f"must be base64 text: {error}") from error
 
@@ -419,7 +473,7 @@ def _write(message: Any, into: dict[str, Any]) -> None:
         how = _WRITERS.get(descriptor) or _WRITERS.setdefault(descriptor, _FieldWriter(descriptor))
         if how.is_scalar:
             if how.has_presence or value != "":
-                into[how.name] = _plain(value) if isinstance(value, bytes) else value
+                into[how.name] = scalar_to_json(value) if isinstance(value, bytes) else value
         elif how.is_inlined:
             _write(value, into)
         elif how.is_map:
@@ -451,7 +505,7 @@ class _FieldWriter:
         if self._special is not None:
             return self._special.write(value)
         if not self._has_messages:
-            return _plain(value)
+            return scalar_to_json(value)
         written: dict[str, Any] = {}
         _write(value, written)
         return written
@@ -521,7 +575,7 @@ def _plan(descriptor: Descriptor, above: dict[str, _WrittenOut]) -> _WrittenOut 
     for d in descriptor.fields:
         name, message = d.json_name, d.message_type
         if message is None:
-            if is_written_empty(d):
+            if is_written_empty(d) and not d.is_repeated and not has_presence(d):
                 found.values[name] = d.default_value
             elif (default := implied(d)) is not None:
                 found.values[name] = default
@@ -546,6 +600,6 @@ def _plan(descriptor: Descriptor, above: dict[str, _WrittenOut]) -> _WrittenOut 
 # -- bytes ----------------------------------------------------------------------------------------------------------
 
 
-def _plain(value: Any) -> Any:
+def scalar_to_json(value: Any) -> Any:
     """Encode bytes as base64. A string field also returns bytes if its value is not valid UTF-8."""
     return base64.b64encode(value).decode() if isinstance(value, bytes) else value

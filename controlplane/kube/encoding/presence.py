@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
@@ -29,6 +29,9 @@ from controlplane.pb.k8s.resource_pb2 import Quantity
 __all__ = [
     "fill_implied", "has_presence", "implied", "is_inlined", "is_written_empty", "keep_form", "leave_out_empty", "same",
 ]  # fmt: skip
+
+#: Pointers that Kubernetes' defaults always set. Programs written in Go use them without a check.
+_NEVER_NIL: Final = frozenset({"k8s.io.api.core.v1.PodSpec.securityContext"})
 
 
 def same(one: Message, other: Message) -> bool:
@@ -104,7 +107,8 @@ def leave_out_empty(message: Any, values_max: int) -> int:
 @cache
 def _ways(field: FieldDescriptor) -> tuple[Callable[[Any], Iterable[Any]], bool]:
     """Return a function that yields the messages in a field's value, and whether an empty field must be kept."""
-    is_kept = field.is_repeated or has_presence(field) or is_written_empty(field)
+    is_text = field.cpp_type == FieldDescriptor.CPPTYPE_STRING
+    is_kept = field.is_repeated or has_presence(field) or (is_written_empty(field) and not is_text)
     if field.message_type is None:
         return (lambda _value: ()), is_kept
     if not field.message_type.GetOptions().map_entry:
@@ -128,11 +132,13 @@ class _ImpliedPlan:
     Attributes:
         defaults: the values of absent fields.
         times: the fields that hold a time.
+        never_nil: the messages that are present even if they are empty.
         single, lists, maps: the plans of the messages in these kinds of fields.
     """
 
     defaults: dict[str, str]
     times: list[str]
+    never_nil: list[str]
     single: dict[str, _ImpliedPlan]
     lists: dict[str, _ImpliedPlan]
     maps: dict[str, _ImpliedPlan]
@@ -145,6 +151,8 @@ def _fill(message: Any, plan: _ImpliedPlan) -> None:
     for name in plan.times:
         if message.HasField(name) and not (time := getattr(message, name)).seconds and not time.nanos:
             message.ClearField(name)
+    for name in plan.never_nil:
+        getattr(message, name).SetInParent()
     for name, inner in plan.single.items():
         if message.HasField(name):
             _fill(getattr(message, name), inner)
@@ -160,8 +168,10 @@ def _fill(message: Any, plan: _ImpliedPlan) -> None:
 @cache
 def _implied_plan(descriptor: Descriptor) -> _ImpliedPlan | None:
     """Return None if the message implies no values. The message must not contain its own type."""
-    plan = _ImpliedPlan({"string": "0"} if descriptor is Quantity.DESCRIPTOR else {}, [], {}, {}, {})
+    plan = _ImpliedPlan({"string": "0"} if descriptor is Quantity.DESCRIPTOR else {}, [], [], {}, {}, {})
     for field in descriptor.fields:
+        if field.full_name in _NEVER_NIL:
+            plan.never_nil.append(field.name)
         kind, plans = field.message_type, plan.lists if field.is_repeated else plan.single
         if kind is not None and kind.GetOptions().map_entry:
             kind, plans = kind.fields_by_name["value"].message_type, plan.maps
@@ -171,7 +181,7 @@ def _implied_plan(descriptor: Descriptor) -> _ImpliedPlan | None:
             plans[field.name] = inner
         elif (default := implied(field)) is not None:
             plan.defaults[field.name] = default
-    return plan if plan.defaults or plan.times or plan.single or plan.lists or plan.maps else None
+    return plan if any((plan.defaults, plan.times, plan.never_nil, plan.single, plan.lists, plan.maps)) else None
 
 
 def _keep_items(kind: Descriptor, new: Any, old: Any) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Final
 from controlplane.base.cooperative import let_others_run
 from controlplane.kube.encoding.documents import load_json
 from controlplane.kube.encoding.envelope import ENVELOPE, unpacked
-from controlplane.kube.encoding.jsonpb import MessageReader, to_json
+from controlplane.kube.encoding.jsonpb import MessageReader, escaped_as_by_go, to_json
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.encoding.structural import check, with_defaults
 from controlplane.kube.errors import ApiError, bad_request
@@ -43,7 +43,6 @@ _OWN: Final = frozenset({"apiVersion", "kind", "metadata", "status"})
 #: API version and name of the kind whose JSON the controllers of Kubernetes compare byte by byte with their own. If a
 #: byte differs, they replace all pods of the StatefulSet or DaemonSet.
 COMPARED_AS_BYTES: Final = ("apps/v1", "ControllerRevision")
-_ESCAPED_BY_GO: Final = "<>&\u2028\u2029"
 
 
 def _text(values: Mapping[str, Any]) -> bytes:
@@ -58,10 +57,7 @@ def _text(values: Mapping[str, Any]) -> bytes:
 
 def go_json(values: Mapping[str, Any]) -> bytes:
     """Return exactly the bytes that Go's ``json.Marshal`` writes for a map of these values."""
-    text = _text(values)
-    for character in _ESCAPED_BY_GO:
-        text = text.replace(character.encode(), b"\\u%04x" % ord(character))
-    return text
+    return escaped_as_by_go(_text(values))
 
 
 def fields_of(obj: api_pb2.Unstructured) -> dict[str, Any]:
@@ -115,7 +111,8 @@ def to_values(obj: api_pb2.Unstructured) -> dict[str, Any]:
 
 def fill(obj: api_pb2.Unstructured, values: Mapping[str, Any], reader: MessageReader) -> None:
     """Set the metadata and fields of an object from a manifest. Errors in the metadata are added to ``reader``."""
-    reader.read(values.get("metadata") or {}, obj.metadata, "metadata")
+    meta = values.get("metadata")
+    reader.read({} if meta is None else meta, obj.metadata, "metadata")
     set_fields(obj, values)
 
 

@@ -26,7 +26,7 @@ from controlplane.pb.k8s import go_pb2 as controlplane_dot_pb_dot_k8s_dot_go__pb
 from controlplane.pb.k8s import meta_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_meta__v1__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+controlplane/pb/k8s/authentication_v1.proto\x12\x1ck8s.io.api.authentication.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"!\n\x10\x41ttestationValue\x12\r\n\x05items\x18\x01 \x03(\t\"X\n\x14\x42oundObjectReference\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x12\n\napiVersion\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x10\n\x03uID\x18\x04 \x01(\tR\x03uid\"\x1b\n\nExtraValue\x12\r\n\x05items\x18\x01 \x03(\t\"\xaa\x01\n\x11SelfSubjectReview\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12K\n\x06status\x18\x02 \x01(\x0b\x32\x35.k8s.io.api.authentication.v1.SelfSubjectReviewStatusB\x04\x90\xb5\x18\x01\"Y\n\x17SelfSubjectReviewStatus\x12>\n\x08userInfo\x18\x01 \x01(\x0b\x32&.k8s.io.api.authentication.v1.UserInfoB\x04\x90\xb5\x18\x01\"\xe4\x01\n\x0cTokenRequest\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x42\n\x04spec\x18\x02 \x01(\x0b\x32..k8s.io.api.authentication.v1.TokenRequestSpecB\x04\x90\xb5\x18\x01\x12\x46\n\x06status\x18\x03 \x01(\x0b\x32\x30.k8s.io.api.authentication.v1.TokenRequestStatusB\x04\x90\xb5\x18\x01\"\xcf\x02\n\x10TokenRequestSpec\x12\x11\n\taudiences\x18\x01 \x03(\t\x12\x1f\n\x11\x65xpirationSeconds\x18\x04 \x01(\x03\x42\x04\x88\xb5\x18\x01\x12J\n\x0e\x62oundObjectRef\x18\x03 \x01(\x0b\x32\x32.k8s.io.api.authentication.v1.BoundObjectReference\x12V\n\x0c\x61ttestations\x18\x05 \x03(\x0b\x32@.k8s.io.api.authentication.v1.TokenRequestSpec.AttestationsEntry\x1a\x63\n\x11\x41ttestationsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12=\n\x05value\x18\x02 \x01(\x0b\x32..k8s.io.api.authentication.v1.AttestationValue:\x02\x38\x01\"r\n\x12TokenRequestStatus\x12\r\n\x05token\x18\x01 \x01(\t\x12M\n\x13\x65xpirationTimestamp\x18\x02 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\"\xe1\x01\n\x0bTokenReview\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x41\n\x04spec\x18\x02 \x01(\x0b\x32-.k8s.io.api.authentication.v1.TokenReviewSpecB\x04\x90\xb5\x18\x01\x12\x45\n\x06status\x18\x03 \x01(\x0b\x32/.k8s.io.api.authentication.v1.TokenReviewStatusB\x04\x90\xb5\x18\x01\"3\n\x0fTokenReviewSpec\x12\r\n\x05token\x18\x01 \x01(\t\x12\x11\n\taudiences\x18\x02 \x03(\t\"\x88\x01\n\x11TokenReviewStatus\x12\x15\n\rauthenticated\x18\x01 \x01(\x08\x12:\n\x04user\x18\x02 \x01(\x0b\x32&.k8s.io.api.authentication.v1.UserInfoB\x04\x90\xb5\x18\x01\x12\x11\n\taudiences\x18\x04 \x03(\t\x12\r\n\x05\x65rror\x18\x03 \x01(\t\"\xd3\x01\n\x08UserInfo\x12\x10\n\x08username\x18\x01 \x01(\t\x12\x0b\n\x03uid\x18\x02 \x01(\t\x12\x0e\n\x06groups\x18\x03 \x03(\t\x12@\n\x05\x65xtra\x18\x04 \x03(\x0b\x32\x31.k8s.io.api.authentication.v1.UserInfo.ExtraEntry\x1aV\n\nExtraEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x37\n\x05value\x18\x02 \x01(\x0b\x32(.k8s.io.api.authentication.v1.ExtraValue:\x02\x38\x01\x42\x1c\x8a\xb5\x18\x18\x61uthentication.k8s.io/v1')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+controlplane/pb/k8s/authentication_v1.proto\x12\x1ck8s.io.api.authentication.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"!\n\x10\x41ttestationValue\x12\r\n\x05items\x18\x01 \x03(\t\"X\n\x14\x42oundObjectReference\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x12\n\napiVersion\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x10\n\x03uID\x18\x04 \x01(\tR\x03uid\"\x1b\n\nExtraValue\x12\r\n\x05items\x18\x01 \x03(\t\"\xaa\x01\n\x11SelfSubjectReview\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12K\n\x06status\x18\x02 \x01(\x0b\x32\x35.k8s.io.api.authentication.v1.SelfSubjectReviewStatusB\x04\x90\xb5\x18\x01\"Y\n\x17SelfSubjectReviewStatus\x12>\n\x08userInfo\x18\x01 \x01(\x0b\x32&.k8s.io.api.authentication.v1.UserInfoB\x04\x90\xb5\x18\x01\"\xe4\x01\n\x0cTokenRequest\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x42\n\x04spec\x18\x02 \x01(\x0b\x32..k8s.io.api.authentication.v1.TokenRequestSpecB\x04\x90\xb5\x18\x01\x12\x46\n\x06status\x18\x03 \x01(\x0b\x32\x30.k8s.io.api.authentication.v1.TokenRequestStatusB\x04\x90\xb5\x18\x01\"\xdf\x02\n\x10TokenRequestSpec\x12\x17\n\taudiences\x18\x01 \x03(\tB\x04\x98\xb5\x18\x01\x12#\n\x11\x65xpirationSeconds\x18\x04 \x01(\x03\x42\x08\x88\xb5\x18\x01\x98\xb5\x18\x01\x12P\n\x0e\x62oundObjectRef\x18\x03 \x01(\x0b\x32\x32.k8s.io.api.authentication.v1.BoundObjectReferenceB\x04\x98\xb5\x18\x01\x12V\n\x0c\x61ttestations\x18\x05 \x03(\x0b\x32@.k8s.io.api.authentication.v1.TokenRequestSpec.AttestationsEntry\x1a\x63\n\x11\x41ttestationsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12=\n\x05value\x18\x02 \x01(\x0b\x32..k8s.io.api.authentication.v1.AttestationValue:\x02\x38\x01\"x\n\x12TokenRequestStatus\x12\x13\n\x05token\x18\x01 \x01(\tB\x04\x98\xb5\x18\x01\x12M\n\x13\x65xpirationTimestamp\x18\x02 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\"\xe1\x01\n\x0bTokenReview\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x41\n\x04spec\x18\x02 \x01(\x0b\x32-.k8s.io.api.authentication.v1.TokenReviewSpecB\x04\x90\xb5\x18\x01\x12\x45\n\x06status\x18\x03 \x01(\x0b\x32/.k8s.io.api.authentication.v1.TokenReviewStatusB\x04\x90\xb5\x18\x01\"3\n\x0fTokenReviewSpec\x12\r\n\x05token\x18\x01 \x01(\t\x12\x11\n\taudiences\x18\x02 \x03(\t\"\x88\x01\n\x11TokenReviewStatus\x12\x15\n\rauthenticated\x18\x01 \x01(\x08\x12:\n\x04user\x18\x02 \x01(\x0b\x32&.k8s.io.api.authentication.v1.UserInfoB\x04\x90\xb5\x18\x01\x12\x11\n\taudiences\x18\x04 \x03(\t\x12\r\n\x05\x65rror\x18\x03 \x01(\t\"\xd3\x01\n\x08UserInfo\x12\x10\n\x08username\x18\x01 \x01(\t\x12\x0b\n\x03uid\x18\x02 \x01(\t\x12\x0e\n\x06groups\x18\x03 \x03(\t\x12@\n\x05\x65xtra\x18\x04 \x03(\x0b\x32\x31.k8s.io.api.authentication.v1.UserInfo.ExtraEntry\x1aV\n\nExtraEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x37\n\x05value\x18\x02 \x01(\x0b\x32(.k8s.io.api.authentication.v1.ExtraValue:\x02\x38\x01\x42\x1c\x8a\xb5\x18\x18\x61uthentication.k8s.io/v1')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -48,8 +48,14 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TOKENREQUEST'].fields_by_name['status']._serialized_options = b'\220\265\030\001'
   _globals['_TOKENREQUESTSPEC_ATTESTATIONSENTRY']._loaded_options = None
   _globals['_TOKENREQUESTSPEC_ATTESTATIONSENTRY']._serialized_options = b'8\001'
+  _globals['_TOKENREQUESTSPEC'].fields_by_name['audiences']._loaded_options = None
+  _globals['_TOKENREQUESTSPEC'].fields_by_name['audiences']._serialized_options = b'\230\265\030\001'
   _globals['_TOKENREQUESTSPEC'].fields_by_name['expirationSeconds']._loaded_options = None
-  _globals['_TOKENREQUESTSPEC'].fields_by_name['expirationSeconds']._serialized_options = b'\210\265\030\001'
+  _globals['_TOKENREQUESTSPEC'].fields_by_name['expirationSeconds']._serialized_options = b'\210\265\030\001\230\265\030\001'
+  _globals['_TOKENREQUESTSPEC'].fields_by_name['boundObjectRef']._loaded_options = None
+  _globals['_TOKENREQUESTSPEC'].fields_by_name['boundObjectRef']._serialized_options = b'\230\265\030\001'
+  _globals['_TOKENREQUESTSTATUS'].fields_by_name['token']._loaded_options = None
+  _globals['_TOKENREQUESTSTATUS'].fields_by_name['token']._serialized_options = b'\230\265\030\001'
   _globals['_TOKENREQUESTSTATUS'].fields_by_name['expirationTimestamp']._loaded_options = None
   _globals['_TOKENREQUESTSTATUS'].fields_by_name['expirationTimestamp']._serialized_options = b'\220\265\030\001'
   _globals['_TOKENREVIEW'].fields_by_name['metadata']._loaded_options = None
@@ -75,19 +81,19 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TOKENREQUEST']._serialized_start=561
   _globals['_TOKENREQUEST']._serialized_end=789
   _globals['_TOKENREQUESTSPEC']._serialized_start=792
-  _globals['_TOKENREQUESTSPEC']._serialized_end=1127
-  _globals['_TOKENREQUESTSPEC_ATTESTATIONSENTRY']._serialized_start=1028
-  _globals['_TOKENREQUESTSPEC_ATTESTATIONSENTRY']._serialized_end=1127
-  _globals['_TOKENREQUESTSTATUS']._serialized_start=1129
-  _globals['_TOKENREQUESTSTATUS']._serialized_end=1243
-  _globals['_TOKENREVIEW']._serialized_start=1246
-  _globals['_TOKENREVIEW']._serialized_end=1471
-  _globals['_TOKENREVIEWSPEC']._serialized_start=1473
-  _globals['_TOKENREVIEWSPEC']._serialized_end=1524
-  _globals['_TOKENREVIEWSTATUS']._serialized_start=1527
-  _globals['_TOKENREVIEWSTATUS']._serialized_end=1663
-  _globals['_USERINFO']._serialized_start=1666
-  _globals['_USERINFO']._serialized_end=1877
-  _globals['_USERINFO_EXTRAENTRY']._serialized_start=1791
-  _globals['_USERINFO_EXTRAENTRY']._serialized_end=1877
+  _globals['_TOKENREQUESTSPEC']._serialized_end=1143
+  _globals['_TOKENREQUESTSPEC_ATTESTATIONSENTRY']._serialized_start=1044
+  _globals['_TOKENREQUESTSPEC_ATTESTATIONSENTRY']._serialized_end=1143
+  _globals['_TOKENREQUESTSTATUS']._serialized_start=1145
+  _globals['_TOKENREQUESTSTATUS']._serialized_end=1265
+  _globals['_TOKENREVIEW']._serialized_start=1268
+  _globals['_TOKENREVIEW']._serialized_end=1493
+  _globals['_TOKENREVIEWSPEC']._serialized_start=1495
+  _globals['_TOKENREVIEWSPEC']._serialized_end=1546
+  _globals['_TOKENREVIEWSTATUS']._serialized_start=1549
+  _globals['_TOKENREVIEWSTATUS']._serialized_end=1685
+  _globals['_USERINFO']._serialized_start=1688
+  _globals['_USERINFO']._serialized_end=1899
+  _globals['_USERINFO_EXTRAENTRY']._serialized_start=1813
+  _globals['_USERINFO_EXTRAENTRY']._serialized_end=1899
 # @@protoc_insertion_point(module_scope)

@@ -26,7 +26,7 @@ from controlplane.pb.k8s import go_pb2 as controlplane_dot_pb_dot_k8s_dot_go__pb
 from controlplane.pb.k8s import meta_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_meta__v1__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n*controlplane/pb/k8s/authorization_v1.proto\x12\x1bk8s.io.api.authorization.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"\x1b\n\nExtraValue\x12\r\n\x05items\x18\x01 \x03(\t\"\x84\x01\n\x17\x46ieldSelectorAttributes\x12\x13\n\x0brawSelector\x18\x01 \x01(\t\x12T\n\x0crequirements\x18\x02 \x03(\x0b\x32>.k8s.io.apimachinery.pkg.apis.meta.v1.FieldSelectorRequirement\"\x84\x01\n\x17LabelSelectorAttributes\x12\x13\n\x0brawSelector\x18\x01 \x01(\t\x12T\n\x0crequirements\x18\x02 \x03(\x0b\x32>.k8s.io.apimachinery.pkg.apis.meta.v1.LabelSelectorRequirement\"\xfc\x01\n\x18LocalSubjectAccessReview\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12H\n\x04spec\x18\x02 \x01(\x0b\x32\x34.k8s.io.api.authorization.v1.SubjectAccessReviewSpecB\x04\x90\xb5\x18\x01\x12L\n\x06status\x18\x03 \x01(\x0b\x32\x36.k8s.io.api.authorization.v1.SubjectAccessReviewStatusB\x04\x90\xb5\x18\x01\"3\n\x15NonResourceAttributes\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0c\n\x04verb\x18\x02 \x01(\t\"9\n\x0fNonResourceRule\x12\r\n\x05verbs\x18\x01 \x03(\t\x12\x17\n\x0fnonResourceURLs\x18\x02 \x03(\t\"\xa4\x02\n\x12ResourceAttributes\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04verb\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\t\x12\x0f\n\x07version\x18\x04 \x01(\t\x12\x10\n\x08resource\x18\x05 \x01(\t\x12\x13\n\x0bsubresource\x18\x06 \x01(\t\x12\x0c\n\x04name\x18\x07 \x01(\t\x12K\n\rfieldSelector\x18\x08 \x01(\x0b\x32\x34.k8s.io.api.authorization.v1.FieldSelectorAttributes\x12K\n\rlabelSelector\x18\t \x01(\x0b\x32\x34.k8s.io.api.authorization.v1.LabelSelectorAttributes\"Z\n\x0cResourceRule\x12\r\n\x05verbs\x18\x01 \x03(\t\x12\x11\n\tapiGroups\x18\x02 \x03(\t\x12\x11\n\tresources\x18\x03 \x03(\t\x12\x15\n\rresourceNames\x18\x04 \x03(\t\"\xff\x01\n\x17SelfSubjectAccessReview\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12L\n\x04spec\x18\x02 \x01(\x0b\x32\x38.k8s.io.api.authorization.v1.SelfSubjectAccessReviewSpecB\x04\x90\xb5\x18\x01\x12L\n\x06status\x18\x03 \x01(\x0b\x32\x36.k8s.io.api.authorization.v1.SubjectAccessReviewStatusB\x04\x90\xb5\x18\x01\"\xbd\x01\n\x1bSelfSubjectAccessReviewSpec\x12K\n\x12resourceAttributes\x18\x01 \x01(\x0b\x32/.k8s.io.api.authorization.v1.ResourceAttributes\x12Q\n\x15nonResourceAttributes\x18\x02 \x01(\x0b\x32\x32.k8s.io.api.authorization.v1.NonResourceAttributes\"\xfc\x01\n\x16SelfSubjectRulesReview\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12K\n\x04spec\x18\x02 \x01(\x0b\x32\x37.k8s.io.api.authorization.v1.SelfSubjectRulesReviewSpecB\x04\x90\xb5\x18\x01\x12K\n\x06status\x18\x03 \x01(\x0b\x32\x35.k8s.io.api.authorization.v1.SubjectRulesReviewStatusB\x04\x90\xb5\x18\x01\"/\n\x1aSelfSubjectRulesReviewSpec\x12\x11\n\tnamespace\x18\x01 \x01(\t\"\xf7\x01\n\x13SubjectAccessReview\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12H\n\x04spec\x18\x02 \x01(\x0b\x32\x34.k8s.io.api.authorization.v1.SubjectAccessReviewSpecB\x04\x90\xb5\x18\x01\x12L\n\x06status\x18\x03 \x01(\x0b\x32\x36.k8s.io.api.authorization.v1.SubjectAccessReviewStatusB\x04\x90\xb5\x18\x01\"\x8b\x03\n\x17SubjectAccessReviewSpec\x12K\n\x12resourceAttributes\x18\x01 \x01(\x0b\x32/.k8s.io.api.authorization.v1.ResourceAttributes\x12Q\n\x15nonResourceAttributes\x18\x02 \x01(\x0b\x32\x32.k8s.io.api.authorization.v1.NonResourceAttributes\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06groups\x18\x04 \x03(\t\x12N\n\x05\x65xtra\x18\x05 \x03(\x0b\x32?.k8s.io.api.authorization.v1.SubjectAccessReviewSpec.ExtraEntry\x12\x0b\n\x03uid\x18\x06 \x01(\t\x1aU\n\nExtraEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x36\n\x05value\x18\x02 \x01(\x0b\x32\'.k8s.io.api.authorization.v1.ExtraValue:\x02\x38\x01\"k\n\x19SubjectAccessReviewStatus\x12\x15\n\x07\x61llowed\x18\x01 \x01(\x08\x42\x04\x98\xb5\x18\x01\x12\x0e\n\x06\x64\x65nied\x18\x04 \x01(\x08\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x17\n\x0f\x65valuationError\x18\x03 \x01(\t\"\xd7\x01\n\x18SubjectRulesReviewStatus\x12@\n\rresourceRules\x18\x01 \x03(\x0b\x32).k8s.io.api.authorization.v1.ResourceRule\x12\x46\n\x10nonResourceRules\x18\x02 \x03(\x0b\x32,.k8s.io.api.authorization.v1.NonResourceRule\x12\x18\n\nincomplete\x18\x03 \x01(\x08\x42\x04\x98\xb5\x18\x01\x12\x17\n\x0f\x65valuationError\x18\x04 \x01(\tB\x1b\x8a\xb5\x18\x17\x61uthorization.k8s.io/v1')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n*controlplane/pb/k8s/authorization_v1.proto\x12\x1bk8s.io.api.authorization.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"\x1b\n\nExtraValue\x12\r\n\x05items\x18\x01 \x03(\t\"\x84\x01\n\x17\x46ieldSelectorAttributes\x12\x13\n\x0brawSelector\x18\x01 \x01(\t\x12T\n\x0crequirements\x18\x02 \x03(\x0b\x32>.k8s.io.apimachinery.pkg.apis.meta.v1.FieldSelectorRequirement\"\x84\x01\n\x17LabelSelectorAttributes\x12\x13\n\x0brawSelector\x18\x01 \x01(\t\x12T\n\x0crequirements\x18\x02 \x03(\x0b\x32>.k8s.io.apimachinery.pkg.apis.meta.v1.LabelSelectorRequirement\"\xfc\x01\n\x18LocalSubjectAccessReview\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12H\n\x04spec\x18\x02 \x01(\x0b\x32\x34.k8s.io.api.authorization.v1.SubjectAccessReviewSpecB\x04\x90\xb5\x18\x01\x12L\n\x06status\x18\x03 \x01(\x0b\x32\x36.k8s.io.api.authorization.v1.SubjectAccessReviewStatusB\x04\x90\xb5\x18\x01\"3\n\x15NonResourceAttributes\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0c\n\x04verb\x18\x02 \x01(\t\"?\n\x0fNonResourceRule\x12\x13\n\x05verbs\x18\x01 \x03(\tB\x04\x98\xb5\x18\x01\x12\x17\n\x0fnonResourceURLs\x18\x02 \x03(\t\"\xa4\x02\n\x12ResourceAttributes\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04verb\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\t\x12\x0f\n\x07version\x18\x04 \x01(\t\x12\x10\n\x08resource\x18\x05 \x01(\t\x12\x13\n\x0bsubresource\x18\x06 \x01(\t\x12\x0c\n\x04name\x18\x07 \x01(\t\x12K\n\rfieldSelector\x18\x08 \x01(\x0b\x32\x34.k8s.io.api.authorization.v1.FieldSelectorAttributes\x12K\n\rlabelSelector\x18\t \x01(\x0b\x32\x34.k8s.io.api.authorization.v1.LabelSelectorAttributes\"`\n\x0cResourceRule\x12\x13\n\x05verbs\x18\x01 \x03(\tB\x04\x98\xb5\x18\x01\x12\x11\n\tapiGroups\x18\x02 \x03(\t\x12\x11\n\tresources\x18\x03 \x03(\t\x12\x15\n\rresourceNames\x18\x04 \x03(\t\"\xff\x01\n\x17SelfSubjectAccessReview\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12L\n\x04spec\x18\x02 \x01(\x0b\x32\x38.k8s.io.api.authorization.v1.SelfSubjectAccessReviewSpecB\x04\x90\xb5\x18\x01\x12L\n\x06status\x18\x03 \x01(\x0b\x32\x36.k8s.io.api.authorization.v1.SubjectAccessReviewStatusB\x04\x90\xb5\x18\x01\"\xbd\x01\n\x1bSelfSubjectAccessReviewSpec\x12K\n\x12resourceAttributes\x18\x01 \x01(\x0b\x32/.k8s.io.api.authorization.v1.ResourceAttributes\x12Q\n\x15nonResourceAttributes\x18\x02 \x01(\x0b\x32\x32.k8s.io.api.authorization.v1.NonResourceAttributes\"\xfc\x01\n\x16SelfSubjectRulesReview\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12K\n\x04spec\x18\x02 \x01(\x0b\x32\x37.k8s.io.api.authorization.v1.SelfSubjectRulesReviewSpecB\x04\x90\xb5\x18\x01\x12K\n\x06status\x18\x03 \x01(\x0b\x32\x35.k8s.io.api.authorization.v1.SubjectRulesReviewStatusB\x04\x90\xb5\x18\x01\"/\n\x1aSelfSubjectRulesReviewSpec\x12\x11\n\tnamespace\x18\x01 \x01(\t\"\xf7\x01\n\x13SubjectAccessReview\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12H\n\x04spec\x18\x02 \x01(\x0b\x32\x34.k8s.io.api.authorization.v1.SubjectAccessReviewSpecB\x04\x90\xb5\x18\x01\x12L\n\x06status\x18\x03 \x01(\x0b\x32\x36.k8s.io.api.authorization.v1.SubjectAccessReviewStatusB\x04\x90\xb5\x18\x01\"\x8b\x03\n\x17SubjectAccessReviewSpec\x12K\n\x12resourceAttributes\x18\x01 \x01(\x0b\x32/.k8s.io.api.authorization.v1.ResourceAttributes\x12Q\n\x15nonResourceAttributes\x18\x02 \x01(\x0b\x32\x32.k8s.io.api.authorization.v1.NonResourceAttributes\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06groups\x18\x04 \x03(\t\x12N\n\x05\x65xtra\x18\x05 \x03(\x0b\x32?.k8s.io.api.authorization.v1.SubjectAccessReviewSpec.ExtraEntry\x12\x0b\n\x03uid\x18\x06 \x01(\t\x1aU\n\nExtraEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x36\n\x05value\x18\x02 \x01(\x0b\x32\'.k8s.io.api.authorization.v1.ExtraValue:\x02\x38\x01\"k\n\x19SubjectAccessReviewStatus\x12\x15\n\x07\x61llowed\x18\x01 \x01(\x08\x42\x04\x98\xb5\x18\x01\x12\x0e\n\x06\x64\x65nied\x18\x04 \x01(\x08\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x17\n\x0f\x65valuationError\x18\x03 \x01(\t\"\xe3\x01\n\x18SubjectRulesReviewStatus\x12\x46\n\rresourceRules\x18\x01 \x03(\x0b\x32).k8s.io.api.authorization.v1.ResourceRuleB\x04\x98\xb5\x18\x01\x12L\n\x10nonResourceRules\x18\x02 \x03(\x0b\x32,.k8s.io.api.authorization.v1.NonResourceRuleB\x04\x98\xb5\x18\x01\x12\x18\n\nincomplete\x18\x03 \x01(\x08\x42\x04\x98\xb5\x18\x01\x12\x17\n\x0f\x65valuationError\x18\x04 \x01(\tB\x1b\x8a\xb5\x18\x17\x61uthorization.k8s.io/v1')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,6 +40,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LOCALSUBJECTACCESSREVIEW'].fields_by_name['spec']._serialized_options = b'\220\265\030\001'
   _globals['_LOCALSUBJECTACCESSREVIEW'].fields_by_name['status']._loaded_options = None
   _globals['_LOCALSUBJECTACCESSREVIEW'].fields_by_name['status']._serialized_options = b'\220\265\030\001'
+  _globals['_NONRESOURCERULE'].fields_by_name['verbs']._loaded_options = None
+  _globals['_NONRESOURCERULE'].fields_by_name['verbs']._serialized_options = b'\230\265\030\001'
+  _globals['_RESOURCERULE'].fields_by_name['verbs']._loaded_options = None
+  _globals['_RESOURCERULE'].fields_by_name['verbs']._serialized_options = b'\230\265\030\001'
   _globals['_SELFSUBJECTACCESSREVIEW'].fields_by_name['metadata']._loaded_options = None
   _globals['_SELFSUBJECTACCESSREVIEW'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
   _globals['_SELFSUBJECTACCESSREVIEW'].fields_by_name['spec']._loaded_options = None
@@ -62,6 +66,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SUBJECTACCESSREVIEWSPEC_EXTRAENTRY']._serialized_options = b'8\001'
   _globals['_SUBJECTACCESSREVIEWSTATUS'].fields_by_name['allowed']._loaded_options = None
   _globals['_SUBJECTACCESSREVIEWSTATUS'].fields_by_name['allowed']._serialized_options = b'\230\265\030\001'
+  _globals['_SUBJECTRULESREVIEWSTATUS'].fields_by_name['resourceRules']._loaded_options = None
+  _globals['_SUBJECTRULESREVIEWSTATUS'].fields_by_name['resourceRules']._serialized_options = b'\230\265\030\001'
+  _globals['_SUBJECTRULESREVIEWSTATUS'].fields_by_name['nonResourceRules']._loaded_options = None
+  _globals['_SUBJECTRULESREVIEWSTATUS'].fields_by_name['nonResourceRules']._serialized_options = b'\230\265\030\001'
   _globals['_SUBJECTRULESREVIEWSTATUS'].fields_by_name['incomplete']._loaded_options = None
   _globals['_SUBJECTRULESREVIEWSTATUS'].fields_by_name['incomplete']._serialized_options = b'\230\265\030\001'
   _globals['_EXTRAVALUE']._serialized_start=140
@@ -75,27 +83,27 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_NONRESOURCEATTRIBUTES']._serialized_start=694
   _globals['_NONRESOURCEATTRIBUTES']._serialized_end=745
   _globals['_NONRESOURCERULE']._serialized_start=747
-  _globals['_NONRESOURCERULE']._serialized_end=804
-  _globals['_RESOURCEATTRIBUTES']._serialized_start=807
-  _globals['_RESOURCEATTRIBUTES']._serialized_end=1099
-  _globals['_RESOURCERULE']._serialized_start=1101
-  _globals['_RESOURCERULE']._serialized_end=1191
-  _globals['_SELFSUBJECTACCESSREVIEW']._serialized_start=1194
-  _globals['_SELFSUBJECTACCESSREVIEW']._serialized_end=1449
-  _globals['_SELFSUBJECTACCESSREVIEWSPEC']._serialized_start=1452
-  _globals['_SELFSUBJECTACCESSREVIEWSPEC']._serialized_end=1641
-  _globals['_SELFSUBJECTRULESREVIEW']._serialized_start=1644
-  _globals['_SELFSUBJECTRULESREVIEW']._serialized_end=1896
-  _globals['_SELFSUBJECTRULESREVIEWSPEC']._serialized_start=1898
-  _globals['_SELFSUBJECTRULESREVIEWSPEC']._serialized_end=1945
-  _globals['_SUBJECTACCESSREVIEW']._serialized_start=1948
-  _globals['_SUBJECTACCESSREVIEW']._serialized_end=2195
-  _globals['_SUBJECTACCESSREVIEWSPEC']._serialized_start=2198
-  _globals['_SUBJECTACCESSREVIEWSPEC']._serialized_end=2593
-  _globals['_SUBJECTACCESSREVIEWSPEC_EXTRAENTRY']._serialized_start=2508
-  _globals['_SUBJECTACCESSREVIEWSPEC_EXTRAENTRY']._serialized_end=2593
-  _globals['_SUBJECTACCESSREVIEWSTATUS']._serialized_start=2595
-  _globals['_SUBJECTACCESSREVIEWSTATUS']._serialized_end=2702
-  _globals['_SUBJECTRULESREVIEWSTATUS']._serialized_start=2705
-  _globals['_SUBJECTRULESREVIEWSTATUS']._serialized_end=2920
+  _globals['_NONRESOURCERULE']._serialized_end=810
+  _globals['_RESOURCEATTRIBUTES']._serialized_start=813
+  _globals['_RESOURCEATTRIBUTES']._serialized_end=1105
+  _globals['_RESOURCERULE']._serialized_start=1107
+  _globals['_RESOURCERULE']._serialized_end=1203
+  _globals['_SELFSUBJECTACCESSREVIEW']._serialized_start=1206
+  _globals['_SELFSUBJECTACCESSREVIEW']._serialized_end=1461
+  _globals['_SELFSUBJECTACCESSREVIEWSPEC']._serialized_start=1464
+  _globals['_SELFSUBJECTACCESSREVIEWSPEC']._serialized_end=1653
+  _globals['_SELFSUBJECTRULESREVIEW']._serialized_start=1656
+  _globals['_SELFSUBJECTRULESREVIEW']._serialized_end=1908
+  _globals['_SELFSUBJECTRULESREVIEWSPEC']._serialized_start=1910
+  _globals['_SELFSUBJECTRULESREVIEWSPEC']._serialized_end=1957
+  _globals['_SUBJECTACCESSREVIEW']._serialized_start=1960
+  _globals['_SUBJECTACCESSREVIEW']._serialized_end=2207
+  _globals['_SUBJECTACCESSREVIEWSPEC']._serialized_start=2210
+  _globals['_SUBJECTACCESSREVIEWSPEC']._serialized_end=2605
+  _globals['_SUBJECTACCESSREVIEWSPEC_EXTRAENTRY']._serialized_start=2520
+  _globals['_SUBJECTACCESSREVIEWSPEC_EXTRAENTRY']._serialized_end=2605
+  _globals['_SUBJECTACCESSREVIEWSTATUS']._serialized_start=2607
+  _globals['_SUBJECTACCESSREVIEWSTATUS']._serialized_end=2714
+  _globals['_SUBJECTRULESREVIEWSTATUS']._serialized_start=2717
+  _globals['_SUBJECTRULESREVIEWSTATUS']._serialized_end=2944
 # @@protoc_insertion_point(module_scope)

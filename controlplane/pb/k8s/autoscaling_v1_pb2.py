@@ -26,7 +26,7 @@ from controlplane.pb.k8s import go_pb2 as controlplane_dot_pb_dot_k8s_dot_go__pb
 from controlplane.pb.k8s import meta_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_meta__v1__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n(controlplane/pb/k8s/autoscaling_v1.proto\x12\x19k8s.io.api.autoscaling.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"M\n\x1b\x43rossVersionObjectReference\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\napiVersion\x18\x03 \x01(\t\"\xff\x01\n\x17HorizontalPodAutoscaler\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12J\n\x04spec\x18\x02 \x01(\x0b\x32\x36.k8s.io.api.autoscaling.v1.HorizontalPodAutoscalerSpecB\x04\x90\xb5\x18\x01\x12N\n\x06status\x18\x03 \x01(\x0b\x32\x38.k8s.io.api.autoscaling.v1.HorizontalPodAutoscalerStatusB\x04\x90\xb5\x18\x01\"\xd1\x01\n\x1bHorizontalPodAutoscalerSpec\x12T\n\x0escaleTargetRef\x18\x01 \x01(\x0b\x32\x36.k8s.io.api.autoscaling.v1.CrossVersionObjectReferenceB\x04\x90\xb5\x18\x01\x12\x19\n\x0bminReplicas\x18\x02 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x13\n\x0bmaxReplicas\x18\x03 \x01(\x05\x12,\n\x1etargetCPUUtilizationPercentage\x18\x04 \x01(\x05\x42\x04\x88\xb5\x18\x01\"\xf1\x01\n\x1dHorizontalPodAutoscalerStatus\x12 \n\x12observedGeneration\x18\x01 \x01(\x03\x42\x04\x88\xb5\x18\x01\x12\x41\n\rlastScaleTime\x18\x02 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12\x1d\n\x0f\x63urrentReplicas\x18\x03 \x01(\x05\x42\x04\x98\xb5\x18\x01\x12\x1d\n\x0f\x64\x65siredReplicas\x18\x04 \x01(\x05\x42\x04\x98\xb5\x18\x01\x12-\n\x1f\x63urrentCPUUtilizationPercentage\x18\x05 \x01(\x05\x42\x04\x88\xb5\x18\x01\"\xc9\x01\n\x05Scale\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x38\n\x04spec\x18\x02 \x01(\x0b\x32$.k8s.io.api.autoscaling.v1.ScaleSpecB\x04\x90\xb5\x18\x01\x12<\n\x06status\x18\x03 \x01(\x0b\x32&.k8s.io.api.autoscaling.v1.ScaleStatusB\x04\x90\xb5\x18\x01\"\x1d\n\tScaleSpec\x12\x10\n\x08replicas\x18\x01 \x01(\x05\"7\n\x0bScaleStatus\x12\x16\n\x08replicas\x18\x01 \x01(\x05\x42\x04\x98\xb5\x18\x01\x12\x10\n\x08selector\x18\x02 \x01(\tB\x12\x8a\xb5\x18\x0e\x61utoscaling/v1')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n(controlplane/pb/k8s/autoscaling_v1.proto\x12\x19k8s.io.api.autoscaling.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"Y\n\x1b\x43rossVersionObjectReference\x12\x12\n\x04kind\x18\x01 \x01(\tB\x04\x98\xb5\x18\x01\x12\x12\n\x04name\x18\x02 \x01(\tB\x04\x98\xb5\x18\x01\x12\x12\n\napiVersion\x18\x03 \x01(\t\"\xff\x01\n\x17HorizontalPodAutoscaler\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12J\n\x04spec\x18\x02 \x01(\x0b\x32\x36.k8s.io.api.autoscaling.v1.HorizontalPodAutoscalerSpecB\x04\x90\xb5\x18\x01\x12N\n\x06status\x18\x03 \x01(\x0b\x32\x38.k8s.io.api.autoscaling.v1.HorizontalPodAutoscalerStatusB\x04\x90\xb5\x18\x01\"\xd7\x01\n\x1bHorizontalPodAutoscalerSpec\x12T\n\x0escaleTargetRef\x18\x01 \x01(\x0b\x32\x36.k8s.io.api.autoscaling.v1.CrossVersionObjectReferenceB\x04\x90\xb5\x18\x01\x12\x19\n\x0bminReplicas\x18\x02 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x19\n\x0bmaxReplicas\x18\x03 \x01(\x05\x42\x04\x98\xb5\x18\x01\x12,\n\x1etargetCPUUtilizationPercentage\x18\x04 \x01(\x05\x42\x04\x88\xb5\x18\x01\"\xf1\x01\n\x1dHorizontalPodAutoscalerStatus\x12 \n\x12observedGeneration\x18\x01 \x01(\x03\x42\x04\x88\xb5\x18\x01\x12\x41\n\rlastScaleTime\x18\x02 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12\x1d\n\x0f\x63urrentReplicas\x18\x03 \x01(\x05\x42\x04\x98\xb5\x18\x01\x12\x1d\n\x0f\x64\x65siredReplicas\x18\x04 \x01(\x05\x42\x04\x98\xb5\x18\x01\x12-\n\x1f\x63urrentCPUUtilizationPercentage\x18\x05 \x01(\x05\x42\x04\x88\xb5\x18\x01\"\xc9\x01\n\x05Scale\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x38\n\x04spec\x18\x02 \x01(\x0b\x32$.k8s.io.api.autoscaling.v1.ScaleSpecB\x04\x90\xb5\x18\x01\x12<\n\x06status\x18\x03 \x01(\x0b\x32&.k8s.io.api.autoscaling.v1.ScaleStatusB\x04\x90\xb5\x18\x01\"\x1d\n\tScaleSpec\x12\x10\n\x08replicas\x18\x01 \x01(\x05\"7\n\x0bScaleStatus\x12\x16\n\x08replicas\x18\x01 \x01(\x05\x42\x04\x98\xb5\x18\x01\x12\x10\n\x08selector\x18\x02 \x01(\tB\x12\x8a\xb5\x18\x0e\x61utoscaling/v1')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,6 +34,10 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'controlplane.pb.k8s.autosca
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\212\265\030\016autoscaling/v1'
+  _globals['_CROSSVERSIONOBJECTREFERENCE'].fields_by_name['kind']._loaded_options = None
+  _globals['_CROSSVERSIONOBJECTREFERENCE'].fields_by_name['kind']._serialized_options = b'\230\265\030\001'
+  _globals['_CROSSVERSIONOBJECTREFERENCE'].fields_by_name['name']._loaded_options = None
+  _globals['_CROSSVERSIONOBJECTREFERENCE'].fields_by_name['name']._serialized_options = b'\230\265\030\001'
   _globals['_HORIZONTALPODAUTOSCALER'].fields_by_name['metadata']._loaded_options = None
   _globals['_HORIZONTALPODAUTOSCALER'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
   _globals['_HORIZONTALPODAUTOSCALER'].fields_by_name['spec']._loaded_options = None
@@ -44,6 +48,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_HORIZONTALPODAUTOSCALERSPEC'].fields_by_name['scaleTargetRef']._serialized_options = b'\220\265\030\001'
   _globals['_HORIZONTALPODAUTOSCALERSPEC'].fields_by_name['minReplicas']._loaded_options = None
   _globals['_HORIZONTALPODAUTOSCALERSPEC'].fields_by_name['minReplicas']._serialized_options = b'\210\265\030\001'
+  _globals['_HORIZONTALPODAUTOSCALERSPEC'].fields_by_name['maxReplicas']._loaded_options = None
+  _globals['_HORIZONTALPODAUTOSCALERSPEC'].fields_by_name['maxReplicas']._serialized_options = b'\230\265\030\001'
   _globals['_HORIZONTALPODAUTOSCALERSPEC'].fields_by_name['targetCPUUtilizationPercentage']._loaded_options = None
   _globals['_HORIZONTALPODAUTOSCALERSPEC'].fields_by_name['targetCPUUtilizationPercentage']._serialized_options = b'\210\265\030\001'
   _globals['_HORIZONTALPODAUTOSCALERSTATUS'].fields_by_name['observedGeneration']._loaded_options = None
@@ -63,17 +69,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SCALESTATUS'].fields_by_name['replicas']._loaded_options = None
   _globals['_SCALESTATUS'].fields_by_name['replicas']._serialized_options = b'\230\265\030\001'
   _globals['_CROSSVERSIONOBJECTREFERENCE']._serialized_start=136
-  _globals['_CROSSVERSIONOBJECTREFERENCE']._serialized_end=213
-  _globals['_HORIZONTALPODAUTOSCALER']._serialized_start=216
-  _globals['_HORIZONTALPODAUTOSCALER']._serialized_end=471
-  _globals['_HORIZONTALPODAUTOSCALERSPEC']._serialized_start=474
-  _globals['_HORIZONTALPODAUTOSCALERSPEC']._serialized_end=683
-  _globals['_HORIZONTALPODAUTOSCALERSTATUS']._serialized_start=686
-  _globals['_HORIZONTALPODAUTOSCALERSTATUS']._serialized_end=927
-  _globals['_SCALE']._serialized_start=930
-  _globals['_SCALE']._serialized_end=1131
-  _globals['_SCALESPEC']._serialized_start=1133
-  _globals['_SCALESPEC']._serialized_end=1162
-  _globals['_SCALESTATUS']._serialized_start=1164
-  _globals['_SCALESTATUS']._serialized_end=1219
+  _globals['_CROSSVERSIONOBJECTREFERENCE']._serialized_end=225
+  _globals['_HORIZONTALPODAUTOSCALER']._serialized_start=228
+  _globals['_HORIZONTALPODAUTOSCALER']._serialized_end=483
+  _globals['_HORIZONTALPODAUTOSCALERSPEC']._serialized_start=486
+  _globals['_HORIZONTALPODAUTOSCALERSPEC']._serialized_end=701
+  _globals['_HORIZONTALPODAUTOSCALERSTATUS']._serialized_start=704
+  _globals['_HORIZONTALPODAUTOSCALERSTATUS']._serialized_end=945
+  _globals['_SCALE']._serialized_start=948
+  _globals['_SCALE']._serialized_end=1149
+  _globals['_SCALESPEC']._serialized_start=1151
+  _globals['_SCALESPEC']._serialized_end=1180
+  _globals['_SCALESTATUS']._serialized_start=1182
+  _globals['_SCALESTATUS']._serialized_end=1237
 # @@protoc_insertion_point(module_scope)

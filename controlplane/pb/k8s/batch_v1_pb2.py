@@ -28,7 +28,7 @@ from controlplane.pb.k8s import meta_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_m
 from controlplane.pb.k8s import scheduling_v1alpha3_pb2 as controlplane_dot_pb_dot_k8s_dot_scheduling__v1alpha3__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"controlplane/pb/k8s/batch_v1.proto\x12\x13k8s.io.api.batch.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/core_v1.proto\x1a!controlplane/pb/k8s/meta_v1.proto\x1a-controlplane/pb/k8s/scheduling_v1alpha3.proto\"\xc3\x01\n\x07\x43ronJob\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x34\n\x04spec\x18\x02 \x01(\x0b\x32 .k8s.io.api.batch.v1.CronJobSpecB\x04\x90\xb5\x18\x01\x12\x38\n\x06status\x18\x03 \x01(\x0b\x32\".k8s.io.api.batch.v1.CronJobStatusB\x04\x90\xb5\x18\x01\"\xa1\x02\n\x0b\x43ronJobSpec\x12\x10\n\x08schedule\x18\x01 \x01(\t\x12\x16\n\x08timeZone\x18\x08 \x01(\tB\x04\x88\xb5\x18\x01\x12%\n\x17startingDeadlineSeconds\x18\x02 \x01(\x03\x42\x04\x88\xb5\x18\x01\x12\x19\n\x11\x63oncurrencyPolicy\x18\x03 \x01(\t\x12\x15\n\x07suspend\x18\x04 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12?\n\x0bjobTemplate\x18\x05 \x01(\x0b\x32$.k8s.io.api.batch.v1.JobTemplateSpecB\x04\x90\xb5\x18\x01\x12(\n\x1asuccessfulJobsHistoryLimit\x18\x06 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12$\n\x16\x66\x61iledJobsHistoryLimit\x18\x07 \x01(\x05\x42\x04\x88\xb5\x18\x01\"\xd2\x01\n\rCronJobStatus\x12\x33\n\x06\x61\x63tive\x18\x01 \x03(\x0b\x32#.k8s.io.api.core.v1.ObjectReference\x12\x44\n\x10lastScheduleTime\x18\x04 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12\x46\n\x12lastSuccessfulTime\x18\x05 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\"\xb7\x01\n\x03Job\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x30\n\x04spec\x18\x02 \x01(\x0b\x32\x1c.k8s.io.api.batch.v1.JobSpecB\x04\x90\xb5\x18\x01\x12\x34\n\x06status\x18\x03 \x01(\x0b\x32\x1e.k8s.io.api.batch.v1.JobStatusB\x04\x90\xb5\x18\x01\"\xe4\x01\n\x0cJobCondition\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0e\n\x06status\x18\x02 \x01(\t\x12G\n\rlastProbeTime\x18\x03 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12L\n\x12lastTransitionTime\x18\x04 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x0f\n\x07message\x18\x06 \x01(\t\"\x8d\x03\n\x1aJobSchedulingConfiguration\x12Z\n\x10schedulingPolicy\x18\x01 \x01(\x0b\x32@.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupSchedulingPolicy\x12\x64\n\x15schedulingConstraints\x18\x02 \x01(\x0b\x32\x45.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupSchedulingConstraints\x12V\n\x0e\x64isruptionMode\x18\x03 \x01(\x0b\x32>.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupDisruptionMode\x12U\n\x0eresourceClaims\x18\x04 \x03(\x0b\x32=.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupResourceClaim\"\xc0\x05\n\x07JobSpec\x12\x19\n\x0bparallelism\x18\x01 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x19\n\x0b\x63ompletions\x18\x02 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12#\n\x15\x61\x63tiveDeadlineSeconds\x18\x03 \x01(\x03\x42\x04\x88\xb5\x18\x01\x12?\n\x10podFailurePolicy\x18\x0b \x01(\x0b\x32%.k8s.io.api.batch.v1.PodFailurePolicy\x12\x39\n\rsuccessPolicy\x18\x10 \x01(\x0b\x32\".k8s.io.api.batch.v1.SuccessPolicy\x12\x1a\n\x0c\x62\x61\x63koffLimit\x18\x07 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\"\n\x14\x62\x61\x63koffLimitPerIndex\x18\x0c \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x1e\n\x10maxFailedIndexes\x18\r \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x45\n\x08selector\x18\x04 \x01(\x0b\x32\x33.k8s.io.apimachinery.pkg.apis.meta.v1.LabelSelector\x12\x1c\n\x0emanualSelector\x18\x05 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12;\n\x08template\x18\x06 \x01(\x0b\x32#.k8s.io.api.core.v1.PodTemplateSpecB\x04\x90\xb5\x18\x01\x12%\n\x17ttlSecondsAfterFinished\x18\x08 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x1c\n\x0e\x63ompletionMode\x18\t \x01(\tB\x04\x88\xb5\x18\x01\x12\x15\n\x07suspend\x18\n \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\"\n\x14podReplacementPolicy\x18\x0e \x01(\tB\x04\x88\xb5\x18\x01\x12\x17\n\tmanagedBy\x18\x0f \x01(\tB\x04\x88\xb5\x18\x01\x12\x43\n\nscheduling\x18\x11 \x01(\x0b\x32/.k8s.io.api.batch.v1.JobSchedulingConfiguration\"\xae\x03\n\tJobStatus\x12\x35\n\nconditions\x18\x01 \x03(\x0b\x32!.k8s.io.api.batch.v1.JobCondition\x12=\n\tstartTime\x18\x02 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12\x42\n\x0e\x63ompletionTime\x18\x03 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12\x0e\n\x06\x61\x63tive\x18\x04 \x01(\x05\x12\x11\n\tsucceeded\x18\x05 \x01(\x05\x12\x0e\n\x06\x66\x61iled\x18\x06 \x01(\x05\x12\x19\n\x0bterminating\x18\x0b \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x18\n\x10\x63ompletedIndexes\x18\x07 \x01(\t\x12\x1b\n\rfailedIndexes\x18\n \x01(\tB\x04\x88\xb5\x18\x01\x12M\n\x17uncountedTerminatedPods\x18\x08 \x01(\x0b\x32,.k8s.io.api.batch.v1.UncountedTerminatedPods\x12\x13\n\x05ready\x18\t \x01(\x05\x42\x04\x88\xb5\x18\x01\"\x8d\x01\n\x0fJobTemplateSpec\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x30\n\x04spec\x18\x02 \x01(\x0b\x32\x1c.k8s.io.api.batch.v1.JobSpecB\x04\x90\xb5\x18\x01\"L\n\x10PodFailurePolicy\x12\x38\n\x05rules\x18\x01 \x03(\x0b\x32).k8s.io.api.batch.v1.PodFailurePolicyRule\"g\n&PodFailurePolicyOnExitCodesRequirement\x12\x1b\n\rcontainerName\x18\x01 \x01(\tB\x04\x88\xb5\x18\x01\x12\x10\n\x08operator\x18\x02 \x01(\t\x12\x0e\n\x06values\x18\x03 \x03(\x05\"F\n&PodFailurePolicyOnPodConditionsPattern\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0e\n\x06status\x18\x02 \x01(\t\"\xce\x01\n\x14PodFailurePolicyRule\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\t\x12P\n\x0bonExitCodes\x18\x02 \x01(\x0b\x32;.k8s.io.api.batch.v1.PodFailurePolicyOnExitCodesRequirement\x12T\n\x0fonPodConditions\x18\x03 \x03(\x0b\x32;.k8s.io.api.batch.v1.PodFailurePolicyOnPodConditionsPattern\"F\n\rSuccessPolicy\x12\x35\n\x05rules\x18\x01 \x03(\x0b\x32&.k8s.io.api.batch.v1.SuccessPolicyRule\"Q\n\x11SuccessPolicyRule\x12\x1e\n\x10succeededIndexes\x18\x01 \x01(\tB\x04\x88\xb5\x18\x01\x12\x1c\n\x0esucceededCount\x18\x02 \x01(\x05\x42\x04\x88\xb5\x18\x01\"<\n\x17UncountedTerminatedPods\x12\x11\n\tsucceeded\x18\x01 \x03(\t\x12\x0e\n\x06\x66\x61iled\x18\x02 \x03(\tB\x0c\x8a\xb5\x18\x08\x62\x61tch/v1')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"controlplane/pb/k8s/batch_v1.proto\x12\x13k8s.io.api.batch.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/core_v1.proto\x1a!controlplane/pb/k8s/meta_v1.proto\x1a-controlplane/pb/k8s/scheduling_v1alpha3.proto\"\xc3\x01\n\x07\x43ronJob\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x34\n\x04spec\x18\x02 \x01(\x0b\x32 .k8s.io.api.batch.v1.CronJobSpecB\x04\x90\xb5\x18\x01\x12\x38\n\x06status\x18\x03 \x01(\x0b\x32\".k8s.io.api.batch.v1.CronJobStatusB\x04\x90\xb5\x18\x01\"\xa7\x02\n\x0b\x43ronJobSpec\x12\x16\n\x08schedule\x18\x01 \x01(\tB\x04\x98\xb5\x18\x01\x12\x16\n\x08timeZone\x18\x08 \x01(\tB\x04\x88\xb5\x18\x01\x12%\n\x17startingDeadlineSeconds\x18\x02 \x01(\x03\x42\x04\x88\xb5\x18\x01\x12\x19\n\x11\x63oncurrencyPolicy\x18\x03 \x01(\t\x12\x15\n\x07suspend\x18\x04 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12?\n\x0bjobTemplate\x18\x05 \x01(\x0b\x32$.k8s.io.api.batch.v1.JobTemplateSpecB\x04\x90\xb5\x18\x01\x12(\n\x1asuccessfulJobsHistoryLimit\x18\x06 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12$\n\x16\x66\x61iledJobsHistoryLimit\x18\x07 \x01(\x05\x42\x04\x88\xb5\x18\x01\"\xd2\x01\n\rCronJobStatus\x12\x33\n\x06\x61\x63tive\x18\x01 \x03(\x0b\x32#.k8s.io.api.core.v1.ObjectReference\x12\x44\n\x10lastScheduleTime\x18\x04 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12\x46\n\x12lastSuccessfulTime\x18\x05 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\"\xb7\x01\n\x03Job\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x30\n\x04spec\x18\x02 \x01(\x0b\x32\x1c.k8s.io.api.batch.v1.JobSpecB\x04\x90\xb5\x18\x01\x12\x34\n\x06status\x18\x03 \x01(\x0b\x32\x1e.k8s.io.api.batch.v1.JobStatusB\x04\x90\xb5\x18\x01\"\xf0\x01\n\x0cJobCondition\x12\x12\n\x04type\x18\x01 \x01(\tB\x04\x98\xb5\x18\x01\x12\x14\n\x06status\x18\x02 \x01(\tB\x04\x98\xb5\x18\x01\x12G\n\rlastProbeTime\x18\x03 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12L\n\x12lastTransitionTime\x18\x04 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x0f\n\x07message\x18\x06 \x01(\t\"\x8d\x03\n\x1aJobSchedulingConfiguration\x12Z\n\x10schedulingPolicy\x18\x01 \x01(\x0b\x32@.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupSchedulingPolicy\x12\x64\n\x15schedulingConstraints\x18\x02 \x01(\x0b\x32\x45.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupSchedulingConstraints\x12V\n\x0e\x64isruptionMode\x18\x03 \x01(\x0b\x32>.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupDisruptionMode\x12U\n\x0eresourceClaims\x18\x04 \x03(\x0b\x32=.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupResourceClaim\"\xc0\x05\n\x07JobSpec\x12\x19\n\x0bparallelism\x18\x01 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x19\n\x0b\x63ompletions\x18\x02 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12#\n\x15\x61\x63tiveDeadlineSeconds\x18\x03 \x01(\x03\x42\x04\x88\xb5\x18\x01\x12?\n\x10podFailurePolicy\x18\x0b \x01(\x0b\x32%.k8s.io.api.batch.v1.PodFailurePolicy\x12\x39\n\rsuccessPolicy\x18\x10 \x01(\x0b\x32\".k8s.io.api.batch.v1.SuccessPolicy\x12\x1a\n\x0c\x62\x61\x63koffLimit\x18\x07 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\"\n\x14\x62\x61\x63koffLimitPerIndex\x18\x0c \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x1e\n\x10maxFailedIndexes\x18\r \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x45\n\x08selector\x18\x04 \x01(\x0b\x32\x33.k8s.io.apimachinery.pkg.apis.meta.v1.LabelSelector\x12\x1c\n\x0emanualSelector\x18\x05 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12;\n\x08template\x18\x06 \x01(\x0b\x32#.k8s.io.api.core.v1.PodTemplateSpecB\x04\x90\xb5\x18\x01\x12%\n\x17ttlSecondsAfterFinished\x18\x08 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x1c\n\x0e\x63ompletionMode\x18\t \x01(\tB\x04\x88\xb5\x18\x01\x12\x15\n\x07suspend\x18\n \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\"\n\x14podReplacementPolicy\x18\x0e \x01(\tB\x04\x88\xb5\x18\x01\x12\x17\n\tmanagedBy\x18\x0f \x01(\tB\x04\x88\xb5\x18\x01\x12\x43\n\nscheduling\x18\x11 \x01(\x0b\x32/.k8s.io.api.batch.v1.JobSchedulingConfiguration\"\xae\x03\n\tJobStatus\x12\x35\n\nconditions\x18\x01 \x03(\x0b\x32!.k8s.io.api.batch.v1.JobCondition\x12=\n\tstartTime\x18\x02 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12\x42\n\x0e\x63ompletionTime\x18\x03 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12\x0e\n\x06\x61\x63tive\x18\x04 \x01(\x05\x12\x11\n\tsucceeded\x18\x05 \x01(\x05\x12\x0e\n\x06\x66\x61iled\x18\x06 \x01(\x05\x12\x19\n\x0bterminating\x18\x0b \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x18\n\x10\x63ompletedIndexes\x18\x07 \x01(\t\x12\x1b\n\rfailedIndexes\x18\n \x01(\tB\x04\x88\xb5\x18\x01\x12M\n\x17uncountedTerminatedPods\x18\x08 \x01(\x0b\x32,.k8s.io.api.batch.v1.UncountedTerminatedPods\x12\x13\n\x05ready\x18\t \x01(\x05\x42\x04\x88\xb5\x18\x01\"\x8d\x01\n\x0fJobTemplateSpec\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x30\n\x04spec\x18\x02 \x01(\x0b\x32\x1c.k8s.io.api.batch.v1.JobSpecB\x04\x90\xb5\x18\x01\"R\n\x10PodFailurePolicy\x12>\n\x05rules\x18\x01 \x03(\x0b\x32).k8s.io.api.batch.v1.PodFailurePolicyRuleB\x04\x98\xb5\x18\x01\"s\n&PodFailurePolicyOnExitCodesRequirement\x12\x1b\n\rcontainerName\x18\x01 \x01(\tB\x04\x88\xb5\x18\x01\x12\x16\n\x08operator\x18\x02 \x01(\tB\x04\x98\xb5\x18\x01\x12\x14\n\x06values\x18\x03 \x03(\x05\x42\x04\x98\xb5\x18\x01\"R\n&PodFailurePolicyOnPodConditionsPattern\x12\x12\n\x04type\x18\x01 \x01(\tB\x04\x98\xb5\x18\x01\x12\x14\n\x06status\x18\x02 \x01(\tB\x04\x98\xb5\x18\x01\"\xd4\x01\n\x14PodFailurePolicyRule\x12\x14\n\x06\x61\x63tion\x18\x01 \x01(\tB\x04\x98\xb5\x18\x01\x12P\n\x0bonExitCodes\x18\x02 \x01(\x0b\x32;.k8s.io.api.batch.v1.PodFailurePolicyOnExitCodesRequirement\x12T\n\x0fonPodConditions\x18\x03 \x03(\x0b\x32;.k8s.io.api.batch.v1.PodFailurePolicyOnPodConditionsPattern\"L\n\rSuccessPolicy\x12;\n\x05rules\x18\x01 \x03(\x0b\x32&.k8s.io.api.batch.v1.SuccessPolicyRuleB\x04\x98\xb5\x18\x01\"Q\n\x11SuccessPolicyRule\x12\x1e\n\x10succeededIndexes\x18\x01 \x01(\tB\x04\x88\xb5\x18\x01\x12\x1c\n\x0esucceededCount\x18\x02 \x01(\x05\x42\x04\x88\xb5\x18\x01\"<\n\x17UncountedTerminatedPods\x12\x11\n\tsucceeded\x18\x01 \x03(\t\x12\x0e\n\x06\x66\x61iled\x18\x02 \x03(\tB\x0c\x8a\xb5\x18\x08\x62\x61tch/v1')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -42,6 +42,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CRONJOB'].fields_by_name['spec']._serialized_options = b'\220\265\030\001'
   _globals['_CRONJOB'].fields_by_name['status']._loaded_options = None
   _globals['_CRONJOB'].fields_by_name['status']._serialized_options = b'\220\265\030\001'
+  _globals['_CRONJOBSPEC'].fields_by_name['schedule']._loaded_options = None
+  _globals['_CRONJOBSPEC'].fields_by_name['schedule']._serialized_options = b'\230\265\030\001'
   _globals['_CRONJOBSPEC'].fields_by_name['timeZone']._loaded_options = None
   _globals['_CRONJOBSPEC'].fields_by_name['timeZone']._serialized_options = b'\210\265\030\001'
   _globals['_CRONJOBSPEC'].fields_by_name['startingDeadlineSeconds']._loaded_options = None
@@ -60,6 +62,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_JOB'].fields_by_name['spec']._serialized_options = b'\220\265\030\001'
   _globals['_JOB'].fields_by_name['status']._loaded_options = None
   _globals['_JOB'].fields_by_name['status']._serialized_options = b'\220\265\030\001'
+  _globals['_JOBCONDITION'].fields_by_name['type']._loaded_options = None
+  _globals['_JOBCONDITION'].fields_by_name['type']._serialized_options = b'\230\265\030\001'
+  _globals['_JOBCONDITION'].fields_by_name['status']._loaded_options = None
+  _globals['_JOBCONDITION'].fields_by_name['status']._serialized_options = b'\230\265\030\001'
   _globals['_JOBCONDITION'].fields_by_name['lastProbeTime']._loaded_options = None
   _globals['_JOBCONDITION'].fields_by_name['lastProbeTime']._serialized_options = b'\220\265\030\001'
   _globals['_JOBCONDITION'].fields_by_name['lastTransitionTime']._loaded_options = None
@@ -100,8 +106,22 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_JOBTEMPLATESPEC'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
   _globals['_JOBTEMPLATESPEC'].fields_by_name['spec']._loaded_options = None
   _globals['_JOBTEMPLATESPEC'].fields_by_name['spec']._serialized_options = b'\220\265\030\001'
+  _globals['_PODFAILUREPOLICY'].fields_by_name['rules']._loaded_options = None
+  _globals['_PODFAILUREPOLICY'].fields_by_name['rules']._serialized_options = b'\230\265\030\001'
   _globals['_PODFAILUREPOLICYONEXITCODESREQUIREMENT'].fields_by_name['containerName']._loaded_options = None
   _globals['_PODFAILUREPOLICYONEXITCODESREQUIREMENT'].fields_by_name['containerName']._serialized_options = b'\210\265\030\001'
+  _globals['_PODFAILUREPOLICYONEXITCODESREQUIREMENT'].fields_by_name['operator']._loaded_options = None
+  _globals['_PODFAILUREPOLICYONEXITCODESREQUIREMENT'].fields_by_name['operator']._serialized_options = b'\230\265\030\001'
+  _globals['_PODFAILUREPOLICYONEXITCODESREQUIREMENT'].fields_by_name['values']._loaded_options = None
+  _globals['_PODFAILUREPOLICYONEXITCODESREQUIREMENT'].fields_by_name['values']._serialized_options = b'\230\265\030\001'
+  _globals['_PODFAILUREPOLICYONPODCONDITIONSPATTERN'].fields_by_name['type']._loaded_options = None
+  _globals['_PODFAILUREPOLICYONPODCONDITIONSPATTERN'].fields_by_name['type']._serialized_options = b'\230\265\030\001'
+  _globals['_PODFAILUREPOLICYONPODCONDITIONSPATTERN'].fields_by_name['status']._loaded_options = None
+  _globals['_PODFAILUREPOLICYONPODCONDITIONSPATTERN'].fields_by_name['status']._serialized_options = b'\230\265\030\001'
+  _globals['_PODFAILUREPOLICYRULE'].fields_by_name['action']._loaded_options = None
+  _globals['_PODFAILUREPOLICYRULE'].fields_by_name['action']._serialized_options = b'\230\265\030\001'
+  _globals['_SUCCESSPOLICY'].fields_by_name['rules']._loaded_options = None
+  _globals['_SUCCESSPOLICY'].fields_by_name['rules']._serialized_options = b'\230\265\030\001'
   _globals['_SUCCESSPOLICYRULE'].fields_by_name['succeededIndexes']._loaded_options = None
   _globals['_SUCCESSPOLICYRULE'].fields_by_name['succeededIndexes']._serialized_options = b'\210\265\030\001'
   _globals['_SUCCESSPOLICYRULE'].fields_by_name['succeededCount']._loaded_options = None
@@ -109,33 +129,33 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CRONJOB']._serialized_start=207
   _globals['_CRONJOB']._serialized_end=402
   _globals['_CRONJOBSPEC']._serialized_start=405
-  _globals['_CRONJOBSPEC']._serialized_end=694
-  _globals['_CRONJOBSTATUS']._serialized_start=697
-  _globals['_CRONJOBSTATUS']._serialized_end=907
-  _globals['_JOB']._serialized_start=910
-  _globals['_JOB']._serialized_end=1093
-  _globals['_JOBCONDITION']._serialized_start=1096
-  _globals['_JOBCONDITION']._serialized_end=1324
-  _globals['_JOBSCHEDULINGCONFIGURATION']._serialized_start=1327
-  _globals['_JOBSCHEDULINGCONFIGURATION']._serialized_end=1724
-  _globals['_JOBSPEC']._serialized_start=1727
-  _globals['_JOBSPEC']._serialized_end=2431
-  _globals['_JOBSTATUS']._serialized_start=2434
-  _globals['_JOBSTATUS']._serialized_end=2864
-  _globals['_JOBTEMPLATESPEC']._serialized_start=2867
-  _globals['_JOBTEMPLATESPEC']._serialized_end=3008
-  _globals['_PODFAILUREPOLICY']._serialized_start=3010
-  _globals['_PODFAILUREPOLICY']._serialized_end=3086
-  _globals['_PODFAILUREPOLICYONEXITCODESREQUIREMENT']._serialized_start=3088
-  _globals['_PODFAILUREPOLICYONEXITCODESREQUIREMENT']._serialized_end=3191
-  _globals['_PODFAILUREPOLICYONPODCONDITIONSPATTERN']._serialized_start=3193
-  _globals['_PODFAILUREPOLICYONPODCONDITIONSPATTERN']._serialized_end=3263
-  _globals['_PODFAILUREPOLICYRULE']._serialized_start=3266
-  _globals['_PODFAILUREPOLICYRULE']._serialized_end=3472
-  _globals['_SUCCESSPOLICY']._serialized_start=3474
-  _globals['_SUCCESSPOLICY']._serialized_end=3544
-  _globals['_SUCCESSPOLICYRULE']._serialized_start=3546
-  _globals['_SUCCESSPOLICYRULE']._serialized_end=3627
-  _globals['_UNCOUNTEDTERMINATEDPODS']._serialized_start=3629
-  _globals['_UNCOUNTEDTERMINATEDPODS']._serialized_end=3689
+  _globals['_CRONJOBSPEC']._serialized_end=700
+  _globals['_CRONJOBSTATUS']._serialized_start=703
+  _globals['_CRONJOBSTATUS']._serialized_end=913
+  _globals['_JOB']._serialized_start=916
+  _globals['_JOB']._serialized_end=1099
+  _globals['_JOBCONDITION']._serialized_start=1102
+  _globals['_JOBCONDITION']._serialized_end=1342
+  _globals['_JOBSCHEDULINGCONFIGURATION']._serialized_start=1345
+  _globals['_JOBSCHEDULINGCONFIGURATION']._serialized_end=1742
+  _globals['_JOBSPEC']._serialized_start=1745
+  _globals['_JOBSPEC']._serialized_end=2449
+  _globals['_JOBSTATUS']._serialized_start=2452
+  _globals['_JOBSTATUS']._serialized_end=2882
+  _globals['_JOBTEMPLATESPEC']._serialized_start=2885
+  _globals['_JOBTEMPLATESPEC']._serialized_end=3026
+  _globals['_PODFAILUREPOLICY']._serialized_start=3028
+  _globals['_PODFAILUREPOLICY']._serialized_end=3110
+  _globals['_PODFAILUREPOLICYONEXITCODESREQUIREMENT']._serialized_start=3112
+  _globals['_PODFAILUREPOLICYONEXITCODESREQUIREMENT']._serialized_end=3227
+  _globals['_PODFAILUREPOLICYONPODCONDITIONSPATTERN']._serialized_start=3229
+  _globals['_PODFAILUREPOLICYONPODCONDITIONSPATTERN']._serialized_end=3311
+  _globals['_PODFAILUREPOLICYRULE']._serialized_start=3314
+  _globals['_PODFAILUREPOLICYRULE']._serialized_end=3526
+  _globals['_SUCCESSPOLICY']._serialized_start=3528
+  _globals['_SUCCESSPOLICY']._serialized_end=3604
+  _globals['_SUCCESSPOLICYRULE']._serialized_start=3606
+  _globals['_SUCCESSPOLICYRULE']._serialized_end=3687
+  _globals['_UNCOUNTEDTERMINATEDPODS']._serialized_start=3689
+  _globals['_UNCOUNTEDTERMINATEDPODS']._serialized_end=3749
 # @@protoc_insertion_point(module_scope)

@@ -26,7 +26,7 @@ from controlplane.pb.k8s import go_pb2 as controlplane_dot_pb_dot_k8s_dot_go__pb
 from controlplane.pb.k8s import meta_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_meta__v1__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)controlplane/pb/k8s/certificates_v1.proto\x12\x1ak8s.io.api.certificates.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"\x87\x02\n\x19\x43\x65rtificateSigningRequest\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12M\n\x04spec\x18\x02 \x01(\x0b\x32\x39.k8s.io.api.certificates.v1.CertificateSigningRequestSpecB\x04\x90\xb5\x18\x01\x12Q\n\x06status\x18\x03 \x01(\x0b\x32;.k8s.io.api.certificates.v1.CertificateSigningRequestStatusB\x04\x90\xb5\x18\x01\"\xfb\x01\n\"CertificateSigningRequestCondition\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0e\n\x06status\x18\x06 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0f\n\x07message\x18\x03 \x01(\t\x12H\n\x0elastUpdateTime\x18\x04 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12L\n\x12lastTransitionTime\x18\x05 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\"\xcf\x02\n\x1d\x43\x65rtificateSigningRequestSpec\x12\x0f\n\x07request\x18\x01 \x01(\x0c\x12\x12\n\nsignerName\x18\x07 \x01(\t\x12\x1f\n\x11\x65xpirationSeconds\x18\x08 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x0e\n\x06usages\x18\x05 \x03(\t\x12\x10\n\x08username\x18\x02 \x01(\t\x12\x0b\n\x03uid\x18\x03 \x01(\t\x12\x0e\n\x06groups\x18\x04 \x03(\t\x12S\n\x05\x65xtra\x18\x06 \x03(\x0b\x32\x44.k8s.io.api.certificates.v1.CertificateSigningRequestSpec.ExtraEntry\x1aT\n\nExtraEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x35\n\x05value\x18\x02 \x01(\x0b\x32&.k8s.io.api.certificates.v1.ExtraValue:\x02\x38\x01\"\x8a\x01\n\x1f\x43\x65rtificateSigningRequestStatus\x12R\n\nconditions\x18\x01 \x03(\x0b\x32>.k8s.io.api.certificates.v1.CertificateSigningRequestCondition\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\"\xa6\x01\n\x12\x43lusterTrustBundle\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x46\n\x04spec\x18\x02 \x01(\x0b\x32\x32.k8s.io.api.certificates.v1.ClusterTrustBundleSpecB\x04\x90\xb5\x18\x01\"A\n\x16\x43lusterTrustBundleSpec\x12\x12\n\nsignerName\x18\x01 \x01(\t\x12\x13\n\x0btrustBundle\x18\x02 \x01(\t\"\x1b\n\nExtraValue\x12\r\n\x05items\x18\x01 \x03(\t\"\xfb\x01\n\x15PodCertificateRequest\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12I\n\x04spec\x18\x02 \x01(\x0b\x32\x35.k8s.io.api.certificates.v1.PodCertificateRequestSpecB\x04\x90\xb5\x18\x01\x12M\n\x06status\x18\x03 \x01(\x0b\x32\x37.k8s.io.api.certificates.v1.PodCertificateRequestStatusB\x04\x90\xb5\x18\x01\"\xa4\x03\n\x19PodCertificateRequestSpec\x12\x12\n\nsignerName\x18\x01 \x01(\t\x12\x0f\n\x07podName\x18\x02 \x01(\t\x12\x0e\n\x06podUID\x18\x03 \x01(\t\x12\x1a\n\x12serviceAccountName\x18\x04 \x01(\t\x12\x19\n\x11serviceAccountUID\x18\x05 \x01(\t\x12\x10\n\x08nodeName\x18\x06 \x01(\t\x12\x0f\n\x07nodeUID\x18\x07 \x01(\t\x12\"\n\x14maxExpirationSeconds\x18\x08 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x19\n\x11stubPKCS10Request\x18\x0c \x01(\x0c\x12w\n\x19unverifiedUserAnnotations\x18\x0b \x03(\x0b\x32T.k8s.io.api.certificates.v1.PodCertificateRequestSpec.UnverifiedUserAnnotationsEntry\x1a@\n\x1eUnverifiedUserAnnotationsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xbd\x02\n\x1bPodCertificateRequestStatus\x12\x43\n\nconditions\x18\x01 \x03(\x0b\x32/.k8s.io.apimachinery.pkg.apis.meta.v1.Condition\x12\x18\n\x10\x63\x65rtificateChain\x18\x02 \x01(\t\x12=\n\tnotBefore\x18\x04 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12\x42\n\x0e\x62\x65ginRefreshAt\x18\x05 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12<\n\x08notAfter\x18\x06 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x1a\x8a\xb5\x18\x16\x63\x65rtificates.k8s.io/v1')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)controlplane/pb/k8s/certificates_v1.proto\x12\x1ak8s.io.api.certificates.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"\x87\x02\n\x19\x43\x65rtificateSigningRequest\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12M\n\x04spec\x18\x02 \x01(\x0b\x32\x39.k8s.io.api.certificates.v1.CertificateSigningRequestSpecB\x04\x90\xb5\x18\x01\x12Q\n\x06status\x18\x03 \x01(\x0b\x32;.k8s.io.api.certificates.v1.CertificateSigningRequestStatusB\x04\x90\xb5\x18\x01\"\x87\x02\n\"CertificateSigningRequestCondition\x12\x12\n\x04type\x18\x01 \x01(\tB\x04\x98\xb5\x18\x01\x12\x14\n\x06status\x18\x06 \x01(\tB\x04\x98\xb5\x18\x01\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0f\n\x07message\x18\x03 \x01(\t\x12H\n\x0elastUpdateTime\x18\x04 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12L\n\x12lastTransitionTime\x18\x05 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\"\xdb\x02\n\x1d\x43\x65rtificateSigningRequestSpec\x12\x15\n\x07request\x18\x01 \x01(\x0c\x42\x04\x98\xb5\x18\x01\x12\x18\n\nsignerName\x18\x07 \x01(\tB\x04\x98\xb5\x18\x01\x12\x1f\n\x11\x65xpirationSeconds\x18\x08 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x0e\n\x06usages\x18\x05 \x03(\t\x12\x10\n\x08username\x18\x02 \x01(\t\x12\x0b\n\x03uid\x18\x03 \x01(\t\x12\x0e\n\x06groups\x18\x04 \x03(\t\x12S\n\x05\x65xtra\x18\x06 \x03(\x0b\x32\x44.k8s.io.api.certificates.v1.CertificateSigningRequestSpec.ExtraEntry\x1aT\n\nExtraEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x35\n\x05value\x18\x02 \x01(\x0b\x32&.k8s.io.api.certificates.v1.ExtraValue:\x02\x38\x01\"\x8a\x01\n\x1f\x43\x65rtificateSigningRequestStatus\x12R\n\nconditions\x18\x01 \x03(\x0b\x32>.k8s.io.api.certificates.v1.CertificateSigningRequestCondition\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\"\xa6\x01\n\x12\x43lusterTrustBundle\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x46\n\x04spec\x18\x02 \x01(\x0b\x32\x32.k8s.io.api.certificates.v1.ClusterTrustBundleSpecB\x04\x90\xb5\x18\x01\"G\n\x16\x43lusterTrustBundleSpec\x12\x12\n\nsignerName\x18\x01 \x01(\t\x12\x19\n\x0btrustBundle\x18\x02 \x01(\tB\x04\x98\xb5\x18\x01\"\x1b\n\nExtraValue\x12\r\n\x05items\x18\x01 \x03(\t\"\xfb\x01\n\x15PodCertificateRequest\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12I\n\x04spec\x18\x02 \x01(\x0b\x32\x35.k8s.io.api.certificates.v1.PodCertificateRequestSpecB\x04\x90\xb5\x18\x01\x12M\n\x06status\x18\x03 \x01(\x0b\x32\x37.k8s.io.api.certificates.v1.PodCertificateRequestStatusB\x04\x90\xb5\x18\x01\"\xa4\x03\n\x19PodCertificateRequestSpec\x12\x12\n\nsignerName\x18\x01 \x01(\t\x12\x0f\n\x07podName\x18\x02 \x01(\t\x12\x0e\n\x06podUID\x18\x03 \x01(\t\x12\x1a\n\x12serviceAccountName\x18\x04 \x01(\t\x12\x19\n\x11serviceAccountUID\x18\x05 \x01(\t\x12\x10\n\x08nodeName\x18\x06 \x01(\t\x12\x0f\n\x07nodeUID\x18\x07 \x01(\t\x12\"\n\x14maxExpirationSeconds\x18\x08 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x19\n\x11stubPKCS10Request\x18\x0c \x01(\x0c\x12w\n\x19unverifiedUserAnnotations\x18\x0b \x03(\x0b\x32T.k8s.io.api.certificates.v1.PodCertificateRequestSpec.UnverifiedUserAnnotationsEntry\x1a@\n\x1eUnverifiedUserAnnotationsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xbd\x02\n\x1bPodCertificateRequestStatus\x12\x43\n\nconditions\x18\x01 \x03(\x0b\x32/.k8s.io.apimachinery.pkg.apis.meta.v1.Condition\x12\x18\n\x10\x63\x65rtificateChain\x18\x02 \x01(\t\x12=\n\tnotBefore\x18\x04 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12\x42\n\x0e\x62\x65ginRefreshAt\x18\x05 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.Time\x12<\n\x08notAfter\x18\x06 \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x1a\x8a\xb5\x18\x16\x63\x65rtificates.k8s.io/v1')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,18 +40,28 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CERTIFICATESIGNINGREQUEST'].fields_by_name['spec']._serialized_options = b'\220\265\030\001'
   _globals['_CERTIFICATESIGNINGREQUEST'].fields_by_name['status']._loaded_options = None
   _globals['_CERTIFICATESIGNINGREQUEST'].fields_by_name['status']._serialized_options = b'\220\265\030\001'
+  _globals['_CERTIFICATESIGNINGREQUESTCONDITION'].fields_by_name['type']._loaded_options = None
+  _globals['_CERTIFICATESIGNINGREQUESTCONDITION'].fields_by_name['type']._serialized_options = b'\230\265\030\001'
+  _globals['_CERTIFICATESIGNINGREQUESTCONDITION'].fields_by_name['status']._loaded_options = None
+  _globals['_CERTIFICATESIGNINGREQUESTCONDITION'].fields_by_name['status']._serialized_options = b'\230\265\030\001'
   _globals['_CERTIFICATESIGNINGREQUESTCONDITION'].fields_by_name['lastUpdateTime']._loaded_options = None
   _globals['_CERTIFICATESIGNINGREQUESTCONDITION'].fields_by_name['lastUpdateTime']._serialized_options = b'\220\265\030\001'
   _globals['_CERTIFICATESIGNINGREQUESTCONDITION'].fields_by_name['lastTransitionTime']._loaded_options = None
   _globals['_CERTIFICATESIGNINGREQUESTCONDITION'].fields_by_name['lastTransitionTime']._serialized_options = b'\220\265\030\001'
   _globals['_CERTIFICATESIGNINGREQUESTSPEC_EXTRAENTRY']._loaded_options = None
   _globals['_CERTIFICATESIGNINGREQUESTSPEC_EXTRAENTRY']._serialized_options = b'8\001'
+  _globals['_CERTIFICATESIGNINGREQUESTSPEC'].fields_by_name['request']._loaded_options = None
+  _globals['_CERTIFICATESIGNINGREQUESTSPEC'].fields_by_name['request']._serialized_options = b'\230\265\030\001'
+  _globals['_CERTIFICATESIGNINGREQUESTSPEC'].fields_by_name['signerName']._loaded_options = None
+  _globals['_CERTIFICATESIGNINGREQUESTSPEC'].fields_by_name['signerName']._serialized_options = b'\230\265\030\001'
   _globals['_CERTIFICATESIGNINGREQUESTSPEC'].fields_by_name['expirationSeconds']._loaded_options = None
   _globals['_CERTIFICATESIGNINGREQUESTSPEC'].fields_by_name['expirationSeconds']._serialized_options = b'\210\265\030\001'
   _globals['_CLUSTERTRUSTBUNDLE'].fields_by_name['metadata']._loaded_options = None
   _globals['_CLUSTERTRUSTBUNDLE'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
   _globals['_CLUSTERTRUSTBUNDLE'].fields_by_name['spec']._loaded_options = None
   _globals['_CLUSTERTRUSTBUNDLE'].fields_by_name['spec']._serialized_options = b'\220\265\030\001'
+  _globals['_CLUSTERTRUSTBUNDLESPEC'].fields_by_name['trustBundle']._loaded_options = None
+  _globals['_CLUSTERTRUSTBUNDLESPEC'].fields_by_name['trustBundle']._serialized_options = b'\230\265\030\001'
   _globals['_PODCERTIFICATEREQUEST'].fields_by_name['metadata']._loaded_options = None
   _globals['_PODCERTIFICATEREQUEST'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
   _globals['_PODCERTIFICATEREQUEST'].fields_by_name['spec']._loaded_options = None
@@ -65,25 +75,25 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CERTIFICATESIGNINGREQUEST']._serialized_start=139
   _globals['_CERTIFICATESIGNINGREQUEST']._serialized_end=402
   _globals['_CERTIFICATESIGNINGREQUESTCONDITION']._serialized_start=405
-  _globals['_CERTIFICATESIGNINGREQUESTCONDITION']._serialized_end=656
-  _globals['_CERTIFICATESIGNINGREQUESTSPEC']._serialized_start=659
-  _globals['_CERTIFICATESIGNINGREQUESTSPEC']._serialized_end=994
-  _globals['_CERTIFICATESIGNINGREQUESTSPEC_EXTRAENTRY']._serialized_start=910
-  _globals['_CERTIFICATESIGNINGREQUESTSPEC_EXTRAENTRY']._serialized_end=994
-  _globals['_CERTIFICATESIGNINGREQUESTSTATUS']._serialized_start=997
-  _globals['_CERTIFICATESIGNINGREQUESTSTATUS']._serialized_end=1135
-  _globals['_CLUSTERTRUSTBUNDLE']._serialized_start=1138
-  _globals['_CLUSTERTRUSTBUNDLE']._serialized_end=1304
-  _globals['_CLUSTERTRUSTBUNDLESPEC']._serialized_start=1306
-  _globals['_CLUSTERTRUSTBUNDLESPEC']._serialized_end=1371
-  _globals['_EXTRAVALUE']._serialized_start=1373
-  _globals['_EXTRAVALUE']._serialized_end=1400
-  _globals['_PODCERTIFICATEREQUEST']._serialized_start=1403
-  _globals['_PODCERTIFICATEREQUEST']._serialized_end=1654
-  _globals['_PODCERTIFICATEREQUESTSPEC']._serialized_start=1657
-  _globals['_PODCERTIFICATEREQUESTSPEC']._serialized_end=2077
-  _globals['_PODCERTIFICATEREQUESTSPEC_UNVERIFIEDUSERANNOTATIONSENTRY']._serialized_start=2013
-  _globals['_PODCERTIFICATEREQUESTSPEC_UNVERIFIEDUSERANNOTATIONSENTRY']._serialized_end=2077
-  _globals['_PODCERTIFICATEREQUESTSTATUS']._serialized_start=2080
-  _globals['_PODCERTIFICATEREQUESTSTATUS']._serialized_end=2397
+  _globals['_CERTIFICATESIGNINGREQUESTCONDITION']._serialized_end=668
+  _globals['_CERTIFICATESIGNINGREQUESTSPEC']._serialized_start=671
+  _globals['_CERTIFICATESIGNINGREQUESTSPEC']._serialized_end=1018
+  _globals['_CERTIFICATESIGNINGREQUESTSPEC_EXTRAENTRY']._serialized_start=934
+  _globals['_CERTIFICATESIGNINGREQUESTSPEC_EXTRAENTRY']._serialized_end=1018
+  _globals['_CERTIFICATESIGNINGREQUESTSTATUS']._serialized_start=1021
+  _globals['_CERTIFICATESIGNINGREQUESTSTATUS']._serialized_end=1159
+  _globals['_CLUSTERTRUSTBUNDLE']._serialized_start=1162
+  _globals['_CLUSTERTRUSTBUNDLE']._serialized_end=1328
+  _globals['_CLUSTERTRUSTBUNDLESPEC']._serialized_start=1330
+  _globals['_CLUSTERTRUSTBUNDLESPEC']._serialized_end=1401
+  _globals['_EXTRAVALUE']._serialized_start=1403
+  _globals['_EXTRAVALUE']._serialized_end=1430
+  _globals['_PODCERTIFICATEREQUEST']._serialized_start=1433
+  _globals['_PODCERTIFICATEREQUEST']._serialized_end=1684
+  _globals['_PODCERTIFICATEREQUESTSPEC']._serialized_start=1687
+  _globals['_PODCERTIFICATEREQUESTSPEC']._serialized_end=2107
+  _globals['_PODCERTIFICATEREQUESTSPEC_UNVERIFIEDUSERANNOTATIONSENTRY']._serialized_start=2043
+  _globals['_PODCERTIFICATEREQUESTSPEC_UNVERIFIEDUSERANNOTATIONSENTRY']._serialized_end=2107
+  _globals['_PODCERTIFICATEREQUESTSTATUS']._serialized_start=2110
+  _globals['_PODCERTIFICATEREQUESTSTATUS']._serialized_end=2427
 # @@protoc_insertion_point(module_scope)

@@ -27,7 +27,7 @@ from controlplane.pb.k8s import core_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_c
 from controlplane.pb.k8s import meta_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_meta__v1__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&controlplane/pb/k8s/discovery_v1.proto\x12\x17k8s.io.api.discovery.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/core_v1.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"\xa9\x03\n\x08\x45ndpoint\x12\x11\n\taddresses\x18\x01 \x03(\t\x12\x45\n\nconditions\x18\x02 \x01(\x0b\x32+.k8s.io.api.discovery.v1.EndpointConditionsB\x04\x90\xb5\x18\x01\x12\x16\n\x08hostname\x18\x03 \x01(\tB\x04\x88\xb5\x18\x01\x12\x36\n\ttargetRef\x18\x04 \x01(\x0b\x32#.k8s.io.api.core.v1.ObjectReference\x12U\n\x12\x64\x65precatedTopology\x18\x05 \x03(\x0b\x32\x39.k8s.io.api.discovery.v1.Endpoint.DeprecatedTopologyEntry\x12\x16\n\x08nodeName\x18\x06 \x01(\tB\x04\x88\xb5\x18\x01\x12\x12\n\x04zone\x18\x07 \x01(\tB\x04\x88\xb5\x18\x01\x12\x35\n\x05hints\x18\x08 \x01(\x0b\x32&.k8s.io.api.discovery.v1.EndpointHints\x1a\x39\n\x17\x44\x65precatedTopologyEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"[\n\x12\x45ndpointConditions\x12\x13\n\x05ready\x18\x01 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x15\n\x07serving\x18\x02 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x19\n\x0bterminating\x18\x03 \x01(\x08\x42\x04\x88\xb5\x18\x01\"w\n\rEndpointHints\x12\x32\n\x08\x66orZones\x18\x01 \x03(\x0b\x32 .k8s.io.api.discovery.v1.ForZone\x12\x32\n\x08\x66orNodes\x18\x02 \x03(\x0b\x32 .k8s.io.api.discovery.v1.ForNode\"i\n\x0c\x45ndpointPort\x12\x12\n\x04name\x18\x01 \x01(\tB\x04\x88\xb5\x18\x01\x12\x16\n\x08protocol\x18\x02 \x01(\tB\x04\x88\xb5\x18\x01\x12\x12\n\x04port\x18\x03 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x19\n\x0b\x61ppProtocol\x18\x04 \x01(\tB\x04\x88\xb5\x18\x01\"\xda\x01\n\rEndpointSlice\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x34\n\tendpoints\x18\x02 \x03(\x0b\x32!.k8s.io.api.discovery.v1.Endpoint\x12\x34\n\x05ports\x18\x03 \x03(\x0b\x32%.k8s.io.api.discovery.v1.EndpointPort\x12\x13\n\x0b\x61\x64\x64ressType\x18\x04 \x01(\t\"\x17\n\x07\x46orNode\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x17\n\x07\x46orZone\x12\x0c\n\x04name\x18\x01 \x01(\tB\x17\x8a\xb5\x18\x13\x64iscovery.k8s.io/v1')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&controlplane/pb/k8s/discovery_v1.proto\x12\x17k8s.io.api.discovery.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/core_v1.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"\xaf\x03\n\x08\x45ndpoint\x12\x17\n\taddresses\x18\x01 \x03(\tB\x04\x98\xb5\x18\x01\x12\x45\n\nconditions\x18\x02 \x01(\x0b\x32+.k8s.io.api.discovery.v1.EndpointConditionsB\x04\x90\xb5\x18\x01\x12\x16\n\x08hostname\x18\x03 \x01(\tB\x04\x88\xb5\x18\x01\x12\x36\n\ttargetRef\x18\x04 \x01(\x0b\x32#.k8s.io.api.core.v1.ObjectReference\x12U\n\x12\x64\x65precatedTopology\x18\x05 \x03(\x0b\x32\x39.k8s.io.api.discovery.v1.Endpoint.DeprecatedTopologyEntry\x12\x16\n\x08nodeName\x18\x06 \x01(\tB\x04\x88\xb5\x18\x01\x12\x12\n\x04zone\x18\x07 \x01(\tB\x04\x88\xb5\x18\x01\x12\x35\n\x05hints\x18\x08 \x01(\x0b\x32&.k8s.io.api.discovery.v1.EndpointHints\x1a\x39\n\x17\x44\x65precatedTopologyEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"[\n\x12\x45ndpointConditions\x12\x13\n\x05ready\x18\x01 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x15\n\x07serving\x18\x02 \x01(\x08\x42\x04\x88\xb5\x18\x01\x12\x19\n\x0bterminating\x18\x03 \x01(\x08\x42\x04\x88\xb5\x18\x01\"w\n\rEndpointHints\x12\x32\n\x08\x66orZones\x18\x01 \x03(\x0b\x32 .k8s.io.api.discovery.v1.ForZone\x12\x32\n\x08\x66orNodes\x18\x02 \x03(\x0b\x32 .k8s.io.api.discovery.v1.ForNode\"i\n\x0c\x45ndpointPort\x12\x12\n\x04name\x18\x01 \x01(\tB\x04\x88\xb5\x18\x01\x12\x16\n\x08protocol\x18\x02 \x01(\tB\x04\x88\xb5\x18\x01\x12\x12\n\x04port\x18\x03 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x19\n\x0b\x61ppProtocol\x18\x04 \x01(\tB\x04\x88\xb5\x18\x01\"\xec\x01\n\rEndpointSlice\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12:\n\tendpoints\x18\x02 \x03(\x0b\x32!.k8s.io.api.discovery.v1.EndpointB\x04\x98\xb5\x18\x01\x12:\n\x05ports\x18\x03 \x03(\x0b\x32%.k8s.io.api.discovery.v1.EndpointPortB\x04\x98\xb5\x18\x01\x12\x19\n\x0b\x61\x64\x64ressType\x18\x04 \x01(\tB\x04\x98\xb5\x18\x01\"\x1d\n\x07\x46orNode\x12\x12\n\x04name\x18\x01 \x01(\tB\x04\x98\xb5\x18\x01\"\x1d\n\x07\x46orZone\x12\x12\n\x04name\x18\x01 \x01(\tB\x04\x98\xb5\x18\x01\x42\x17\x8a\xb5\x18\x13\x64iscovery.k8s.io/v1')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,6 +37,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'\212\265\030\023discovery.k8s.io/v1'
   _globals['_ENDPOINT_DEPRECATEDTOPOLOGYENTRY']._loaded_options = None
   _globals['_ENDPOINT_DEPRECATEDTOPOLOGYENTRY']._serialized_options = b'8\001'
+  _globals['_ENDPOINT'].fields_by_name['addresses']._loaded_options = None
+  _globals['_ENDPOINT'].fields_by_name['addresses']._serialized_options = b'\230\265\030\001'
   _globals['_ENDPOINT'].fields_by_name['conditions']._loaded_options = None
   _globals['_ENDPOINT'].fields_by_name['conditions']._serialized_options = b'\220\265\030\001'
   _globals['_ENDPOINT'].fields_by_name['hostname']._loaded_options = None
@@ -61,20 +63,30 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ENDPOINTPORT'].fields_by_name['appProtocol']._serialized_options = b'\210\265\030\001'
   _globals['_ENDPOINTSLICE'].fields_by_name['metadata']._loaded_options = None
   _globals['_ENDPOINTSLICE'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
+  _globals['_ENDPOINTSLICE'].fields_by_name['endpoints']._loaded_options = None
+  _globals['_ENDPOINTSLICE'].fields_by_name['endpoints']._serialized_options = b'\230\265\030\001'
+  _globals['_ENDPOINTSLICE'].fields_by_name['ports']._loaded_options = None
+  _globals['_ENDPOINTSLICE'].fields_by_name['ports']._serialized_options = b'\230\265\030\001'
+  _globals['_ENDPOINTSLICE'].fields_by_name['addressType']._loaded_options = None
+  _globals['_ENDPOINTSLICE'].fields_by_name['addressType']._serialized_options = b'\230\265\030\001'
+  _globals['_FORNODE'].fields_by_name['name']._loaded_options = None
+  _globals['_FORNODE'].fields_by_name['name']._serialized_options = b'\230\265\030\001'
+  _globals['_FORZONE'].fields_by_name['name']._loaded_options = None
+  _globals['_FORZONE'].fields_by_name['name']._serialized_options = b'\230\265\030\001'
   _globals['_ENDPOINT']._serialized_start=168
-  _globals['_ENDPOINT']._serialized_end=593
-  _globals['_ENDPOINT_DEPRECATEDTOPOLOGYENTRY']._serialized_start=536
-  _globals['_ENDPOINT_DEPRECATEDTOPOLOGYENTRY']._serialized_end=593
-  _globals['_ENDPOINTCONDITIONS']._serialized_start=595
-  _globals['_ENDPOINTCONDITIONS']._serialized_end=686
-  _globals['_ENDPOINTHINTS']._serialized_start=688
-  _globals['_ENDPOINTHINTS']._serialized_end=807
-  _globals['_ENDPOINTPORT']._serialized_start=809
-  _globals['_ENDPOINTPORT']._serialized_end=914
-  _globals['_ENDPOINTSLICE']._serialized_start=917
-  _globals['_ENDPOINTSLICE']._serialized_end=1135
-  _globals['_FORNODE']._serialized_start=1137
-  _globals['_FORNODE']._serialized_end=1160
-  _globals['_FORZONE']._serialized_start=1162
-  _globals['_FORZONE']._serialized_end=1185
+  _globals['_ENDPOINT']._serialized_end=599
+  _globals['_ENDPOINT_DEPRECATEDTOPOLOGYENTRY']._serialized_start=542
+  _globals['_ENDPOINT_DEPRECATEDTOPOLOGYENTRY']._serialized_end=599
+  _globals['_ENDPOINTCONDITIONS']._serialized_start=601
+  _globals['_ENDPOINTCONDITIONS']._serialized_end=692
+  _globals['_ENDPOINTHINTS']._serialized_start=694
+  _globals['_ENDPOINTHINTS']._serialized_end=813
+  _globals['_ENDPOINTPORT']._serialized_start=815
+  _globals['_ENDPOINTPORT']._serialized_end=920
+  _globals['_ENDPOINTSLICE']._serialized_start=923
+  _globals['_ENDPOINTSLICE']._serialized_end=1159
+  _globals['_FORNODE']._serialized_start=1161
+  _globals['_FORNODE']._serialized_end=1190
+  _globals['_FORZONE']._serialized_start=1192
+  _globals['_FORZONE']._serialized_end=1221
 # @@protoc_insertion_point(module_scope)

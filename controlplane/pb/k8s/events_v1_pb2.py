@@ -27,7 +27,7 @@ from controlplane.pb.k8s import core_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_c
 from controlplane.pb.k8s import meta_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_meta__v1__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#controlplane/pb/k8s/events_v1.proto\x12\x14k8s.io.api.events.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/core_v1.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"\xbd\x05\n\x05\x45vent\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12H\n\teventTime\x18\x02 \x01(\x0b\x32/.k8s.io.apimachinery.pkg.apis.meta.v1.MicroTimeB\x04\x90\xb5\x18\x01\x12\x31\n\x06series\x18\x03 \x01(\x0b\x32!.k8s.io.api.events.v1.EventSeries\x12\x1b\n\x13reportingController\x18\x04 \x01(\t\x12\x1f\n\x11reportingInstance\x18\x05 \x01(\tB\x04\x98\xb5\x18\x01\x12\x0e\n\x06\x61\x63tion\x18\x06 \x01(\t\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12<\n\tregarding\x18\x08 \x01(\x0b\x32#.k8s.io.api.core.v1.ObjectReferenceB\x04\x90\xb5\x18\x01\x12\x34\n\x07related\x18\t \x01(\x0b\x32#.k8s.io.api.core.v1.ObjectReference\x12\x0c\n\x04note\x18\n \x01(\t\x12\x0c\n\x04type\x18\x0b \x01(\t\x12?\n\x10\x64\x65precatedSource\x18\x0c \x01(\x0b\x32\x1f.k8s.io.api.core.v1.EventSourceB\x04\x90\xb5\x18\x01\x12R\n\x18\x64\x65precatedFirstTimestamp\x18\r \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12Q\n\x17\x64\x65precatedLastTimestamp\x18\x0e \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12\x17\n\x0f\x64\x65precatedCount\x18\x0f \x01(\x05\"m\n\x0b\x45ventSeries\x12\r\n\x05\x63ount\x18\x01 \x01(\x05\x12O\n\x10lastObservedTime\x18\x02 \x01(\x0b\x32/.k8s.io.apimachinery.pkg.apis.meta.v1.MicroTimeB\x04\x90\xb5\x18\x01\x42\x14\x8a\xb5\x18\x10\x65vents.k8s.io/v1')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#controlplane/pb/k8s/events_v1.proto\x12\x14k8s.io.api.events.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/core_v1.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"\xb7\x05\n\x05\x45vent\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12H\n\teventTime\x18\x02 \x01(\x0b\x32/.k8s.io.apimachinery.pkg.apis.meta.v1.MicroTimeB\x04\x90\xb5\x18\x01\x12\x31\n\x06series\x18\x03 \x01(\x0b\x32!.k8s.io.api.events.v1.EventSeries\x12\x1b\n\x13reportingController\x18\x04 \x01(\t\x12\x19\n\x11reportingInstance\x18\x05 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x06 \x01(\t\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12<\n\tregarding\x18\x08 \x01(\x0b\x32#.k8s.io.api.core.v1.ObjectReferenceB\x04\x90\xb5\x18\x01\x12\x34\n\x07related\x18\t \x01(\x0b\x32#.k8s.io.api.core.v1.ObjectReference\x12\x0c\n\x04note\x18\n \x01(\t\x12\x0c\n\x04type\x18\x0b \x01(\t\x12?\n\x10\x64\x65precatedSource\x18\x0c \x01(\x0b\x32\x1f.k8s.io.api.core.v1.EventSourceB\x04\x90\xb5\x18\x01\x12R\n\x18\x64\x65precatedFirstTimestamp\x18\r \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12Q\n\x17\x64\x65precatedLastTimestamp\x18\x0e \x01(\x0b\x32*.k8s.io.apimachinery.pkg.apis.meta.v1.TimeB\x04\x90\xb5\x18\x01\x12\x17\n\x0f\x64\x65precatedCount\x18\x0f \x01(\x05\"s\n\x0b\x45ventSeries\x12\x13\n\x05\x63ount\x18\x01 \x01(\x05\x42\x04\x98\xb5\x18\x01\x12O\n\x10lastObservedTime\x18\x02 \x01(\x0b\x32/.k8s.io.apimachinery.pkg.apis.meta.v1.MicroTimeB\x04\x90\xb5\x18\x01\x42\x14\x8a\xb5\x18\x10\x65vents.k8s.io/v1')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,8 +39,6 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EVENT'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
   _globals['_EVENT'].fields_by_name['eventTime']._loaded_options = None
   _globals['_EVENT'].fields_by_name['eventTime']._serialized_options = b'\220\265\030\001'
-  _globals['_EVENT'].fields_by_name['reportingInstance']._loaded_options = None
-  _globals['_EVENT'].fields_by_name['reportingInstance']._serialized_options = b'\230\265\030\001'
   _globals['_EVENT'].fields_by_name['regarding']._loaded_options = None
   _globals['_EVENT'].fields_by_name['regarding']._serialized_options = b'\220\265\030\001'
   _globals['_EVENT'].fields_by_name['deprecatedSource']._loaded_options = None
@@ -49,10 +47,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EVENT'].fields_by_name['deprecatedFirstTimestamp']._serialized_options = b'\220\265\030\001'
   _globals['_EVENT'].fields_by_name['deprecatedLastTimestamp']._loaded_options = None
   _globals['_EVENT'].fields_by_name['deprecatedLastTimestamp']._serialized_options = b'\220\265\030\001'
+  _globals['_EVENTSERIES'].fields_by_name['count']._loaded_options = None
+  _globals['_EVENTSERIES'].fields_by_name['count']._serialized_options = b'\230\265\030\001'
   _globals['_EVENTSERIES'].fields_by_name['lastObservedTime']._loaded_options = None
   _globals['_EVENTSERIES'].fields_by_name['lastObservedTime']._serialized_options = b'\220\265\030\001'
   _globals['_EVENT']._serialized_start=162
-  _globals['_EVENT']._serialized_end=863
-  _globals['_EVENTSERIES']._serialized_start=865
+  _globals['_EVENT']._serialized_end=857
+  _globals['_EVENTSERIES']._serialized_start=859
   _globals['_EVENTSERIES']._serialized_end=974
 # @@protoc_insertion_point(module_scope)

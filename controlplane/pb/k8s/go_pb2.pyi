@@ -24,7 +24,7 @@ pointer: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions,
 value: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.bool]
 """The message is no pointer in Go, so an empty message means the same as an absent one."""
 written: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.bool]
-"""Clients written in Go write the field to JSON even if it is empty, and other programs rely on it."""
+"""Go writes the field to JSON even if it is empty. An absent list, map or pointer is written as null."""
 implied: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.str]
 """The default of an absent field that is not stored, but that Kubernetes writes in its answers."""
 inlined: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.bool]

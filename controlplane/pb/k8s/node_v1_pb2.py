@@ -28,7 +28,7 @@ from controlplane.pb.k8s import meta_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_m
 from controlplane.pb.k8s import resource_pb2 as controlplane_dot_pb_dot_k8s_dot_resource__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!controlplane/pb/k8s/node_v1.proto\x12\x12k8s.io.api.node.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/core_v1.proto\x1a!controlplane/pb/k8s/meta_v1.proto\x1a\"controlplane/pb/k8s/resource.proto\"\xa9\x01\n\x08Overhead\x12<\n\x08podFixed\x18\x01 \x03(\x0b\x32*.k8s.io.api.node.v1.Overhead.PodFixedEntry\x1a_\n\rPodFixedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12=\n\x05value\x18\x02 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity:\x02\x38\x01\"\xcd\x01\n\x0cRuntimeClass\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x0f\n\x07handler\x18\x02 \x01(\t\x12.\n\x08overhead\x18\x03 \x01(\x0b\x32\x1c.k8s.io.api.node.v1.Overhead\x12\x32\n\nscheduling\x18\x04 \x01(\x0b\x32\x1e.k8s.io.api.node.v1.Scheduling\"\xbe\x01\n\nScheduling\x12\x46\n\x0cnodeSelector\x18\x01 \x03(\x0b\x32\x30.k8s.io.api.node.v1.Scheduling.NodeSelectorEntry\x12\x33\n\x0btolerations\x18\x02 \x03(\x0b\x32\x1e.k8s.io.api.core.v1.Toleration\x1a\x33\n\x11NodeSelectorEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x12\x8a\xb5\x18\x0enode.k8s.io/v1')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!controlplane/pb/k8s/node_v1.proto\x12\x12k8s.io.api.node.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/core_v1.proto\x1a!controlplane/pb/k8s/meta_v1.proto\x1a\"controlplane/pb/k8s/resource.proto\"\xa9\x01\n\x08Overhead\x12<\n\x08podFixed\x18\x01 \x03(\x0b\x32*.k8s.io.api.node.v1.Overhead.PodFixedEntry\x1a_\n\rPodFixedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12=\n\x05value\x18\x02 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity:\x02\x38\x01\"\xd3\x01\n\x0cRuntimeClass\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x15\n\x07handler\x18\x02 \x01(\tB\x04\x98\xb5\x18\x01\x12.\n\x08overhead\x18\x03 \x01(\x0b\x32\x1c.k8s.io.api.node.v1.Overhead\x12\x32\n\nscheduling\x18\x04 \x01(\x0b\x32\x1e.k8s.io.api.node.v1.Scheduling\"\xbe\x01\n\nScheduling\x12\x46\n\x0cnodeSelector\x18\x01 \x03(\x0b\x32\x30.k8s.io.api.node.v1.Scheduling.NodeSelectorEntry\x12\x33\n\x0btolerations\x18\x02 \x03(\x0b\x32\x1e.k8s.io.api.core.v1.Toleration\x1a\x33\n\x11NodeSelectorEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x12\x8a\xb5\x18\x0enode.k8s.io/v1')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,6 +40,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_OVERHEAD_PODFIXEDENTRY']._serialized_options = b'8\001'
   _globals['_RUNTIMECLASS'].fields_by_name['metadata']._loaded_options = None
   _globals['_RUNTIMECLASS'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
+  _globals['_RUNTIMECLASS'].fields_by_name['handler']._loaded_options = None
+  _globals['_RUNTIMECLASS'].fields_by_name['handler']._serialized_options = b'\230\265\030\001'
   _globals['_SCHEDULING_NODESELECTORENTRY']._loaded_options = None
   _globals['_SCHEDULING_NODESELECTORENTRY']._serialized_options = b'8\001'
   _globals['_OVERHEAD']._serialized_start=194
@@ -47,9 +49,9 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_OVERHEAD_PODFIXEDENTRY']._serialized_start=268
   _globals['_OVERHEAD_PODFIXEDENTRY']._serialized_end=363
   _globals['_RUNTIMECLASS']._serialized_start=366
-  _globals['_RUNTIMECLASS']._serialized_end=571
-  _globals['_SCHEDULING']._serialized_start=574
-  _globals['_SCHEDULING']._serialized_end=764
-  _globals['_SCHEDULING_NODESELECTORENTRY']._serialized_start=713
-  _globals['_SCHEDULING_NODESELECTORENTRY']._serialized_end=764
+  _globals['_RUNTIMECLASS']._serialized_end=577
+  _globals['_SCHEDULING']._serialized_start=580
+  _globals['_SCHEDULING']._serialized_end=770
+  _globals['_SCHEDULING_NODESELECTORENTRY']._serialized_start=719
+  _globals['_SCHEDULING_NODESELECTORENTRY']._serialized_end=770
 # @@protoc_insertion_point(module_scope)

@@ -26,7 +26,7 @@ from controlplane.pb.k8s import go_pb2 as controlplane_dot_pb_dot_k8s_dot_go__pb
 from controlplane.pb.k8s import meta_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_meta__v1__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!controlplane/pb/k8s/rbac_v1.proto\x12\x12k8s.io.api.rbac.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"d\n\x0f\x41ggregationRule\x12Q\n\x14\x63lusterRoleSelectors\x18\x01 \x03(\x0b\x32\x33.k8s.io.apimachinery.pkg.apis.meta.v1.LabelSelector\"\xc4\x01\n\x0b\x43lusterRole\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12-\n\x05rules\x18\x02 \x03(\x0b\x32\x1e.k8s.io.api.rbac.v1.PolicyRule\x12<\n\x0f\x61ggregationRule\x18\x03 \x01(\x0b\x32#.k8s.io.api.rbac.v1.AggregationRule\"\xc1\x01\n\x12\x43lusterRoleBinding\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12-\n\x08subjects\x18\x02 \x03(\x0b\x32\x1b.k8s.io.api.rbac.v1.Subject\x12\x32\n\x07roleRef\x18\x03 \x01(\x0b\x32\x1b.k8s.io.api.rbac.v1.RoleRefB\x04\x90\xb5\x18\x01\"q\n\nPolicyRule\x12\r\n\x05verbs\x18\x01 \x03(\t\x12\x11\n\tapiGroups\x18\x02 \x03(\t\x12\x11\n\tresources\x18\x03 \x03(\t\x12\x15\n\rresourceNames\x18\x04 \x03(\t\x12\x17\n\x0fnonResourceURLs\x18\x05 \x03(\t\"\x7f\n\x04Role\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12-\n\x05rules\x18\x02 \x03(\x0b\x32\x1e.k8s.io.api.rbac.v1.PolicyRule\"\xba\x01\n\x0bRoleBinding\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12-\n\x08subjects\x18\x02 \x03(\x0b\x32\x1b.k8s.io.api.rbac.v1.Subject\x12\x32\n\x07roleRef\x18\x03 \x01(\x0b\x32\x1b.k8s.io.api.rbac.v1.RoleRefB\x04\x90\xb5\x18\x01\"7\n\x07RoleRef\x12\x10\n\x08\x61piGroup\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\"J\n\x07Subject\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x10\n\x08\x61piGroup\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x11\n\tnamespace\x18\x04 \x01(\tB \x8a\xb5\x18\x1crbac.authorization.k8s.io/v1')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!controlplane/pb/k8s/rbac_v1.proto\x12\x12k8s.io.api.rbac.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"d\n\x0f\x41ggregationRule\x12Q\n\x14\x63lusterRoleSelectors\x18\x01 \x03(\x0b\x32\x33.k8s.io.apimachinery.pkg.apis.meta.v1.LabelSelector\"\xca\x01\n\x0b\x43lusterRole\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x33\n\x05rules\x18\x02 \x03(\x0b\x32\x1e.k8s.io.api.rbac.v1.PolicyRuleB\x04\x98\xb5\x18\x01\x12<\n\x0f\x61ggregationRule\x18\x03 \x01(\x0b\x32#.k8s.io.api.rbac.v1.AggregationRule\"\xc1\x01\n\x12\x43lusterRoleBinding\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12-\n\x08subjects\x18\x02 \x03(\x0b\x32\x1b.k8s.io.api.rbac.v1.Subject\x12\x32\n\x07roleRef\x18\x03 \x01(\x0b\x32\x1b.k8s.io.api.rbac.v1.RoleRefB\x04\x90\xb5\x18\x01\"w\n\nPolicyRule\x12\x13\n\x05verbs\x18\x01 \x03(\tB\x04\x98\xb5\x18\x01\x12\x11\n\tapiGroups\x18\x02 \x03(\t\x12\x11\n\tresources\x18\x03 \x03(\t\x12\x15\n\rresourceNames\x18\x04 \x03(\t\x12\x17\n\x0fnonResourceURLs\x18\x05 \x03(\t\"\x85\x01\n\x04Role\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x33\n\x05rules\x18\x02 \x03(\x0b\x32\x1e.k8s.io.api.rbac.v1.PolicyRuleB\x04\x98\xb5\x18\x01\"\xba\x01\n\x0bRoleBinding\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12-\n\x08subjects\x18\x02 \x03(\x0b\x32\x1b.k8s.io.api.rbac.v1.Subject\x12\x32\n\x07roleRef\x18\x03 \x01(\x0b\x32\x1b.k8s.io.api.rbac.v1.RoleRefB\x04\x90\xb5\x18\x01\"I\n\x07RoleRef\x12\x16\n\x08\x61piGroup\x18\x01 \x01(\tB\x04\x98\xb5\x18\x01\x12\x12\n\x04kind\x18\x02 \x01(\tB\x04\x98\xb5\x18\x01\x12\x12\n\x04name\x18\x03 \x01(\tB\x04\x98\xb5\x18\x01\"V\n\x07Subject\x12\x12\n\x04kind\x18\x01 \x01(\tB\x04\x98\xb5\x18\x01\x12\x10\n\x08\x61piGroup\x18\x02 \x01(\t\x12\x12\n\x04name\x18\x03 \x01(\tB\x04\x98\xb5\x18\x01\x12\x11\n\tnamespace\x18\x04 \x01(\tB \x8a\xb5\x18\x1crbac.authorization.k8s.io/v1')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,30 +36,46 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'\212\265\030\034rbac.authorization.k8s.io/v1'
   _globals['_CLUSTERROLE'].fields_by_name['metadata']._loaded_options = None
   _globals['_CLUSTERROLE'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
+  _globals['_CLUSTERROLE'].fields_by_name['rules']._loaded_options = None
+  _globals['_CLUSTERROLE'].fields_by_name['rules']._serialized_options = b'\230\265\030\001'
   _globals['_CLUSTERROLEBINDING'].fields_by_name['metadata']._loaded_options = None
   _globals['_CLUSTERROLEBINDING'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
   _globals['_CLUSTERROLEBINDING'].fields_by_name['roleRef']._loaded_options = None
   _globals['_CLUSTERROLEBINDING'].fields_by_name['roleRef']._serialized_options = b'\220\265\030\001'
+  _globals['_POLICYRULE'].fields_by_name['verbs']._loaded_options = None
+  _globals['_POLICYRULE'].fields_by_name['verbs']._serialized_options = b'\230\265\030\001'
   _globals['_ROLE'].fields_by_name['metadata']._loaded_options = None
   _globals['_ROLE'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
+  _globals['_ROLE'].fields_by_name['rules']._loaded_options = None
+  _globals['_ROLE'].fields_by_name['rules']._serialized_options = b'\230\265\030\001'
   _globals['_ROLEBINDING'].fields_by_name['metadata']._loaded_options = None
   _globals['_ROLEBINDING'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
   _globals['_ROLEBINDING'].fields_by_name['roleRef']._loaded_options = None
   _globals['_ROLEBINDING'].fields_by_name['roleRef']._serialized_options = b'\220\265\030\001'
+  _globals['_ROLEREF'].fields_by_name['apiGroup']._loaded_options = None
+  _globals['_ROLEREF'].fields_by_name['apiGroup']._serialized_options = b'\230\265\030\001'
+  _globals['_ROLEREF'].fields_by_name['kind']._loaded_options = None
+  _globals['_ROLEREF'].fields_by_name['kind']._serialized_options = b'\230\265\030\001'
+  _globals['_ROLEREF'].fields_by_name['name']._loaded_options = None
+  _globals['_ROLEREF'].fields_by_name['name']._serialized_options = b'\230\265\030\001'
+  _globals['_SUBJECT'].fields_by_name['kind']._loaded_options = None
+  _globals['_SUBJECT'].fields_by_name['kind']._serialized_options = b'\230\265\030\001'
+  _globals['_SUBJECT'].fields_by_name['name']._loaded_options = None
+  _globals['_SUBJECT'].fields_by_name['name']._serialized_options = b'\230\265\030\001'
   _globals['_AGGREGATIONRULE']._serialized_start=122
   _globals['_AGGREGATIONRULE']._serialized_end=222
   _globals['_CLUSTERROLE']._serialized_start=225
-  _globals['_CLUSTERROLE']._serialized_end=421
-  _globals['_CLUSTERROLEBINDING']._serialized_start=424
-  _globals['_CLUSTERROLEBINDING']._serialized_end=617
-  _globals['_POLICYRULE']._serialized_start=619
-  _globals['_POLICYRULE']._serialized_end=732
-  _globals['_ROLE']._serialized_start=734
-  _globals['_ROLE']._serialized_end=861
-  _globals['_ROLEBINDING']._serialized_start=864
-  _globals['_ROLEBINDING']._serialized_end=1050
-  _globals['_ROLEREF']._serialized_start=1052
-  _globals['_ROLEREF']._serialized_end=1107
-  _globals['_SUBJECT']._serialized_start=1109
-  _globals['_SUBJECT']._serialized_end=1183
+  _globals['_CLUSTERROLE']._serialized_end=427
+  _globals['_CLUSTERROLEBINDING']._serialized_start=430
+  _globals['_CLUSTERROLEBINDING']._serialized_end=623
+  _globals['_POLICYRULE']._serialized_start=625
+  _globals['_POLICYRULE']._serialized_end=744
+  _globals['_ROLE']._serialized_start=747
+  _globals['_ROLE']._serialized_end=880
+  _globals['_ROLEBINDING']._serialized_start=883
+  _globals['_ROLEBINDING']._serialized_end=1069
+  _globals['_ROLEREF']._serialized_start=1071
+  _globals['_ROLEREF']._serialized_end=1144
+  _globals['_SUBJECT']._serialized_start=1146
+  _globals['_SUBJECT']._serialized_end=1232
 # @@protoc_insertion_point(module_scope)

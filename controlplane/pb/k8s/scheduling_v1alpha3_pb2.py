@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from controlplane.pb.k8s import go_pb2 as controlplane_dot_pb_dot_k8s_dot_go__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n-controlplane/pb/k8s/scheduling_v1alpha3.proto\x12\x1ek8s.io.api.scheduling.v1alpha3\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\"!\n\x12TopologyConstraint\x12\x0b\n\x03key\x18\x01 \x01(\t\"#\n!WorkloadPodGroupAllDisruptionMode\"\'\n%WorkloadPodGroupBasicSchedulingPolicy\"\xc6\x01\n\x1eWorkloadPodGroupDisruptionMode\x12T\n\x06single\x18\x01 \x01(\x0b\x32\x44.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupSingleDisruptionMode\x12N\n\x03\x61ll\x18\x02 \x01(\x0b\x32\x41.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupAllDisruptionMode\">\n$WorkloadPodGroupGangSchedulingPolicy\x12\x16\n\x08minCount\x18\x01 \x01(\x05\x42\x04\x88\xb5\x18\x01\"w\n\x1dWorkloadPodGroupResourceClaim\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1f\n\x11resourceClaimName\x18\x02 \x01(\tB\x04\x88\xb5\x18\x01\x12\'\n\x19resourceClaimTemplateName\x18\x03 \x01(\tB\x04\x88\xb5\x18\x01\"m\n%WorkloadPodGroupSchedulingConstraints\x12\x44\n\x08topology\x18\x01 \x03(\x0b\x32\x32.k8s.io.api.scheduling.v1alpha3.TopologyConstraint\"\xcc\x01\n WorkloadPodGroupSchedulingPolicy\x12T\n\x05\x62\x61sic\x18\x01 \x01(\x0b\x32\x45.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupBasicSchedulingPolicy\x12R\n\x04gang\x18\x02 \x01(\x0b\x32\x44.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupGangSchedulingPolicy\"&\n$WorkloadPodGroupSingleDisruptionModeB\x1e\x8a\xb5\x18\x1ascheduling.k8s.io/v1alpha3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n-controlplane/pb/k8s/scheduling_v1alpha3.proto\x12\x1ek8s.io.api.scheduling.v1alpha3\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\"\'\n\x12TopologyConstraint\x12\x11\n\x03key\x18\x01 \x01(\tB\x04\x98\xb5\x18\x01\"#\n!WorkloadPodGroupAllDisruptionMode\"\'\n%WorkloadPodGroupBasicSchedulingPolicy\"\xc6\x01\n\x1eWorkloadPodGroupDisruptionMode\x12T\n\x06single\x18\x01 \x01(\x0b\x32\x44.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupSingleDisruptionMode\x12N\n\x03\x61ll\x18\x02 \x01(\x0b\x32\x41.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupAllDisruptionMode\">\n$WorkloadPodGroupGangSchedulingPolicy\x12\x16\n\x08minCount\x18\x01 \x01(\x05\x42\x04\x88\xb5\x18\x01\"w\n\x1dWorkloadPodGroupResourceClaim\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1f\n\x11resourceClaimName\x18\x02 \x01(\tB\x04\x88\xb5\x18\x01\x12\'\n\x19resourceClaimTemplateName\x18\x03 \x01(\tB\x04\x88\xb5\x18\x01\"m\n%WorkloadPodGroupSchedulingConstraints\x12\x44\n\x08topology\x18\x01 \x03(\x0b\x32\x32.k8s.io.api.scheduling.v1alpha3.TopologyConstraint\"\xcc\x01\n WorkloadPodGroupSchedulingPolicy\x12T\n\x05\x62\x61sic\x18\x01 \x01(\x0b\x32\x45.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupBasicSchedulingPolicy\x12R\n\x04gang\x18\x02 \x01(\x0b\x32\x44.k8s.io.api.scheduling.v1alpha3.WorkloadPodGroupGangSchedulingPolicy\"&\n$WorkloadPodGroupSingleDisruptionModeB\x1e\x8a\xb5\x18\x1ascheduling.k8s.io/v1alpha3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,6 +33,8 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'controlplane.pb.k8s.schedul
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\212\265\030\032scheduling.k8s.io/v1alpha3'
+  _globals['_TOPOLOGYCONSTRAINT'].fields_by_name['key']._loaded_options = None
+  _globals['_TOPOLOGYCONSTRAINT'].fields_by_name['key']._serialized_options = b'\230\265\030\001'
   _globals['_WORKLOADPODGROUPGANGSCHEDULINGPOLICY'].fields_by_name['minCount']._loaded_options = None
   _globals['_WORKLOADPODGROUPGANGSCHEDULINGPOLICY'].fields_by_name['minCount']._serialized_options = b'\210\265\030\001'
   _globals['_WORKLOADPODGROUPRESOURCECLAIM'].fields_by_name['resourceClaimName']._loaded_options = None
@@ -40,21 +42,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_WORKLOADPODGROUPRESOURCECLAIM'].fields_by_name['resourceClaimTemplateName']._loaded_options = None
   _globals['_WORKLOADPODGROUPRESOURCECLAIM'].fields_by_name['resourceClaimTemplateName']._serialized_options = b'\210\265\030\001'
   _globals['_TOPOLOGYCONSTRAINT']._serialized_start=111
-  _globals['_TOPOLOGYCONSTRAINT']._serialized_end=144
-  _globals['_WORKLOADPODGROUPALLDISRUPTIONMODE']._serialized_start=146
-  _globals['_WORKLOADPODGROUPALLDISRUPTIONMODE']._serialized_end=181
-  _globals['_WORKLOADPODGROUPBASICSCHEDULINGPOLICY']._serialized_start=183
-  _globals['_WORKLOADPODGROUPBASICSCHEDULINGPOLICY']._serialized_end=222
-  _globals['_WORKLOADPODGROUPDISRUPTIONMODE']._serialized_start=225
-  _globals['_WORKLOADPODGROUPDISRUPTIONMODE']._serialized_end=423
-  _globals['_WORKLOADPODGROUPGANGSCHEDULINGPOLICY']._serialized_start=425
-  _globals['_WORKLOADPODGROUPGANGSCHEDULINGPOLICY']._serialized_end=487
-  _globals['_WORKLOADPODGROUPRESOURCECLAIM']._serialized_start=489
-  _globals['_WORKLOADPODGROUPRESOURCECLAIM']._serialized_end=608
-  _globals['_WORKLOADPODGROUPSCHEDULINGCONSTRAINTS']._serialized_start=610
-  _globals['_WORKLOADPODGROUPSCHEDULINGCONSTRAINTS']._serialized_end=719
-  _globals['_WORKLOADPODGROUPSCHEDULINGPOLICY']._serialized_start=722
-  _globals['_WORKLOADPODGROUPSCHEDULINGPOLICY']._serialized_end=926
-  _globals['_WORKLOADPODGROUPSINGLEDISRUPTIONMODE']._serialized_start=928
-  _globals['_WORKLOADPODGROUPSINGLEDISRUPTIONMODE']._serialized_end=966
+  _globals['_TOPOLOGYCONSTRAINT']._serialized_end=150
+  _globals['_WORKLOADPODGROUPALLDISRUPTIONMODE']._serialized_start=152
+  _globals['_WORKLOADPODGROUPALLDISRUPTIONMODE']._serialized_end=187
+  _globals['_WORKLOADPODGROUPBASICSCHEDULINGPOLICY']._serialized_start=189
+  _globals['_WORKLOADPODGROUPBASICSCHEDULINGPOLICY']._serialized_end=228
+  _globals['_WORKLOADPODGROUPDISRUPTIONMODE']._serialized_start=231
+  _globals['_WORKLOADPODGROUPDISRUPTIONMODE']._serialized_end=429
+  _globals['_WORKLOADPODGROUPGANGSCHEDULINGPOLICY']._serialized_start=431
+  _globals['_WORKLOADPODGROUPGANGSCHEDULINGPOLICY']._serialized_end=493
+  _globals['_WORKLOADPODGROUPRESOURCECLAIM']._serialized_start=495
+  _globals['_WORKLOADPODGROUPRESOURCECLAIM']._serialized_end=614
+  _globals['_WORKLOADPODGROUPSCHEDULINGCONSTRAINTS']._serialized_start=616
+  _globals['_WORKLOADPODGROUPSCHEDULINGCONSTRAINTS']._serialized_end=725
+  _globals['_WORKLOADPODGROUPSCHEDULINGPOLICY']._serialized_start=728
+  _globals['_WORKLOADPODGROUPSCHEDULINGPOLICY']._serialized_end=932
+  _globals['_WORKLOADPODGROUPSINGLEDISRUPTIONMODE']._serialized_start=934
+  _globals['_WORKLOADPODGROUPSINGLEDISRUPTIONMODE']._serialized_end=972
 # @@protoc_insertion_point(module_scope)
