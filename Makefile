@@ -32,7 +32,7 @@ SOURCES := controlplane node chaos quarterdeck tests deploy
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-long test-native check fix lint types layers gen gen-check sim clients conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-long test-native check fix lint types layers gen gen-check sim clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -128,6 +128,14 @@ sim: setup-dev ## Simulate SEEDS seeds, or replay one: make sim SEED=7
 
 clients: setup-dev ## The Python clients of etcd (aetcd, etcd3, etcd3gw) run their own tests against us
 	@$(BIN)/python -m tests.clients
+
+api-diff: setup-dev ## Compare our answers with those of a real kube-apiserver, about 10 minutes; writes docs/kubernetes-api.md
+	@$(BIN)/python -m tests.api_diff --cases 20000 --seed $(or $(SEED),1) --report docs/kubernetes-api.md
+
+# It is not put on PATH, where tests would find Kubernetes' other programs too.
+kube-apiserver: setup ## Install the kube-apiserver for api-diff in .venv, from conda-forge (needs micromamba)
+	@[ -x $(VENV)/kubernetes/bin/kube-apiserver ] || micromamba create --yes --quiet --prefix $(abspath $(VENV))/kubernetes \
+	  --channel conda-forge kubernetes-server=1.34.3 >/dev/null
 
 conformance: setup-dev ## Kubernetes' published behaviours, on a cluster with containers (root); writes docs/conformance.md
 	@$(BIN)/python -m tests.conformance $(call said,RUNTIME,--runtime $(RUNTIME)) $(ONLY)

@@ -12,6 +12,7 @@ import argparse
 import json
 import signal
 import sys
+import time
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Final
@@ -26,12 +27,15 @@ from tests.api_diff.misuses import run_misuses
 from tests.api_diff.newer import run_newer
 from tests.api_diff.patches import run_patches
 from tests.api_diff.protobuf import run_protobuf
+from tests.api_diff.report import with_results
+from tests.api_diff.results import Results
 from tests.api_diff.sampling import all_samples
 from tests.api_diff.sequences import run_sequences
 from tests.api_diff.servers import Pair, Server, SetUpError
 from tests.api_diff.subresources import run_subresources
 from tests.api_diff.updates import run_additions, run_updates
 
+_REFERENCE: Final = "1.34"
 MODES: Final = {
     "create": run_creates,
     "update": run_updates,
@@ -58,6 +62,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--json", type=Path, help="write all groups to this file, with the requests of an example")
     parser.add_argument("--again", type=Path, metavar="JSON", help="only the cases that differed in that run")
     parser.add_argument("--hide", action="append", choices=list(map(str, Aspect)), default=[], help="an aspect")
+    parser.add_argument("--report", type=Path, metavar="PAGE", help="write the figures into this page of the manual")
     args = parser.parse_args()
     if len(args.kubeconfigs) not in (0, 2):
         parser.error("give two kubeconfigs or none")
@@ -67,25 +72,42 @@ def _arguments() -> argparse.Namespace:
     return args
 
 
-def main() -> int:
-    args = _arguments()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+def _run(args: argparse.Namespace, pair: Pair, results: Results) -> None:
     again = None
     if args.again:
         again = {(group["kind"], title) for group in json.loads(args.again.read_text()) for title in group["cases"]}
+    pair.prepare(data.fixtures())
+    run = Run(pair, args.seed, args.cases, args.kinds, args.samples, again, results)
+    for mode in args.mode or MODES:
+        began, before = time.monotonic(), results.cases
+        _say(f"{mode} ")
+        MODES[mode](run)
+        _say(f" {results.cases - before} cases in {time.monotonic() - began:.0f} s\n")
+
+
+def _say(text: str) -> None:
+    print(text, end="", file=sys.stderr, flush=True)
+
+
+def main() -> int:
+    args = _arguments()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    results = Results(lambda: _say("."))
     try:
         with nullcontext(Pair(*map(Server, args.kubeconfigs))) if args.kubeconfigs else own_servers() as pair:
-            pair.prepare(data.fixtures())
-            run = Run(pair, args.seed, args.cases, args.kinds, args.samples, again)
-            for mode in args.mode or MODES:
-                MODES[mode](run)
+            version = pair.servers[0].send("GET", "/version").body["gitVersion"].removeprefix("v")
+            if not version.startswith(f"{_REFERENCE}."):
+                _say(f"The expected differences are those of kube-apiserver {_REFERENCE}, but this one is {version}.\n")
+            _run(args, pair, results)
     except (SetUpError, OSError, KeyboardInterrupt) as error:
-        print(f"api-diff: {str(error) or 'interrupted'}", file=sys.stderr)
+        _say(f"api-diff: {str(error) or 'interrupted'}\n")
         return 2
     if args.json:
-        args.json.write_text(json.dumps(run.results.as_json(), indent=1))
-    run.results.print(args.top, [aspect for aspect in Aspect if aspect not in args.hide])
-    return 1 if run.results.groups else 0
+        args.json.write_text(json.dumps(results.as_json(), indent=1))
+    if args.report:
+        args.report.write_text(with_results(args.report.read_text(), results, version))
+    results.print(args.top, [aspect for aspect in Aspect if aspect not in args.hide])
+    return 1 if results.groups else 0
 
 
 if __name__ == "__main__":

@@ -97,7 +97,7 @@ def compare_objects(theirs: Object, ours: Object) -> Iterator[Difference]:
             continue
         # An absent field and an empty one mean the same to most typed clients, but not to JSON patches or CEL.
         # Keys of labels and selectors count even without a value.
-        is_key = len(place) > 1 and place[-2] in FREE_MAPS
+        is_key = len(place) > 1 and place[-2] in (*FREE_MAPS, "selector")
         is_form = not is_key and all(value is ABSENT or not value for value in (left, right))
         name = "empty or absent" if is_form else "other value"
         yield Difference(Aspect.OBJECT, name, path, brief(left), brief(right))

@@ -25,17 +25,19 @@ from tests.api_diff.servers import Pair, Server, SetUpError
 from tests.api_diff.values import Object
 from tests.ports import free_port
 
+HOW_TO_INSTALL: Final = (
+    "kube-apiserver is not installed: run `make kube-apiserver`, which needs micromamba, "
+    "or put kube-apiserver 1.34 from https://kubernetes.io/releases/download/ on PATH"
+)
 _ROOT: Final = Path(__file__).parents[2]
 _SERVICE_CIDR: Final = "10.96.0.0/16"
 _START_S: Final = 180
 _MEMORY: Final = "/dev/shm"
 
 
-def _program(name: str, hint: str) -> str:
-    found = shutil.which(name)
-    if found is None:
-        raise SetUpError(f"{name} is not installed; {hint}")
-    return found
+def find_apiserver() -> str | None:
+    """Return the kube-apiserver that ``make kube-apiserver`` has installed, or else the one on PATH."""
+    return shutil.which("kube-apiserver", path=_ROOT / ".venv" / "kubernetes" / "bin") or shutil.which("kube-apiserver")
 
 
 @contextmanager
@@ -81,8 +83,9 @@ def _wait_until_ready(server: Server, process: subprocess.Popen[bytes], log: Pat
 @contextmanager
 def own_servers() -> Iterator[Pair]:
     """Start both servers, and remove them with their data when the block ends."""
-    etcd = _program("etcd", "Debian's package is etcd-server")
-    apiserver = _program("kube-apiserver", "conda-forge's package is kubernetes-server")
+    etcd, apiserver = shutil.which("etcd"), find_apiserver()
+    if etcd is None or apiserver is None:
+        raise SetUpError(HOW_TO_INSTALL if etcd else "etcd is not installed; Debian's package is etcd-server")
     with ExitStack() as stack:
         parent = _MEMORY if os.access(_MEMORY, os.W_OK) else None
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="api-diff-", dir=parent)))

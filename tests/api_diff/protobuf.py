@@ -18,7 +18,7 @@ from tests.api_diff import data, wire
 from tests.api_diff.cases import Run, case_of, is_understood, usual_differences
 from tests.api_diff.mistakes import UNCHANGED, Change
 from tests.api_diff.sampling import Sample
-from tests.api_diff.servers import DRY_RUN, PROTOBUF, Request
+from tests.api_diff.servers import DRY_RUN, OWN_STATUS, PROTOBUF, Request
 from tests.api_diff.values import ABSENT
 
 #: These changes give valid objects with empty values, which protobuf tells from absent ones only for some fields.
@@ -67,7 +67,7 @@ def _stored(run: Run, sample: Sample) -> None:
     pair, url = run.pair, run.pair.url(sample.obj)
     with pair.stored(sample.obj) as stored:
         urls = [url]
-        if all(map(is_understood, stored)) and "status" in sample.obj:
+        if all(map(is_understood, stored)) and "status" in sample.obj and sample.kind not in OWN_STATUS:
             urls.append(f"{url}/status")
             stored = pair.ask(
                 *(Request("PUT", urls[1], {**one.body, "status": sample.obj["status"]}) for one in stored)

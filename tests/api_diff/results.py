@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -14,6 +14,8 @@ from tests.api_diff.servers import NO_ANSWER, Answers
 from tests.api_diff.values import Object, Place, general, shown
 
 _EXAMPLES: Final = 5
+#: Progress is shown after so many cases.
+_CASES_PER_SIGN: Final = 500
 
 
 @dataclass(frozen=True)
@@ -40,7 +42,8 @@ def _expected(case: Case, found: Difference) -> data.Expected | None:
 
 
 class Results:
-    def __init__(self) -> None:
+    def __init__(self, progress: Callable[[], object] = lambda: None) -> None:
+        self._progress = progress
         #: For each mode and aspect, the number of cases that are `same`, `version`, `deliberate` or `different`.
         self.figures: dict[tuple[str, Aspect], Counter[str]] = defaultdict(Counter)
         self.groups: dict[tuple[Aspect, str, str, str, str], Group] = defaultdict(Group)
@@ -55,6 +58,8 @@ class Results:
         `usual` are the differences of the unchanged sample. They count in the figures, but are not reported again.
         """
         self.cases += 1
+        if self.cases % _CASES_PER_SIGN == 0:
+            self._progress()
         if answers[1].code in (500, NO_ANSWER):
             self.server_errors += 1
             self.add_fault(case, "server error", kubernetes=str(answers[0]), quarterdeck=str(answers[1]))

@@ -31,6 +31,8 @@ NO_ANSWER: Final = 0
 NAMESPACE: Final = "api-diff"
 #: Objects of these kinds restrict the other objects in their namespace, even for a moment after their deletion.
 _NAMESPACES: Final = {"LimitRange": "api-diff-limited", "ResourceQuota": "api-diff-limited"}
+#: A kube-apiserver writes the status of these kinds itself, shortly after each write. It adds this condition last.
+OWN_STATUS: Final = {"CustomResourceDefinition": "Established", "FlowSchema": "Dangling", "APIService": "Available"}
 _TIMEOUT_S: Final = 120
 
 
@@ -168,13 +170,11 @@ class Server:
 
 
 def _has_condition(name: str) -> Callable[[Answer], bool]:
-    return lambda answer: any(
-        one["type"] == name and one["status"] == "True" for one in answer.body["status"].get("conditions") or ()
-    )
+    def has(answer: Answer) -> bool:
+        conditions = answer.body.get("status", {}).get("conditions") or ()
+        return any(one["type"] == name and (name == "Dangling" or one["status"] == "True") for one in conditions)
 
-
-#: For kinds whose status the servers write after the create: whether this has happened.
-_COMPLETED: Final = {"CustomResourceDefinition": _has_condition("Established")}
+    return has
 
 
 class Pair:
@@ -216,8 +216,9 @@ class Pair:
         """
         created = answers = self.ask(Request("POST", self.collection(obj), obj))
         url = self.url(obj)
-        if obj["kind"] in _COMPLETED and all(answer.accepted for answer in created):
-            answers = tuple(server.wait_for(url, _COMPLETED[obj["kind"]]) for server in self.servers)
+        if obj["kind"] in OWN_STATUS and all(answer.accepted for answer in created):
+            theirs = self.servers[0].wait_for(url, _has_condition(OWN_STATUS[obj["kind"]]))
+            answers = theirs, self.quarterdeck.send("GET", url)
         yield answers
         for server, answer in zip(self.servers, created, strict=True):
             if answer.accepted:

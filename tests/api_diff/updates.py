@@ -10,7 +10,7 @@ from tests.api_diff.cases import Run, case_of, is_understood
 from tests.api_diff.comparison import Difference
 from tests.api_diff.mistakes import UNCHANGED, Change
 from tests.api_diff.sampling import Sample, written
-from tests.api_diff.servers import DRY_RUN, Answers, Request
+from tests.api_diff.servers import DRY_RUN, OWN_STATUS, Answers, Request
 from tests.api_diff.values import Object, merged
 
 #: In updates, most mistakes of form tell nothing new. These changes can give a valid object, which tests immutability.
@@ -91,7 +91,7 @@ class _Stored:
             statuses = [change for change in changes if change.place[:1] == ("status",)]
             for change in statuses[::2]:
                 self._put(change, "/status")
-            self._put(UNCHANGED, "/status", is_dry=False)
+            self._put(UNCHANGED, "/status", is_dry=self._sample.kind in OWN_STATUS)
             for change in statuses[1::2]:
                 self._put(change, "/status")
             for change in [change for change in changes if change.place[:1] == ("spec",)][::4]:

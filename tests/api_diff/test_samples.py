@@ -1,0 +1,41 @@
+"""The samples cover the API, and the data files are well-formed."""
+
+from collections import Counter
+
+import pytest
+
+from controlplane.api.registry import BUILT_IN
+from tests.api_diff import data
+from tests.api_diff.coverage import missing_fields, sent_objects
+from tests.api_diff.sampling import written
+
+pytestmark = pytest.mark.quick
+
+
+def test_every_field_of_every_served_kind_is_in_a_sample():
+    assert missing_fields(sent_objects()) == {}
+
+
+def test_every_served_kind_is_checked_for_missing_fields():
+    assert {f"{kind.api_version}/{kind.kind}" for kind in BUILT_IN} <= missing_fields([]).keys()
+
+
+def test_missing_fields_are_found_in_lists_and_in_the_status():
+    pod = {"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [{"name": "app"}]}}
+    missing = missing_fields([pod])["v1/Pod"]
+    assert {"spec.containers[].image", "spec.volumes[].nfs.server", "status.podIP"} <= set(missing)
+    assert "spec.containers[].name" not in missing
+
+
+def test_samples_and_fixtures_of_one_kind_have_different_names():
+    objects = [*(sample.obj for sample in written() if sample.is_storable), *data.fixtures()]
+    names = Counter((obj["apiVersion"], obj["kind"], obj["metadata"]["name"]) for obj in objects)
+    assert [name for name, count in names.items() if count > 1] == []
+
+
+def test_every_expected_difference_has_a_reason_and_is_limited_to_some_differences():
+    parts = {"mode", "kind", "case", "name", "path", "kubernetes", "quarterdeck"}
+    for expected in data.expected():
+        assert expected.why
+        assert expected.patterns.keys() <= parts, expected.why
+        assert expected.patterns.keys() - {"mode", "kind"}, expected.why
