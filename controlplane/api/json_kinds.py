@@ -93,7 +93,7 @@ class _MessageRules:
             default=self._default,
             carry_over=self._carry_over,
             on_create=self._changing(row.on_create),
-            on_update=self._changing(row.on_update),
+            on_update=self._changing(row.on_update, with_defaults=False),
             on_status=self._on_status,
             set_times=self._changing(row.set_times),
             validate=self._judging(row.validate, reports_types=True),
@@ -106,7 +106,7 @@ class _MessageRules:
             status_warnings=self._warning(row.status_warnings),
         )
 
-    def _messages(self, new: Unstructured, *more: Any) -> list[Any] | None:
+    def _messages(self, new: Unstructured, *more: Any, with_defaults: bool = True) -> list[Any] | None:
         """Convert the arguments of a rule: the new object, perhaps the stored one, and other values. None if an object
         does not fit the message, which validation reports."""
         found = []
@@ -115,7 +115,7 @@ class _MessageRules:
                 message, causes = read_message(one, self._model)
                 if causes:
                     return None
-                if one is not new:
+                if one is not new and with_defaults:
                     self._row.default(message)  # an older release may have stored it with fewer defaults
                 one = message
             found.append(one)
@@ -143,9 +143,9 @@ class _MessageRules:
             new.metadata.CopyFrom(found[0].metadata)
             _write_status(new, found[0])
 
-    def _changing(self, rule: Callable[..., None]) -> Callable[..., None]:
+    def _changing(self, rule: Callable[..., Any], *, with_defaults: bool = True) -> Callable[..., None]:
         def change(obj: Unstructured, *more: Any) -> None:
-            if found := self._messages(obj, *more):
+            if found := self._messages(obj, *more, with_defaults=with_defaults):
                 made, before = found[0], read_message(obj, self._model)[0]
                 rule(*found)
                 if hasattr(made, "status") and made.status != before.status:

@@ -118,7 +118,8 @@ class Kind:
         carry_over: copies into an update the values that the server once filled in and that the client leaves out. It
             runs before ``default``.
         on_create, on_update, on_status: set and drop fields after ``default``, in place, as the strategy of the kind
-            does in Kubernetes. The last two get the stored object too. ``on_create`` sets the first status.
+            does in Kubernetes. The last two get the stored object too. ``on_create`` sets the first status, and
+            may return warnings. ``on_update`` gets the stored object without the defaults of newer releases.
         validate: adds the errors of an object, whether it is new or changed.
         validate_create, validate_update: add the errors that only a new object can have, and those of a change from
             the stored object.
@@ -186,7 +187,7 @@ class Kind:
     validate_update: Callable[[Any, Any, FieldErrors], None] = no_rule
     forgive: Callable[[Any, Any, FieldErrors], None] | None = None
     validate_status: Callable[[Any, FieldErrors], None] = no_rule
-    on_create: Callable[[Any], None] = no_rule
+    on_create: Callable[[Any], Iterable[str] | None] = no_rule
     set_times: Callable[[Any, Any, int], None] = no_rule
     check_name: Callable[[str], str | None] = check_name_subdomain
     any_finalizers: bool = False

@@ -100,7 +100,7 @@ def _begin(kind: Kind, obj: Any) -> None:
 def finish_create(kind: Kind, obj: Any, warn: Warn, *, by_control_plane: bool = False) -> None:
     """Give an admitted new object its first status, and validate it. Raises InvalidError. ``warn`` gets the
     warnings."""
-    kind.on_create(obj)
+    warn(kind.on_create(obj) or ())
     kind.check(obj, warn, by_control_plane=by_control_plane)
 
 
