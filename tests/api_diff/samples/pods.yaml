@@ -21,6 +21,8 @@ spec:
     args: [--verbose]
     workingDir: /srv
     stdin: true
+    stdinOnce: true
+    tty: true
     terminationMessagePath: /dev/termination-log
     terminationMessagePolicy: FallbackToLogsOnError
     ports:
@@ -53,9 +55,9 @@ spec:
     - {name: LABEL, valueFrom: {fieldRef: {fieldPath: "metadata.labels['app']"}}}
     - {name: MEMORY, valueFrom: {resourceFieldRef: {containerName: app, resource: limits.memory, divisor: 1Mi}}}
     - {name: SETTING, valueFrom: {configMapKeyRef: {name: settings, key: mode, optional: true}}}
-    - {name: TOKEN, valueFrom: {secretKeyRef: {name: tokens, key: api}}}
+    - {name: TOKEN, valueFrom: {secretKeyRef: {name: tokens, key: api, optional: false}}}
     envFrom:
-    - {prefix: APP_, configMapRef: {name: settings}}
+    - {prefix: APP_, configMapRef: {name: settings, optional: false}}
     - {secretRef: {name: tokens, optional: true}}
 ---
 apiVersion: v1
@@ -90,7 +92,7 @@ spec:
     image: web:1
     ports: [{name: http, containerPort: 80}]
     livenessProbe:
-      httpGet: {path: /healthz, port: http, scheme: HTTPS, httpHeaders: [{name: X-Probe, value: live}]}
+      httpGet: {path: /healthz, host: web.example.com, port: http, scheme: HTTPS, httpHeaders: [{name: X-Probe, value: live}]}
       initialDelaySeconds: 3
       timeoutSeconds: 2
       periodSeconds: 5
@@ -102,8 +104,8 @@ spec:
     lifecycle: {postStart: {exec: {command: [touch, /ready]}}, preStop: {sleep: {seconds: 5}}}
   - name: cache
     image: cache:1
-    livenessProbe: {tcpSocket: {port: 6379}}
-    lifecycle: {preStop: {httpGet: {path: /quit, port: 8081}}}
+    livenessProbe: {tcpSocket: {host: localhost, port: 6379}}
+    lifecycle: {postStart: {tcpSocket: {port: 6379}}, preStop: {httpGet: {path: /quit, port: 8081}}}
 ---
 apiVersion: v1
 kind: Pod
@@ -120,7 +122,7 @@ spec:
     fsGroupChangePolicy: OnRootMismatch
     supplementalGroups: [3000]
     supplementalGroupsPolicy: Strict
-    seLinuxOptions: {level: "s0:c1,c2"}
+    seLinuxOptions: {user: system_u, role: system_r, type: container_t, level: "s0:c1,c2"}
     seLinuxChangePolicy: Recursive
     seccompProfile: {type: RuntimeDefault}
     appArmorProfile: {type: RuntimeDefault}
@@ -130,6 +132,9 @@ spec:
     image: app:1
     securityContext:
       runAsUser: 1001
+      runAsGroup: 1001
+      runAsNonRoot: true
+      seLinuxOptions: {level: s0}
       privileged: false
       allowPrivilegeEscalation: false
       readOnlyRootFilesystem: true
@@ -205,26 +210,15 @@ spec:
     - {name: settings, mountPath: /etc/app, subPathExpr: $(POD), readOnly: true, recursiveReadOnly: IfPossible}
   volumes:
   - {name: scratch, emptyDir: {medium: Memory, sizeLimit: 1Gi}}
-  - {name: settings, configMap: {name: settings, defaultMode: 420, items: [{key: a, path: dir/a, mode: 256}]}}
+  - {name: settings, configMap: {name: settings, optional: true, defaultMode: 420, items: [{key: a, path: dir/a, mode: 256}]}}
   - {name: tokens, secret: {secretName: tokens, defaultMode: 256, optional: true, items: [{key: a, path: a}]}}
   - {name: data, persistentVolumeClaim: {claimName: data, readOnly: true}}
   - name: facts
     downwardAPI:
       defaultMode: 420
       items:
-      - {path: labels, fieldRef: {fieldPath: metadata.labels}}
+      - {path: labels, mode: 256, fieldRef: {fieldPath: metadata.labels}}
       - {path: cpu, resourceFieldRef: {containerName: app, resource: limits.cpu, divisor: 1m}}
----
-apiVersion: v1
-kind: Pod
-metadata: {name: network-volumes}
-spec:
-  automountServiceAccountToken: false
-  containers: [{name: app, image: "app:1"}]
-  volumes:
-  - {name: nfs, nfs: {server: nfs.example.com, path: /exports}}
-  - {name: iscsi, iscsi: {targetPortal: "192.0.2.3:3260", iqn: "iqn.2001-04.com.example:disk", lun: 0}}
-  - {name: fc, fc: {targetWWNs: ["500a0982991b8dc5"], lun: 2}}
 ---
 apiVersion: v1
 kind: Pod
@@ -240,3 +234,256 @@ metadata: {name: template}
 template:
   metadata: {labels: {app: web}}
   spec: {containers: [{name: web, image: "web:1", ports: [{containerPort: 80}]}]}
+---
+apiVersion: v1
+kind: ReplicationController
+metadata: {name: replicas}
+spec:
+  replicas: 2
+  minReadySeconds: 3
+  selector: {app: web}
+  template:
+    metadata: {labels: {app: web, tier: front}}
+    spec: {containers: [{name: web, image: "web:1"}]}
+status:
+  observedGeneration: 1
+  replicas: 2
+  fullyLabeledReplicas: 2
+  readyReplicas: 2
+  availableReplicas: 1
+  conditions:
+  - {type: ReplicaFailure, status: "True", reason: FailedCreate, message: no quota,
+     lastTransitionTime: "2025-01-01T00:00:00Z"}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: names}
+spec:
+  automountServiceAccountToken: false
+  containers: [{name: app, image: "app:1"}]
+  serviceAccount: default
+  hostname: web
+  subdomain: shop
+  setHostnameAsFQDN: true
+  hostAliases: [{ip: 192.0.2.4, hostnames: [db.example.com]}, {ip: "2001:DB8::4", hostnames: [db]}]
+  dnsPolicy: None
+  dnsConfig:
+    nameservers: [192.0.2.53]
+    searches: [example.com, _tcp.my_zone.example.com.]
+    options: [{name: ndots, value: "2"}, {name: edns0}]
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: pod-affinity}
+spec:
+  automountServiceAccountToken: false
+  containers: [{name: app, image: "app:1"}]
+  affinity:
+    podAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+      - topologyKey: zone
+        labelSelector: {matchExpressions: [{key: app, operator: In, values: [db]}]}
+        namespaces: [shop]
+        namespaceSelector: {matchLabels: {team: a}}
+      preferredDuringSchedulingIgnoredDuringExecution: [{weight: 50, podAffinityTerm: {topologyKey: rack}}]
+    podAntiAffinity:
+      preferredDuringSchedulingIgnoredDuringExecution:
+      - {weight: 100, podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {}}}
+  topologySpreadConstraints:
+  - {maxSkew: 2, topologyKey: zone, whenUnsatisfiable: DoNotSchedule, minDomains: 2, nodeAffinityPolicy: Honor,
+     nodeTaintsPolicy: Ignore, labelSelector: {matchExpressions: [{key: app, operator: NotIn, values: [db]}]}}
+  - {maxSkew: 1, topologyKey: zone, whenUnsatisfiable: ScheduleAnyway}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: classes}
+spec:
+  automountServiceAccountToken: false
+  containers: [{name: app, image: "app:1"}]
+  priority: 0
+  preemptionPolicy: PreemptLowerPriority
+  runtimeClassName: api-diff-pods
+  overhead: {cpu: 100m, memory: 64Mi}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: windows}
+spec:
+  automountServiceAccountToken: false
+  os: {name: windows}
+  hostNetwork: true
+  securityContext:
+    windowsOptions:
+      {gmsaCredentialSpecName: web, gmsaCredentialSpec: "{}", runAsUserName: 'NT AUTHORITY\SYSTEM', hostProcess: true}
+  containers:
+  - {name: app, image: "app:1", securityContext: {windowsOptions: {hostProcess: true, runAsUserName: web}}}
+  - {name: other, image: "registry.example.com:5000/team/other"}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: user-namespace}
+spec:
+  automountServiceAccountToken: false
+  hostUsers: false
+  securityContext: {sysctls: [{name: kernel.shm_rmid_forced, value: "1"}, {name: net/core/somaxconn, value: "64"}]}
+  containers: [{name: app, image: "app:1", securityContext: {procMount: Unmasked}}]
+---
+apiVersion: v1
+kind: Pod
+metadata:
+  name: annotations
+  annotations:
+    container.apparmor.security.beta.kubernetes.io/app: runtime/default
+    container.apparmor.security.beta.kubernetes.io/confined: localhost/app
+    container.seccomp.security.alpha.kubernetes.io/app: unconfined
+    container.seccomp.security.alpha.kubernetes.io/confined: localhost/app.json
+    seccomp.security.alpha.kubernetes.io/pod: docker/default
+    controller.kubernetes.io/pod-deletion-cost: "-5"
+    scheduler.alpha.kubernetes.io/critical-pod: ""
+    scheduler.alpha.kubernetes.io/tolerations: '[{"key": "dedicated", "operator": "Exists"}]'
+    pod.beta.kubernetes.io/init-containers: "[]"
+spec:
+  automountServiceAccountToken: false
+  securityContext: {seccompProfile: {type: RuntimeDefault}}
+  containers:
+  - {name: app, image: "app:1"}
+  - name: confined
+    image: app:1
+    securityContext:
+      appArmorProfile: {type: Localhost, localhostProfile: app}
+      seccompProfile: {type: Localhost, localhostProfile: app.json}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: mirror, annotations: {kubernetes.io/config.mirror: abc}}
+spec:
+  automountServiceAccountToken: false
+  containers: [{name: app, image: "app:1"}]
+  nodeName: node-1
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: warned}
+spec:
+  automountServiceAccountToken: false
+  nodeSelector: {beta.kubernetes.io/os: linux}
+  imagePullSecrets: [{name: one}, {name: one}]
+  affinity:
+    nodeAffinity:
+      preferredDuringSchedulingIgnoredDuringExecution:
+      - {weight: 1, preference: {matchExpressions: [{key: node-role.kubernetes.io/master, operator: In, values: [a]}]}}
+  initContainers:
+  - {name: first, image: app, ports: [{name: http, containerPort: 80, hostPort: 80}]}
+  containers:
+  - name: app
+    image: app:1
+    ports: [{name: http, containerPort: 80, hostPort: 80, hostIP: 192.0.2.1}, {containerPort: 80}]
+    env: [{name: PATH, value: /bin}, {name: PATH, value: "$(PATH):/opt/bin"}]
+    resources: {limits: {memory: 1500m}}
+  volumes:
+  - {name: files, configMap: {name: files, items: [{key: a, path: a}, {key: b, path: a/b}]}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: claims}
+spec:
+  automountServiceAccountToken: false
+  restartPolicy: Never
+  resourceClaims: [{name: gpu, resourceClaimName: shared-gpu}, {name: nic, resourceClaimTemplateName: nics}]
+  initContainers: [{name: prepare, image: "app:1"}]
+  containers: [{name: app, image: "app:1", resources: {claims: [{name: gpu}, {name: nic, request: port}]}}]
+status:
+  phase: Failed
+  reason: Evicted
+  message: The node was low on memory.
+  observedGeneration: 1
+  nominatedNodeName: node-2
+  resize: InProgress
+  podIP: 198.51.100.7
+  podIPs: [{ip: 198.51.100.7}, {ip: "2001:db8::7"}]
+  resourceClaimStatuses: [{name: nic, resourceClaimName: claims-nic-1}]
+  conditions:
+  - {type: example.com/ready, status: "False", reason: Waiting, message: not yet, observedGeneration: 1,
+     lastProbeTime: "2025-01-01T00:00:00Z"}
+  initContainerStatuses:
+  - name: prepare
+    image: app:1
+    imageID: ""
+    ready: false
+    restartCount: 0
+    state:
+      terminated: {exitCode: 1, signal: 9, reason: Error, message: killed, containerID: "containerd://1",
+                   startedAt: "2025-01-01T00:00:00Z", finishedAt: "2025-01-01T00:01:00Z"}
+  containerStatuses:
+  - name: app
+    image: app:1
+    imageID: app@sha256:0
+    containerID: containerd://2
+    ready: false
+    started: false
+    restartCount: 0
+    state: {waiting: {reason: PodInitializing, message: waits}}
+    lastState: {terminated: {exitCode: 0}}
+    allocatedResources: {cpu: 100m}
+    resources: {requests: {cpu: 100m}, limits: {cpu: 200m}}
+    user: {linux: {uid: 1000, gid: 1000, supplementalGroups: [3000]}}
+    volumeMounts: [{name: data, mountPath: /data, readOnly: true, recursiveReadOnly: Disabled}]
+  ephemeralContainerStatuses:
+  - {name: debug, image: busybox, imageID: "", ready: false, restartCount: 0, state: {terminated: {exitCode: 0}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: ephemeral-containers}
+refused: only the subresource adds ephemeral containers
+spec:
+  automountServiceAccountToken: false
+  containers: [{name: app, image: "app:1"}]
+  ephemeralContainers:
+  - name: debug
+    image: busybox
+    imagePullPolicy: Always
+    targetContainerName: app
+    command: [sh]
+    args: [-i]
+    workingDir: /
+    stdin: true
+    stdinOnce: true
+    tty: true
+    env: [{name: MODE, value: debug}]
+    envFrom: [{configMapRef: {name: settings}}]
+    terminationMessagePath: /dev/termination-log
+    terminationMessagePolicy: File
+    securityContext: {runAsUser: 0}
+    volumeMounts: [{name: scratch, mountPath: /scratch, subPath: debug}]
+    volumeDevices: [{name: missing, devicePath: /dev/xvda}]
+    ports: [{containerPort: 80}]
+    resources: {limits: {cpu: 100m}}
+    resizePolicy: [{resourceName: cpu, restartPolicy: NotRequired}]
+    livenessProbe: {exec: {command: ["true"]}}
+    readinessProbe: {exec: {command: ["true"]}}
+    startupProbe: {exec: {command: ["true"]}}
+    lifecycle: {preStop: {exec: {command: ["true"]}}}
+  volumes: [{name: scratch, emptyDir: {}}]
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: restarting-ephemeral-container}
+refused: ephemeral containers never restart
+spec:
+  automountServiceAccountToken: false
+  containers: [{name: app, image: "app:1"}]
+  ephemeralContainers:
+  - name: debug
+    image: busybox
+    restartPolicy: Never
+    restartPolicyRules: [{action: Restart, exitCodes: {operator: In, values: [1]}}]
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: pod-level-claims}
+refused: only containers have claims
+spec:
+  automountServiceAccountToken: false
+  containers: [{name: app, image: "app:1"}]
+  resourceClaims: [{name: gpu, resourceClaimName: shared-gpu}]
+  resources: {claims: [{name: gpu, request: first}]}
