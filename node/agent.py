@@ -17,6 +17,7 @@ import asyncio
 import fcntl
 import logging
 import os
+import socket
 from collections.abc import Coroutine, Mapping, Sequence
 from typing import Any, Final
 
@@ -127,12 +128,13 @@ class Agent:
             config.endpoints, self, clock=clock, rand=rand, credentials=self._tls, discover=config.discover
         )
         self._names = PodNames(self._layout, self._resolver, services=self._known_services, own_network=self._images)
+        host_ip = _resolved(config.host_ip)
         configs = ContainerConfigs(
             self._layout,
             ApiSources(self._client, clock, PodCertificates(self._client, clock, lambda: self._node_uid).get),
             clock=clock,
             node_name=config.name,
-            host_ip=config.host_ip,
+            host_ip=host_ip,
             allocatable=lambda: resources_of(config),
             api=ApiVariables(self._client, clock),
             links=ServiceLinks(self._client, clock),
@@ -146,7 +148,7 @@ class Agent:
             prober=self._prober,
             clock=clock,
             events=self._events,
-            host_ip=config.host_ip,
+            host_ip=host_ip,
             ignored_fields=configs.ignored_fields,
         )
         self.pods = NodePods(
@@ -540,3 +542,12 @@ class Agent:
 
 async def _never_ends(task: asyncio.Task[None]) -> None:
     await asyncio.shield(task)
+
+
+def _resolved(host: str) -> str:
+    """Return the IP address of the host in ``--listen``, because pod statuses may not contain names. Raises
+    ConfigError."""
+    try:
+        return host if ":" in host else socket.gethostbyname(host)
+    except (OSError, UnicodeError) as error:
+        raise ConfigError(f"--listen: cannot resolve {host!r}: {error}") from error

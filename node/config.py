@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import ipaddress
 import os
-import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.base.process import LEVELS
+from controlplane.kube.names import check_label_key, check_label_value, check_name_subdomain
 from controlplane.kube.quantity import to_nano
 from controlplane.network.kernel import CNI_FOLDER
 from controlplane.transport.tls import TlsFiles
@@ -21,9 +21,6 @@ __all__ = ["PROXY_MODES", "RUNTIMES", "AgentConfig", "TaintConfig", "parse_capac
 
 PROXY_MODES = ("userspace", "nftables")
 RUNTIMES = ("process", "cri")
-_NODE_NAME = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
-_LABEL_KEY = re.compile(r"([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")
-_LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")
 _TAINT_EFFECTS = ("NoSchedule", "PreferNoSchedule", "NoExecute")
 _CAPACITY_KEYS = ("cpu", "memory", "pods", "ephemeral-storage")
 
@@ -138,11 +135,13 @@ class AgentConfig:
         Raises:
             ConfigError: a setting is invalid. The message contains its name, its value and the allowed values.
         """
-        if not _NODE_NAME.fullmatch(self.name):
+        if check_name_subdomain(self.name):
             raise ConfigError(
                 f"--name {self.name!r}: want at most 253 lower-case letters, digits, '-' and '.', "
                 "beginning and ending with a letter or digit"
             )
+        if len({(taint.key, taint.effect) for taint in self.taints}) < len(self.taints):
+            raise ConfigError("--taint: two taints have the same key and effect; remove one")
         if not self.endpoints:
             raise ConfigError("--endpoints: want at least one HOST:PORT of a replica")
         for address in (*self.endpoints, self.listen, self.metrics_listen, *filter(None, [self.api_listen])):
@@ -223,7 +222,7 @@ def parse_labels(pairs: tuple[str, ...]) -> dict[str, str]:
     labels: dict[str, str] = {}
     for pair in pairs:
         key, separator, value = pair.partition("=")
-        if not separator or not _LABEL_KEY.fullmatch(key) or not _LABEL_VALUE.fullmatch(value):
+        if not separator or check_label_key(key) or check_label_value(value):
             raise ConfigError(f"--label {pair!r}: want KEY=VALUE of letters, digits, '-', '_' and '.'")
         labels[key] = value
     return labels
@@ -238,10 +237,12 @@ def parse_capacity(text: str) -> dict[str, str]:
         if not separator or key not in _CAPACITY_KEYS:
             raise ConfigError(f"--capacity {pair!r}: want NAME=QUANTITY with NAME one of {', '.join(_CAPACITY_KEYS)}")
         try:
-            positive = to_nano(value) > 0
+            nano = to_nano(value)
         except ValueError as error:
             raise ConfigError(f"--capacity {pair!r}: {error}") from error
-        if not positive:
+        if key == "pods" and nano % 10**9:
+            raise ConfigError(f"--capacity {pair!r}: want a whole number")
+        if nano <= 0:
             raise ConfigError(f"--capacity {pair!r}: want more than 0")
         capacity[key] = value
     return capacity
@@ -251,11 +252,6 @@ def parse_taint(text: str) -> TaintConfig:
     """Parse a taint, such as ``"key=value:NoSchedule"`` or ``"key:NoSchedule"``. Raises ConfigError."""
     left, separator, effect = text.rpartition(":")
     key, _, value = left.partition("=")
-    if (
-        not separator
-        or effect not in _TAINT_EFFECTS
-        or not _LABEL_KEY.fullmatch(key)
-        or not _LABEL_VALUE.fullmatch(value)
-    ):
+    if not separator or effect not in _TAINT_EFFECTS or check_label_key(key) or check_label_value(value):
         raise ConfigError(f"--taint {text!r}: want KEY[=VALUE]:EFFECT with EFFECT one of {', '.join(_TAINT_EFFECTS)}")
     return TaintConfig(key=key, value=value, effect=effect)

@@ -198,6 +198,8 @@ class ContainerWorker:
             if isinstance(failed, Exception):
                 log.error("container not updated pod=%s name=%s", scope.uid, self.container.name, exc_info=failed)
         view.ready = view.started = False
+        if self._is_replaced:  # the API lets a terminated container run again only if its restart policy says so
+            view.waiting_reason = "ContainerCreating"
         scope.changed()
         return view.current
 

@@ -124,6 +124,10 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
         status.podIPs.add(ip=view.ip)
     if view.failed_reason and status.phase == "Failed":
         status.reason, status.message = view.failed_reason, view.failed_message
+        if all(one.current is None for one in (*view.init.values(), *view.main.values())):
+            # Otherwise kubectl would show that a container is waiting, and not why the pod was rejected.
+            status.ClearField("initContainerStatuses")
+            status.ClearField("containerStatuses")
     if pod.metadata.generation:
         status.observedGeneration = pod.metadata.generation
     if pod.status.HasField("qosClass"):

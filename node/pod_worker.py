@@ -315,7 +315,8 @@ class PodWorker:
             raise
 
     async def _run_containers(self) -> None:
-        await self._scope.until_done(self._make_sandbox, [worker.view for worker in self._workers()])
+        unfinished = [worker.view for worker in self._workers() if worker.view.ended is None]
+        await self._scope.until_done(self._make_sandbox, unfinished)
         self._has_sandbox = True
         if not self._has_run and (ignored := self._deps.ignored_fields(self.pod)):
             self._scope.event("Warning", "FieldsIgnored", f"This node runs the pod without {', '.join(ignored)}")

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from controlplane.kube.objects import pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.static_pods import MIRROR, is_mirror_of, is_static
 
@@ -150,8 +151,7 @@ def reconcile(desired: DesiredPods, observed: Mapping[str, LocalPod]) -> list[Ac
             continue
         if is_static(pod) and (pod.metadata.namespace, pod.metadata.name) in names:
             continue  # its file has changed, and the previous pod must end first
-        finished = pod.status.phase in ("Succeeded", "Failed")
-        if not finished or pod.metadata.HasField("deletionTimestamp"):
+        if not pod_is_finished(pod) or pod.metadata.HasField("deletionTimestamp"):
             actions.append(Start(pod))
     return actions
 

@@ -26,6 +26,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.directories import disk_bytes, files_below, make_directory, remove_tree
 from controlplane.kube.labels import compile_selector
 from controlplane.kube.quantity import to_whole
+from controlplane.kube.volumes import claim_name
 from controlplane.pb.k8s.core_v1_pb2 import (
     ClusterTrustBundleProjection,
     ConfigMapProjection,
@@ -110,7 +111,7 @@ class PodVolumes:
                 make_in_memory(directory, pod, volume)
         elif source.HasField("hostPath"):
             _check_host_path(source.hostPath)
-        elif claim := _claim_of(pod, volume):
+        elif claim := claim_name(pod, volume):
             await self._bring(pod, claim, directory)
         elif _is_made_of_objects(volume):
             directory.mkdir(parents=True, exist_ok=True)
@@ -478,7 +479,7 @@ def mounts_of(layout: Layout, pod: Pod, container: Container, env: Mapping[str, 
             inside = _inside(sub_path, "subPath")
             if not Path(os.path.realpath(source / inside)).is_relative_to(os.path.realpath(source)):
                 raise ContainerConfigError(f"subPath {inside!r}: a symbolic link leads out of volume {mount.name!r}")
-            is_ours = volume.volumeSource.HasField("emptyDir") or bool(_claim_of(pod, volume))
+            is_ours = volume.volumeSource.HasField("emptyDir") or bool(claim_name(pod, volume))
             if is_ours and not (source / inside).exists():
                 make_directory(source, Path(inside), 0o777)
         read_only = mount.readOnly or _is_made_of_objects(volume) or volume.volumeSource.persistentVolumeClaim.readOnly
@@ -506,15 +507,7 @@ def _directory(layout: Layout, pod: Pod, volume: Volume) -> Path:
     if volume.volumeSource.HasField("hostPath"):
         return Path(volume.volumeSource.hostPath.path)
     directory = layout.volume(pod.metadata.uid, volume.name)
-    return directory.readlink() if _claim_of(pod, volume) else directory
-
-
-def _claim_of(pod: Pod, volume: Volume) -> str:
-    """Return the name of a volume's claim. Empty if the volume has none. The claim of an ephemeral volume has the names
-    of both the pod and the volume."""
-    if volume.volumeSource.HasField("ephemeral"):
-        return f"{pod.metadata.name}-{volume.name}"
-    return volume.volumeSource.persistentVolumeClaim.claimName
+    return directory.readlink() if claim_name(pod, volume) else directory
 
 
 def _inside(path: str, field: str) -> str:

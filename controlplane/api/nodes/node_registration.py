@@ -13,7 +13,6 @@ Extended resources, such as ``example.com/dongle``, that others add to the capac
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Mapping
 from typing import Final
 
@@ -32,6 +31,7 @@ from controlplane.kube.errors import (
     NotFoundError,
     UnreadableError,
 )
+from controlplane.kube.names import check_name_subdomain
 from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.k8s.resource_pb2 import Quantity
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
@@ -42,15 +42,12 @@ log = logging.getLogger("quarterdeck.sessions")
 
 #: Nodes may not set labels whose prefix is this domain or one of its subdomains, as in Kubernetes' NodeRestriction.
 _RESTRICTED: Final = ".node-restriction.kubernetes.io"
-_NAME: Final = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
 #: Number of attempts to update a Node that others keep changing.
 _ROUNDS_MAX: Final = 10
 #: Kubernetes' NetworkUnavailable would keep new pods away. That is wrong here, because one node behind a firewall makes
 #: all other nodes report a problem.
 _NETWORK_CONDITION: Final = "PodNetworkDegraded"
 _PROBLEM_CHARS_MAX: Final = 1024
-#: The annotation with the extended resources that the agent has reported. They go when it no longer reports them.
-_AGENT_RESOURCES: Final = "quarterdeck.dev/agent-resources"
 
 
 class NodeRegistration:
@@ -67,7 +64,7 @@ class NodeRegistration:
             ApiError: no pod range is left (RESOURCE_EXHAUSTED), or the API could not be reached.
         """
         name = hello.node_name
-        if not _NAME.fullmatch(name):
+        if check_name_subdomain(name):
             raise InvalidError(
                 Code.INVALID_ARGUMENT,
                 f"node name {name!r}: allowed are at most 253 lower-case letters, digits, '-' and '.', "
@@ -81,7 +78,7 @@ class NodeRegistration:
                     stored = await self._create(name, hello.node)
                 else:
                     stored = await self._update(stored, hello.node)
-                return await self._note_resources(await self._update_status(stored, hello), hello.node)
+                return await self._update_status(stored, hello)
             except (ConflictError, AlreadyExistsError, NotFoundError):
                 continue  # the Node has changed since it was read, so read it again
             except UnreadableError as error:
@@ -136,10 +133,8 @@ class NodeRegistration:
             capacity=said.status.capacity, allocatable=said.status.allocatable, addresses=said.status.addresses
         )
         status.MergeFrom(theirs)
-        of_agent = {*said.status.capacity, *stored.metadata.annotations.get(_AGENT_RESOURCES, "").split(",")}
         for name, amount in _extended(stored.status.capacity).items():
-            if name not in of_agent:
-                status.capacity[name].string = status.allocatable[name].string = amount
+            status.capacity[name].string = status.allocatable[name].string = amount
         status.daemonEndpoints.CopyFrom(said.status.daemonEndpoints)
         status.nodeInfo.CopyFrom(said.status.nodeInfo)
         if not any(condition.type == "Ready" for condition in status.conditions):
@@ -149,18 +144,6 @@ class NodeRegistration:
         if same(wanted, stored):
             return stored
         return (await self._api.update_status(api_pb2.UpdateRequest(object=api_pb2.Object(node=wanted)))).node
-
-    async def _note_resources(self, stored: core_v1_pb2.Node, said: core_v1_pb2.Node) -> core_v1_pb2.Node:
-        """Record the agent's extended resources. This follows the write of the status, which needs the earlier list."""
-        names = ",".join(sorted(_extended(said.status.capacity)))
-        if names == stored.metadata.annotations.get(_AGENT_RESOURCES, ""):
-            return stored
-        wanted = core_v1_pb2.Node()
-        wanted.CopyFrom(stored)
-        wanted.metadata.annotations[_AGENT_RESOURCES] = names
-        if not names:
-            del wanted.metadata.annotations[_AGENT_RESOURCES]
-        return (await self._api.update(api_pb2.UpdateRequest(object=api_pb2.Object(node=wanted)))).node
 
 
 def has_unapplied_capacity(node: core_v1_pb2.Node) -> bool:

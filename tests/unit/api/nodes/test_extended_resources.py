@@ -8,11 +8,11 @@ from tests.unit.api.nodes.test_sessions import rig
 
 __all__ = ["rig"]
 
-STICK, GPU = "example.com/stick", "example.com/gpu"
+STICK = "example.com/stick"
 
 
-async def start_agent(rig, *extended):
-    resources = {name: {"string": "1"} for name in ("cpu", *extended)}
+async def start_agent(rig):
+    resources = {"cpu": {"string": "1"}}
     said = Node(status={"capacity": resources, "allocatable": resources})
     await rig.agent("n1").send(AgentMessage(hello=Hello(node_name="n1", node=said, protocol_version=1)))
     await rig.pass_time(1)
@@ -41,11 +41,8 @@ async def test_allocatable_follows_the_capacity(rig):
         assert await allocatable(rig) == {"cpu": "1", **extended}
 
 
-async def test_a_restart_removes_only_resources_that_the_agent_had_reported(rig):
-    await start_agent(rig, GPU)
+async def test_extended_resources_survive_a_restart_of_the_agent(rig):
+    await start_agent(rig)
     await advertise(rig, "2")
-    await start_agent(rig, GPU)
-    assert await allocatable(rig) == {"cpu": "1", GPU: "1", STICK: "2"}
     await start_agent(rig)
     assert await allocatable(rig) == {"cpu": "1", STICK: "2"}
-    assert not (await rig.client.get(Node, "n1")).metadata.annotations

@@ -1,0 +1,43 @@
+"""Adapt the status that an agent reports to the rules for pod statuses. This module does no I/O and reads no clock.
+
+A refused report would also lose everything else in it, such as the readiness of other containers or the end of the pod.
+"""
+
+from __future__ import annotations
+
+from controlplane.api.rules.addresses import parse_ip
+from controlplane.pb.k8s.core_v1_pb2 import Pod, PodStatus
+
+__all__ = ["make_acceptable"]
+
+
+def make_acceptable(status: PodStatus, stored: Pod) -> None:
+    """Change the parts of a reported status that the API would refuse for the stored pod."""
+    _keep_final_states(status, stored)
+    # Agents of earlier releases report the host of `--listen`, which may be a name.
+    if status.hostIPs and parse_ip(status.hostIP) is None:
+        status.ClearField("hostIPs")
+        if status.podIP == status.hostIP:
+            status.ClearField("podIP")
+            status.ClearField("podIPs")
+
+
+def _keep_final_states(status: PodStatus, stored: Pod) -> None:
+    """Let containers that have ended for good stay terminated. An agent reports them as waiting if it has lost its
+    records, or if the container runtime has removed them."""
+    spec, before = stored.spec, stored.status
+    for reported, earlier, containers in (
+        (status.initContainerStatuses, before.initContainerStatuses, spec.initContainers),
+        (status.containerStatuses, before.containerStatuses, spec.containers),
+        (status.ephemeralContainerStatuses, before.ephemeralContainerStatuses, ()),
+    ):
+        ended = {one.name: one for one in earlier if one.state.HasField("terminated")}
+        if not ended:
+            continue
+        policies = {one.name: one.restartPolicy or spec.restartPolicy or "Always" for one in containers}
+        for one in reported:
+            if one.name not in ended or one.state.HasField("terminated"):
+                continue
+            policy = policies.get(one.name, "Never")
+            if policy == "Never" or (policy == "OnFailure" and ended[one.name].state.terminated.exitCode == 0):
+                one.CopyFrom(ended[one.name])
