@@ -109,7 +109,7 @@ class Agent:
                 f"{config.name}"
             )
         self._client = GrpcClient(
-            config.endpoints, field_manager=f"node/{config.name}", credentials=self._tls, clock=clock, rand=rand
+            config.endpoints, field_manager="kubelet", credentials=self._tls, clock=clock, rand=rand
         )
         self._images = config.runtime == "cri"
         if runtime is None and self._images:

@@ -13,9 +13,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from controlplane.kube.objects import pod_is_finished
+from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from node.static_pods import MIRROR, is_mirror_of, is_static
+from node.static_pods import is_mirror_of, is_static
 
 __all__ = ["Action", "DesiredPods", "Forget", "LocalPod", "Start", "Stop", "Update", "grace_s_of", "reconcile"]
 
@@ -94,7 +94,7 @@ class DesiredPods:
             self.pods, self.mirrors = {}, {}
             self.complete = True
         for pod in upserts:
-            (self.mirrors if MIRROR in pod.metadata.annotations else self.pods)[pod.metadata.uid] = pod
+            (self.mirrors if MIRROR_ANNOTATION in pod.metadata.annotations else self.pods)[pod.metadata.uid] = pod
         for uid in removed_uids:
             self.pods.pop(uid, None)
             self.mirrors.pop(uid, None)

@@ -15,15 +15,15 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
+from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
-__all__ = ["MIRROR", "StaticPods", "is_mirror_of", "is_static", "mirror_of"]
+__all__ = ["StaticPods", "is_mirror_of", "is_static", "mirror_of"]
 
 log = logging.getLogger("quarterdeck.static")
 
 #: Annotations: the source of a static pod, the UID of the static pod on its mirror pod, and the hash of the manifest.
 _SOURCE: Final = "kubernetes.io/config.source"
-MIRROR: Final = "kubernetes.io/config.mirror"
 _HASH: Final = "kubernetes.io/config.hash"
 _FILES_MAX: Final = 500
 _FILE_BYTES_MAX: Final = 1 << 20
@@ -37,7 +37,9 @@ def is_static(pod: Pod) -> bool:
 
 def is_mirror_of(mirror: Pod, pod: Pod) -> bool:
     """Return whether an object is the mirror pod of a static pod, and is not being deleted."""
-    return mirror.metadata.annotations[MIRROR] == pod.metadata.uid and not mirror.metadata.HasField("deletionTimestamp")
+    return mirror.metadata.annotations[MIRROR_ANNOTATION] == pod.metadata.uid and not mirror.metadata.HasField(
+        "deletionTimestamp"
+    )
 
 
 def mirror_of(pod: Pod, node_uid: str) -> Pod:
@@ -46,7 +48,7 @@ def mirror_of(pod: Pod, node_uid: str) -> Pod:
     meta = mirror.metadata
     meta.name, meta.namespace = pod.metadata.name, pod.metadata.namespace
     meta.labels.update(pod.metadata.labels)
-    meta.annotations.update({**pod.metadata.annotations, MIRROR: pod.metadata.uid})
+    meta.annotations.update({**pod.metadata.annotations, MIRROR_ANNOTATION: pod.metadata.uid})
     meta.ownerReferences.add(apiVersion="v1", kind="Node", name=pod.spec.nodeName, uid=node_uid, controller=True)
     return mirror
 

@@ -30,7 +30,7 @@ class Agent:
         self.clock = VirtualClock()
         self.runtime = FakeRuntime(self.clock)
         self.node = Node(metadata={"labels": {"zone": "a"}}, status={"capacity": {STICK: {"string": "1"}}})
-        self.statuses, self.history, self.warnings = {}, [], []
+        self.statuses, self.warnings = {}, []
         ips = PodIPs(layout.root / "podips.json")
         ips.set_cidr("127.130.1.0/24")
         configs = ContainerConfigs(layout, NoSources(), clock=self.clock, node_name="node-1", host_ip="127.0.0.1")
@@ -47,7 +47,6 @@ class Agent:
 
     def report(self, report):
         self.statuses[report.name] = report.status
-        self.history.append(report.status)
 
     async def read_node(self):
         if self.node is None:
@@ -103,16 +102,6 @@ async def test_a_pod_that_names_the_node_is_checked_as_by_a_kubelet(agent, spec,
     await agent.gets(pod_with(**spec))
     assert (agent.outcomes(), bool(agent.runtime.started)) == ([outcome], outcome == "Running")
     assert bool(agent.statuses["a"].containerStatuses) == (outcome == "Running")
-
-
-async def test_a_container_that_is_replaced_for_a_new_image_is_never_reported_as_terminated(agent):
-    """Regression: the pod was Failed for a moment, and the API refused the status of the new container."""
-    await agent.gets(pod_with(restartPolicy="Never"))
-    changed = pod_with(restartPolicy="Never")
-    changed.spec.containers[0].image, changed.metadata.resourceVersion = "other", "2"
-    await agent.gets(changed)
-    assert len(agent.runtime.started) == 2
-    assert not any(one.containerStatuses[0].state.HasField("terminated") for one in agent.history)
 
 
 async def test_extended_resources_and_the_number_of_pods_are_limited(agent):

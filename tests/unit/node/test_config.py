@@ -53,7 +53,7 @@ def test_labels_capacity_and_taints_are_read() -> None:
     assert parse_taint("gpu:NoExecute") == TaintConfig("gpu", "", "NoExecute")
 
 
-@pytest.mark.parametrize("text", ["cpu", "cores=4", "cpu=many", "cpu=0"])
+@pytest.mark.parametrize("text", ["cpu", "cores=4", "cpu=many", "cpu=0", "pods=1.5"])
 def test_a_wrong_capacity_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="--capacity"):
         parse_capacity(text)
@@ -63,6 +63,11 @@ def test_a_wrong_capacity_is_refused(text: str) -> None:
 def test_a_wrong_taint_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="--taint"):
         parse_taint(text)
+
+
+def test_taints_that_the_api_would_refuse_as_duplicates_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="same key and effect"):
+        config(tmp_path, taints=(parse_taint("a=1:NoSchedule"), parse_taint("a=2:NoSchedule"))).validate()
 
 
 @pytest.mark.parametrize("text", ["zone", "=x", "a=b c"])
