@@ -252,8 +252,8 @@ def _named(entry: Section, names: list[str], number: int) -> tuple[str, str]:
         problem = "the same resource cannot be specified multiple times"
     elif (group, resource) == ("events.k8s.io", "events") or group == "extensions":
         problem = f"nothing is stored in the group {group!r}"
-    if problem:
-        raise entry.invalid(f'Invalid value: "{names[number]}": {problem}', "resources", number)
+    if problem:  # the value is not quoted, because it may be a key with the wrong indentation
+        raise entry.invalid(f"Invalid value: {problem}", "resources", number)
     return group, resource
 
 

@@ -5,7 +5,6 @@ Errors name the file and the line, and use the messages of Kubernetes. They neve
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -13,13 +12,13 @@ from typing import Any, Final
 import yaml
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.secret_files import syntax_error
 from controlplane.base.text import read_text
 from controlplane.kube.encoding.documents import DocumentError, load_settings, load_yaml_documents
 
 __all__ = ["Section", "read_config", "read_settings_file"]
 
 _BYTES_MAX: Final = 1024 * 1024
-_QUOTED: Final = re.compile(r"""(['"]).{4,}\1""")
 
 
 class Section:
@@ -134,11 +133,11 @@ def read_config(file: Path, api_version: str, kind: str) -> Section:
     try:
         documents = load_yaml_documents(text)
     except DocumentError as error:  # the message may quote a secret from the file
-        raise ConfigError(f"{file}: {_QUOTED.sub('…', error.message)}") from None
+        raise ConfigError(f"{file}: {syntax_error(error.message)}") from None
     if len(documents) != 1 or not isinstance(documents[0], dict):
         raise ConfigError(f"{file}: want one document with apiVersion: {api_version} and kind: {kind}")
     found = Section(file, text, documents[0])
     for name, wanted in (("apiVersion", api_version), ("kind", kind)):
         if found.text(name) != wanted:
-            raise found.invalid(f"Unsupported value: {found.text(name)!r}: want {wanted}", name)
+            raise found.invalid(f"Unsupported value: want {wanted}", name)
     return found
