@@ -4,6 +4,7 @@ API."""
 from __future__ import annotations
 
 from controlplane.api.patches.codec import DocumentError, decode, load_manifests
+from controlplane.api.rules.core.pod_defaults import add_default_tolerations
 from controlplane.base.errors import ConfigError
 from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -23,6 +24,7 @@ def read_pods(text: bytes) -> list[Pod]:
             pod.metadata.namespace = pod.metadata.namespace or "default"
             pod.ClearField("status")
             kind.default(pod)
+            add_default_tolerations(pod.spec)
             kind.on_create(pod)
             kind.check(pod)
             pods.append(pod)

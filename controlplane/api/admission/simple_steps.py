@@ -7,6 +7,7 @@ from typing import Final
 
 from controlplane.api.admission.step import Write
 from controlplane.api.request import CONTROL_PLANE
+from controlplane.api.rules.core.pod_defaults import add_default_tolerations
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.values import at
 from controlplane.kube.volumes import CLAIM_FINALIZER, VOLUME_FINALIZER
@@ -14,18 +15,11 @@ from controlplane.kube.volumes import CLAIM_FINALIZER, VOLUME_FINALIZER
 __all__ = ["protect_storage", "refuse_master_certificates", "taint_new_node", "tolerate_failed_nodes"]
 
 _NOT_READY: Final = "node.kubernetes.io/not-ready"
-#: How long a pod stays on a failed node, by the taint of that node. Kubernetes waits 300 s in both cases; here, the
-#: pods of an unreachable node are replaced within seconds.
-_FAILED_NODE_S: Final = {_NOT_READY: 300, "node.kubernetes.io/unreachable": 0}
 
 
 async def tolerate_failed_nodes(write: Write) -> None:
     """Add tolerations that limit how long a new pod stays on a failed node, unless the pod has its own."""
-    tolerations = write.new.spec.tolerations
-    own = {one.key for one in tolerations[:] if one.effect in ("", "NoExecute")}
-    for key, seconds in _FAILED_NODE_S.items():
-        if key not in own and "" not in own:
-            tolerations.add(key=key, operator="Exists", effect="NoExecute", tolerationSeconds=seconds)
+    add_default_tolerations(write.new.spec)
 
 
 async def taint_new_node(write: Write) -> None:

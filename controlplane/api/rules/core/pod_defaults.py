@@ -72,7 +72,6 @@ def default_pod(pod: core.Pod) -> None:
     spec = pod.spec
     default_pod_template(pod)
     fill_requests(spec)
-    add_default_tolerations(spec)
     if spec.terminationGracePeriodSeconds < 0:
         spec.terminationGracePeriodSeconds = 1
     if not spec.HasField("enableServiceLinks"):
@@ -136,6 +135,9 @@ def carry_over_pod(new: core.Pod, old: core.Pod) -> None:
 
 
 def prepare_pod_update(new: core.Pod, old: core.Pod) -> None:
+    """Restore the default tolerations that an update removes, and keep the form of a pod of an earlier release."""
+    if new.spec.tolerations != old.spec.tolerations:
+        add_default_tolerations(new.spec)
     if new.spec != old.spec:
         keep_undefaulted(new, old, default_pod)
 

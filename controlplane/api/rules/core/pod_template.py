@@ -8,7 +8,8 @@ from typing import Any
 from controlplane.api.rules.core.pod import validate_template
 from controlplane.api.rules.core.pod_defaults import default_pod_spec, default_pod_template
 from controlplane.api.rules.core.pod_warnings import template_warnings
-from controlplane.kube.encoding.jsonpb import MessageReader, to_json, write_out
+from controlplane.kube.encoding.answers import answer_json
+from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
@@ -27,8 +28,7 @@ def fill(values: dict[str, Any]) -> None:
     reader.read(at(values, "template", "spec") or {}, spec)
     if isinstance(values.get("template"), dict) and not reader.faults:
         default_pod_spec(spec)
-        values["template"]["spec"] = written = to_json(spec)
-        write_out(written, spec.DESCRIPTOR)
+        values["template"]["spec"] = answer_json(spec)
 
 
 def validate(obj: PodTemplate, faults: FieldErrors) -> None:

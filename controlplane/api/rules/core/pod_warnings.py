@@ -22,7 +22,7 @@ from controlplane.kube.pod_amounts import amounts
 from controlplane.pb.k8s import core_v1_pb2 as core
 from controlplane.pb.k8s.resource_pb2 import Quantity
 
-__all__ = ["node_label_warning", "node_term_warnings", "pod_warnings", "template_warnings", "warnings_of"]
+__all__ = ["node_label_warning", "node_term_warnings", "pod_warnings", "template_warnings"]
 
 #: Deprecated labels of nodes, and their replacements.
 _NODE_LABELS: Final = {
@@ -55,11 +55,6 @@ def pod_warnings(pod: core.Pod, old: core.Pod | None) -> Iterator[str]:
         yield f"metadata.name: the name becomes the pod's hostname, so a DNS label is recommended: {problem}"
     yield from _of_annotations(pod.metadata.annotations, pod.spec, "metadata.annotations", is_template=False)
     yield from _of_spec(pod.spec, "spec")
-
-
-def warnings_of(_obj: object) -> Iterator[str]:
-    """The warnings that are known before admission."""
-    return iter(())
 
 
 def template_warnings(template: core.PodTemplateSpec, path: str) -> Iterator[str]:
@@ -201,7 +196,8 @@ def _of_volume(volume: core.Volume, path: str) -> Iterator[str]:
     for descriptor, source in volume.volumeSource.ListFields():
         sort = descriptor.name
         if sort in _REMOVED_SOURCES:
-            yield f"{path}.{sort}: deprecated; kubelets do not mount it since v{_REMOVED_SOURCES[sort]}"
+            name = "storageOS" if sort == "storageos" else sort  # as in Kubernetes
+            yield f"{path}.{name}: deprecated; kubelets do not mount it since v{_REMOVED_SOURCES[sort]}"
         elif sort == "ephemeral":
             at = f"{path}.ephemeral.volumeClaimTemplate.spec"
             yield from claim_spec_warnings(source.volumeClaimTemplate.spec, at)
