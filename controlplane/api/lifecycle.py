@@ -13,9 +13,10 @@ from typing import Any, Final
 
 from controlplane.api.ephemeral_containers import EPHEMERAL_CONTAINERS, with_ephemeral_containers
 from controlplane.api.kind import EVERYTHING, Kind, Warn, invalid
+from controlplane.api.ownership.upgrade import new_uid
 from controlplane.api.pod_resize import RESIZE, with_new_size
 from controlplane.base.errors import Code
-from controlplane.base.rand import Rand, new_uuid
+from controlplane.base.rand import Rand
 from controlplane.kube.encoding.messages import read_message
 from controlplane.kube.encoding.presence import keep_form, same
 from controlplane.kube.encoding.unstructured import fields_of
@@ -83,7 +84,7 @@ def prepare_create(kind: Kind, obj: Any, *, now_s: int, rand: Rand, by_control_p
         raise invalid(kind, meta.name, faults)
     for name in ("selfLink", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"):
         meta.ClearField(name)
-    meta.uid = new_uuid(rand)
+    meta.uid = new_uid(rand)
     meta.creationTimestamp.seconds = now_s
     meta.creationTimestamp.ClearField("nanos")
     if kind.has_generation:

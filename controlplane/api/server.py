@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from controlplane.api import lifecycle
-from controlplane.api.access.gate import Access
+from controlplane.api.access.gate import Access, attributes_of
 from controlplane.api.access.permissions import make_default_roles
 from controlplane.api.access.tokens import ServiceAccountTokens
 from controlplane.api.admission.addresses import DEFAULT_SERVICE_CIDR, ServiceAddresses
@@ -24,11 +24,16 @@ from controlplane.api.binding import bind
 from controlplane.api.eviction import take_from_budget
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.nodes.running import AgentCalls, RunningPods
-from controlplane.api.patches.manifests import applied, check_subresource, patched, server_side_applied
+from controlplane.api.ownership.managers import API_SERVER, CONTROLLER_MANAGER, check_manager, manager_of
+from controlplane.api.ownership.recording import Writer, copy_entries, record_update
+from controlplane.api.patches.applying import server_side_applied
+from controlplane.api.patches.manifests import applied
+from controlplane.api.patches.patching import check_patch, patched
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import CONTROL_PLANE, AuthenticatedCaller, Request
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.api.rules.rbac import Attributes
+from controlplane.api.scale import scaled
 from controlplane.api.stored.listing import Page, list_page
 from controlplane.api.stored.objects import ObjectStore, Stored, attempt_id
 from controlplane.api.stored.pods_by_node import PodsByNode
@@ -38,7 +43,6 @@ from controlplane.api.stored.watching import open_watch
 from controlplane.api.writes import ATTEMPTS_MAX, Change, WriteResult, Writes, record
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.cooperative import call_cooperatively
-from controlplane.base.errors import Code
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.encoding.unstructured import check_text
 from controlplane.kube.errors import AlreadyExistsError, ConflictError, NotFoundError, UnreadableError, bad_request
@@ -94,28 +98,40 @@ class ApiServer:
         self.limits, self.priorities = self.chain.limits, self.chain.priorities
         self._writes = Writes(self._store, self._addresses, self.admission, self.chain, self._clock, rand)
         self.running = RunningPods(self._store, agents)
-        #: The caller of writes without an origin, and whether webhooks review them.
-        self._own: tuple[AuthenticatedCaller, bool] = (CONTROL_PLANE, True)
+        #: The caller of writes without an origin, whether webhooks review them, and their usual field manager.
+        self._own: tuple[AuthenticatedCaller, bool, str] = (CONTROL_PLANE, True, CONTROLLER_MANAGER)
 
-    def acting_as(self, caller: AuthenticatedCaller = CONTROL_PLANE, *, is_reviewed: bool = True) -> ApiServer:
-        """The same API, where writes without an origin are made by ``caller``.
+    def acting_as(
+        self,
+        caller: AuthenticatedCaller = CONTROL_PLANE,
+        *,
+        is_reviewed: bool = True,
+        manager: str = CONTROLLER_MANAGER,
+    ) -> ApiServer:
+        """The same API, where writes without an origin are made by ``caller``, with ``manager`` as the field manager
+        unless they name one.
 
         Use ``is_reviewed=False`` for writes that keep the cluster itself working, which no admission webhook may block.
         """
         made = copy.copy(self)
-        made._own = caller, is_reviewed
+        made._own = caller, is_reviewed, manager
         return made
 
     def _own_request(self) -> Request:
-        caller, is_reviewed = self._own
-        request = Request(self._clock, _OWN, caller=caller)
+        caller, is_reviewed, manager = self._own
+        request = Request(self._clock, _OWN, caller=caller, headers=(("user-agent", manager),))
         request.is_reviewed = is_reviewed
         return request
+
+    def _writer(self, origin: Request, options: api_pb2.WriteOptions, subresource: str = "") -> Writer:
+        """The writer of a request. The HTTP API executes some subresources, such as ``approval``, through others."""
+        manager = options.field_manager or manager_of(origin.headers)
+        return Writer(manager, self._now_s(), origin.operation.subresource or subresource)
 
     async def bootstrap(self) -> None:
         """Create the objects that every cluster has: the protected namespaces with their default service accounts, the
         default roles, a StorageClass, and the keys that reserve node ports. Idempotent; the leader calls it."""
-        api = self.acting_as(is_reviewed=False)
+        api = self.acting_as(is_reviewed=False, manager=API_SERVER)
         await self.chain.earlier_rules.end()
         for name in lifecycle.PROTECTED_NAMESPACES:
             namespace = Namespace()
@@ -217,9 +233,9 @@ class ApiServer:
     async def create(self, request: api_pb2.CreateRequest, origin: Request | None = None) -> api_pb2.Object:
         """Create an object. If the object has only a ``generateName``, the server generates the name."""
         kind, obj = await self._sent(request.object)
-        # A client may have copied the object from another one, which had these entries.
-        obj.metadata.ClearField("managedFields")
-        return _wrap(kind, (await self._writes.create(origin or self._own_request(), kind, obj, request.options)).obj)
+        origin, options = origin or self._own_request(), request.options
+        check_manager(options.field_manager, "CreateOptions")
+        return _wrap(kind, (await self._writes.create(origin, kind, obj, options, self._writer(origin, options))).obj)
 
     async def _sent(self, wrapped: api_pb2.Object) -> tuple[Kind, Any]:
         kind, obj = self.served_kinds.of_object(wrapped)
@@ -228,13 +244,23 @@ class ApiServer:
         return kind, obj
 
     async def update(self, request: api_pb2.UpdateRequest, origin: Request | None = None) -> api_pb2.Object:
-        """Replace everything but the status. If the request has a resource version, it must equal the stored one."""
+        """Replace everything but the status. If the request has a resource version, it must equal the stored one. For
+        some kinds, a missing object is created."""
         kind, obj = await self._sent(request.object)
-        origin = origin or self._own_request()
+        origin, options = origin or self._own_request(), request.options
+        check_manager(options.field_manager, "UpdateOptions")
         if kind.is_unconverted:
             kind = await self._writable_kind(origin, kind, obj.metadata.namespace, obj.metadata.name)
             obj.api_version = kind.api_version
-        written = await self._writes.modify(origin, kind, obj, request.options, lambda old: _next(kind, obj, old))
+        writer = self._writer(origin, options)
+        change = partial(_updated, kind, "", writer, origin, obj)
+        # Our controllers expect NotFound if an object that they have read is gone.
+        if not kind.creates_on_update or origin.caller is CONTROL_PLANE:
+            return _wrap(kind, (await self._writes.modify(origin, kind, obj, options, change)).obj)
+        new = partial(_created_by_update, kind, obj)
+        written, origin.warnings.created = await self._change_or_create(
+            origin, kind, obj, options, change, new, writer, sent_bytes=obj.ByteSize()
+        )
         return _wrap(kind, written.obj)
 
     async def _writable_kind(self, origin: Request, kind: Kind, namespace: str, name: str) -> Kind:
@@ -250,76 +276,51 @@ class ApiServer:
     async def update_status(self, request: api_pb2.UpdateRequest, origin: Request | None = None) -> api_pb2.Object:
         """Replace the status only. If the request has a resource version, it must equal the stored one."""
         kind, obj = await self._sent(request.object)
-        origin = origin or self._own_request()
-        written = await self._writes.modify(
-            origin,
-            kind,
-            obj,
-            request.options,
-            lambda old: lifecycle.merge_status(kind, obj, old, origin.warnings.warn),
-            verb="status",
-            subresource="status",
-        )
+        origin, options = origin or self._own_request(), request.options
+        check_manager(options.field_manager, "UpdateOptions")
+        change = partial(_updated, kind, "status", self._writer(origin, options, "status"), origin, obj)
+        written = await self._writes.modify(origin, kind, obj, options, change, verb="status", subresource="status")
         return _wrap(kind, written.obj)
 
     async def patch(self, request: api_pb2.PatchRequest, origin: Request | None = None) -> api_pb2.Object:
-        """Patch the status, a part of a pod, or everything but the status."""
+        """Patch the status, the Scale, a part of a pod, or everything but the status. Returns the whole object. A
+        server-side apply creates a missing object."""
         kind = self.served_kinds.of_resource(request.resource)
-        check_subresource(request)
+        check_patch(kind, request)
         target = kind.new_object(request.namespace, request.name)
-        origin = origin or self._own_request()
-        if request.type == api_pb2.PatchRequest.APPLY:
-            return await self._apply_server_side(origin, kind, target, request)
+        origin, options, sent_bytes = origin or self._own_request(), request.options, len(request.patch)
+        writer = self._writer(origin, options, request.subresource)
+        is_scale = request.subresource == "scale"
+        is_apply = request.type == api_pb2.PatchRequest.APPLY and not is_scale
+        part = "" if is_scale else request.subresource
 
         def change(old: Any) -> Any:
-            new = patched(kind, old, request, origin.warnings)
-            if request.subresource:
-                return lifecycle.merge_subresource(kind, request.subresource, new, old, origin.warnings.warn)
-            return _next(kind, new, old)
+            if not is_scale and not is_apply:
+                return _updated(kind, part, writer, origin, patched(kind, old, request, origin.warnings), old)
+            sent = (scaled if is_scale else server_side_applied)(kind, old, request, writer, origin.warnings)
+            new = _next(kind, part, origin, sent, old)
+            copy_entries(new, sent)
+            return new
 
-        verb = "status" if request.subresource == "status" else "update"
+        if is_apply and not writer.subresource:
+            new = partial(server_side_applied, kind, None, request, writer, origin.warnings)
+            written, origin.warnings.created = await self._change_or_create(
+                origin, kind, target, options, change, new, None, sent_bytes=sent_bytes, force=request.force
+            )
+            return _wrap(kind, written.obj)
+        verb = "apply" if is_apply else "status" if part == "status" else "update"
         written = await self._writes.modify(
             origin,
             kind,
             target,
-            request.options,
+            options,
             change,
             verb=verb,
-            subresource=request.subresource,
-            sent_bytes=len(request.patch),
-        )
-        return _wrap(kind, written.obj)
-
-    async def _apply_server_side(
-        self, origin: Request, kind: Kind, target: Any, request: api_pb2.PatchRequest
-    ) -> api_pb2.Object:
-        def change(old: Any) -> Any:
-            new = server_side_applied(kind, old, request, self._now_s(), origin.warnings)
-            if not request.subresource:
-                return _next(kind, new, old)
-            merged = lifecycle.merge_subresource(kind, request.subresource, new, old, origin.warnings.warn)
-            del merged.metadata.managedFields[:]
-            merged.metadata.managedFields.extend(new.metadata.managedFields)
-            return merged
-
-        def new() -> Any:
-            if request.subresource:
-                raise NotFoundError(Code.NOT_FOUND, f'{kind.qualified} "{request.name}" not found', reason="NotFound")
-            return server_side_applied(kind, None, request, self._now_s(), origin.warnings)
-
-        outcome, created = await self._change_or_create(
-            origin,
-            kind,
-            target,
-            request.options,
-            change,
-            new,
-            subresource=request.subresource,
-            sent_bytes=len(request.patch),
+            subresource=part,
+            sent_bytes=sent_bytes,
             force=request.force,
         )
-        origin.warnings.created = created
-        return _wrap(kind, outcome.obj)
+        return _wrap(kind, written.obj)
 
     async def apply(self, request: api_pb2.ApplyRequest, origin: Request | None = None) -> api_pb2.ApplyResponse:
         """Create the object of the manifest, or merge the manifest into the stored object."""
@@ -331,14 +332,16 @@ class ApiServer:
         origin = origin or self._own_request()
         # Unlike other answers to gRPC clients, an ApplyResponse has a field for warnings.
         origin.warnings = RequestWarnings()
+        check_manager(request.options.field_manager, "PatchOptions")
+        writer = self._writer(origin, request.options)
         result, created = await self._change_or_create(
             origin,
             kind,
             manifest.message,
             request.options,
-            lambda old: _next(kind, manifest.merged_into(old), old),
+            lambda old: _updated(kind, "", writer, origin, manifest.merged_into(old), old),
             manifest.new,
-            verb="update",
+            writer,
             sent_bytes=sent_bytes,
         )
         outcome = answers.CREATED if created else answers.CONFIGURED if result.changed else answers.UNCHANGED
@@ -353,38 +356,33 @@ class ApiServer:
         options: api_pb2.WriteOptions,
         change: Change,
         new: Callable[[], Any],
+        writer: Writer | None,
         *,
-        verb: str = "apply",
-        subresource: str = "",
         sent_bytes: int,
         force: bool = False,
     ) -> tuple[WriteResult, bool]:
-        """Change the stored object, or create it if there is none. The second value tells whether it was created."""
-
-        async def modify() -> WriteResult:
-            return await self._writes.modify(
-                origin,
-                kind,
-                target,
-                options,
-                change,
-                verb=verb,
-                subresource=subresource,
-                sent_bytes=sent_bytes,
-                force=force,
-            )
-
+        """Change the stored object, or create it if there is none. The second value tells whether it was created.
+        ``writer`` is None for a server-side apply."""
+        verb = "apply" if writer is None else "update"
+        modify = partial(
+            self._writes.modify, origin, kind, target, options, change, verb=verb, sent_bytes=sent_bytes, force=force
+        )
         try:
             return await modify(), False
         except NotFoundError:
             pass  # the object is created below
-        # A retry of the whole apply uses the same request ids in the same order: first those of the change, then those
+        if origin.caller.limited:
+            meta = target.metadata
+            await self.access.check(origin, (attributes_of(kind, "create", meta.namespace, meta.name),))
+        # A retry of the whole write uses the same request ids in the same order: first those of the change, then those
         # of the create.
         then = api_pb2.WriteOptions()
         then.CopyFrom(options)
         then.request_id = attempt_id(options.request_id, ATTEMPTS_MAX)
         try:
-            return await self._writes.create(origin, kind, await call_cooperatively(sent_bytes, new), then), True
+            return await self._writes.create(
+                origin, kind, await call_cooperatively(sent_bytes, new), then, writer
+            ), True
         except AlreadyExistsError:  # another client has just created it
             return await modify(), False
 
@@ -504,10 +502,31 @@ async def _parsed_events(events: AsyncIterator[bytes]) -> AsyncIterator[api_pb2.
         yield api_pb2.WatchEvent.FromString(event)
 
 
-def _next(kind: Kind, wanted: Any, old: Any) -> Any:
+def _next(kind: Kind, subresource: str, origin: Request, sent: Any, old: Any) -> Any:
+    """The next state of ``old`` when a client writes ``sent`` to the object or to a subresource."""
+    if subresource:
+        return lifecycle.merge_subresource(kind, subresource, sent, old, origin.warnings.warn)
     new = kind.message()
-    new.CopyFrom(wanted)
+    new.CopyFrom(sent)
     lifecycle.merge_update(kind, new, old)
+    return new
+
+
+def _updated(kind: Kind, subresource: str, writer: Writer, origin: Request, sent: Any, old: Any) -> Any:
+    """The state of :func:`_next`, in which the writer owns the fields that it has changed."""
+    new = _next(kind, subresource, origin, sent, old)
+    record_update(kind, new, sent, old, writer)
+    return new
+
+
+def _created_by_update(kind: Kind, sent: Any) -> Any:
+    """The object that an update creates. A uid is a precondition, which a missing object fails."""
+    if sent.metadata.uid:
+        why = f"Precondition failed: UID in precondition: {sent.metadata.uid}, UID in object meta: "
+        raise lifecycle.conflict(kind, sent.metadata.name, why)
+    new = kind.message()
+    new.CopyFrom(sent)
+    new.metadata.ClearField("resourceVersion")
     return new
 
 

@@ -24,8 +24,8 @@ from controlplane.api.admission.addresses import AddressPlan, ServiceAddresses
 from controlplane.api.admission.chain import AdmissionChain
 from controlplane.api.admission.reviews import Admission
 from controlplane.api.admission.step import Write
-from controlplane.api.apply_across_versions import take_from_other_versions
-from controlplane.api.patches.manifests import keep_owners
+from controlplane.api.ownership.recording import Writer, keep_times, record_create
+from controlplane.api.ownership.versions import take_from_other_versions
 from controlplane.api.registry import Kind
 from controlplane.api.request import CONTROL_PLANE, Request
 from controlplane.api.stored import storage
@@ -129,8 +129,11 @@ class Writes:
         self._clock = clock
         self._rand = rand
 
-    async def create(self, request: Request, kind: Kind, wanted: Any, options: api_pb2.WriteOptions) -> WriteResult:
-        """Create an object. Raises ApiError and its subclasses."""
+    async def create(
+        self, request: Request, kind: Kind, wanted: Any, options: api_pb2.WriteOptions, writer: Writer | None
+    ) -> WriteResult:
+        """Create an object. ``writer`` becomes the owner of its fields; None: server-side apply has recorded the owners
+        already. Raises ApiError and its subclasses."""
         _check_writable(kind)
         if kind.is_terminating:  # the object could outlive its definition
             text = f"create not allowed while custom resource definition is terminating: {kind.qualified}"
@@ -146,6 +149,8 @@ class Writes:
             # With a request id, the name and uid are derived from it, so that a retry creates the very same object.
             rand = SeededRand(request_id.hex()) if request_id else self._rand
             await call_cooperatively(size, prepare, kind, obj, now_s=self._now_s(), rand=rand)
+            if writer is not None:
+                await call_cooperatively(size, record_create, kind, obj, writer)
             meta = obj.metadata
             commit_id = attempt_id(request_id, 0, b"create " + _identity(kind, obj))
             write = Write(request, kind, "CREATE", obj, None, options, review=review, serializable=attempt == 0)
@@ -156,7 +161,7 @@ class Writes:
             except ApiError as error:
                 return await self._first_outcome(error, kind, meta, commit_id, options)
             obj = write.new
-            value, raw = await self._encoded(kind, obj, size)
+            value, raw = await self._encoded(kind, obj, size, is_applied=writer is None)
             if options.dry_run:
                 if await self._store.get(kind, meta.namespace, meta.name) is not None:
                     raise _exists(kind, meta.name)
@@ -215,8 +220,7 @@ class Writes:
         """Read an object, change it, and write it. If another write came in between, start again.
 
         ``target`` names the object. If it has a resource version, that must equal the stored one. ``verb`` appears in
-        the audit log. With the verbs ``update`` and ``status``, the request's field manager becomes the owner of the
-        changed fields. ``subresource`` is the subresource that is changed, such as ``status``; empty for the object
+        the audit log. ``subresource`` is the subresource that is changed, such as ``status``; empty for the object
         itself. ``sent_bytes`` is the size of the patch, if the client sent one. ``force`` is the option of a
         server-side apply. Raises ApiError and its subclasses, and whatever ``change`` raises.
         """
@@ -224,11 +228,9 @@ class Writes:
         namespace, name = target.metadata.namespace, target.metadata.name
         wanted_revision = parse_resource_version(target.metadata.resourceVersion)
 
-        def owned_change(old: Any) -> Any:
+        def timed_change(old: Any) -> Any:
             new = change(old)
             kind.set_times(new, old, self._now_s())
-            if verb in ("update", "status"):
-                keep_owners(kind, new, old, options.field_manager, subresource, self._now_s())
             return new
 
         operation = "DELETE" if verb == "delete" else "UPDATE"
@@ -247,7 +249,7 @@ class Writes:
                 is_outdated = wanted_revision not in (0, stored.mod_revision)
                 write = Write(request, kind, operation, None, stored.message(), options, subresource, review, not fresh)
                 sent = sent_bytes or target.ByteSize()
-                step = await self._prepare(write, stored, owned_change, sent_bytes=sent, verb=verb, force=force)
+                step = await self._prepare(write, stored, timed_change, sent_bytes=sent, verb=verb, force=force)
                 if is_outdated and not options.request_id:
                     raise lifecycle.conflict(kind, name)
             except ApiError as error:
@@ -317,8 +319,8 @@ class Writes:
         of what the client sent."""
         kind, old, request = write.kind, write.old, write.request
         write.new = await call_cooperatively(len(stored.raw) + sent_bytes, change, old)
-        if verb == "apply":
-            await take_from_other_versions(self._store.converter, kind, write.new, old, force=force)
+        if verb != "delete":
+            await take_from_other_versions(self._store.converter, kind, write.new, old, force=force or verb != "apply")
         await self._chain.mutate(write)
         new, size = write.new, write.new.ByteSize()
         gone = lifecycle.is_gone(kind, new)
@@ -333,16 +335,21 @@ class Writes:
         charge = await self._chain.charge(write)
         plan.compare.update(charge.compare)
         plan.ops.extend(charge.ops)
-        value, raw = await self._encoded(kind, new, size)
+        await call_cooperatively(size, keep_times, new, old)
+        value, raw = await self._encoded(kind, new, size, is_applied=verb == "apply")
         unchanged = raw == stored.raw and _has_storage_version(stored)
         return _Step(new, raw, put_op(stored.key, value), plan, gone=False, unchanged=unchanged)
 
-    async def _encoded(self, kind: Kind, obj: Any, size: int) -> tuple[bytes, bytes]:
-        """Encode an object as ``storage.encode`` does, after its conversion to the storage version."""
+    async def _encoded(self, kind: Kind, obj: Any, size: int, *, is_applied: bool) -> tuple[bytes, bytes]:
+        """Encode an object as ``storage.encode`` does, after its conversion to the storage version. An object that is
+        too large loses its ``managedFields``, unless server-side apply has made it."""
         value, raw = await call_cooperatively(size, storage.encode, kind, obj)
         if kind.conversion is not None and kind.api_version != kind.stored_version:
             value = await self._store.converter.for_writing(kind, obj)
             raw = obj.SerializeToString(deterministic=True)
+        if len(value) > OBJECT_BYTES_MAX and obj.metadata.managedFields and not is_applied:
+            obj.metadata.ClearField("managedFields")
+            return await self._encoded(kind, obj, size, is_applied=False)
         _check_size(kind, obj, value)
         return value, raw
 

@@ -31,6 +31,10 @@ class TypedClient:
         self._rand = rand
         self._field_manager = field_manager
 
+    def with_field_manager(self, name: str) -> TypedClient:
+        """A client with the same connection whose writes have another field manager."""
+        return TypedClient(self._calls, rand=self._rand, field_manager=name)
+
     def _options(self, fence: api_pb2.Fence | None = None, *, dry_run: bool = False) -> api_pb2.WriteOptions:
         return api_pb2.WriteOptions(
             request_id=self._rand.token(REQUEST_ID_BYTES),

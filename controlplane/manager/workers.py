@@ -11,13 +11,14 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
+from controlplane.api.ownership import managers
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.rand import Rand
 from controlplane.base.work_marks import WorkMarks
 from controlplane.client.caches import Caches, EventSink, KindSource
 from controlplane.client.fenced import FencedClient
-from controlplane.client.interface import ApiClient
+from controlplane.client.typed import TypedClient
 from controlplane.cloud.leader import CloudOfLeader
 from controlplane.cloud.provider import load_provider
 from controlplane.controllers.bundle import all_controllers
@@ -60,7 +61,7 @@ class Workers:
 
     def __init__(
         self,
-        client: ApiClient,
+        client: TypedClient,
         caches: Caches,
         kinds: KindSource,
         *,
@@ -93,8 +94,9 @@ class Workers:
         self.controllers = ControllerManager(
             client, caches, factories, events=events, clock=clock, rand=rand, kinds=kinds, marks=marks, choice=choice
         )
+        scheduling = client.with_field_manager(managers.SCHEDULER)
         self.scheduler = (
-            Scheduler(client, caches, events=events, clock=clock, rand=rand, marks=marks) if schedules else None
+            Scheduler(scheduling, caches, events=events, clock=clock, rand=rand, marks=marks) if schedules else None
         )
         self._cloud: CloudOfLeader | None = None
         if cloud[0]:

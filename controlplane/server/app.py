@@ -37,6 +37,7 @@ from controlplane.api.access.token_algorithm import TokenAlgorithm
 from controlplane.api.nodes.agents import Agents
 from controlplane.api.nodes.running import AgentCalls
 from controlplane.api.nodes.sessions import SessionConfig, Sessions
+from controlplane.api.ownership.managers import KUBELET
 from controlplane.api.server import ApiServer
 from controlplane.api.stored.encrypted_store import EncryptedStore
 from controlplane.api.stored.encryption_at_rest import Encryption
@@ -229,7 +230,8 @@ class App:
         if alone:  # only sessions of agents and the leader's controllers need all pods
             self.informers.of(Pod).defer()
         self.sessions = Sessions(
-            self.api.acting_as(is_reviewed=False),  # a slow webhook would delay all messages of the agents
+            # A slow webhook would delay all messages of the agents.
+            self.api.acting_as(is_reviewed=False, manager=KUBELET),
             self.kv,
             self.group,
             self.informers.of(Pod),

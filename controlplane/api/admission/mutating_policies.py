@@ -19,7 +19,7 @@ from controlplane.api.admission.policies import AdmissionPolicies, BoundPolicy, 
 from controlplane.api.admission.reviewed_object import InvalidChangeError, ReviewedObject
 from controlplane.api.extensions.admission_match import AdmissionRequest
 from controlplane.api.patches.apply_configuration import with_configuration
-from controlplane.api.patches.patch import json_patch
+from controlplane.api.patches.json_patch import json_patch
 from controlplane.api.registry import Kind
 from controlplane.api.request import Request
 from controlplane.base.cooperative import call_cooperatively

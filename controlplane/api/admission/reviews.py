@@ -39,7 +39,7 @@ from controlplane.api.extensions.admission_match import (
 )
 from controlplane.api.extensions.webhook_client import Call, WebhookError
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.patch import json_patch
+from controlplane.api.patches.json_patch import json_patch
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.stored.objects import ObjectStore

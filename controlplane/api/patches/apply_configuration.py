@@ -8,8 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from controlplane.api.patches.managed_fields import Path, items_by_step, shown
-from controlplane.api.patches.server_side_apply import merged
+from controlplane.api.ownership.fields import Path, item_step, list_keys, merged, schema_errors, shown
 from controlplane.kube.encoding.schema import Schema
 
 __all__ = ["with_configuration"]
@@ -24,6 +23,8 @@ def with_configuration(live: dict[str, Any], config: dict[str, Any], schema: Sch
     Raises:
         ValueError: the configuration has an atomic value, an unknown field, or the same list item twice.
     """
+    if error := next(schema_errors(config, schema), ""):
+        raise ValueError(f"{error:.1000}")
     if schema is not None and (atomic := list(_atomic_paths(config, schema, ()))):
         paths = ", ".join(map(shown, atomic))
         raise ValueError(f"may not mutate atomic arrays, maps or structs: {paths:.1000}; use a JSONPatch for them")
@@ -31,20 +32,13 @@ def with_configuration(live: dict[str, Any], config: dict[str, Any], schema: Sch
 
 
 def _atomic_paths(value: Any, schema: Schema, path: Path) -> Iterator[Path]:
-    """Yield the paths of atomic values. Raises ValueError for unknown fields and duplicate items."""
-    if (isinstance(value, dict) and schema.atomic) or (isinstance(value, list) and schema.list_type == "atomic"):
+    keys = list_keys(schema)
+    if (isinstance(value, dict) and schema.atomic) or (isinstance(value, list) and keys is None):
         yield path
     elif isinstance(value, dict):
-        declared = schema.node.get("properties") or {}
         for name, inner in value.items():
-            at, field = (*path, f"f:{name}"), schema.field(name)
-            if field is None and declared and not schema.preserves_unknown:
-                raise ValueError(f"{shown(at):.1000}: field not declared in schema")
-            if field is not None and name in declared:
-                yield from _atomic_paths(inner, field, at)
-    elif isinstance(value, list):
-        for step, items in items_by_step(value, schema).items():
-            if len(items) > 1:
-                raise ValueError(f"{shown(path)}: duplicate entries for key {shown((step,)):.1000}")
-            if schema.items is not None:
-                yield from _atomic_paths(items[0], schema.items, (*path, step))
+            if name in schema.node.get("properties", ()) and (field := schema.field(name)) is not None:
+                yield from _atomic_paths(inner, field, (*path, f"f:{name}"))
+    elif isinstance(value, list) and keys and schema.items is not None:
+        for item in value:
+            yield from _atomic_paths(item, schema.items, (*path, item_step(item, keys, schema)))

@@ -1,5 +1,5 @@
-"""Patches of plain JSON values: RFC 7386, RFC 6902, and the three-way merge of ``kubectl apply``. This module does no
-I/O and reads no clock.
+"""Merge patches (RFC 7386) and the three-way merge of ``kubectl apply``, on plain JSON values. This module does no I/O
+and reads no clock.
 
 The three-way merge sets the fields of the manifest, and removes the fields that were in the last applied manifest but
 no longer are. All other fields stay, because they belong to controllers and other clients. Lists whose items have names
@@ -13,20 +13,9 @@ import json
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-import jsonpatch
-import jsonpointer
-
-from controlplane.base.errors import Code
-from controlplane.base.limits import MIB
 from controlplane.kube.encoding.schema import Schema
-from controlplane.kube.errors import ApiError
 
-__all__ = ["OPERATIONS_MAX", "has_names", "json_patch", "merge_patch", "name_of", "three_way_merge", "without"]
-
-#: Maximum number of operations in one JSON patch.
-OPERATIONS_MAX: Final = 10_000
-#: Limit for all values that a JSON patch copies, as in Kubernetes: each copy may double the size of the object.
-_COPIED_BYTES_MAX: Final = 3 * MIB
+__all__ = ["merge_patch", "three_way_merge", "without_nulls"]
 
 #: Mappings to which several clients add entries. A manifest without such a mapping removes only the entries that it
 #: added earlier.
@@ -45,7 +34,7 @@ _TAINTS: Final = Schema(
 def merge_patch(target: Any, patch: Any) -> Any:
     """Apply a merge patch (RFC 7386). Neither argument is changed."""
     if not isinstance(patch, dict):
-        return copy.deepcopy(patch)
+        return without_nulls(patch)
     merged = dict(target) if isinstance(target, dict) else {}
     for key, value in patch.items():
         if value is None:
@@ -55,31 +44,11 @@ def merge_patch(target: Any, patch: Any) -> Any:
     return merged
 
 
-def json_patch(target: Any, operations: Any) -> Any:
-    """Apply a JSON patch (RFC 6902). Neither argument is changed.
-
-    Raises:
-        ApiError: the patch is malformed, does not fit the target, or a test operation failed (INVALID_ARGUMENT).
-    """
-    if not isinstance(operations, list) or not all(isinstance(o, dict) for o in operations):
-        raise _bad("a JSON patch must be a list of operations such as {op, path, value}")
-    if len(operations) > OPERATIONS_MAX:
-        raise _bad(f"a JSON patch may have at most {OPERATIONS_MAX} operations, not {len(operations)}")
-    patched, copied_bytes = copy.deepcopy(target), 0
-    try:
-        for operation in operations:
-            if operation.get("op") == "copy":
-                copied_bytes += len(json.dumps(jsonpointer.resolve_pointer(patched, operation["from"])))
-                if copied_bytes > _COPIED_BYTES_MAX:
-                    raise _bad(f"the JSON patch copies more than {_COPIED_BYTES_MAX} bytes")
-            patched = jsonpatch.JsonPatch([operation]).apply(patched, in_place=True)
-        return patched
-    except (jsonpatch.JsonPatchException, jsonpointer.JsonPointerException, TypeError, KeyError) as error:
-        raise _bad(f"the JSON patch cannot be applied: {error!r}") from error
-
-
-def _bad(message: str) -> ApiError:
-    return ApiError(Code.INVALID_ARGUMENT, message, reason="Invalid")
+def without_nulls(value: Any) -> Any:
+    """A copy of a value without the fields that are null. Kubernetes removes them from the items of lists, too."""
+    if isinstance(value, dict):
+        return {name: without_nulls(inner) for name, inner in value.items() if inner is not None}
+    return [without_nulls(item) for item in value] if isinstance(value, list) else value
 
 
 def three_way_merge(original: Any, modified: Any, live: Any, schema: Schema | None) -> Any:
@@ -90,8 +59,8 @@ def three_way_merge(original: Any, modified: Any, live: Any, schema: Schema | No
     if isinstance(modified, list) and isinstance(live, list) and schema is not None and schema.merges:
         before = original if isinstance(original, list) else []
         if not schema.merge_key:
-            return [*modified, *without(live, (*modified, *before))]
-        if has_names(schema, (*modified, *live, *before)):
+            return [*modified, *_without(live, (*modified, *before))]
+        if _has_names(schema, (*modified, *live, *before)):
             return _merge_named(before, modified, live, schema)
     return copy.deepcopy(modified)
 
@@ -123,12 +92,12 @@ def _merge_mappings(
 
 
 def _merge_named(original: list[Any], modified: list[Any], live: list[Any], schema: Schema) -> list[Any]:
-    before = {name_of(schema, item): item for item in original}
-    present = {name_of(schema, item): item for item in live}
-    wanted = {name_of(schema, item) for item in modified}
+    before = {_name_of(schema, item): item for item in original}
+    present = {_name_of(schema, item): item for item in live}
+    wanted = {_name_of(schema, item) for item in modified}
     merged = [
         _merge_mappings(before.get(name, {}), item, present[name], schema.items, retains=schema.retains_keys)
-        if (name := name_of(schema, item)) in present
+        if (name := _name_of(schema, item)) in present
         else item
         for item in modified
     ]
@@ -136,18 +105,18 @@ def _merge_named(original: list[Any], modified: list[Any], live: list[Any], sche
     return copy.deepcopy(merged) + others
 
 
-def without(items: Iterable[Any], others: Iterable[Any]) -> list[Any]:
+def _without(items: Iterable[Any], others: Iterable[Any]) -> list[Any]:
     """The items that are not in ``others``. The time grows linearly with the number of items."""
     known = {json.dumps(one, sort_keys=True) for one in others}
     return [item for item in items if json.dumps(item, sort_keys=True) not in known]
 
 
-def has_names(schema: Schema, items: Sequence[Any]) -> bool:
+def _has_names(schema: Schema, items: Sequence[Any]) -> bool:
     """Whether all items have the merge key of their list. If not, the list is replaced as a whole."""
     return all(isinstance(item, dict) and schema.merge_key in item for item in items)
 
 
-def name_of(schema: Schema, item: dict[str, Any]) -> tuple[Any, ...]:
+def _name_of(schema: Schema, item: dict[str, Any]) -> tuple[Any, ...]:
     """The values that identify an item in its list. For a port, this includes the protocol, which Kubernetes' strategic
     merge ignores."""
     defaults = schema.items.defaults if schema.items is not None else {}

@@ -1,0 +1,48 @@
+"""An object as Kubernetes' Go types hold it, in plain JSON values.
+
+Owners are computed from that form, which is also the form of answers. In it, a struct that is no pointer exists even if
+it is empty, and an empty string, number, list or map is absent. So the creator of a pod owns ``resources`` of each
+container but not ``spec``, which even an empty pod has. Custom resources have no Go types, and stay as they are.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from controlplane.api.kind import Kind
+from controlplane.api.patches.codec import as_answered, message_class
+from controlplane.kube.encoding.answers import answer_json
+from controlplane.kube.encoding.schema import Schema, published
+
+__all__ = ["empty_values", "go_values", "is_built_in", "schema_of"]
+
+
+def is_built_in(kind: Kind) -> bool:
+    """Whether Kubernetes has a Go type for the kind."""
+    return not kind.is_custom or kind.to_stored is not None
+
+
+def schema_of(kind: Kind) -> Schema | None:
+    """The schema that tells how the fields of a kind are owned and merged."""
+    return published(kind.api_version, kind.kind) if kind.schema is None else kind.schema()
+
+
+def go_values(obj: Any) -> dict[str, Any]:
+    """The whole object, without its ``managedFields``."""
+    values = as_answered(obj)
+    values["metadata"].pop("managedFields", None)
+    return values
+
+
+def empty_values(kind: Kind) -> dict[str, Any]:
+    """The object with which a new object is compared."""
+    if not is_built_in(kind):
+        return {"metadata": {}}
+    message = message_class(kind)
+    return {"metadata": {}, **_required_structs(schema_of(kind))} if message is None else answer_json(message())
+
+
+def _required_structs(schema: Schema | None) -> dict[str, Any]:
+    """For a kind without a message, only the schema tells which structs are no pointers."""
+    fields = {name: schema.field(name) for name in schema.node.get("required", ())} if schema is not None else {}
+    return {name: _required_structs(field) for name, field in fields.items() if field and field.type == "object"}

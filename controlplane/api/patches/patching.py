@@ -1,0 +1,145 @@
+"""Compute the object that a JSON patch, a merge patch or a strategic merge patch makes of a stored object."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import Any, Final
+
+from controlplane.api.kind import Kind, invalid
+from controlplane.api.lifecycle import POD_PARTS, conflict
+from controlplane.api.ownership.go_values import is_built_in, schema_of
+from controlplane.api.ownership.managers import check_manager, invalid_options
+from controlplane.api.patches.codec import as_answered, load_json, read_object
+from controlplane.api.patches.json_patch import json_patch
+from controlplane.api.patches.patch import merge_patch
+from controlplane.api.patches.strategic import strategic_merge
+from controlplane.api.request_warnings import RequestWarnings
+from controlplane.base.errors import Code
+from controlplane.kube.encoding.schema import Schema
+from controlplane.kube.errors import ApiError, DecodingError, bad_request
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
+
+__all__ = ["check_identity", "check_patch", "patched", "patched_values", "undecodable"]
+
+_ENTRIES: Final = "managedFields"
+
+
+def check_patch(kind: Kind, request: PatchRequest) -> None:
+    """Raise ApiError if the subresource, the type or the options of a patch are not supported."""
+    supported = ["", "status", *(POD_PARTS if kind.qualified == "pods" else ()), *(("scale",) if kind.scale else ())]
+    if request.subresource not in supported:
+        texts = " and ".join(f'"{name}"' for name in supported)
+        raise bad_request(f'subresource: Unsupported value: "{request.subresource}": supported values: {texts}')
+    if request.type == PatchRequest.STRATEGIC and not is_built_in(kind):
+        text = (
+            "the body of the request was in an unknown format - accepted media types include: "
+            "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml"
+        )
+        raise ApiError(Code.INVALID_ARGUMENT, text, reason="UnsupportedMediaType")
+    faults = FieldErrors()
+    if request.type == PatchRequest.APPLY and not request.options.field_manager:
+        faults.required("fieldManager", "is required for apply patch")
+    if request.type != PatchRequest.APPLY and request.force:
+        faults.forbidden("force", "may not be specified for non-apply patch")
+    if faults.causes:
+        raise invalid_options("PatchOptions", faults)
+    check_manager(request.options.field_manager, "PatchOptions")
+
+
+def patched(kind: Kind, old: Any, request: PatchRequest, warnings: RequestWarnings) -> Any:
+    """Apply a patch to ``old``. The result has no defaults yet, and no ``managedFields`` unless the patch names them.
+
+    Raises:
+        ApiError: the patch is malformed, or changes the object's name or namespace.
+        DecodingError: the result is not an object of the kind.
+        InvalidError: the result has another uid.
+        ConflictError: the patch names another resource version.
+    """
+    patch = load_json(request.patch, warnings.repeated)
+    # Most patches change only metadata or the status. The other fields need no conversion to JSON and back.
+    names = _patched_fields(request, patch) if kind.is_typed else None
+    part, rest = _parted(old, names)
+    if not _may_use_entries(request, patch):
+        part.metadata.ClearField(_ENTRIES)
+    before = as_answered(part)
+    if names is not None:
+        before = {name: value for name, value in before.items() if name in names}
+    after = patched_values(before, patch, request, schema_of(kind))
+    for name in ("apiVersion", "kind") if request.type != PatchRequest.STRATEGIC else ():
+        if after.get(name) != before[name]:
+            raise undecodable(f"a patch may not change {name} from {before[name]!r} to {after.get(name)!r:.100}")
+    new = read_object(kind, after, warnings.unknown, like_go=warnings.unknown is not None)
+    warnings.check(kind)
+    new.MergeFrom(rest)
+    check_identity(kind, new, old)
+    return new
+
+
+def patched_values(values: dict[str, Any], patch: Any, request: PatchRequest, schema: Schema | None) -> dict[str, Any]:
+    """Apply a parsed patch to plain values. Raises ApiError."""
+    if request.type == PatchRequest.JSON:
+        after = json_patch(values, patch)
+    elif request.type == PatchRequest.STRATEGIC:
+        after = strategic_merge(values, patch, schema)
+    elif request.type != PatchRequest.MERGE:
+        raise bad_request("type: Required value: MERGE (RFC 7386), JSON (RFC 6902), STRATEGIC or APPLY")
+    elif isinstance(patch, dict):
+        after = merge_patch(values, patch)
+    else:
+        raise bad_request("error decoding patch: a merge patch must be a JSON object")
+    if not isinstance(after, dict):
+        raise undecodable("the result of the patch is not a JSON object")
+    return after
+
+
+def undecodable(message: str) -> DecodingError:
+    """The error for a body, or the result of a patch, that is not an object of its kind."""
+    return DecodingError(Code.INVALID_ARGUMENT, message, reason="BadRequest")
+
+
+def check_identity(kind: Kind, new: Any, old: Any) -> None:
+    """Check that a patched object is still the stored one. If the patch has removed the namespace, ``new`` gets
+    it back. Raises as :func:`patched`."""
+    meta, stored = new.metadata, old.metadata
+    if meta.name != stored.name:
+        raise bad_request(f"the name of the object ({meta.name}) does not match the name on the URL ({stored.name})")
+    if not kind.namespaced:
+        meta.ClearField("namespace")
+    elif meta.namespace in ("", stored.namespace):
+        meta.namespace = stored.namespace
+    else:
+        raise bad_request("the namespace of the provided object does not match the namespace sent on the request")
+    if meta.resourceVersion not in ("", stored.resourceVersion):
+        raise conflict(kind, stored.name)
+    if meta.uid not in ("", stored.uid):
+        faults = FieldErrors()
+        faults.invalid("metadata.uid", meta.uid, "field is immutable")
+        raise invalid(kind, stored.name, faults)
+
+
+def _patched_fields(request: PatchRequest, patch: Any) -> Container[str] | None:
+    """The top-level fields that are needed to apply a patch. None: the patch may concern any field."""
+    if request.type == PatchRequest.JSON or not isinstance(patch, dict):
+        return None
+    has_directive = any(name.startswith("$") for name in patch)
+    return None if has_directive else {"apiVersion", "kind", "metadata", *patch}
+
+
+def _may_use_entries(request: PatchRequest, patch: Any) -> bool:
+    """Whether a patch may read or change ``managedFields``, which take long to convert."""
+    if request.type == PatchRequest.JSON:
+        return True
+    meta = patch.get("metadata") if isinstance(patch, dict) else None
+    return isinstance(meta, dict) and _ENTRIES in meta
+
+
+def _parted(obj: Any, names: Container[str] | None) -> tuple[Any, Any]:
+    """Split a copy of an object into the fields with these names and all others. None stands for all names."""
+    named, others = type(obj)(), type(obj)()
+    named.CopyFrom(obj)
+    if names is not None:
+        others.CopyFrom(obj)
+        for field, _ in obj.ListFields():
+            (others if field.name in names else named).ClearField(field.name)
+    return named, others
