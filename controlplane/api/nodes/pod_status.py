@@ -11,6 +11,7 @@ import logging
 from collections.abc import Iterable
 from typing import Final
 
+from controlplane.api.nodes.reported_status import make_acceptable
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.loop_share import admit_write
@@ -122,6 +123,7 @@ class PodStatusWriter:
         if pod is None:
             return False
         status = merged_status(pod.status, report.status)
+        make_acceptable(status, pod)
         if status == pod.status:
             return False
         wanted = core_v1_pb2.Pod(metadata=pod.metadata, spec=pod.spec, status=status)
@@ -131,7 +133,7 @@ class PodStatusWriter:
 
 def merged_status(stored: core_v1_pb2.PodStatus, reported: core_v1_pb2.PodStatus) -> core_v1_pb2.PodStatus:
     """The reported status, completed with stored values that agents do not report: conditions of other types, the QoS
-    class, the nominated node and the start time."""
+    class, the nominated node, the claims of devices and the start time."""
     status = core_v1_pb2.PodStatus()
     status.CopyFrom(reported)
     spoken_of = {*_REMOVED_BY_AGENTS, *(condition.type for condition in reported.conditions)}
@@ -140,6 +142,10 @@ def merged_status(stored: core_v1_pb2.PodStatus, reported: core_v1_pb2.PodStatus
         status.qosClass = stored.qosClass
     if stored.HasField("nominatedNodeName"):
         status.nominatedNodeName = stored.nominatedNodeName
+    if not status.resourceClaimStatuses:
+        status.resourceClaimStatuses.extend(stored.resourceClaimStatuses)
+    if stored.HasField("extendedResourceClaimStatus"):
+        status.extendedResourceClaimStatus.CopyFrom(stored.extendedResourceClaimStatus)
     if stored.HasField("startTime") and not status.HasField("startTime"):
         status.startTime.CopyFrom(stored.startTime)
     return status

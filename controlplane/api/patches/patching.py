@@ -22,12 +22,14 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 
 __all__ = ["check_identity", "check_patch", "patched", "patched_values", "undecodable"]
 
+#: The subresources that can be patched, besides ``status`` and ``scale``.
+_PARTS: Final = {"pods": tuple(POD_PARTS), "certificatesigningrequests.certificates.k8s.io": ("approval",)}
 _ENTRIES: Final = "managedFields"
 
 
 def check_patch(kind: Kind, request: PatchRequest) -> None:
     """Raise ApiError if the subresource, the type or the options of a patch are not supported."""
-    supported = ["", "status", *(POD_PARTS if kind.qualified == "pods" else ()), *(("scale",) if kind.scale else ())]
+    supported = ["", "status", *_PARTS.get(kind.qualified, ()), *(("scale",) if kind.scale else ())]
     if request.subresource not in supported:
         texts = " and ".join(f'"{name}"' for name in supported)
         raise bad_request(f'subresource: Unsupported value: "{request.subresource}": supported values: {texts}')
