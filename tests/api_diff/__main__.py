@@ -63,6 +63,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--again", type=Path, metavar="JSON", help="only the cases that differed in that run")
     parser.add_argument("--hide", action="append", choices=list(map(str, Aspect)), default=[], help="an aspect")
     parser.add_argument("--report", type=Path, metavar="PAGE", help="write the figures into this page of the manual")
+    parser.add_argument("--log", type=Path, help="keep the log of Quarterdeck in this file; it explains status 500")
     args = parser.parse_args()
     if len(args.kubeconfigs) not in (0, 2):
         parser.error("give two kubeconfigs or none")
@@ -94,7 +95,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     results = Results(lambda: _say("."))
     try:
-        with nullcontext(Pair(*map(Server, args.kubeconfigs))) if args.kubeconfigs else own_servers() as pair:
+        with nullcontext(Pair(*map(Server, args.kubeconfigs))) if args.kubeconfigs else own_servers(args.log) as pair:
             version = pair.servers[0].send("GET", "/version").body["gitVersion"].removeprefix("v")
             if not version.startswith(f"{_REFERENCE}."):
                 _say(f"The expected differences are those of kube-apiserver {_REFERENCE}, but this one is {version}.\n")

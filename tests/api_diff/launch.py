@@ -81,8 +81,12 @@ def _wait_until_ready(server: Server, process: subprocess.Popen[bytes], log: Pat
 
 
 @contextmanager
-def own_servers() -> Iterator[Pair]:
-    """Start both servers, and remove them with their data when the block ends."""
+def own_servers(log: Path | None = None) -> Iterator[Pair]:
+    """Start both servers, and remove them with their data when the block ends.
+
+    Args:
+        log: the file to which the log of Quarterdeck is copied at the end.
+    """
     etcd, apiserver = shutil.which("etcd"), find_apiserver()
     if etcd is None or apiserver is None:
         raise SetUpError(HOW_TO_INSTALL if etcd else "etcd is not installed; Debian's package is etcd-server")
@@ -119,6 +123,8 @@ def own_servers() -> Iterator[Pair]:
         processes = {
             name: stack.enter_context(_process(folder / f"{name}.log", *command)) for name, command in commands.items()
         }
+        if log:
+            stack.callback(shutil.copyfile, folder / "Quarterdeck.log", log)
         users = {
             "kube-apiserver": (theirs, {"token": token}),
             "Quarterdeck": (ours, {"client-certificate": str(admin.cert), "client-key": str(admin.key)}),

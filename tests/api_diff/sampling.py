@@ -119,7 +119,7 @@ def _with_metadata(samples: Sequence[Sample]) -> Iterator[Sample]:
         owner = {"apiVersion": "example.com/v1", "kind": "Owner", "name": "one", "uid": _UID}
         managed = {"manager": "earlier", "operation": "Update", "apiVersion": sample.obj["apiVersion"], "time": _TIME}
         metadata = {
-            "generateName": "generated-",
+            "generateName": sample.label,
             "labels": {"example.com/label": "text"},
             "annotations": {"example.com/note": "text"},
             "finalizers": ["example.com/keep"],

@@ -159,13 +159,11 @@ class Server:
 
     def remove(self, url: str) -> None:
         """Delete an object at once. Without controllers, nobody else would remove its finalizers."""
-        self.send("DELETE", url, {"gracePeriodSeconds": 0, "propagationPolicy": "Background"})
-        left = self.send("GET", url)
-        if not left.accepted:
-            return
-        self.send("PATCH", url, {"metadata": {"finalizers": None}}, MERGE_PATCH)
-        if left.body["kind"] == "Namespace" and (left := self.send("GET", url)).accepted:
-            self.send("PUT", f"{url}/finalize", {**left.body, "spec": {"finalizers": []}})
+        left = self.send("DELETE", url, {"gracePeriodSeconds": 0, "propagationPolicy": "Background"}).body
+        if left.get("metadata", {}).get("finalizers"):
+            self.send("PATCH", url, {"metadata": {"finalizers": None}}, MERGE_PATCH)
+        if left.get("kind") == "Namespace" and (namespace := self.send("GET", url)).accepted:
+            self.send("PUT", f"{url}/finalize", {**namespace.body, "spec": {"finalizers": []}})
             self.send("DELETE", url)
 
 

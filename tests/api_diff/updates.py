@@ -32,6 +32,7 @@ def run_updates(run: Run) -> None:
     for sample, changes in run.choose([sample for sample in run.samples() if sample.is_storable], wanted):
         if changes or not sample.part:
             with run.pair.stored(sample.obj) as created:
+                run.results.add(case_of("create", sample, Change("not as a dry run", (), None), sample.obj), created)
                 if all(map(is_understood, created)):
                     _Stored(run, sample, created).try_all([*changes, *_other_samples(sample, run.seed)])
 
