@@ -17,7 +17,7 @@ from typing import Any, Final
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
-from controlplane.kube.encoding.jsonpb import scalar_to_json, special_writer
+from controlplane.kube.encoding.jsonpb import EMBEDDED_KIND, scalar_to_json, special_writer
 from controlplane.kube.encoding.presence import has_presence, implied, is_inlined, is_written_empty
 
 __all__ = ["answer_json"]
@@ -86,6 +86,8 @@ def _writer(message: Descriptor | None) -> _Convert:
 
 
 def _absent(descriptor: Descriptor) -> Iterator[tuple[str, Callable[[], Any]]]:
+    if descriptor.full_name == EMBEDDED_KIND:
+        yield from (("apiVersion", lambda: "v1"), ("kind", lambda: descriptor.name))
     for field in descriptor.fields:
         name, message = field.json_name, field.message_type
         if (default := implied(field)) is not None:

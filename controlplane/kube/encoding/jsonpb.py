@@ -33,8 +33,8 @@ from controlplane.kube.errors import FieldCause, bad_request
 from controlplane.kube.quantity import QuantityError, canonical
 
 __all__ = [
-    "FAULTS_MAX", "VALUES_MAX", "MessageReader", "escaped_as_by_go", "fields_v1_values", "scalar_to_json",
-    "special_writer", "time_text", "to_json", "write_out",
+    "EMBEDDED_KIND", "FAULTS_MAX", "VALUES_MAX", "MessageReader", "escaped_as_by_go", "fields_v1_values",
+    "scalar_to_json", "special_writer", "time_text", "to_json", "write_out",
 ]  # fmt: skip
 
 FAULTS_MAX: Final = 20
@@ -43,6 +43,9 @@ VALUES_MAX: Final = 200_000
 _META: Final = "k8s.io.apimachinery.pkg.apis.meta.v1."
 _QUANTITY: Final = "k8s.io.apimachinery.pkg.api.resource.Quantity"
 _INT_OR_STRING: Final = "k8s.io.apimachinery.pkg.util.intstr.IntOrString"
+
+#: The only kind whose objects are part of other objects, with their apiVersion and kind: in a StatefulSet.
+EMBEDDED_KIND: Final = "k8s.io.api.core.v1.PersistentVolumeClaim"
 
 _INTEGERS: Final = {
     FieldDescriptor.CPPTYPE_INT32: (-(1 << 31), (1 << 31) - 1),
@@ -207,7 +210,7 @@ class _Field:
 
     Attributes:
         field: name of the field in its message.
-        holder: field of the parent message that contains an inlined message; empty if the field is not inlined.
+        holder: the fields that lead to an inlined message; empty if the field is not inlined.
         scalar: converts a plain value, or each item of a list or map. Raises _WrongValueError. None if the values are
             messages.
         zero: the value of a null in a list or map of plain values.
@@ -215,7 +218,7 @@ class _Field:
     """
 
     field: str
-    holder: str
+    holder: tuple[str, ...]
     is_map: bool
     is_repeated: bool
     scalar: Callable[[Any], Any] | None
@@ -232,12 +235,12 @@ def _fields_of(descriptor: Descriptor) -> dict[str, _Field]:
         message = d.message_type
         if is_inlined(d):
             assert message is not None
-            found |= {name: replace(inner, holder=d.name) for name, inner in _fields_of(message).items()}
+            found |= {name: replace(one, holder=(d.name, *one.holder)) for name, one in _fields_of(message).items()}
             continue
         is_map = message is not None and bool(message.GetOptions().map_entry)
         value = message.fields_by_name["value"] if is_map and message is not None else d
         found[d.json_name] = _Field(
-            d.name, "", is_map, bool(d.is_repeated) and not is_map,
+            d.name, (), is_map, bool(d.is_repeated) and not is_map,
             _scalar(value) if value.message_type is None else None,
             _SPECIAL.get(value.message_type.full_name) if value.message_type is not None else None,
             _zero(value), _in_go(value),
@@ -292,6 +295,8 @@ class MessageReader:
                 return
             known = fields.get(name)
             if known is None:
+                if name in ("apiVersion", "kind") and message.DESCRIPTOR.full_name == EMBEDDED_KIND:
+                    continue
                 at = _below(path, name)
                 if self.unknown is None:
                     self._fault(at, _unknown(str(name), fields), "FieldValueUnknown")
@@ -305,8 +310,8 @@ class MessageReader:
             if value is None:
                 continue
             holder: Any = message
-            if known.holder:
-                holder = getattr(message, known.holder)
+            for step in known.holder:
+                holder = getattr(holder, step)
                 holder.SetInParent()
             try:
                 if known.in_go is not None and self.like_go:
