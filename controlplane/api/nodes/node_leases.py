@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from controlplane.api import lifecycle, registry
+from controlplane.api.ownership.recording import Writer, record_create
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import ObjectStore, Stale, kv_errors, put_op, read_or_skip
 from controlplane.base.clock import Clock
@@ -152,4 +153,6 @@ class NodeLeases:
         lease.metadata.annotations[_OUR_RENEWAL] = now
         del lease.metadata.ownerReferences[:]
         lease.metadata.ownerReferences.add(apiVersion="v1", kind="Node", name=name, uid=node.metadata.uid)
+        lease.metadata.ClearField("managedFields")
+        record_create(_LEASE, lease, Writer("kubelet", wall_ms // 1000))
         return lease

@@ -280,7 +280,7 @@ async def test_who_may_not_preempt_waits_and_is_told_so() -> None:
 
 async def test_on_the_real_api_a_class_gives_the_right_and_a_budget_protects() -> None:
     async with fleet(1) as f:
-        for name, value, policy in (("high", 10, "PreemptLowerPriority"), ("patient", 10, "Never")):
+        for name, value, policy in (("high", 10, None), ("low", 5, None), ("patient", 10, "Never")):
             head = {"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": name}}
             await f.cluster.apply({**head, "value": value, "preemptionPolicy": policy})
         await f.cluster.apply(
@@ -292,7 +292,7 @@ async def test_on_the_real_api_a_class_gives_the_right_and_a_budget_protects() -
             }
         )
         await f.client.create(on_host(pod("web", cpu="2", labels={"app": "web"})))
-        await f.client.create(on_host(pod("other", cpu="2", priority=5)))
+        await f.client.create(on_host(pod("other", cpu="2"), "low"))
         await f.live(1)
         await f.client.create(on_host(pod("patient", cpu="2"), "patient"))
         await f.live(1)
