@@ -7,7 +7,7 @@ import logging
 from collections.abc import Iterable
 from typing import Final
 
-from controlplane.api.extensions.custom_resources import FINALIZER
+from controlplane.api.rules.apiextensions import FINALIZER
 from controlplane.client.interface import ConflictError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.kube.kinds import DEFINITIONS, KindInfo

@@ -12,7 +12,7 @@ import pytest
 from controlplane.__main__ import main as replica
 from controlplane.api.admission import policies, reviews, webhook_calls
 from controlplane.api.cel import program, syntax
-from controlplane.api.extensions import admission_rules, custom_schema
+from controlplane.api.extensions import admission_match, custom_schema
 from controlplane.api.kinds import BUILT_IN
 from controlplane.api.patches import server_side_apply
 from controlplane.api.stored import conversion, encryption_at_rest
@@ -76,7 +76,7 @@ LIMITS: dict[str, dict[str, tuple[float, ...]]] = {
         "rules for an object": (program.STEPS_MAX / STEPS_A_SECOND,),
         "characters of an expression": (
             program.STEPS_MAX / program._CHAR_STEPS,
-            admission_rules.EXPRESSIONS_STEPS_MAX / program._CHAR_STEPS,
+            admission_match.EXPRESSIONS_STEPS_MAX / program._CHAR_STEPS,
         ),
         "nested brackets": (syntax._DEPTH_MAX, syntax._CHAIN_MAX),
         "parameter objects": (policies._PARAMS_MAX,),

@@ -13,8 +13,8 @@ library is used; see ``docs/dependencies.md``.
 functions that call each other (``evaluation``). ``functions`` describes where the functions for expressions are
 defined.
 
-Unlike Google's implementation, this one constructs only the named types of ``objects``. It does not support
-``cel.bind``, which Kubernetes does not offer either.
+Unlike Google's implementation, this one constructs only the named types of ``objects``. Like Kubernetes, it
+offers ``cel.bind`` only to the selectors of devices.
 """
 
 from __future__ import annotations
@@ -127,6 +127,7 @@ def compile_expression(
     steps: Steps | None = None,
     *,
     constructs: bool = False,
+    binds: bool = False,
 ) -> Program:
     """Parse and check an expression.
 
@@ -135,13 +136,14 @@ def compile_expression(
         wanted: the required type of the result.
         steps: the budget for the compilation.
         constructs: whether the expression can construct the objects of a mutation.
+        binds: whether the expression can use ``cel.bind``.
 
     Raises:
         CelError: the expression is invalid, or its compilation takes too long. The message contains errors and
             positions.
     """
     steps = steps or Steps(STEPS_MAX)
-    checker = _Checker(variables, steps, constructs=constructs)
+    checker = _Checker(variables, steps, constructs=constructs, binds=binds)
     try:
         steps.spend(len(text) * _CHAR_STEPS)
         found = checker.check(parse(text))
@@ -219,9 +221,10 @@ _CHECKED_TEXTS: Final = {"duration": duration, "timestamp": timestamp}
 class _Checker(TypeBindings):
     """Checks the types in a syntax tree, collects errors, and builds the functions that evaluate the expression."""
 
-    def __init__(self, variables: Mapping[str, Type], steps: Steps, *, constructs: bool) -> None:
+    def __init__(self, variables: Mapping[str, Type], steps: Steps, *, constructs: bool, binds: bool) -> None:
         super().__init__()
         self._constructs = constructs
+        self._binds = binds
         self._steps = steps
         self.faults: list[CelFault] = []
         self.uses: set[str] = set()
@@ -418,6 +421,13 @@ class _Checker(TypeBindings):
         macro = _MACROS.get((node.name, len(node.args), node.target is not None))
         if macro is not None:
             return macro(self, node)
+        if (
+            self._binds
+            and (node.name, len(node.args)) == ("bind", 3)
+            and node.target
+            and self._path(node.target) == "cel"
+        ):
+            return self._bind(*node.args)
         if node.name in ("_&&_", "_||_"):
             return self._logic(node)
         name, target = node.name, node.target
@@ -566,6 +576,22 @@ class _Checker(TypeBindings):
             at, f"expression of type '{kind}' cannot be range of a comprehension (must be list, map, or dynamic)"
         )
         return None
+
+    def _bind(self, name: Node, value: Node, term: Node) -> _Part:
+        """Compile ``cel.bind(x, value, f(x))``."""
+        if not isinstance(name, Name):
+            return self._fault(name.at, "cel.bind() variable names must be simple identifiers")
+        bound, outer, place = self.check(value), dict(self._scope), self.size
+        self._scope[name.name] = (place, bound.type)
+        self.size += 1
+        part = self.check(term)
+        self._scope = outer
+
+        def run(frame: Frame) -> Any:
+            frame[place] = bound.run(frame)
+            return part.run(frame)
+
+        return _Part(part.type, run, bound.parts + part.parts)
 
     def optional_map(self, node: Call) -> _Part:
         """Compile ``a.optMap(x, f(x))`` or ``optFlatMap``.

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeVar
@@ -20,6 +20,11 @@ from controlplane.api.cel.types import BOOL, DYN, NULL, STRING, ObjectType, Type
 from controlplane.api.extensions.admission_match import EXPRESSIONS_STEPS_MAX
 from controlplane.base.regex import Steps
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.pb.k8s.admissionregistration_v1_pb2 import (
+    MatchCondition,
+    MutatingAdmissionPolicy,
+    ValidatingAdmissionPolicy,
+)
 
 __all__ = [
     "AdmissionPolicy",
@@ -360,41 +365,44 @@ def _compiled_policy(compiled: Callable[[Json], _Read], fields: bytes) -> _Read:
 # -- validation of expressions --------------------------------------------------------------------------------------
 
 
-def judge_conditions(conditions: Iterable[Json], at: str, faults: FieldErrors, steps: Steps) -> None:
+def judge_conditions(conditions: Sequence[MatchCondition], at: str, faults: FieldErrors, steps: Steps) -> None:
     """Validate the expressions in the ``matchConditions`` of a webhook.
 
     ``at`` is the path of the conditions, and ``steps`` is the budget for compilation.
     """
     for number, one in enumerate(conditions):
-        _judge(one["expression"], _SEEN_BY_WEBHOOKS, f"{at}[{number}].expression", faults, steps, BOOL)
+        _judge(one.expression, _SEEN_BY_WEBHOOKS, f"{at}[{number}].expression", faults, steps, BOOL)
 
 
-def judge_expressions(spec: Json, at: str, faults: FieldErrors, steps: Steps) -> None:
-    """Validate the expressions of a policy whose other fields are valid.
-
-    ``at`` is the path of the spec, and ``steps`` is the budget for compilation.
-    """
-    known = _variables(spec)
-    for number, one in enumerate(spec.get("matchConditions") or ()):
-        _judge(one["expression"], known, f"{at}.matchConditions[{number}].expression", faults, steps, BOOL)
+def judge_expressions(
+    policy: MutatingAdmissionPolicy | ValidatingAdmissionPolicy, faults: FieldErrors, steps: Steps
+) -> None:
+    """Validate the expressions of a policy. ``steps`` is the budget for compilation."""
+    spec, mutates = policy.spec, isinstance(policy, MutatingAdmissionPolicy)
+    known = _variables({"paramKind": spec.HasField("paramKind")})
+    for number, condition in enumerate(spec.matchConditions):
+        _judge(condition.expression, known, f"spec.matchConditions[{number}].expression", faults, steps, BOOL)
     types: dict[str, Type] = {}
-    if spec.get("variables"):
+    if spec.variables:
         known["variables"] = ObjectType("kubernetes.variables", lambda: types)
-    for number, one in enumerate(spec.get("variables") or ()):
-        path = f"{at}.variables[{number}].expression"
-        types[one["name"]] = _judge(one["expression"], known, path, faults, steps, constructs="mutations" in spec)
-    for number, one in enumerate(spec.get("mutations") or ()):
-        field, result_type = _PATCH_TYPES[one["patchType"]]
-        path = f"{at}.mutations[{number}].{field}.expression"
-        _judge(one[field]["expression"], known, path, faults, steps, result_type, constructs=True)
-    for number, one in enumerate(spec.get("validations") or ()):
-        path = f"{at}.validations[{number}]"
-        _judge(one["expression"], known, f"{path}.expression", faults, steps, BOOL)
-        if made := one.get("messageExpression"):
-            _judge(made, known, f"{path}.messageExpression", faults, steps, STRING)
-    for number, one in enumerate(spec.get("auditAnnotations") or ()):
-        path = f"{at}.auditAnnotations[{number}].valueExpression"
-        _judge(one["valueExpression"], known, path, faults, steps, STRING, NULL)
+    for number, variable in enumerate(spec.variables):
+        path = f"spec.variables[{number}].expression"
+        types[variable.Name] = _judge(variable.Expression, known, path, faults, steps, constructs=mutates)
+    if isinstance(policy, MutatingAdmissionPolicy):
+        for number, mutation in enumerate(policy.spec.mutations):
+            if mutation.patchType in _PATCH_TYPES:
+                field, result_type = _PATCH_TYPES[mutation.patchType]
+                path = f"spec.mutations[{number}].{field}.expression"
+                _judge(getattr(mutation, field).expression, known, path, faults, steps, result_type, constructs=True)
+        return
+    for_messages = {name: kind for name, kind in known.items() if name not in AUTHORIZER_TYPES}
+    for number, validation in enumerate(policy.spec.validations):
+        path = f"spec.validations[{number}]"
+        _judge(validation.Expression, known, f"{path}.expression", faults, steps, BOOL)
+        _judge(validation.messageExpression, for_messages, f"{path}.messageExpression", faults, steps, STRING)
+    for number, annotation in enumerate(policy.spec.auditAnnotations):
+        path = f"spec.auditAnnotations[{number}].valueExpression"
+        _judge(annotation.valueExpression, known, path, faults, steps, STRING, NULL)
 
 
 def _judge(
@@ -406,7 +414,9 @@ def _judge(
     *wanted: Type,
     constructs: bool = False,
 ) -> Type:
-    """Return the type of an expression. The type of an invalid expression is ``DYN``."""
+    """Return the type of an expression. The type of an absent or invalid expression is ``DYN``."""
+    if not text.strip():
+        return DYN
     try:
         kind = compile_expression(text, known, steps=steps, constructs=constructs).type
     except CelError as error:

@@ -1,57 +1,34 @@
 """Pure functions that derive the served kinds from a CustomResourceDefinition.
 
-A definition is served as soon as it is stored, so its status contains ``Established`` from the start. A replica that
-gets a request for an unknown kind reads the definitions again (``server.custom_kinds``).
+A definition is served as soon as it is stored. A replica that gets a request for an unknown kind reads the definitions
+again (``server.custom_kinds``). ``rules.apiextensions`` validates definitions.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import hashlib
 import re
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from controlplane.api.columns import Column
-from controlplane.api.extensions.admission_rules import check_client, check_review_versions, default_client
-from controlplane.api.extensions.custom_schema import check_custom_schema
+from controlplane.api.extensions.custom_objects import ObjectRules
 from controlplane.api.extensions.webhook_client import review_version, url_of
 from controlplane.api.kind import EVERYTHING, UNCONVERTED, Conversion, Kind, ScalePaths
 from controlplane.api.stored_columns import AGE, custom_cell
-from controlplane.kube.encoding.jsonpb import time_text
-from controlplane.kube.encoding.schema import custom, published
-from controlplane.kube.encoding.structural import check
+from controlplane.kube.encoding.schema import custom
 from controlplane.kube.encoding.unstructured import (
     by_schema,
     completed_when_read,
     fields_of,
-    forgive_by_schema,
-    set_fields,
     to_values,
 )
-from controlplane.kube.encoding.values import at, fill_in
-from controlplane.kube.field_errors import FieldErrors
-from controlplane.kube.names import check_name_label, check_name_subdomain
+from controlplane.kube.encoding.values import at
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
-__all__ = [
-    "FINALIZER",
-    "JsonPathError",
-    "carry_over",
-    "default_conversion",
-    "fill_custom_resource_definition",
-    "find",
-    "kinds_of",
-    "new_definition",
-    "parse_path",
-    "validate",
-    "validate_update",
-]
+__all__ = ["JsonPathError", "find", "kinds_of", "parse_path"]
 
-
-#: Finalizer that keeps a definition until all its objects are deleted.
-FINALIZER: Final = "customresourcecleanup.apiextensions.k8s.io"
 _PATH_CHARS_MAX: Final = 1024
 
 
@@ -196,13 +173,14 @@ def _kind(
     node = (version.get("schema") or {}).get("openAPIV3Schema") or {"x-kubernetes-preserve-unknown-fields": True}
     schema = custom(node)
     schema.digest = zlib.crc32(text, zlib.crc32(version["name"].encode()))  # much faster than encoding the schema
-    default, judge = by_schema(lambda: schema)
-    rules: dict[str, Any] = {}
+    default, _ = by_schema(lambda: schema)
+    scale, has_status = _scale(parts.get("scale")), parts.get("status") is not None
+    rules = None
     if b'"x-kubernetes-validations"' in text:
         # imported here because it is slow to load and most definitions have no rules
-        from controlplane.api.extensions.custom_rules import asked_of
+        from controlplane.api.extensions.custom_rules import rules_of
 
-        rules["ask_rules"] = asked_of(node)
+        rules = rules_of(node)  # compiled now, so that the first write of an object does not have to wait
     return Kind(
         f"{group}/{version['name']}",
         names["kind"],
@@ -221,15 +199,12 @@ def _kind(
         stored_version=f"{group}/{stored}",
         versioned_updates=True,
         from_stored=completed_when_read(default),
-        forgive=forgive_by_schema(lambda: schema),
-        with_status=parts.get("status") is not None,
-        scale=_scale(parts.get("scale")),
+        with_status=has_status,
+        scale=scale,
         columns=tuple(map(_column, version.get("additionalPrinterColumns") or ())) or None,
         schema=lambda: schema,
         default=default,
-        validate=judge,
-        validate_status=judge,
-        **rules,
+        ask_rules=ObjectRules(schema, scale, rules, has_status, b'"x-kubernetes-embedded-resource"' in text).validate,
     )
 
 
@@ -244,7 +219,8 @@ def _scale(said: Mapping[str, str] | None) -> ScalePaths | None:
 
 
 def _selectable(said: Mapping[str, str]) -> tuple[str, Callable[[Any], str]]:
-    path = parse_path(said["jsonPath"])
+    text = said["jsonPath"]
+    path = _path_or_nothing(text) if "[" in text else tuple(map(_named, text.split(".")[1:]))
 
     def read(obj: Any) -> str:
         found = find(path, to_values(obj))
@@ -254,7 +230,7 @@ def _selectable(said: Mapping[str, str]) -> tuple[str, Callable[[Any], str]]:
 
 
 def _column(said: Mapping[str, Any]) -> Column:
-    path, form = parse_path(said["jsonPath"]), said["type"]
+    path, form = _path_or_nothing(said["jsonPath"]), said["type"]
     if said["jsonPath"] == ".metadata.creationTimestamp":
         read: Callable[[Mapping[str, Any]], Any] = AGE.read
     else:
@@ -265,187 +241,13 @@ def _column(said: Mapping[str, Any]) -> Column:
     return Column(said["name"], read, form, int(said.get("priority", 0)), said.get("description", ""))
 
 
+def _path_or_nothing(text: str) -> tuple[Step, ...]:
+    """Parse a path. A definition can have a path that cannot be parsed; such a path finds nothing."""
+    try:
+        return parse_path(text)
+    except JsonPathError:
+        return (lambda _value: iter(()),)
+
+
 def _shown(value: Any) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
-
-
-def default_conversion(definition: Unstructured) -> None:
-    """Set the defaults of a conversion webhook. The definition is not validated yet."""
-    if b'"clientConfig"' in definition.fields.text:
-        values = fields_of(definition)
-        default_client(at(values, "spec", "conversion", "webhook", "clientConfig"))
-        set_fields(definition, values)
-
-
-def new_definition(definition: Unstructured) -> None:
-    """Set the initial status of a definition, and the finalizer that keeps it until all its objects are deleted."""
-    if FINALIZER not in definition.metadata.finalizers:
-        definition.metadata.finalizers.append(FINALIZER)
-    _accept(definition, [])
-
-
-def carry_over(new: Unstructured, old: Unstructured) -> None:
-    """Update the status after a change of a definition.
-
-    New names are accepted immediately. ``storedVersions`` keeps every version that was ever the storage version.
-    """
-    if new.fields != old.fields or not old.HasField("status"):
-        _accept(new, (fields_of(old).get("status") or {}).get("storedVersions", []))
-
-
-def _accept(definition: Unstructured, stored: Sequence[str]) -> None:
-    values = fields_of(definition)
-    spec = values.get("spec")
-    if not isinstance(spec, Mapping) or not isinstance(spec.get("versions"), list):
-        return  # the validation will refuse this definition
-    storage = [one.get("name") for one in spec["versions"] if isinstance(one, Mapping) and one.get("storage")]
-    since_s = definition.metadata.creationTimestamp.seconds
-    status = values.get("status", {})
-    status["acceptedNames"] = spec.get("names")
-    status["storedVersions"] = list(dict.fromkeys([*stored, *storage]))
-    status["conditions"] = status.get("conditions") or [
-        _condition("NamesAccepted", "NoConflicts", "no conflicts found", since_s),
-        _condition("Established", "InitialNamesAccepted", "the initial names have been accepted", since_s),
-    ]
-    set_fields(definition, {**values, "status": status})
-
-
-def _condition(type: str, reason: str, message: str, since_s: int) -> dict[str, str]:
-    at = time_text(since_s)
-    return {"type": type, "status": "True", "reason": reason, "message": message, "lastTransitionTime": at}
-
-
-#: Digests of valid specs, the oldest first. Most writes of a definition change only its status or metadata.
-_faultless: Final[dict[bytes, None]] = {}
-_FAULTLESS_MAX: Final = 1_000
-
-
-def validate(definition: Unstructured, faults: FieldErrors) -> None:
-    """Validate a definition against its published schema and the rules that the schema does not contain."""
-    published_schema = published("apiextensions.k8s.io/v1", "CustomResourceDefinition")
-    assert published_schema is not None
-    values = fields_of(definition)
-    faults.causes += check(published_schema, _without_schemas(values)).faults.causes
-    if faults.causes:
-        return
-    spec = values["spec"]
-    names, group = spec.get("names") or {}, spec.get("group") or ""
-    for field in ("plural", "kind"):
-        if not names.get(field):
-            faults.required(f"spec.names.{field}")
-        else:
-            faults.check(f"spec.names.{field}", names[field], check_name_label(names[field].lower()))
-    faults.check(
-        "spec.group",
-        group,
-        check_name_subdomain(group) or (None if "." in group else "should be a domain with at least one dot"),
-    )
-    if definition.metadata.name != f"{names.get('plural')}.{group}":
-        faults.invalid("metadata.name", definition.metadata.name, 'must be spec.names.plural+"."+spec.group')
-    faults.one_of("spec.scope", spec.get("scope") or "", ("Cluster", "Namespaced"))
-    _validate_conversion(spec.get("conversion") or {}, faults)
-    versions = spec.get("versions") or []
-    if sum(bool(version.get("storage")) for version in versions) != 1:
-        faults.invalid("spec.versions", "", "must have exactly one version marked as storage version")
-    if len({version.get("name") for version in versions}) != len(versions):
-        faults.invalid("spec.versions", "", "must contain unique version names")
-    if not faults.causes and "status" in values:
-        _validate_stored_versions(values["status"].get("storedVersions") or [], versions, faults)
-    digest = hashlib.sha256(definition.fields.text).digest()
-    if digest in _faultless:
-        return
-    for number, version in enumerate(versions):
-        _validate_version(version, f"spec.versions[{number}]", faults)
-    if not faults.causes:
-        _faultless[digest] = None
-        if len(_faultless) > _FAULTLESS_MAX:
-            del _faultless[next(iter(_faultless))]
-
-
-def _validate_conversion(conversion: Mapping[str, Any], faults: FieldErrors) -> None:
-    strategy, webhook = conversion.get("strategy", "None"), conversion.get("webhook") or {}
-    faults.one_of("spec.conversion.strategy", strategy, ("None", "Webhook"))
-    path = "spec.conversion.webhook"
-    if strategy != "Webhook":
-        if webhook.get("clientConfig") is not None or webhook.get("conversionReviewVersions"):
-            faults.forbidden(path, "should not be set when strategy is not set to Webhook")
-        return
-    if webhook.get("clientConfig") is None:
-        faults.required(f"{path}.clientConfig", "required when strategy is set to Webhook")
-    else:
-        check_client(webhook["clientConfig"], f"{path}.clientConfig", faults)
-    check_review_versions(webhook.get("conversionReviewVersions"), f"{path}.conversionReviewVersions", faults)
-
-
-def _validate_stored_versions(stored: list[str], versions: Sequence[Mapping[str, Any]], faults: FieldErrors) -> None:
-    """Check that the definition keeps every version in which objects can be stored."""
-    path, names = "status.storedVersions", {version.get("name") for version in versions}
-    storage = next(version.get("name") for version in versions if version.get("storage"))
-    if storage not in stored:
-        faults.invalid(path, ", ".join(stored), f"must have the storage version {storage}")
-    for number, name in enumerate(stored):
-        if name not in names:
-            advice = f"to remove it, first write all objects again and remove it from {path}"
-            faults.invalid(f"{path}[{number}]", name, f"must appear in spec.versions; {advice}")
-
-
-def _without_schemas(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields of a definition without the schemas that :func:`check_custom_schema` validates.
-
-    An empty schema replaces each of them. They are almost all of the text of a large definition.
-    """
-    spec = values.get("spec")
-    versions = spec.get("versions") if isinstance(spec, Mapping) else None
-    if not isinstance(spec, Mapping) or not isinstance(versions, list):
-        return dict(values)
-    short = [
-        {**version, "schema": {**schema, "openAPIV3Schema": {}}}
-        if isinstance(version, Mapping)
-        and isinstance(schema := version.get("schema"), Mapping)
-        and schema.get("openAPIV3Schema")
-        else version
-        for version in versions
-    ]
-    return {**values, "spec": {**spec, "versions": short}}
-
-
-def validate_update(new: Unstructured, old: Unstructured, faults: FieldErrors) -> None:
-    """Refuse changes of the scope and the kind, which are necessary to find and read stored objects."""
-    if faults.causes:
-        return
-    spec, before = fields_of(new)["spec"], fields_of(old).get("spec") or {}
-    for path, now, was in (
-        ("spec.scope", spec["scope"], before.get("scope")),
-        ("spec.names.kind", spec["names"]["kind"], (before.get("names") or {}).get("kind")),
-    ):
-        if now != was:
-            faults.invalid(path, now, "field is immutable")
-
-
-def _validate_version(version: Mapping[str, Any], at: str, faults: FieldErrors) -> None:
-    faults.check(f"{at}.name", version.get("name"), check_name_label(version.get("name") or ""))
-    node = (version.get("schema") or {}).get("openAPIV3Schema")
-    if not node:
-        faults.required(f"{at}.schema.openAPIV3Schema", "schemas are required")
-    else:
-        faults.causes += check_custom_schema(node, f"{at}.schema.openAPIV3Schema").causes
-    for field in ("additionalPrinterColumns", "selectableFields"):
-        for number, said in enumerate(version.get(field) or ()):
-            path = said.get("jsonPath") or ""
-            try:
-                parse_path(path)
-            except JsonPathError as error:
-                faults.invalid(f"{at}.{field}[{number}].jsonPath", path, str(error))
-    scale = (version.get("subresources") or {}).get("scale")
-    for field, top in (("specReplicasPath", ".spec."), ("statusReplicasPath", ".status.")):
-        if scale is not None and not str(scale.get(field, "")).startswith(top):
-            faults.invalid(
-                f"{at}.subresources.scale.{field}", scale.get(field, ""), f"should be a json path under {top[:-1]}"
-            )
-
-
-def fill_custom_resource_definition(values: dict[str, Any]) -> None:
-    names = at(values, "spec", "names")
-    if isinstance(kind := at(names, "kind"), str):
-        fill_in(names, {"listKind": f"{kind}List", "singular": kind.lower()})
-    fill_in(values.get("spec"), {"conversion": {"strategy": "None"}})

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final
@@ -36,15 +36,12 @@ from controlplane.api.cel.types import (
 from controlplane.base.cooperative import let_others_run
 from controlplane.base.regex import Steps
 from controlplane.kube.encoding.jsonpb import FAULTS_MAX
-from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.encoding.structural import WHOLE
 from controlplane.kube.errors import FieldCause
 from controlplane.kube.field_errors import FieldErrors
-from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
-__all__ = ["Rules", "asked_of", "judge_rules", "rules_of"]
+__all__ = ["Rules", "judge_default", "judge_expressions", "judge_words", "rules_of"]
 
-#: Field name in errors about the whole object, as in kube-apiserver.
-_WHOLE: Final = "<nil>"
 #: Budget for compiling all rules of a schema. It is the same as the budget for checking a new definition. Earlier
 #: releases did not check rules, so a stored definition can exceed it.
 READ_STEPS_MAX: Final = 400_000
@@ -82,28 +79,27 @@ class Rules:
     fields: dict[str, Rules] = field(default_factory=dict)
     others: Rules | None = None
     items: Rules | None = None
-    is_atomic: bool = False
     convert: Convert | None = None
 
     def __bool__(self) -> bool:
         return bool(self.own or self.fields or self.others or self.items)
 
-    def check(self, new: Any, old: Any = None) -> tuple[FieldErrors, list[str]]:
+    def check(self, new: Any, old: Any = None, path: str = "", steps: Steps | None = None) -> FieldErrors:
         """Apply the rules to an object that is valid for its schema.
 
-        Return errors and warnings. ``old`` is the old object.
+        Return errors and warnings. ``old`` is the old object, and ``path`` is the path of both.
         """
-        asked = _Asked()
+        asked = _Asked(steps or Steps(STEPS_MAX))
         convert = self.convert or (lambda value: value)
         try:
             new, old = convert(new), None if old is None else convert(old)
-            self._ask(asked, new, old, _Change(new, old), "")
+            self._ask(asked, new, old, _Change(new, old), path)
         # a string that the schema accepts as a timestamp or duration is invalid in CEL
         except EvaluationError as error:
-            asked.fault("", self.kind, f"its rules can't be checked: {error}")
+            asked.fault(path, self.kind, f"its rules can't be checked: {error}")
         except _OutOfStepsError:
             pass  # the error was added where the budget was exceeded
-        return asked.faults, asked.warnings
+        return asked.faults
 
     def _ask(self, asked: _Asked, new: Any, old: Any, nearest: _Change, path: str) -> None:
         """Apply the rules to a value and everything in it.
@@ -123,7 +119,7 @@ class Rules:
                 before = former.get(new.key_of(item)) if former and isinstance(new, ListMap) else None
                 self.items._ask(asked, item, before, nearest, f"{path}[{at}]")
         elif isinstance(new, dict):
-            was = old if isinstance(old, dict) and not self.is_atomic else {}
+            was = old if isinstance(old, dict) else {}
             for key, value in new.items():
                 if key in self.fields:
                     self.fields[key]._ask(asked, value, was.get(key), nearest, f"{path}.{key}" if path else key)
@@ -158,7 +154,7 @@ class Rules:
         at = f"{path}.{rule.at}".strip(".")
         reason = rule.said.get("reason") or "FieldValueInvalid"
         if not rule.is_transition and nearest.is_none:
-            asked.warnings.append(f"{at}: {_detail(reason, self.kind, message)}")
+            asked.faults.warnings.append(f"{at or WHOLE}: {_detail(reason, self.kind, message)}")
         else:
             asked.fault(at, self.kind, message, reason)
 
@@ -184,12 +180,11 @@ class _OutOfStepsError(Exception):
 class _Asked:
     """The budget, errors and warnings of one object."""
 
-    steps: Steps = field(default_factory=lambda: Steps(STEPS_MAX))
+    steps: Steps
     faults: FieldErrors = field(default_factory=FieldErrors)
-    warnings: list[str] = field(default_factory=list)
 
     def fault(self, path: str, kind: str, message: str, reason: str = "FieldValueInvalid") -> None:
-        self.faults.causes.append(FieldCause(path or _WHOLE, _detail(reason, kind, message), reason))
+        self.faults.causes.append(FieldCause(path or WHOLE, _detail(reason, kind, message), reason))
 
 
 def _detail(reason: str, kind: str, message: str) -> str:
@@ -234,51 +229,8 @@ def rules_of(schema: Node) -> Rules:
     return found
 
 
-#: Errors after which the rules are not evaluated, because the object can differ from what they expect.
-_BLOCKING: Final = frozenset(
-    f"FieldValue{what}" for what in ("Forbidden", "Required", "TooLong", "TooMany", "TypeInvalid")
-)
-_NOT_CHECKED: Final = FieldCause(
-    _WHOLE,
-    "Invalid value: null: some validation rules were not checked because the object was invalid; correct the existing "
-    "errors to complete validation",
-    "FieldValueInvalid",
-)
-
-
-def asked_of(schema: Node) -> Callable[[Unstructured, Unstructured | None, FieldErrors], None]:
-    """Return the function ``ask_rules`` for the registry entry of a kind.
-
-    The rules are compiled immediately, so that the first write of an object does not have to wait for this.
-    """
-    rules = rules_of(schema)
-
-    def ask(new: Unstructured, old: Unstructured | None, faults: FieldErrors) -> None:
-        if not rules:
-            return
-        if any(cause.reason in _BLOCKING for cause in faults.causes):
-            faults.causes.append(_NOT_CHECKED)
-            return
-        found, warnings = rules.check(_values(new), None if old is None else _values(old))
-        faults.causes += found.causes
-        faults.warnings += warnings
-
-    return ask
-
-
-def _values(obj: Unstructured) -> dict[str, Any]:
-    """Return the parts of an object that rules can use."""
-    meta = {"name": obj.metadata.name, "generateName": obj.metadata.generateName}
-    head = {
-        "apiVersion": obj.api_version,
-        "kind": obj.kind,
-        "metadata": {key: text for key, text in meta.items() if text},
-    }
-    return {**fields_of(obj), **head}
-
-
 def _rules_of(node: Node, steps: Steps, *, is_object: bool = False) -> Rules:
-    found = Rules(node.get("type") or "", is_atomic=node.get("x-kubernetes-map-type") == "atomic")
+    found = Rules(node.get("type") or "")
     own = node.get("x-kubernetes-validations") or ()
     seen = type_of(node, is_object=is_object) if own else None
     found.own = [_rule_of(rule, seen, node, steps) for rule in own if seen is not None]
@@ -337,48 +289,52 @@ def _read_path(text: str, node: Node) -> str:
 # -- validation of definitions --------------------------------------------------------------------------------------
 
 _REASONS: Final = ("FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired")
-_MESSAGE_CHARS_MAX: Final = 2048
+_LINE_BREAK: Final = re.compile("[\n\r]")
 
 
-def judge_rules(node: Node, path: str, steps: Steps, *, is_object: bool, uncorrelated: str) -> FieldErrors:
-    """Validate the rules at one place of a schema.
+def judge_words(node: Node, path: str, faults: FieldErrors) -> None:
+    """Validate the rules at one place of a schema, except for their expressions."""
+    for number, rule in enumerate(node["x-kubernetes-validations"]):
+        _judge_words(rule, node, f"{path}.x-kubernetes-validations[{number}]", faults)
+
+
+def judge_expressions(
+    node: Node, path: str, faults: FieldErrors, steps: Steps, *, is_object: bool, uncorrelated: str
+) -> None:
+    """Validate the expressions of the rules at one place of a schema.
 
     Args:
         steps: the budget for compilation.
         is_object: whether the values at this place are objects with a name and a kind.
-        uncorrelated: path of the enclosing list or object whose contents cannot be matched with their old values; empty
-            if there is none.
+        uncorrelated: path of the enclosing list whose items cannot be matched with their old values; empty if there is
+            none.
     """
-    faults = FieldErrors()
-    rules = node.get("x-kubernetes-validations") or ()
-    seen = type_of(node, is_object=is_object) if rules else None
-    for number, rule in enumerate(rules):
-        at = f"{path}.x-kubernetes-validations[{number}]"
-        before = len(faults.causes)
-        _judge_words(rule, node, at, faults)
-        if seen is None:
-            preserves = str(bool(node.get("x-kubernetes-preserve-unknown-fields"))).lower()
-            hint = "rule declared on schema that does not support validation rules type: "
-            hint += f"'{node.get('type') or ''}' x-kubernetes-preserve-unknown-fields: '{preserves}'"
-            faults.invalid(f"{at}.rule", _dumped(rule), hint)
-        elif len(faults.causes) == before:
-            _judge_expressions(rule, seen, at, faults, uncorrelated, steps)
-    return faults
+    at, seen = f"{path}.x-kubernetes-validations", type_of(node, is_object=is_object)
+    if seen is None:
+        why = "Internal error: rules need a schema that declares the type of the value"
+        faults.causes.append(FieldCause(at, why, "InternalError"))
+        return
+    for number, rule in enumerate(node["x-kubernetes-validations"]):
+        _judge_expressions(rule, seen, f"{at}[{number}]", faults, uncorrelated, steps)
+
+
+def judge_default(node: Node, path: str, steps: Steps) -> FieldErrors:
+    """Apply the rules of a schema to its default: once as in an update that keeps it, and once as in a new object."""
+    rules = _rules_of(node, steps)
+    rules.convert = conversion_of(node)
+    found = rules.check(node["default"], node["default"], path, steps)
+    return found if found.causes else rules.check(node["default"], None, path, steps)
 
 
 def _judge_words(rule: Node, node: Node, at: str, faults: FieldErrors) -> None:
-    """Validate everything except the expressions."""
     text, message, path = rule["rule"].strip(), rule.get("message") or "", rule.get("fieldPath") or ""
     if not text:
         faults.required(f"{at}.rule", "rule is not specified")
-    if message and not message.strip():
+    elif message and not message.strip():
         faults.invalid(f"{at}.message", _Shown(json.dumps(message)), "must be non-empty if specified")
-    elif len(message) > _MESSAGE_CHARS_MAX:
-        hint = f"must have a maximum length of {_MESSAGE_CHARS_MAX} characters"
-        faults.invalid(f"{at}.message", f"{message[:10]}...", hint)
-    elif "\n" in message.strip():
+    elif _LINE_BREAK.search(message.strip()):
         faults.invalid(f"{at}.message", _Shown(json.dumps(message)), "must not contain line breaks")
-    elif "\n" in text and not message:
+    elif _LINE_BREAK.search(text) and not message:
         faults.required(f"{at}.message", "message must be specified if rule contains line breaks")
     if rule.get("messageExpression") and not rule["messageExpression"].strip():
         faults.required(f"{at}.messageExpression", "messageExpression must be non-empty if specified")
@@ -386,7 +342,7 @@ def _judge_words(rule: Node, node: Node, at: str, faults: FieldErrors) -> None:
         faults.one_of(f"{at}.reason", rule["reason"], _REASONS)
     if path and not path.strip():
         faults.invalid(f"{at}.fieldPath", _Shown(json.dumps(path)), "must be non-empty if specified")
-    if "\n" in path:
+    if _LINE_BREAK.search(path):
         faults.invalid(f"{at}.fieldPath", _Shown(json.dumps(path)), "must not contain line breaks")
     try:
         _read_path(path, node)
@@ -396,21 +352,24 @@ def _judge_words(rule: Node, node: Node, at: str, faults: FieldErrors) -> None:
 
 def _judge_expressions(rule: Node, seen: Type, at: str, faults: FieldErrors, uncorrelated: str, steps: Steps) -> None:
     variables, shown = _variables(rule, seen), _dumped(rule)
+    before = len(faults.causes)
     uses: frozenset[str] = frozenset()
     try:
         program = compile_expression(rule["rule"], variables, steps=steps)
-        uses = program.uses
-        if program.type != BOOL:
+        if program.type == BOOL:
+            uses = program.uses
+        else:
             faults.invalid(f"{at}.rule", shown, "cel expression must evaluate to a bool")
     except CelError as error:
         faults.invalid(f"{at}.rule", shown, f"compilation failed: {error}")
+    is_valid = len(faults.causes) == before
     if rule.get("optionalOldSelf") is not None and "oldSelf" not in uses:
         hint = "may not be set if oldSelf is not used in rule"
         faults.invalid(f"{at}.optionalOldSelf", _Shown(json.dumps(rule["optionalOldSelf"])), hint)
     if uncorrelated and "oldSelf" in uses:
         hint = f"oldSelf cannot be used on the uncorrelatable portion of the schema within {uncorrelated}"
         faults.invalid(f"{at}.rule", rule["rule"], hint)
-    if not rule.get("messageExpression"):
+    if not is_valid or not rule.get("messageExpression"):
         return
     try:
         message = compile_expression(rule["messageExpression"], variables, steps=steps)

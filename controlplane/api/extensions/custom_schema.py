@@ -1,270 +1,404 @@
-"""Pure functions that check whether the schema in a CustomResourceDefinition is structural, as Kubernetes requires.
+"""Pure functions that validate the schema in a CustomResourceDefinition.
 
-In a structural schema, the type of every field is defined outside ``anyOf`` and similar keywords. These keywords can
-only restrict values further. Source: "Specifying a structural schema" in the Kubernetes documentation of
+The schema must be structural: the type of every field is defined outside ``anyOf`` and similar keywords, which can only
+restrict values further. Source: "Specifying a structural schema" in the Kubernetes documentation of
 CustomResourceDefinitions.
+
+Kubernetes checks the structure, then the defaults, then the rules, and each of them only if the earlier checks pass. It
+always checks the single keywords. All schemas here have their stored form (``definition_form``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from functools import cache
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from controlplane.api.extensions.custom_objects import validate_embedded
 from controlplane.base.cooperative import let_others_run
 from controlplane.base.regex import RegexError, Steps, TooManyStepsError, regex
+from controlplane.kube.encoding.formats import is_known_format
 from controlplane.kube.encoding.jsonpb import FAULTS_MAX
-from controlplane.kube.encoding.schema import REFERENCE, Schema, definition
-from controlplane.kube.encoding.structural import check
+from controlplane.kube.encoding.schema import Schema
+from controlplane.kube.encoding.structural import unknown_fields, violations
 from controlplane.kube.field_errors import FieldErrors
 
-__all__ = ["check_custom_schema"]
+__all__ = ["check_custom_schema", "schema_warnings", "schemas_in"]
 
-_PROPS: Final = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps"
+Node = Mapping[str, Any]
+
 _TYPES: Final = ("array", "boolean", "integer", "number", "object", "string")
-_UNSUPPORTED: Final = ("$ref", "additionalItems", "definitions", "dependencies", "id", "patternProperties")
+_EMBEDDED: Final = "x-kubernetes-embedded-resource"
+_INT_OR_STRING: Final = "x-kubernetes-int-or-string"
+_LIST_KEYS: Final = "x-kubernetes-list-map-keys"
+_LIST_TYPE: Final = "x-kubernetes-list-type"
+_MAP_TYPE: Final = "x-kubernetes-map-type"
+_PRESERVES: Final = "x-kubernetes-preserve-unknown-fields"
+_RULES: Final = "x-kubernetes-validations"
+_UNSUPPORTED: Final = ("id", "additionalItems", "patternProperties", "definitions", "dependencies", "$ref")
 #: Keywords that define the structure. They are not allowed within ``allOf``, ``anyOf``, ``oneOf`` and ``not``.
 _STRUCTURE: Final = (
-    *("additionalProperties", "default", "description", "nullable", "title", "type", "x-kubernetes-embedded-resource"),
-    *("x-kubernetes-int-or-string", "x-kubernetes-list-map-keys", "x-kubernetes-list-type"),
-    "x-kubernetes-preserve-unknown-fields",
+    *("type", "additionalProperties", "default", "title", "description", "nullable"),
+    *(_PRESERVES, _EMBEDDED, _INT_OR_STRING, _LIST_KEYS, _LIST_TYPE, _MAP_TYPE, _RULES),
 )
-_INT_OR_STRING: Final = [{"type": "integer"}, {"type": "string"}]
+#: Keywords that the root cannot have if the status is a subresource, which is validated without the rest of the object.
+_NOT_WITH_STATUS: Final = frozenset(
+    {
+        *("$schema", "additionalProperties", "allOf", "anyOf", "default", "enum", "maxProperties", "minProperties"),
+        *("not", "nullable", "oneOf", _EMBEDDED, _INT_OR_STRING, _LIST_KEYS, _LIST_TYPE, _MAP_TYPE, *_UNSUPPORTED),
+    }
+)
+_EITHER: Final = [{"type": "integer"}, {"type": "string"}]
+_HEAD: Final = {"apiVersion": "string", "kind": "string", "metadata": "object"}
+_ROOT: Final = "at the root"
 #: Budget for the patterns, rules and defaults of a schema, in the steps of ``base.regex``. The cost of all other checks
 #: depends only on the size of the schema, which the size limit for requests bounds.
 _STEPS_MAX: Final = 400_000
-#: Keywords whose arguments can be anything, or are checked when the walk reaches them.
-_UNREAD: Final = frozenset({"additionalProperties", "default", "example", "items"})
-_ALTERNATIVES: Final = ("allOf", "anyOf", "oneOf")
-_LISTS_OF_TEXTS: Final = ("required", "x-kubernetes-list-map-keys")
-_TYPES_IN_PYTHON: Final = {"boolean": (bool,), "integer": (int,), "number": (int, float), "string": (str,)}
-_NARROWED: Final = frozenset({"name", "generateName"})
 
 
-def check_custom_schema(node: Any, path: str) -> FieldErrors:
+def check_custom_schema(node: Node, path: str, *, has_status: bool = False) -> FieldErrors:
     """Return the errors in an ``openAPIV3Schema``. ``path`` is the path of the schema in its definition."""
-    walk = _Walk(Schema({"$ref": REFERENCE + _PROPS}))
+    faults, steps = FieldErrors(), Steps(_STEPS_MAX)
+    if has_status and node.get("type", "object") != "object":
+        why = 'only "object" is allowed as the type at the root of the schema if the status subresource is enabled'
+        faults.invalid(f"{path}.type", node["type"], why)
+    elif has_status and (words := sorted(node.keys() & _NOT_WITH_STATUS)):
+        faults.invalid(path, words[0], "is not allowed at the root of the schema if the status subresource is enabled")
+    if node.get("nullable"):
+        faults.forbidden(f"{path}.nullable", "nullable cannot be true at the root")
+    before, is_supported = len(faults.causes), all(map(_is_supported, schemas_in(node)))
     try:
-        walk.read(node, path, "at the root")
-    except (TooManyStepsError, RecursionError):
-        walk.faults.forbidden(path, "it takes too long to check: it is too deep, or has too large patterns or rules")
-    return FieldErrors(walk.faults.causes[:FAULTS_MAX])
-
-
-@cache
-def _types_of_words() -> Mapping[str, tuple[type, ...]]:
-    """Return the Python types of the arguments of schema keywords, for keywords with scalar arguments."""
-    words = definition(_PROPS)["properties"].items()
-    return {word: _TYPES_IN_PYTHON[said["type"]] for word, said in words if said.get("type") in _TYPES_IN_PYTHON}
-
-
-class _Walk:
-    """Walks through a schema and collects its errors. ``props`` is the schema of schemas."""
-
-    def __init__(self, props: Schema) -> None:
-        self.faults = FieldErrors()
-        self._props = props
-        self._steps = Steps(_STEPS_MAX)
-
-    def read(self, node: Any, path: str, where: str, uncorrelated: str = "") -> None:
-        """Check a node that has not been validated yet.
-
-        ``where`` describes the place of the node in the words of Kubernetes' messages. ``uncorrelated`` is the path of
-        the enclosing list or object whose contents cannot be matched with their old values.
-        """
-        if self._readable(node, path):
-            self._structure(node, path, where, uncorrelated)
-
-    def _readable(self, node: Any, path: str) -> bool:
-        """Check that a node and the schemas in its ``properties`` are well-formed schemas.
-
-        ``items`` and ``additionalProperties`` can have other types, so they are checked when the walk reaches them.
-        """
-        if not isinstance(node, Mapping):
-            hint = "must be a schema object and not an array" if isinstance(node, list) else "must be a schema object"
-            self.faults.forbidden(path, f"{path.rpartition('.')[2]} {hint}")
-            return False
-        if self._is_well_formed(node):
-            return True
-        found = check(self._props, node, path).faults.causes  # the slow check finds the details for the error message
-        self.faults.causes += found
-        return not found
-
-    def _is_well_formed(self, node: Any) -> bool:
-        """Return whether a node is a schema whose keywords have arguments of the right types.
-
-        Return false if this is uncertain.
-        """
-        if type(node) is not dict:
-            return False
-        let_others_run()
-        types = _types_of_words()
-        for word, argument in node.items():
-            if word in _UNREAD or type(argument) in types.get(word, ()):
-                continue
-            if word in _LISTS_OF_TEXTS and type(argument) is list:
-                fits = all(type(text) is str for text in argument)
-            elif word == "properties" and type(argument) is dict:
-                fits = all(map(self._is_well_formed, argument.values()))
-            elif word in _ALTERNATIVES and type(argument) is list:
-                fits = all(map(self._is_well_formed, argument))
-            else:
-                known = self._props.field(word)
-                fits = known is None or not check(known, argument).faults.causes
-            if not fits:
-                return False
-        return True
-
-    def _structure(self, node: Mapping[str, Any], path: str, where: str, uncorrelated: str) -> None:
-        """Check a node that defines the structure of a value."""
-        before = len(self.faults.causes)
-        if before >= FAULTS_MAX:
-            return
-        self._types(node, path, where)
-        self._lists(node, path)
-        self._values(node, path, node, path)
-        around = uncorrelated
-        is_correlated = node.get("x-kubernetes-list-type" if node.get("type") == "array" else "x-kubernetes-map-type")
-        if not uncorrelated and is_correlated != "map" and (node.get("type") == "array" or is_correlated == "atomic"):
-            uncorrelated = path
-        for name, inner in (node.get("properties") or {}).items():
-            let_others_run()
-            if where != "at the root" or name != "metadata":
-                self._structure(inner or {}, f"{path}.properties[{name}]", "for specified object fields", uncorrelated)
-        others = node.get("additionalProperties")
-        if others is not None and where == "at the root":
-            self.faults.forbidden(f"{path}.additionalProperties", "must not be used at the root")
-        elif others is not None and others is not True:
-            self.read(others, f"{path}.additionalProperties", "for specified object fields", uncorrelated)
-        if "items" in node:
-            self.read(node["items"], f"{path}.items", "for specified array items", uncorrelated)
-        if len(self.faults.causes) > before:
-            return  # the next checks require that everything below this node is valid
-        self._rules(node, path, is_object=where == "at the root", uncorrelated=around)
-        if node.get("default") is not None and len(self.faults.causes) == before:
-            self._default(node, path)
-
-    def _rules(self, node: Mapping[str, Any], path: str, *, is_object: bool, uncorrelated: str) -> None:
-        rules = node.get("x-kubernetes-validations")
-        if not rules:
-            return
-        from controlplane.api.extensions.custom_rules import (
-            judge_rules,  # imported here because it is slow to load and most definitions have no rules
+        if is_supported:
+            _structure(node, path, _ROOT, faults, steps)
+            _completeness(node, path, node, path, faults)
+        if is_supported and len(faults.causes) == before:
+            _defaults(node, path, (), faults, steps, is_object=True)
+        _keywords(
+            node, _Place(path, is_root=True, compiles=is_supported and len(faults.causes) == before), faults, steps
         )
-
-        found = judge_rules(node, path, self._steps, is_object=is_object, uncorrelated=uncorrelated)
-        self.faults.causes += found.causes
-
-    def _types(self, node: Mapping[str, Any], path: str, where: str) -> None:
-        faults, kind = self.faults, node.get("type", "")
-        either, embedded = node.get("x-kubernetes-int-or-string"), node.get("x-kubernetes-embedded-resource")
-        preserves = node.get("x-kubernetes-preserve-unknown-fields")
-        if kind and kind not in _TYPES:
-            faults.unsupported(f"{path}.type", kind, _TYPES)
-        elif embedded and kind != "object":
-            faults.required(f"{path}.type", "must be object if x-kubernetes-embedded-resource is true")
-        elif not kind and not either and not preserves:
-            faults.required(f"{path}.type", f"must not be empty {where}")
-        elif where == "at the root" and kind not in ("", "object"):
-            faults.invalid(f"{path}.type", kind, "must be object at the root")
-        if preserves is False:
-            faults.invalid(f"{path}.x-kubernetes-preserve-unknown-fields", "false", "must be true or undefined")
-        if either and (preserves or embedded):
-            faults.invalid(f"{path}.x-kubernetes-int-or-string", "true", "stands alone: the value is no object")
-        if embedded and not preserves and not node.get("properties"):
-            hint = "must not be empty if x-kubernetes-embedded-resource is true without "
-            faults.required(f"{path}.properties", f"{hint}x-kubernetes-preserve-unknown-fields")
-        if "properties" in node and "additionalProperties" in node:
-            faults.forbidden(f"{path}.additionalProperties", "additionalProperties and properties are mutual exclusive")
-        meta = node.get("properties", {}).get("metadata", {}) if where == "at the root" else {}
-        if (
-            not meta.keys() <= {"type", "description", "properties"}
-            or not meta.get("properties", {}).keys() <= _NARROWED
-        ):
-            hint = "must not specify anything other than name and generateName, but metadata is implicitly specified"
-            faults.forbidden(f"{path}.properties[metadata]", hint)
-
-    def _lists(self, node: Mapping[str, Any], path: str) -> None:
-        faults, kind, keys = self.faults, node.get("x-kubernetes-list-type"), node.get("x-kubernetes-list-map-keys", ())
-        if node.get("type") == "array" and "items" not in node:
-            faults.required(f"{path}.items", "must be specified")
-        if kind is not None:
-            faults.one_of(f"{path}.x-kubernetes-list-type", kind, ("atomic", "map", "set"))
-            if node.get("type") != "array":
-                faults.required(f"{path}.type", "must be array if x-kubernetes-list-type is specified")
-        if keys and kind != "map":
-            hint = "must be map if x-kubernetes-list-map-keys is non-empty"
-            faults.required(f"{path}.x-kubernetes-list-type", hint)
-        if kind == "map" and not keys:
-            hint = "must not be empty if x-kubernetes-list-type is map"
-            faults.required(f"{path}.x-kubernetes-list-map-keys", hint)
-        items = node.get("items")
-        properties = items.get("properties", {}) if isinstance(items, Mapping) else {}
-        for key in keys:
-            if not isinstance(properties, Mapping) or key not in properties:
-                hint = "entries must all be names of item properties"
-                faults.invalid(f"{path}.x-kubernetes-list-map-keys", key, hint)
-
-    def _values(self, node: Mapping[str, Any], path: str, outer: Mapping[str, Any], outer_path: str) -> None:
-        """Check the keywords that are allowed in every node.
-
-        ``outer`` is the node that defines the structure of the value. It can be ``node`` itself.
-        """
-        for word in _UNSUPPORTED:
-            if node.get(word):
-                self.faults.forbidden(f"{path}.{word}", f"{word} is not supported")
-        if node.get("uniqueItems"):
-            hint = "uniqueItems cannot be set to true since the runtime complexity becomes quadratic"
-            self.faults.forbidden(f"{path}.uniqueItems", hint)
-        if "multipleOf" in node and node["multipleOf"] <= 0:
-            self.faults.invalid(f"{path}.multipleOf", node["multipleOf"], "must be greater than 0")
-        if "pattern" in node:
-            try:
-                regex(node["pattern"], self._steps)
-            except RegexError as error:
-                hint = f"must be a valid regular expression, but isn't: error parsing regexp: {error}"
-                self.faults.invalid(f"{path}.pattern", node["pattern"], hint)
-        for at, inner in _alternatives(node):
-            self._narrowing(inner, f"{path}.{at}", outer, outer_path)
-
-    def _narrowing(self, node: Mapping[str, Any], path: str, outer: Mapping[str, Any], outer_path: str) -> None:
-        """Check a node that only restricts the values of ``outer``."""
-        for word in _STRUCTURE:
-            if node.get(word):
-                self.faults.forbidden(f"{path}.{word}", "must be undefined to be structural")
-        if node.get("x-kubernetes-validations"):
-            self.faults.forbidden(f"{path}.x-kubernetes-validations", "must be empty to be structural")
-        self._values(node, path, outer, outer_path)
-        parts = [(f"properties[{name}]", inner) for name, inner in node.get("properties", {}).items()]
-        known = {f"properties[{name}]": inner for name, inner in outer.get("properties", {}).items()}
-        if "items" in node and self._readable(node["items"], f"{path}.items"):
-            parts.append(("items", node["items"]))
-            known["items"] = outer.get("items")
-        for at, inner in parts:
-            if isinstance(known.get(at), Mapping):
-                self._narrowing(inner, f"{path}.{at}", known[at], f"{outer_path}.{at}")
-            else:
-                self.faults.required(f"{outer_path}.{at}", f"because it is defined in {path}.{at}")
-
-    def _default(self, node: Mapping[str, Any], path: str) -> None:
-        """Check that the default is valid for the schema."""
-        checked = check(Schema(node), node["default"], f"{path}.default", self._steps)
-        self.faults.causes += checked.faults.causes
-        for name in checked.unknown:
-            self.faults.forbidden(name, "must not have fields that the schema does not have")
+    except (TooManyStepsError, RecursionError):
+        faults.forbidden(path, "it takes too long to check: it is too deep, or has too large patterns or rules")
+    if not is_supported and not faults.causes:
+        faults.invalid(path, "", "$schema is not supported")
+    return FieldErrors(faults.causes[:FAULTS_MAX])
 
 
-def _alternatives(node: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield the nodes that restrict values, with their paths.
+def schema_warnings(node: Node) -> Iterator[str]:
+    """Yield the warnings about a schema."""
+    for one in schemas_in(node):
+        if "format" in one and not is_known_format(one.get("type", ""), one["format"]):
+            yield f'unrecognized format "{one["format"]}"'
+        if one.get(_LIST_TYPE) == "set" and (kind := _items(one).get("type")) in ("array", "object"):
+            yield f'{_LIST_TYPE}: set for items of type "{kind}" is not supported by server-side apply or CEL rules'
 
-    The usual pattern for int-or-string values is left out.
-    """
-    either = node.get("x-kubernetes-int-or-string")
-    for word in _ALTERNATIVES:
-        for at, inner in enumerate(node.get(word, ())):
-            if either and inner.get("anyOf") == _INT_OR_STRING:
-                inner = {key: value for key, value in inner.items() if key != "anyOf"}
-            if not (either and word == "anyOf" and node[word] == _INT_OR_STRING):
-                yield f"{word}[{at}]", inner
+
+def schemas_in(node: Node) -> Iterator[Node]:
+    """Yield a schema and all schemas in it."""
+    waiting = [node]
+    while waiting:
+        let_others_run()
+        yield (node := waiting.pop())
+        waiting += node.get("properties", {}).values()
+        waiting += (inner for _, inner in _alternatives(node))
+        waiting += (inner for word in ("items", "additionalProperties") if isinstance(inner := node.get(word), dict))
+
+
+def _alternatives(node: Node) -> Iterator[tuple[str, Node]]:
+    """Yield the schemas that restrict the values of a schema, with their paths."""
+    for word in ("allOf", "anyOf", "oneOf"):
+        for number, inner in enumerate(node.get(word, ())):
+            yield f"{word}[{number}]", inner
     if "not" in node:
         yield "not", node["not"]
+
+
+def _items(node: Node) -> Node:
+    return items if isinstance(items := node.get("items"), dict) else {}
+
+
+def _is_supported(node: Node) -> bool:
+    is_plain = node.keys().isdisjoint(_UNSUPPORTED) and "$schema" not in node
+    return is_plain and not isinstance(node.get("items"), list) and node.get(_PRESERVES) is not False
+
+
+def _require_type(node: Node, path: str, type: str, condition: str, faults: FieldErrors) -> None:
+    if "type" not in node:
+        faults.required(f"{path}.type", f"must be {type} if {condition}")
+    elif node["type"] != type:
+        faults.invalid(f"{path}.type", node["type"], f"must be {type} if {condition}")
+
+
+# -- structure ------------------------------------------------------------------------------------------------------
+
+
+def _structure(node: Node, path: str, where: str, faults: FieldErrors, steps: Steps) -> None:
+    """Check a schema that defines the structure of a value. ``where`` describes its place for messages."""
+    let_others_run()
+    if node.get(_EMBEDDED):
+        _require_type(node, path, "object", f"{_EMBEDDED} is true", faults)
+        if "additionalProperties" in node:
+            faults.forbidden(f"{path}.additionalProperties", f"must not be used if {_EMBEDDED} is set")
+        if _PRESERVES not in node and "properties" not in node:
+            faults.required(f"{path}.properties", f"must not be empty if {_EMBEDDED} is true without {_PRESERVES}")
+    elif node.keys().isdisjoint(("type", _INT_OR_STRING, _PRESERVES)):
+        faults.required(f"{path}.type", f"must not be empty {where}")
+    for word in (_PRESERVES, _EMBEDDED) if _INT_OR_STRING in node else ():
+        if word in node:
+            faults.invalid(f"{path}.{word}", "true", f"must be false if {_INT_OR_STRING} is true")
+    if where == _ROOT:
+        _root(node, path, faults)
+    for name, inner in node.get("properties", {}).items():
+        at = f"{path}.properties[{name}]"
+        if name in _HEAD and (where == _ROOT or _EMBEDDED in node) and inner.get("type") != _HEAD[name]:
+            faults.invalid(f"{at}.type", inner.get("type", ""), f"must be {_HEAD[name]}")
+        _structure(inner, at, "for specified object fields", faults, steps)
+    if isinstance(others := node.get("additionalProperties"), dict):
+        _structure(others, f"{path}.additionalProperties", "for specified object fields", faults, steps)
+    if node.get("items") is not None:
+        _structure(node["items"], f"{path}.items", "for specified array items", faults, steps)
+    elif node.get("type") == "array":
+        faults.required(f"{path}.items", "must be specified")
+    # The two usual ways to write "integer or string" may name types.
+    plain = {word: argument for word, argument in node.items() if (word, argument) != ("anyOf", _EITHER)}
+    if "allOf" in node and (first := node["allOf"][0]).get("anyOf") == _EITHER:
+        plain["allOf"] = [{word: argument for word, argument in first.items() if word != "anyOf"}, *node["allOf"][1:]]
+    _restrictions(plain, path, faults, steps)
+
+
+def _root(node: Node, path: str, faults: FieldErrors) -> None:
+    if node.get("type", "object") != "object":
+        faults.invalid(f"{path}.type", node["type"], "must be object at the root")
+    if "additionalProperties" in node:
+        faults.forbidden(f"{path}.additionalProperties", "must not be used at the root")
+    meta = node.get("properties", {}).get("metadata", {})
+    words, fields = meta.keys() - {"type", "default", "example", "externalDocs"}, meta.get("properties", {}).keys()
+    if words - {"properties"} or fields - {"name", "generateName"}:
+        why = "must not specify anything other than name and generateName, but metadata is implicitly specified"
+        faults.forbidden(f"{path}.properties[metadata]", why)
+
+
+def _restrictions(node: Node, path: str, faults: FieldErrors, steps: Steps) -> None:
+    """Check the pattern and the alternatives of a schema."""
+    if "pattern" in node:
+        try:
+            regex(node["pattern"], steps)
+        except RegexError as error:
+            why = f"must be a valid regular expression, but isn't: error parsing regexp: {error}"
+            faults.invalid(f"{path}.pattern", node["pattern"], why)
+    for at, inner in _alternatives(node):
+        _narrowing(inner, f"{path}.{at}", faults, steps)
+
+
+def _narrowing(node: Node, path: str, faults: FieldErrors, steps: Steps) -> None:
+    """Check a schema that only restricts values."""
+    _restrictions(node, path, faults, steps)
+    for word in _STRUCTURE:
+        if word in node and (word != "additionalProperties" or node[word] is not False):
+            faults.forbidden(f"{path}.{word}", "must be undefined to be structural")
+    for name, inner in node.get("properties", {}).items():
+        if name == "metadata":
+            faults.forbidden(f"{path}.properties[metadata]", "must not be specified in a nested context")
+        _narrowing(inner, f"{path}.properties[{name}]", faults, steps)
+    if node.get("items") is not None:
+        _narrowing(node["items"], f"{path}.items", faults, steps)
+
+
+def _completeness(node: Node, path: str, outer: Node, outer_path: str, faults: FieldErrors) -> None:
+    """Check that ``outer`` defines each field that ``node`` restricts. Kubernetes does so only for the alternatives of
+    the root."""
+    for at, inner in _alternatives(node):
+        _completeness(inner, f"{path}.{at}", outer, outer_path, faults)
+    if node is outer:
+        return
+    known = outer.get("properties", {})
+    parts = [(f"properties[{name}]", inner, known.get(name)) for name, inner in node.get("properties", {}).items()]
+    if node.get("items") is not None:
+        parts.append(("items", node["items"], outer.get("items")))
+    for at, inner, defined in parts:
+        if defined is None:
+            faults.required(f"{outer_path}.{at}", f"because it is defined in {path}.{at}")
+        else:
+            _completeness(inner, f"{path}.{at}", defined, f"{outer_path}.{at}", faults)
+
+
+# -- defaults -------------------------------------------------------------------------------------------------------
+
+
+def _defaults(
+    node: Node, path: str, in_head: tuple[str, ...], faults: FieldErrors, steps: Steps, *, is_object: bool = False
+) -> None:
+    """Check the defaults in a schema. ``in_head`` is the way to a value in the apiVersion, kind or metadata of an
+    object; it is empty for other values."""
+    is_object = is_object or _EMBEDDED in node
+    if "default" in node:
+        faults.causes += _default(node, f"{path}.default", in_head, steps).causes
+    for name, inner in node.get("properties", {}).items():
+        way = (*in_head, name) if in_head or (is_object and name in _HEAD) else ()
+        _defaults(inner, f"{path}.properties[{name}]", way, faults, steps)
+    if node.get("items") is not None:
+        _defaults(node["items"], f"{path}.items", (), faults, steps)
+
+
+def _default(node: Node, path: str, in_head: tuple[str, ...], steps: Steps) -> FieldErrors:
+    faults, schema, default = FieldErrors(), Schema(node), node["default"]
+    if in_head:
+        value = default
+        for name in reversed(in_head):
+            value = {name: value}
+        found = FieldErrors()
+        validate_embedded(Schema({_EMBEDDED: True}), {"apiVersion": "v1", "kind": "Default", **value}, "", found)
+        if found.causes:
+            faults.invalid(path, default, f"must result in valid metadata: {found.causes[0].message}")
+    else:
+        if unknown_fields(schema, default, steps):
+            faults.invalid(path, default, "must not have unknown fields")
+        validate_embedded(schema, default, path, faults)
+    faults.causes += violations(schema, default, path, steps)
+    if not faults.causes and any(_RULES in inner for inner in schemas_in(node)):
+        # imported here because it is slow to load and most definitions have no rules
+        from controlplane.api.extensions.custom_rules import judge_default
+
+        return judge_default(node, path, steps)
+    return faults
+
+
+# -- single keywords ------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class _Place:
+    """The place of a schema in its definition.
+
+    Attributes:
+        compiles: whether the rules are compiled.
+        in_head: whether the schema describes a part of the apiVersion, kind or metadata of an object.
+        no_defaults: the reason why defaults are forbidden; empty if they are allowed.
+        uncorrelated: the path of the enclosing list whose items cannot be matched with their old values, if any.
+    """
+
+    path: str
+    is_root: bool = False
+    compiles: bool = False
+    in_head: bool = False
+    no_defaults: str = ""
+    uncorrelated: str = ""
+
+    def below(self, step: str) -> _Place:
+        return _Place(f"{self.path}.{step}", False, self.compiles, self.in_head, self.no_defaults, self.uncorrelated)
+
+
+def _keywords(node: Node, place: _Place, faults: FieldErrors, steps: Steps) -> bool:
+    """Check the keywords of a schema and of the schemas in it. Return whether all but the rules' expressions are
+    valid."""
+    let_others_run()
+    before, path = len(faults.causes), place.path
+    if before >= FAULTS_MAX:
+        return False
+    _general_keywords(node, place, faults)
+    _collection_keywords(node, path, faults)
+    is_valid = len(faults.causes) == before
+    for inner, below in _parts(node, place):
+        is_valid &= _keywords(inner, below, faults, steps)
+    if _RULES in node:
+        # imported here because it is slow to load and most definitions have no rules
+        from controlplane.api.extensions.custom_rules import judge_expressions, judge_words
+
+        before = len(faults.causes)
+        judge_words(node, path, faults)
+        is_valid &= len(faults.causes) == before
+        if is_valid and place.compiles:
+            judge_expressions(node, path, faults, steps, is_object=place.is_root, uncorrelated=place.uncorrelated)
+    return is_valid
+
+
+def _parts(node: Node, place: _Place) -> Iterator[tuple[Node, _Place]]:
+    """Yield the schemas directly in a schema, with their places."""
+    if isinstance(others := node.get("additionalProperties"), dict):
+        why = "inside additionalProperties applying to object metadata" if place.in_head else place.no_defaults
+        yield others, replace(place.below("additionalProperties"), no_defaults=why)
+    for name, inner in node.get("properties", {}).items():
+        below = place.below(f"properties[{name}]")
+        if name in _HEAD and (place.is_root or _EMBEDDED in node):
+            below = replace(
+                below, in_head=True, no_defaults=f"in top-level {name}" * place.is_root or place.no_defaults
+            )
+        yield inner, below
+    for at, inner in _alternatives(node):
+        yield inner, replace(place.below(at), compiles=False)
+    if isinstance(items := node.get("items"), dict):
+        around = place.uncorrelated or ("" if node.get(_LIST_TYPE) == "map" else place.path)
+        yield items, replace(place.below("items"), uncorrelated=around)
+
+
+def _general_keywords(node: Node, place: _Place, faults: FieldErrors) -> None:
+    path = place.path
+    if "type" in node:
+        faults.one_of(f"{path}.type", node["type"], _TYPES)
+    if "default" in node and place.no_defaults:
+        faults.forbidden(f"{path}.default", f"must not be set {place.no_defaults}")
+    for word in _UNSUPPORTED:
+        if word in node:
+            faults.forbidden(f"{path}.{word}", f"{word} is not supported")
+    if isinstance(node.get("items"), list):
+        faults.forbidden(f"{path}.items", "items must be a schema object and not an array")
+    if place.in_head and _EMBEDDED in node:
+        faults.forbidden(f"{path}.{_EMBEDDED}", "must not be used inside of resource meta")
+    if "uniqueItems" in node:
+        why = "uniqueItems cannot be set to true since the runtime complexity becomes quadratic"
+        faults.forbidden(f"{path}.uniqueItems", why)
+    if "properties" in node and node.get("additionalProperties", True) is not True:
+        faults.forbidden(f"{path}.additionalProperties", "additionalProperties and properties are mutual exclusive")
+    if node.get(_PRESERVES) is False:
+        faults.invalid(f"{path}.{_PRESERVES}", "false", "must be true or undefined")
+
+
+def _collection_keywords(node: Node, path: str, faults: FieldErrors) -> None:
+    if _MAP_TYPE in node:
+        _require_type(node, path, "object", f"{_MAP_TYPE} is specified", faults)
+        faults.one_of(f"{path}.{_MAP_TYPE}", node[_MAP_TYPE], ("atomic", "granular"))
+    kind, items = node.get(_LIST_TYPE), _items(node)
+    if kind is None:
+        if _LIST_KEYS in node:
+            faults.required(f"{path}.{_LIST_TYPE}", f"must be map if {_LIST_KEYS} is non-empty")
+        return
+    _require_type(node, path, "array", f"{_LIST_TYPE} is specified", faults)
+    faults.one_of(f"{path}.{_LIST_TYPE}", kind, ("atomic", "set", "map"))
+    if kind in ("map", "set") and "nullable" in items:
+        faults.forbidden(f"{path}.items.nullable", f"cannot be nullable when {_LIST_TYPE} is {kind}")
+    if kind == "map":
+        _list_map(node, path, faults)
+    elif _LIST_KEYS in node:
+        faults.invalid(f"{path}.{_LIST_TYPE}", kind, f"must be map if {_LIST_KEYS} is non-empty")
+    if kind == "set" and node.get("type") == "array":
+        for inner, word, default in (("array", _LIST_TYPE, "atomic"), ("object", _MAP_TYPE, "granular")):
+            if items.get("type") == inner and (said := items.get(word, default)) != "atomic":
+                faults.invalid(f"{path}.items.{word}", said, f"must be atomic as item of a list with {_LIST_TYPE}=set")
+
+
+def _list_map(node: Node, path: str, faults: FieldErrors) -> None:
+    """Check a list whose items are identified by keys."""
+    keys, items = node.get(_LIST_KEYS, []), _items(node)
+    if not keys:
+        faults.required(f"{path}.{_LIST_KEYS}", f"must not be empty if {_LIST_TYPE} is map")
+    if "items" not in node:
+        faults.required(f"{path}.items", f"must have a schema if {_LIST_TYPE} is map")
+    elif not isinstance(node["items"], dict):
+        faults.invalid(f"{path}.items", "[...]", f"must only have a single schema if {_LIST_TYPE} is map")
+    elif items.get("type") != "object":
+        why = f"must be object if parent array's {_LIST_TYPE} is map"
+        faults.invalid(f"{path}.items.type", items.get("type", ""), why)
+    elif not items.get("properties", {}).keys() >= set(keys):
+        faults.invalid(f"{path}.{_LIST_KEYS}", keys, "entries must all be names of item properties")
+    elif len(set(keys)) < len(keys):
+        faults.invalid(f"{path}.{_LIST_KEYS}", keys, "must not contain duplicate entries")
+    required = set(items.get("required", ()))
+    for key in dict.fromkeys(keys):
+        if (field := items.get("properties", {}).get(key)) is None:
+            continue
+        at, is_key = f"{path}.items.properties[{key}]", f"this property is in {_LIST_KEYS}"
+        if field.get("type") in ("array", "object") and items.get("type") == "object":
+            faults.invalid(f"{at}.type", field["type"], f"must be a scalar type if parent array's {_LIST_TYPE} is map")
+        if key not in required and "default" not in field:
+            faults.required(f"{at}.default", f"{is_key}, so it must have a default or be a required property")
+        if "nullable" in field:
+            faults.forbidden(f"{at}.nullable", f"{is_key}, so it cannot be nullable")

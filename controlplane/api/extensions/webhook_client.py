@@ -3,8 +3,10 @@ client, which ``admission.webhook_calls`` implements."""
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, Protocol
+from urllib.parse import urlsplit
 
 __all__ = ["VERSIONS", "Call", "WebhookEndpoint", "WebhookError", "review_version", "url_of"]
 
@@ -35,12 +37,22 @@ Call = Callable[[WebhookEndpoint, bytes], Awaitable[bytes]]
 
 
 def url_of(client: Mapping[str, Any]) -> str:
-    """Return the URL of a ``clientConfig``. For a Service, it has the host name that the certificate must contain."""
+    """Return the URL of a ``clientConfig``. For a Service, it has the host name that the certificate must contain.
+
+    The path loses empty and dot segments, as in Kubernetes. A server written in Go answers them with a redirect.
+    """
     service = client.get("service")
     if not service:
-        return str(client.get("url"))
+        url = urlsplit(str(client.get("url")))
+        return f"{url.scheme}://{url.netloc}{_cleaned(url.path)}"
     host = f"{service['name']}.{service['namespace']}.svc"
-    return f"https://{host}:{service.get('port') or 443}/{(service.get('path') or '').removeprefix('/')}"
+    return f"https://{host}:{service.get('port') or 443}{_cleaned(service.get('path') or '')}"
+
+
+def _cleaned(path: str) -> str:
+    """Return a path in its shortest form. A slash at its end stays."""
+    shortest = posixpath.normpath(f"/{path.lstrip('/')}")
+    return f"{shortest.rstrip('/')}/" if path.endswith("/") else shortest
 
 
 def review_version(accepted: list[str]) -> str:

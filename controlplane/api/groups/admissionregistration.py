@@ -4,11 +4,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.extensions import admission_policy_rules, admission_rules
 from controlplane.api.kind import Kind
+from controlplane.api.rules import admissionregistration as rules
 from controlplane.api.stored_columns import AGE, Values, count, field, text
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
+from controlplane.pb.k8s.admissionregistration_v1_pb2 import (
+    MutatingAdmissionPolicy,
+    MutatingAdmissionPolicyBinding,
+    MutatingWebhookConfiguration,
+    ValidatingAdmissionPolicy,
+    ValidatingAdmissionPolicyBinding,
+    ValidatingWebhookConfiguration,
+)
 
 __all__ = ["KINDS"]
 
@@ -26,51 +34,64 @@ def _param(values: Values) -> str:
 KINDS: Final = (
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "MutatingAdmissionPolicy"),
+        model=MutatingAdmissionPolicy,
+        any_finalizers=True,
+        default=rules.default_policy,
+        validate=rules.validate_policy,
         desired=("spec",),
         versioned_updates=True,
-        default=admission_policy_rules.default,
-        validate=admission_policy_rules.validate,
         columns=(count("Mutations", "spec", "mutations"), text("ParamKind", _param_kind), AGE),
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "MutatingAdmissionPolicyBinding"),
+        model=MutatingAdmissionPolicyBinding,
+        any_finalizers=True,
+        default=rules.default_binding,
+        validate=rules.validate_binding,
         desired=("spec",),
         versioned_updates=True,
-        default=admission_policy_rules.default,
-        validate=admission_policy_rules.validate,
         columns=(field("PolicyName", "spec", "policyName"), text("ParamRef", _param), AGE),
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration"),
+        model=MutatingWebhookConfiguration,
+        any_finalizers=True,
+        default=rules.default_configuration,
+        validate=rules.validate_configuration,
         desired=("webhooks",),
         versioned_updates=True,
-        default=admission_rules.default,
-        validate=admission_rules.validate,
         columns=(count("Webhooks", "webhooks"), AGE),
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicy"),
+        model=ValidatingAdmissionPolicy,
+        any_finalizers=True,
+        default=rules.default_policy,
+        validate=rules.validate_policy,
+        validate_status=rules.validate_policy_status,
         desired=("spec",),
         with_status=True, versioned_updates=True,
-        default=admission_policy_rules.default,
-        validate=admission_policy_rules.validate,
         status_metadata=(),
         columns=(count("Validations", "spec", "validations"), text("ParamKind", _param_kind), AGE),
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicyBinding"),
+        model=ValidatingAdmissionPolicyBinding,
+        any_finalizers=True,
+        default=rules.default_binding,
+        validate=rules.validate_binding,
         desired=("spec",),
         versioned_updates=True,
-        default=admission_policy_rules.default,
-        validate=admission_policy_rules.validate,
         columns=(field("PolicyName", "spec", "policyName"), text("ParamRef", _param), AGE),
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration"),
+        model=ValidatingWebhookConfiguration,
+        any_finalizers=True,
+        default=rules.default_configuration,
+        validate=rules.validate_configuration,
         desired=("webhooks",),
         versioned_updates=True,
-        default=admission_rules.default,
-        validate=admission_rules.validate,
         columns=(count("Webhooks", "webhooks"), AGE),
     ),
 )  # fmt: skip

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.kind import Kind
-from controlplane.api.rules import apiregistration
-from controlplane.api.rules import apiregistration as api_service_rules
+from controlplane.api.rules import apiregistration as rules
 from controlplane.api.stored_columns import AGE, Values, text
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_path_segment
+from controlplane.pb.k8s.apiregistration_v1_pb2 import APIService
 
 __all__ = ["KINDS"]
 
@@ -30,11 +30,14 @@ def _available(values: Values) -> str:
 KINDS: Final = (
     Kind(
         *names_of("apiregistration.k8s.io/v1", "APIService"),
+        model=APIService,
+        any_finalizers=True, versioned_updates=True,
+        fill=rules.fill,
+        on_create=rules.on_create,
+        validate=rules.validate,
+        validate_status=rules.validate_status,
         with_status=True, check_name=check_path_segment,
         prefix="apiregistration.k8s.io/apiservices",
-        fill=apiregistration.fill_api_service,
-        validate=api_service_rules.validate,
-        on_create=api_service_rules.new_api_service,
         status_metadata=(),
         columns=(text("Service", _api_server), text("Available", _available), AGE),
     ),

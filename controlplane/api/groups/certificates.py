@@ -5,17 +5,15 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.columns import age
-from controlplane.api.json_kinds import immutable_spec
 from controlplane.api.kind import Kind, Subresource
-from controlplane.api.rules import certificates as certificate_rules
-from controlplane.api.signing_requests import keep_spec, set_condition_times, validate_decision
+from controlplane.api.rules import certificates as rules
 from controlplane.api.stored_columns import AGE, Values, field, labels, text, wide
 from controlplane.kube.conditions import true_conditions
 from controlplane.kube.encoding.unstructured import text_at
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_path_segment
-from controlplane.pb.k8s.certificates_v1_pb2 import ClusterTrustBundle, PodCertificateRequest
+from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest
 
 __all__ = ["KINDS"]
 
@@ -37,10 +35,13 @@ def _signing(values: Values) -> str:
 KINDS: Final = (
     Kind(
         *names_of("certificates.k8s.io/v1", "CertificateSigningRequest"),
+        model=CertificateSigningRequest,
+        carry_over=rules.keep_spec,
+        set_times=rules.set_condition_times,
+        validate_create=rules.validate_request,
+        validate_status=rules.validate_request_status,
+        validate_status_update=rules.validate_decision,
         with_status=True, check_name=check_path_segment,
-        carry_over=keep_spec,
-        ask_rules=validate_decision,
-        set_times=set_condition_times,
         selectable={"spec.signerName": text_at("spec", "signerName")},
         subresources=(Subresource("approval", ("get", "patch", "update")),),
         columns=(
@@ -53,21 +54,22 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("certificates.k8s.io/v1", "ClusterTrustBundle"),
-        check_name=check_path_segment, versioned_updates=True,
         model=ClusterTrustBundle,
-        validate=certificate_rules.validate_trust_bundle,
-        validate_update=certificate_rules.validate_trust_bundle_update,
+        validate=rules.validate_trust_bundle,
+        validate_update=rules.validate_trust_bundle_update,
+        check_name=check_path_segment, versioned_updates=True,
         selectable={"spec.signerName": text_at("spec", "signerName")},
         columns=(text("SignerName", lambda values: at(values, "spec", "signerName") or "<none>"),),
     ),
     Kind(
         *names_of("certificates.k8s.io/v1", "PodCertificateRequest"),
+        model=PodCertificateRequest,
+        default=rules.default_pod_request,
+        validate_create=rules.validate_pod_request,
+        validate_update=rules.validate_pod_request_update,
+        validate_status=rules.validate_pod_request_status,
+        validate_status_update=rules.validate_outcome,
         with_status=True, versioned_updates=True,
-        model=PodCertificateRequest, rules_read_json=True,
-        fill=certificate_rules.fill_pod_certificate_request,
-        validate=certificate_rules.validate_pod_certificate_request,
-        validate_update=immutable_spec(PodCertificateRequest),
-        ask_rules=certificate_rules.validate_outcome,
         status_metadata=(),
         selectable={f"spec.{name}": text_at("spec", name) for name in ("nodeName", "podName", "signerName")},
         columns=(

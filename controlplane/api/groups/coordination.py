@@ -5,14 +5,20 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.kind import Kind
+from controlplane.api.rules import coordination as rules
 from controlplane.api.stored_columns import AGE, field
 from controlplane.kube.kinds import names_of
+from controlplane.pb.k8s.coordination_v1_pb2 import Lease
 
 __all__ = ["KINDS"]
 
 KINDS: Final = (
     Kind(
         *names_of("coordination.k8s.io/v1", "Lease"),
+        model=Lease,
+        any_finalizers=True,
+        default=rules.default,
+        validate=rules.validate,
         creates_on_update=True,
         versioned_updates=True,
         readers="edit", writers="edit",

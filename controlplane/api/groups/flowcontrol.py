@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.kind import Kind
-from controlplane.api.rules import flowcontrol
+from controlplane.api.rules import flowcontrol as rules
 from controlplane.api.stored_columns import AGE, Values, field, text
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
+from controlplane.pb.k8s.flowcontrol_v1_pb2 import FlowSchema, PriorityLevelConfiguration
 
 __all__ = ["KINDS"]
 
@@ -24,9 +25,12 @@ _QUEUING: Final = (*_LIMITED, "limitResponse", "queuing")
 KINDS: Final = (
     Kind(
         *names_of("flowcontrol.apiserver.k8s.io/v1", "FlowSchema"),
+        model=FlowSchema,
+        default=rules.default_schema,
+        validate=rules.validate_schema,
+        validate_status=rules.validate_status,
         desired=("spec",),
         with_status=True,
-        fill=flowcontrol.fill_flow_schema,
         status_metadata=(),
         acted_on=False,
         columns=(
@@ -39,9 +43,12 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("flowcontrol.apiserver.k8s.io/v1", "PriorityLevelConfiguration"),
+        model=PriorityLevelConfiguration,
+        default=rules.default_level,
+        validate=rules.validate_level,
+        validate_status=rules.validate_status,
         desired=("spec",),
         with_status=True,
-        fill=flowcontrol.fill_priority_level,
         status_metadata=(),
         acted_on=False,
         columns=(

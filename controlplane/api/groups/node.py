@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.kind import Kind
-from controlplane.api.rules import node as runtime_class_rules
+from controlplane.api.rules import node as rules
 from controlplane.api.stored_columns import AGE, field
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.node_v1_pb2 import RuntimeClass
@@ -15,10 +15,11 @@ __all__ = ["KINDS"]
 KINDS: Final = (
     Kind(
         *names_of("node.k8s.io/v1", "RuntimeClass"),
-        versioned_updates=True,
+        any_finalizers=True, creates_on_update=True, versioned_updates=True,
         model=RuntimeClass,
-        validate=runtime_class_rules.validate_runtime_class,
-        validate_update=runtime_class_rules.validate_runtime_class_update,
+        validate=rules.validate_runtime_class,
+        validate_update=rules.validate_runtime_class_update,
+        warnings=rules.runtime_class_warnings,
         columns=(field("Handler", "handler"), AGE),
     ),
 )  # fmt: skip

@@ -6,11 +6,12 @@ from typing import Final
 
 from controlplane.api.columns import Column
 from controlplane.api.kind import Kind
-from controlplane.api.rules import rbac
+from controlplane.api.rules import roles
 from controlplane.api.stored_columns import AGE, CREATED, Values, text, wide
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_path_segment
+from controlplane.pb.k8s.rbac_v1_pb2 import ClusterRole, ClusterRoleBinding, Role, RoleBinding
 
 __all__ = ["KINDS"]
 
@@ -35,20 +36,26 @@ _BINDING: Final = (text("Role", _role), AGE, *_SUBJECTS)
 KINDS: Final = (
     Kind(
         *names_of("rbac.authorization.k8s.io/v1", "ClusterRole"),
+        model=ClusterRole,
+        validate=roles.validate_cluster_role,
         creates_on_update=True,
         check_name=check_path_segment,
         columns=(CREATED,),
     ),
     Kind(
         *names_of("rbac.authorization.k8s.io/v1", "ClusterRoleBinding"),
+        model=ClusterRoleBinding,
+        fill=roles.fill_binding,
+        validate=roles.validate_binding,
+        validate_update=roles.validate_binding_update,
         creates_on_update=True,
         check_name=check_path_segment,
-        fill=rbac.fill_role_binding,
-        validate_update=rbac.validate_update,
         columns=_BINDING,
     ),
     Kind(
         *names_of("rbac.authorization.k8s.io/v1", "Role"),
+        model=Role,
+        validate=roles.validate_role,
         creates_on_update=True,
         check_name=check_path_segment,
         readers="admin", writers="admin",
@@ -56,10 +63,12 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("rbac.authorization.k8s.io/v1", "RoleBinding"),
+        model=RoleBinding,
+        fill=roles.fill_binding,
+        validate=roles.validate_binding,
+        validate_update=roles.validate_binding_update,
         creates_on_update=True,
         check_name=check_path_segment,
-        fill=rbac.fill_role_binding,
-        validate_update=rbac.validate_update,
         readers="admin", writers="admin",
         columns=_BINDING,
     ),

@@ -5,12 +5,18 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.kind import Kind
-from controlplane.api.rules import resource as device_taint_rules
-from controlplane.api.rules import resource as resource_rules
+from controlplane.api.rules.resource import claim_status, claims, slices
 from controlplane.api.stored_columns import AGE, Values, field, text, time
 from controlplane.kube.encoding.unstructured import text_at
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
+from controlplane.pb.k8s.resource_v1_pb2 import (
+    DeviceClass,
+    DeviceTaintRule,
+    ResourceClaim,
+    ResourceClaimTemplate,
+    ResourceSlice,
+)
 
 __all__ = ["KINDS"]
 
@@ -24,14 +30,22 @@ def _claim_state(values: Values) -> str:
 
 
 KINDS: Final = (
-    Kind("resource.k8s.io/v1", "DeviceClass", "deviceclasses", (), False, acted_on=False),
+    Kind(
+        *names_of("resource.k8s.io/v1", "DeviceClass"),
+        model=DeviceClass,
+        validate=claims.validate_class,
+        desired=("spec",), returns_deleted=True,
+        acted_on=False,
+    ),
     Kind(
         *names_of("resource.k8s.io/v1", "DeviceTaintRule"),
+        model=DeviceTaintRule,
+        on_create=slices.new_rule,
+        set_times=slices.set_rule_time,
+        validate=slices.validate_rule,
+        validate_status=slices.validate_rule_status,
         desired=("spec",), returns_deleted=True,
         with_status=True, versioned_updates=True,
-        on_create=device_taint_rules.new_rule,
-        set_times=device_taint_rules.set_time_added,
-        validate=device_taint_rules.validate,
         status_metadata=(),
         acted_on=False,
         columns=(
@@ -44,21 +58,37 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("resource.k8s.io/v1", "ResourceClaim"),
+        model=ResourceClaim,
+        default=claims.default_claim,
+        on_status=claim_status.on_status,
+        validate_create=claims.validate_claim,
+        validate_update=claims.validate_update,
+        validate_status=claim_status.validate_status,
+        validate_status_update=claim_status.validate_status_update,
         returns_deleted=True,
         with_status=True,
-        fill=resource_rules.fill_resource_claim,
         status_metadata=(),
         acted_on=False,
         columns=(text("State", _claim_state), AGE),
     ),
     Kind(
         *names_of("resource.k8s.io/v1", "ResourceClaimTemplate"),
+        model=ResourceClaimTemplate,
+        default=claims.default_template,
+        validate_create=claims.validate_template,
+        validate_update=claims.validate_update,
         returns_deleted=True,
-        fill=resource_rules.fill_resource_claim_template,
         acted_on=False,
     ),
     Kind(
         *names_of("resource.k8s.io/v1", "ResourceSlice"),
+        model=ResourceSlice,
+        default=slices.default_slice,
+        on_create=slices.new_slice,
+        set_times=slices.set_slice_times,
+        validate=slices.validate_slice,
+        validate_update=slices.validate_slice_update,
+        warnings=slices.slice_warnings,
         desired=("spec",), returns_deleted=True,
         selectable={path: text_at(*path.split(".")) for path in ("spec.driver", "spec.nodeName", "spec.pool.name")},
         acted_on=False,

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.json_kinds import immutable_spec
 from controlplane.api.kind import Kind
-from controlplane.api.rules import storagemigration as migration_rules
+from controlplane.api.rules import storagemigration as rules
 from controlplane.api.stored_columns import Values, text
 from controlplane.kube.conditions import true_conditions
 from controlplane.kube.encoding.values import at
@@ -28,12 +27,12 @@ def _state(values: Values) -> str:
 KINDS: Final = (
     Kind(
         *names_of("storagemigration.k8s.io/v1", "StorageVersionMigration"),
+        model=StorageVersionMigration,
+        validate=rules.validate,
+        validate_update=rules.validate_update,
+        validate_status=rules.validate_status,
+        validate_status_update=rules.validate_status_update,
         with_status=True, versioned_updates=True,
-        model=StorageVersionMigration, rules_read_json=True,
-        fill=migration_rules.fill,
-        validate=migration_rules.validate,
-        validate_update=immutable_spec(StorageVersionMigration),
-        ask_rules=migration_rules.validate_progress,
         status_metadata=(),
         columns=(text("Resource", _resource), text("Status", _state)),
     ),

@@ -1,27 +1,32 @@
-"""Defaults and validation of ClusterTrustBundles and PodCertificateRequests, in addition to their schemas. This module
-does no I/O and reads no clock.
+"""Defaults and validation of CertificateSigningRequests, ClusterTrustBundles and PodCertificateRequests.
+
+``x509_checks`` is slow to load, so the rules import it only when they need it.
 """
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Mapping
-from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Final
 
-from controlplane.api.rules.conditions import validate_conditions
-from controlplane.kube.conditions import conditions_of, true_conditions
-from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.api.rules.meta import immutable, validate_conditions
+from controlplane.kube.encoding.jsonpb import time_text
+from controlplane.kube.encoding.presence import same
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_subdomain, check_signer_name
-from controlplane.pb.k8s.certificates_v1_pb2 import ClusterTrustBundle
-from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest
 
 __all__ = [
     "OUTCOMES",
-    "fill_pod_certificate_request",
+    "default_pod_request",
+    "keep_spec",
+    "set_condition_times",
+    "validate_decision",
     "validate_outcome",
-    "validate_pod_certificate_request",
+    "validate_pod_request",
+    "validate_pod_request_status",
+    "validate_pod_request_update",
+    "validate_request",
+    "validate_request_status",
     "validate_trust_bundle",
     "validate_trust_bundle_update",
 ]
@@ -37,7 +42,89 @@ _UID_MAX: Final = 128
 _HOUR_S: Final = 3600
 _DAY_S: Final = 24 * _HOUR_S
 #: The refresh of a certificate begins at least this long after its start, and before its end.
-_REFRESH_MARGIN: Final = timedelta(minutes=10)
+_REFRESH_MARGIN_S: Final = 600
+_EXPIRATION_S_MIN: Final = 600
+#: The conditions of a CertificateSigningRequest that can only be true, and that stay once they are set.
+_FINAL: Final = ("Approved", "Denied", "Failed")
+_USAGES: Final = (
+    *("any", "cert sign", "client auth", "code signing", "content commitment", "crl sign", "data encipherment"),
+    *("decipher only", "digital signature", "email protection", "encipher only", "ipsec end system", "ipsec tunnel"),
+    *("ipsec user", "key agreement", "key encipherment", "microsoft sgc", "netscape sgc", "ocsp signing", "s/mime"),
+    *("server auth", "signing", "timestamping"),
+)
+
+
+def _signer(name: str, faults: FieldErrors) -> None:
+    faults.required_name("spec.signerName", name, check_signer_name)
+
+
+# -- CertificateSigningRequests -------------------------------------------------------------------------------------
+
+
+def keep_spec(new: CertificateSigningRequest, old: CertificateSigningRequest) -> None:
+    """Keep the spec of a request: an update changes its metadata only."""
+    new.spec.CopyFrom(old.spec)
+
+
+def set_condition_times(new: CertificateSigningRequest, old: CertificateSigningRequest, now_s: int) -> None:
+    """Set the times that a client leaves out in conditions. A condition that has the same type and status as before
+    keeps the time of its transition."""
+    before = {(one.type, one.status): one.lastTransitionTime.seconds for one in old.status.conditions}
+    for one in new.status.conditions if new.status != old.status else ():
+        one.lastUpdateTime.seconds = one.lastUpdateTime.seconds or now_s
+        one.lastTransitionTime.seconds = one.lastTransitionTime.seconds or before.get((one.type, one.status)) or now_s
+
+
+def validate_request(request: CertificateSigningRequest, faults: FieldErrors) -> None:
+    from controlplane.api.rules.x509_checks import check_signing_request
+
+    spec = request.spec
+    try:
+        check_signing_request(spec.request.decode(errors="replace"))
+    except ValueError as error:
+        faults.invalid("spec.request", _OMITTED, str(error))
+    if spec.signerName == "kubernetes.io/legacy-unknown":
+        faults.invalid("spec.signerName", spec.signerName, "the legacy signerName is not allowed via this API version")
+    _signer(spec.signerName, faults)
+    if spec.HasField("expirationSeconds"):
+        faults.at_least("spec.expirationSeconds", spec.expirationSeconds, _EXPIRATION_S_MIN)
+    faults.present("spec.usages", spec.usages)
+    usages: set[str] = set()
+    for index, usage in enumerate(spec.usages):
+        faults.one_of(f"spec.usages[{index}]", usage, _USAGES)
+        faults.unique(f"spec.usages[{index}]", usage, usages)
+
+
+def validate_request_status(request: CertificateSigningRequest, faults: FieldErrors) -> None:
+    types: set[str] = set()
+    for index, one in enumerate(request.status.conditions):
+        at = f"status.conditions[{index}]"
+        faults.present(f"{at}.type", one.type)
+        faults.unique(f"{at}.type", one.type, types)
+        faults.required_one_of(
+            f"{at}.status", one.status, ("True",) if one.type in _FINAL else ("False", "True", "Unknown")
+        )
+    if {"Approved", "Denied"} <= types:
+        faults.invalid("status.conditions", "Denied", "Approved and Denied conditions are mutually exclusive")
+    if request.status.certificate:
+        from controlplane.api.rules.x509_checks import check_certificates
+
+        try:
+            check_certificates(request.status.certificate.decode(errors="replace"))
+        except ValueError as error:
+            faults.invalid("status.certificate", _OMITTED, str(error))
+
+
+def validate_decision(new: CertificateSigningRequest, old: CertificateSigningRequest, faults: FieldErrors) -> None:
+    """Refuse a status that reverses an approval, a denial or a failure, or that replaces an issued certificate."""
+    now, before = ({one.type for one in request.status.conditions} for request in (new, old))
+    for lost in sorted((before - now).intersection(_FINAL)):
+        faults.forbidden("status.conditions", f'updates may not remove a condition of type "{lost}"')
+    if old.status.certificate and new.status.certificate != old.status.certificate:
+        faults.forbidden("status.certificate", "updates may not modify existing certificate content")
+
+
+# -- ClusterTrustBundles --------------------------------------------------------------------------------------------
 
 
 def validate_trust_bundle(bundle: ClusterTrustBundle, faults: FieldErrors) -> None:
@@ -70,35 +157,33 @@ def validate_trust_bundle_update(new: ClusterTrustBundle, old: ClusterTrustBundl
         faults.invalid("spec.signerName", new.spec.signerName, "field is immutable")
 
 
-def fill_pod_certificate_request(values: dict[str, Any]) -> None:
-    """Set the default of ``maxExpirationSeconds``: one day."""
-    spec = values.get("spec")
-    if isinstance(spec, dict) and spec.get("maxExpirationSeconds") is None:
-        spec["maxExpirationSeconds"] = _DAY_S
+# -- PodCertificateRequests -----------------------------------------------------------------------------------------
 
 
-def validate_pod_certificate_request(request: Unstructured, faults: FieldErrors) -> None:
-    """Validate a request that fits its schema, and its status."""
-    values = fields_of(request)
-    spec = values["spec"]
-    faults.check("spec.signerName", spec["signerName"], check_signer_name(spec["signerName"]))
+def default_pod_request(request: PodCertificateRequest) -> None:
+    if not request.spec.HasField("maxExpirationSeconds"):
+        request.spec.maxExpirationSeconds = _DAY_S
+
+
+def validate_pod_request(request: PodCertificateRequest, faults: FieldErrors) -> None:
+    spec = request.spec
+    _signer(spec.signerName, faults)
     for owner in ("pod", "serviceAccount", "node"):
-        name, uid = spec[f"{owner}Name"], spec[f"{owner}UID"]
+        name, uid = getattr(spec, f"{owner}Name"), getattr(spec, f"{owner}UID")
         faults.check(f"spec.{owner}Name", name, check_name_subdomain(name))
-        if not uid:
-            faults.invalid(f"spec.{owner}UID", uid, "must not be empty")
-        elif len(uid) > _UID_MAX:
-            faults.too_long(f"spec.{owner}UID", _UID_MAX)
-    domain = spec["signerName"].partition("/")[0]
+        faults.check(f"spec.{owner}UID", uid, None if uid else "must not be empty")
+        faults.at_most_bytes(f"spec.{owner}UID", uid, _UID_MAX)
+    domain = spec.signerName.partition("/")[0]
     longest_s = _DAY_S if f".{domain}".endswith(".kubernetes.io") else 91 * _DAY_S
-    seconds = spec.get("maxExpirationSeconds", _DAY_S)
-    if not _HOUR_S <= seconds <= longest_s:
-        faults.invalid("spec.maxExpirationSeconds", seconds, f"must be in the range [{_HOUR_S}, {longest_s}]")
-    _user_annotations(spec.get("unverifiedUserAnnotations") or {}, faults)
-    _key_request(spec["stubPKCS10Request"], faults)
-    validate_conditions(values, faults)
-    if not faults.causes:
-        _status(values, faults)
+    if not _HOUR_S <= spec.maxExpirationSeconds <= longest_s:
+        why = f"must be in the range [{_HOUR_S}, {longest_s}]"
+        faults.invalid("spec.maxExpirationSeconds", spec.maxExpirationSeconds, why)
+    _key_request(spec.stubPKCS10Request, faults)
+    _user_annotations(spec.unverifiedUserAnnotations, faults)
+
+
+def validate_pod_request_update(new: PodCertificateRequest, old: PodCertificateRequest, faults: FieldErrors) -> None:
+    immutable("spec", new.spec, old.spec, faults)
 
 
 def _user_annotations(annotations: Mapping[str, str], faults: FieldErrors) -> None:
@@ -106,15 +191,14 @@ def _user_annotations(annotations: Mapping[str, str], faults: FieldErrors) -> No
     for key in annotations:
         problem = check_label_key(key.lower()) if "/" in key else 'must be a domain-prefixed key (such as "acme.io/a")'
         faults.check(path, key, problem)
-    if sum(len(key) + len(value or "") for key, value in annotations.items()) > _ANNOTATIONS_BYTES_MAX:
+    if sum(len(key) + len(value) for key, value in annotations.items()) > _ANNOTATIONS_BYTES_MAX:
         faults.too_long(path, _ANNOTATIONS_BYTES_MAX)
 
 
-def _key_request(text: str, faults: FieldErrors) -> None:
+def _key_request(der: bytes, faults: FieldErrors) -> None:
     from controlplane.api.rules.x509_checks import check_key_request
 
     try:
-        der = base64.b64decode(text)
         if len(der) > _REQUEST_BYTES_MAX:
             faults.too_long("spec.stubPKCS10Request", _REQUEST_BYTES_MAX)
         else:
@@ -123,62 +207,55 @@ def _key_request(text: str, faults: FieldErrors) -> None:
         faults.invalid("spec.stubPKCS10Request", _OMITTED, str(error))
 
 
-def _status(values: Mapping[str, Any], faults: FieldErrors) -> None:
-    for index, one in enumerate(conditions_of(values)):
+def validate_pod_request_status(request: PodCertificateRequest, faults: FieldErrors) -> None:
+    status = request.status
+    validate_conditions(status.conditions, "status.conditions", faults)
+    for index, one in enumerate(status.conditions):
         at = f"status.conditions[{index}]"
-        faults.one_of(f"{at}.type", one["type"], OUTCOMES)
-        faults.one_of(f"{at}.status", one["status"], ("True",))
+        faults.one_of(f"{at}.type", one.type, OUTCOMES)
+        faults.one_of(f"{at}.status", one.status, ("True",))
         if index:
             why = 'There may be at most one condition with type "Issued", "Denied", or "Failed"'
-            faults.invalid(f"{at}.type", one["type"], why)
-    status = values.get("status") or {}
-    if "Issued" in true_conditions(values):
-        _issued(values["spec"], status, faults)
-    elif any(value for name, value in status.items() if name != "conditions"):
+            faults.invalid(f"{at}.type", one.type, why)
+    if any((one.type, one.status) == ("Issued", "True") for one in status.conditions):
+        _issued(request, faults)
+    elif any(field.name != "conditions" for field, _ in status.ListFields()):
         faults.invalid("status", _OMITTED, "non-condition status fields must be empty unless the request is issued")
 
 
-def _issued(spec: Mapping[str, Any], status: Mapping[str, Any], faults: FieldErrors) -> None:
+def _issued(request: PodCertificateRequest, faults: FieldErrors) -> None:
     from controlplane.api.rules.x509_checks import issued_validity
 
-    path, chain = "status.certificateChain", status.get("certificateChain") or ""
+    path, chain = "status.certificateChain", request.status.certificateChain
     if len(chain) > _CHAIN_BYTES_MAX:
         faults.too_long(path, _CHAIN_BYTES_MAX)
         return
     try:
-        start, end = issued_validity(chain, base64.b64decode(spec["stubPKCS10Request"]))
+        start_s, end_s = (int(time.timestamp()) for time in issued_validity(chain, request.spec.stubPKCS10Request))
     except ValueError as error:
         faults.invalid(path, _OMITTED, str(error))
         return
-    lifetime_s, longest_s = int((end - start).total_seconds()), spec.get("maxExpirationSeconds", _DAY_S)
-    if not _HOUR_S <= lifetime_s <= longest_s:
+    longest_s = request.spec.maxExpirationSeconds or _DAY_S
+    if not _HOUR_S <= end_s - start_s <= longest_s:
         why = f"leaf certificate lifetime must be >= 1 hour and <= spec.maxExpirationSeconds ({longest_s})"
-        faults.invalid(path, f"{lifetime_s}s", why)
+        faults.invalid(path, f"{end_s - start_s}s", why)
         return
-    for name, earliest, latest, rule in (
-        ("notBefore", start, start, "must be set to the NotBefore time encoded in the leaf certificate"),
-        ("notAfter", end, end, "must be set to the NotAfter time encoded in the leaf certificate"),
+    for name, earliest_s, latest_s, rule in (
+        ("notBefore", start_s, start_s, "must be set to the NotBefore time encoded in the leaf certificate"),
+        ("notAfter", end_s, end_s, "must be set to the NotAfter time encoded in the leaf certificate"),
         (
             "beginRefreshAt",
-            start + _REFRESH_MARGIN,
-            end - _REFRESH_MARGIN,
+            start_s + _REFRESH_MARGIN_S,
+            end_s - _REFRESH_MARGIN_S,
             "must be at least 10 minutes after status.notBefore and before status.notAfter",
         ),
     ):
-        if not status.get(name):
-            faults.required(f"status.{name}", rule)
-        elif not _is_between(status[name], earliest, latest):
-            faults.invalid(f"status.{name}", status[name], rule)
+        time_s = getattr(request.status, name).seconds
+        if faults.present(f"status.{name}", time_s, rule) and not earliest_s <= time_s <= latest_s:
+            faults.invalid(f"status.{name}", time_text(time_s), rule)
 
 
-def _is_between(text: str, earliest: datetime, latest: datetime) -> bool:
-    try:
-        return earliest <= datetime.fromisoformat(text) <= latest
-    except (TypeError, ValueError):  # the time has no zone, or is malformed
-        return False
-
-
-def validate_outcome(new: Unstructured, old: Unstructured | None, faults: FieldErrors) -> None:
-    """Refuse a change of a PodCertificateRequest's status after the request was answered."""
-    if old is not None and new.status != old.status and true_conditions(fields_of(old)):
+def validate_outcome(new: PodCertificateRequest, old: PodCertificateRequest, faults: FieldErrors) -> None:
+    """Refuse a change of the status after the request was answered."""
+    if any(one.status == "True" for one in old.status.conditions) and not same(new.status, old.status):
         faults.invalid("status", _OMITTED, "immutable after PodCertificateRequest is issued, denied, or failed")

@@ -2,23 +2,35 @@
 
 from __future__ import annotations
 
-from controlplane.api.rules.core.pod import validate_resources, validate_toleration
+from collections.abc import Iterator
+
+from controlplane.api.rules.core.pod_resources import validate_overhead
+from controlplane.api.rules.core.pod_scheduling import validate_toleration
+from controlplane.api.rules.core.pod_warnings import node_label_warning
 from controlplane.api.rules.meta import validate_labels
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_label
 from controlplane.kube.pod_amounts import amounts
-from controlplane.pb.k8s.core_v1_pb2 import PodSpec, ResourceRequirements
+from controlplane.pb.k8s.core_v1_pb2 import PodSpec
 from controlplane.pb.k8s.node_v1_pb2 import RuntimeClass
 
-__all__ = ["complete_spec", "validate_runtime_class", "validate_runtime_class_update"]
+__all__ = ["complete_spec", "runtime_class_warnings", "validate_runtime_class", "validate_runtime_class_update"]
 
 
 def validate_runtime_class(runtime: RuntimeClass, faults: FieldErrors) -> None:
     faults.check("handler", runtime.handler, check_name_label(runtime.handler))
-    validate_resources(ResourceRequirements(limits=runtime.overhead.podFixed), "overhead", faults)
+    validate_overhead(runtime.overhead.podFixed, "overhead", faults)
     validate_labels(runtime.scheduling.nodeSelector, "scheduling.nodeSelector", faults)
-    for index, toleration in enumerate(runtime.scheduling.tolerations):
-        validate_toleration(toleration, f"scheduling.tolerations[{index}]", faults)
+    seen: set[tuple[str, ...]] = set()
+    for index, one in enumerate(runtime.scheduling.tolerations):
+        validate_toleration(one, f"scheduling.tolerations[{index}]", faults)
+        faults.unique(f"scheduling.tolerations[{index}]", (one.key, one.operator, one.value, one.effect), seen)
+
+
+def runtime_class_warnings(runtime: RuntimeClass, _old: RuntimeClass | None) -> Iterator[str]:
+    for key in sorted(runtime.scheduling.nodeSelector):
+        if warning := node_label_warning(key):
+            yield f"scheduling.nodeSelector: {key} is {warning}"
 
 
 def validate_runtime_class_update(new: RuntimeClass, old: RuntimeClass, faults: FieldErrors) -> None:

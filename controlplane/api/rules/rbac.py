@@ -14,12 +14,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from controlplane.api.rules.users import UserInfo, user_name
-from controlplane.kube.encoding.unstructured import fields_of
-from controlplane.kube.encoding.values import at, fill_in, items_at
-from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.labels import selector_matches_labels
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
-from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = [
     "GROUP",
@@ -28,12 +24,10 @@ __all__ = [
     "RbacPolicy",
     "RbacRole",
     "Rule",
-    "fill_role_binding",
     "parse_binding",
     "parse_role",
     "parse_rules",
     "selects",
-    "validate_update",
 ]
 
 
@@ -299,19 +293,6 @@ def parse_binding(namespace: str, name: str, fields: Mapping[str, Any]) -> Bindi
     )
 
 
-def validate_update(new: Unstructured, old: Unstructured, faults: FieldErrors) -> None:
-    """The role of a binding is immutable. So a user who may only change the subjects cannot grant them another role."""
-    wanted, had = _role_ref(new), _role_ref(old)
-    if wanted != had:
-        faults.invalid("roleRef", wanted, "cannot change roleRef")
-
-
-def _role_ref(binding: Unstructured) -> dict[str, str]:
-    ref = _mapping(fields_of(binding).get("roleRef"))
-    # Kubernetes' error message shows the reference with these names.
-    return {"APIGroup": str(ref.get("apiGroup") or GROUP), "Kind": str(ref.get("kind")), "Name": str(ref.get("name"))}
-
-
 def _subject(subject: Mapping[str, Any], namespace: str) -> tuple[str, str] | None:
     kind, name = subject.get("kind"), subject.get("name")
     if not isinstance(name, str) or not name:
@@ -335,13 +316,3 @@ def _mapping(value: Any) -> Mapping[str, Any]:
 def _texts(values: Mapping[str, Any], name: str) -> list[str]:
     listed = values.get(name)
     return [one for one in listed if isinstance(one, str)] if isinstance(listed, list) else []
-
-
-_RBAC: Final = "rbac.authorization.k8s.io"
-
-
-def fill_role_binding(values: dict[str, Any]) -> None:
-    fill_in(values.get("roleRef"), {"apiGroup": _RBAC})
-    for subject in items_at(values, "subjects"):
-        if at(subject, "kind") in ("User", "Group"):
-            fill_in(subject, {"apiGroup": _RBAC})

@@ -15,19 +15,20 @@ _VALUE_MAX: Final = 1_000_000_000
 
 
 def default_priority_class(priority: PriorityClass) -> None:
-    priority.preemptionPolicy = priority.preemptionPolicy or "PreemptLowerPriority"
+    if not priority.HasField("preemptionPolicy"):
+        priority.preemptionPolicy = "PreemptLowerPriority"
 
 
 def validate_priority_class(priority: PriorityClass, faults: FieldErrors) -> None:
     """Validate a PriorityClass. Values above the limit are reserved for the system's classes."""
     name = priority.metadata.name
     if name.startswith("system-"):
-        if SYSTEM.get(name) != priority.value:
+        if SYSTEM.get(name) != priority.value or priority.globalDefault:
             why = "priority class names with 'system-' prefix are reserved for system use only"
             faults.forbidden("metadata.name", why)
     elif priority.value > _VALUE_MAX:
         faults.forbidden("value", f"maximum allowed value of a user defined priority is {_VALUE_MAX}")
-    faults.one_of("preemptionPolicy", priority.preemptionPolicy, ("Never", "PreemptLowerPriority"))
+    faults.required_one_of("preemptionPolicy", priority.preemptionPolicy, ("Never", "PreemptLowerPriority"))
 
 
 def validate_priority_class_update(new: PriorityClass, old: PriorityClass, faults: FieldErrors) -> None:

@@ -18,7 +18,14 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from controlplane.base.cooperative import let_others_run
 
-__all__ = ["check_key_request", "check_trust_anchors", "issued_validity"]
+__all__ = [
+    "check_certificates",
+    "check_key_request",
+    "check_signing_request",
+    "check_trust_anchors",
+    "has_certificate",
+    "issued_validity",
+]
 
 _BEGIN: Final = re.compile(r"-----BEGIN ([^\n]{0,64}?)-----[ \t\r]*\n")
 _CURVES: Final = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
@@ -48,6 +55,34 @@ def _certificates(text: str) -> Iterator[x509.Certificate]:
         except _UNREADABLE as error:
             raise ValueError(f"entry {index} does not parse as X.509") from error
         yield certificate
+
+
+def check_certificates(text: str) -> None:
+    """Check that a PEM text contains only certificates, and at least one."""
+    if not list(_certificates(text)):
+        raise ValueError("must contain at least one CERTIFICATE PEM block")
+
+
+def has_certificate(text: str) -> bool:
+    """Return whether a PEM text contains certificates that can be read. Other blocks are ignored."""
+    try:
+        return bool(x509.load_pem_x509_certificates(text.encode()))
+    except _UNREADABLE:
+        return False
+
+
+def check_signing_request(text: str) -> None:
+    """Check that the first block of a PEM text is a PKCS#10 request, and that its own key signed it."""
+    _, *block = _BEGIN.split(text, maxsplit=1)
+    body, end, _ = block[1].partition("-----END CERTIFICATE REQUEST-----") if block else ("", "", "")
+    if not end or block[0] != "CERTIFICATE REQUEST":
+        raise ValueError("PEM block type must be CERTIFICATE REQUEST")
+    try:
+        is_signed = x509.load_der_x509_csr(base64.b64decode(body)).is_signature_valid
+    except _UNREADABLE as error:
+        raise ValueError("must be a valid PKCS#10 CSR") from error
+    if not is_signed:
+        raise ValueError("invalid signature")
 
 
 def check_trust_anchors(text: str) -> None:

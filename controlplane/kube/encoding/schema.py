@@ -28,12 +28,11 @@ _SMALL_KIND: Final = "io.k8s.api.coordination.v1.Lease"
 _PRESERVES: Final = "x-kubernetes-preserve-unknown-fields"
 _EMBEDDED: Final = "x-kubernetes-embedded-resource"
 
-#: Keywords that restrict a value, in addition to its type.
+#: Keywords that restrict a value, in addition to its type and to the keywords for strings.
 _RULES: Final = frozenset(
     {
-        *("allOf", "anyOf", "enum", "format", "maxItems", "maxLength", "maxProperties", "maximum", "minItems"),
-        *("minLength", "minProperties", "minimum", "multipleOf", "not", "oneOf", "pattern", "required"),
-        *("x-kubernetes-list-type", _EMBEDDED),
+        *("additionalProperties", "allOf", "anyOf", "enum", "maxItems", "maxProperties", "maximum", "minItems"),
+        *("minProperties", "minimum", "multipleOf", "not", "oneOf", "required"),
     }
 )
 
@@ -51,6 +50,7 @@ class Schema:
         retains_keys: a strategic merge patch lists all keys of the object that are kept.
         replaces: a strategic merge patch replaces the whole object.
         preserves_unknown: fields that are not in the schema are kept.
+        is_embedded: the value is an object of Kubernetes, with apiVersion, kind and metadata.
         nullable: null is a valid value. Otherwise, null means that the field is absent.
         lenient: Kubernetes reads the object into a Go type, in which a missing list, object, number or boolean is
             empty.
@@ -70,6 +70,7 @@ class Schema:
         self.retains_keys = "retainKeys" in strategies
         self.replaces = "replace" in strategies
         self.preserves_unknown: bool = node.get(_PRESERVES, False)
+        self.is_embedded: bool = node.get(_EMBEDDED, False)
         self.nullable: bool = node.get("nullable", False)
         self._fields: dict[str, Schema] = {}
 
@@ -90,7 +91,7 @@ class Schema:
     @cached_property
     def _others(self) -> Schema | None:
         node = self.node.get("additionalProperties", False)
-        if node is True:
+        if node is True or (node is False and "additionalProperties" in self.node):  # the validation tells them apart
             node = {_PRESERVES: True}
         return Schema(node, lenient=self.lenient) if isinstance(node, dict) else None
 
@@ -98,6 +99,8 @@ class Schema:
     def items(self) -> Schema | None:
         """The schema of the items of a list."""
         node = self.node.get("items")
+        if isinstance(node, dict) and self.preserves_unknown:
+            node = {**node, _PRESERVES: True}
         return Schema(node, lenient=self.lenient) if isinstance(node, dict) else None
 
     @cached_property
@@ -120,7 +123,8 @@ class Schema:
         found: list[tuple[str, Any]] = []
         for word, argument in self.node.items():
             if word in ("allOf", "anyOf", "oneOf"):
-                if not all(one.keys() == {"type"} for one in argument):  # ``types`` contains these
+                # In a built-in kind, ``types`` contains the alternatives that name only a type.
+                if argument and not (self.lenient and all(one.keys() == {"type"} for one in argument)):
                     found.append((word, tuple(Schema(one, lenient=self.lenient) for one in argument)))
             elif word in _RULES:
                 found.append((word, Schema(argument, lenient=self.lenient) if word == "not" else argument))
@@ -157,6 +161,8 @@ def _object_properties(node: Mapping[str, Any]) -> dict[str, Any]:
     """
     own, every = node.get("properties", {}), definition(_SMALL_KIND)["properties"]
     meta = every["metadata"]
+    if "default" in own.get("metadata", {}):
+        meta = {**meta, "default": own["metadata"]["default"]}
     if narrowed := own.get("metadata", {}).get("properties"):
         meta = {**meta, "properties": {**definition(_OBJECT_META)["properties"], **narrowed}}
     return {"apiVersion": every["apiVersion"], "kind": every["kind"], **own, "metadata": meta}

@@ -10,23 +10,39 @@ The work is limited, including the evaluation of patterns that users wrote (``ba
 from __future__ import annotations
 
 import base64
-import ipaddress
 import json
-from collections.abc import Callable, Mapping
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from datetime import date, datetime
+from decimal import Decimal
+from fractions import Fraction
+from itertools import islice
 from typing import Any, Final
 
-from controlplane.base.cooperative import is_cooperative
+from controlplane.base.cooperative import is_cooperative, let_others_run
 from controlplane.base.regex import RegexError, Steps, TooManyStepsError, regex
+from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.documents import DEPTH_MAX
-from controlplane.kube.encoding.jsonpb import FAULTS_MAX
+from controlplane.kube.encoding.formats import has_format
+from controlplane.kube.encoding.jsonpb import FAULTS_MAX, MessageReader
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.errors import FieldCause
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.quantity import to_nano
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
-__all__ = ["STEPS_MAX", "Checked", "check", "pruned", "with_defaults"]
+__all__ = [
+    "STEPS_MAX",
+    "WHOLE",
+    "Checked",
+    "check",
+    "nested_values",
+    "pruned",
+    "unknown_fields",
+    "violations",
+    "with_defaults",
+]
 
 #: Maximum cost of checking one object, in the steps of ``base.regex``. It takes about a tenth of a second. A pod needs
 #: 300 steps.
@@ -35,8 +51,8 @@ STEPS_MAX: Final = 200_000
 #: 100,000 values.
 _COOPERATIVE_STEPS_MAX: Final = 2_000_000
 _TOO_MUCH: Final = f"it takes too long to check: too many values, too long ones, or more than {DEPTH_MAX} in each other"
-#: Field name in errors that do not concern a single field.
-_WHOLE: Final = "(document)"
+#: Field name in errors that do not concern a single field, as in kube-apiserver.
+WHOLE: Final = "<nil>"
 #: Cost of checking one value against one schema.
 _VALUE_STEPS: Final = 5
 #: Number of characters that are compared in one step.
@@ -44,6 +60,10 @@ _COMPARED_CHARS: Final = 50
 #: Limits for the text of errors: characters of a value or pattern, and values of an enumeration.
 _SHOWN_CHARS_MAX: Final = 200
 _SHOWN_VALUES_MAX: Final = 50
+#: What null means in a map or list of a built-in kind, by type: the zero value of Go.
+_ZERO: Final[dict[str, Any]] = {"array": [], "boolean": False, "integer": 0, "number": 0, "object": {}, "string": ""}
+_INTEGER_BITS: Final = {"int32": 32, "int64": 64}
+_FLOAT_MAX: Final = 3.4028235e38
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,16 +85,51 @@ def check(schema: Schema, values: Any, path: str = "", steps: Steps | None = Non
     """
     steps = steps or _steps()
     unknown: list[str] = []
-    judge = _Judge(steps)
+    judge = _Judge(steps, path)
     try:
         values = _completed(schema, values, path, unknown, steps)
         if old is not None:
             others = _steps()
-            _find_unchanged(schema, values, _completed(schema, old, path, [], others), path, judge.unchanged, others)
+            old = _completed(schema, old, path, [], others)
+            _find_unchanged(schema, values, old, path, judge.unchanged, others)
         judge.judge(schema, values, path)
+        duplicates = list(islice(_duplicates(schema, values, path), FAULTS_MAX))
+        if duplicates and next(_duplicates(schema, old, path), None) is None:
+            judge.faults.causes += duplicates
     except TooManyStepsError:
-        judge.faults.forbidden(path or _WHOLE, _TOO_MUCH)
+        judge.faults.forbidden(path or WHOLE, _TOO_MUCH)
     return Checked(values, judge.faults, tuple(unknown))
+
+
+def violations(schema: Schema, value: Any, path: str, steps: Steps) -> list[FieldCause]:
+    """Validate a value as it is, without defaults. Raises TooManyStepsError."""
+    judge = _Judge(steps, path)
+    judge.judge(schema, value, path)
+    return judge.faults.causes
+
+
+def unknown_fields(schema: Schema, value: Any, steps: Steps) -> list[str]:
+    """Return the paths of the fields that the schema does not define. Raises TooManyStepsError."""
+    unknown: list[str] = []
+    _completed(schema, value, "", unknown, steps, defaults=False)
+    return unknown
+
+
+def nested_values(schema: Schema, value: Any, path: str) -> Iterator[tuple[Schema, Any, str]]:
+    """Yield an object or list and all objects and lists in it, each with its schema and its path."""
+    waiting = [(schema, value, path)] if isinstance(value, dict | list) else []
+    while waiting:
+        let_others_run()
+        yield (found := waiting.pop())
+        schema, value, path = found
+        if isinstance(value, dict):
+            named = schema.node.get("properties", ())
+            for name, item in reversed(value.items()):
+                if isinstance(item, dict | list) and (field := schema.field(name)) is not None:
+                    waiting.append((field, item, _below(path, name) if name in named else f"{path}[{name}]"))
+        elif (items := schema.items) is not None:
+            inner = [(items, one, f"{path}[{at}]") for at, one in enumerate(value) if isinstance(one, dict | list)]
+            waiting += reversed(inner)
 
 
 def with_defaults(schema: Schema, values: Any, unknown: list[str] | None = None) -> Any:
@@ -124,20 +179,44 @@ def _completed(
                     found[name] = _copied(item, steps, depth + 1)
                 elif len(unknown) < FAULTS_MAX:
                     unknown.append(at)
-            elif item is not None or field.nullable:
+            elif (item := _for_null(schema, field, name) if item is None else item) is not None or field.nullable:
                 found[name] = _completed(field, item, at, unknown, steps, depth + 1, defaults=defaults)
         for name, default in schema.defaults.items() if defaults else ():
             if name not in found and (field := schema.field(name)) is not None:
                 found[name] = _completed(field, default, name, [], steps, depth + 1)
+        if schema.is_embedded:
+            found |= {name: None for name in ("apiVersion", "kind") if value.get(name, "") is None}  # to be refused
+            if "metadata" in value:
+                found["metadata"] = _as_metadata(found.get("metadata", {}))
         return found
     if isinstance(value, list) and (items := schema.items) is not None:
+        filled = (_for_null(schema, items) if item is None else item for item in value)
         return [
             _completed(items, item, f"{path}[{at}]", unknown, steps, depth + 1, defaults=defaults)
-            for at, item in enumerate(value)
+            for at, item in enumerate(filled)
         ]
     if isinstance(value, str) and schema.lenient and schema.node.get("format") == "byte":
         value = "".join(value.split())  # clients written in Go cannot decode base64 that contains spaces
     return _copied(value, steps, depth)
+
+
+def _as_metadata(values: Any) -> Any:
+    """Return the metadata of an embedded object in the form of answers. Unreadable values are left for validation."""
+    meta, reader = ObjectMeta(), MessageReader(unknown=[], like_go=True)
+    reader.read(values, meta)
+    return values if reader.faults else answer_json(meta)
+
+
+def _for_null(holder: Schema, schema: Schema, name: str | None = None) -> Any:
+    """Return the value that replaces null in an object, a map or a list, or None if there is no such value.
+
+    A key of a map must stay: a selector without its only key would select everything.
+    """
+    if schema.nullable or name in holder.node.get("properties", ()):
+        return None
+    if not holder.lenient:
+        return schema.node.get("default")
+    return "0" if schema.node.get("format") == "quantity" else _ZERO.get(schema.type)
 
 
 def _copied(value: Any, steps: Steps, depth: int) -> Any:
@@ -147,6 +226,8 @@ def _copied(value: Any, steps: Steps, depth: int) -> Any:
         raise TooManyStepsError
     if isinstance(value, dict):
         return {name: _copied(item, steps, depth + 1) for name, item in value.items()}
+    if isinstance(value, int) and not -(1 << 63) <= value < 1 << 63 and abs(value) < 10**21:
+        return int(Decimal(repr(float(value))))  # Go reads it as a float, and writes the shortest digits of that
     return [_copied(item, steps, depth + 1) for item in value] if isinstance(value, list) else value
 
 
@@ -192,9 +273,9 @@ def _type_of(value: Any) -> str:
         return "null"
     if isinstance(value, bool):
         return "boolean"
-    if isinstance(value, int):
+    if isinstance(value, int) and -(1 << 63) <= value < 1 << 63:
         return "integer"
-    if isinstance(value, float):
+    if isinstance(value, int | float):
         return "number"
     return "string" if isinstance(value, str) else "array" if isinstance(value, list) else "object"
 
@@ -206,22 +287,31 @@ class _Judge:
         unchanged: paths of values that are not validated.
     """
 
-    def __init__(self, steps: Steps) -> None:
+    def __init__(self, steps: Steps, top: str) -> None:
+        """``top`` is the path of the outermost value. Errors of alternatives and of number ranges name this path."""
         self.faults = FieldErrors()
         self.unchanged: set[str] = set()
         self._steps = steps
+        self._top = top
 
     def judge(self, schema: Schema, value: Any, path: str) -> None:
         """Validate a value and everything in it. Errors are added to ``faults``."""
         self._steps.spend(_VALUE_STEPS)
-        if len(self.faults.causes) >= FAULTS_MAX or (value is None and schema.nullable) or path in self.unchanged:
+        if len(self.faults.causes) >= FAULTS_MAX or path in self.unchanged:
             return
         kind = _type_of(value)
-        if schema.types and kind not in schema.types and not _is_number_of(schema.types, value):
+        fits = not schema.types or kind in schema.types or _is_number_of(schema.types, value)
+        if not fits and (value is not None or not schema.nullable):
             self._wrong(path, kind, f'must be of type {",".join(schema.types)}: "{kind}"', "FieldValueTypeInvalid")
-            return
+            if schema.lenient:
+                return
+        if fits and kind in ("integer", "number"):
+            self._range(schema, value, path)
+        elif kind == "string":
+            self._text(schema, value, path)
         for word, wanted in schema.rules:
-            self._ask(schema, word, wanted, value, path)
+            if value is not None or word == "enum":
+                self._ask(schema, word, wanted, value, path)
         if isinstance(value, dict):
             for name, item in value.items():
                 field = schema.field(name)
@@ -231,6 +321,32 @@ class _Judge:
             for at, item in enumerate(value):
                 self.judge(schema.items, item, f"{path}[{at}]")
 
+    def _range(self, schema: Schema, value: float, path: str) -> None:
+        """Check that a number fits into the Go type of its format."""
+        form = schema.node.get("format", "")
+        if schema.type == "integer":
+            limit = 1 << _INTEGER_BITS.get(form, 64) - 1
+            fits = -limit <= value < limit
+        else:
+            fits = (schema.type, form) != ("number", "float") or abs(value) <= _FLOAT_MAX
+        if not fits and schema.lenient:
+            self._wrong(path, value, f"must be of type {form}: {_shown(str(value))}", "FieldValueTypeInvalid")
+        elif not fits:
+            self._somewhere(f"Checked value must be of type {schema.type} with format {form} in {path}")
+
+    def _text(self, schema: Schema, value: str, path: str) -> None:
+        node = schema.node
+        if len(value) > node.get("maxLength", math.inf):
+            self._add(path, f"Too long: may not be more than {node['maxLength']} bytes", "FieldValueTooLong")
+        elif len(value) < node.get("minLength", 0):
+            self._wrong(path, value, f"should be at least {node['minLength']} chars long")
+        elif "pattern" in node and not self._matches(node["pattern"], value):
+            self._wrong(path, value, f"should match '{_short(node['pattern'])}'")
+        if form := node.get("format"):
+            self._steps.spend(len(value) // _COMPARED_CHARS)
+            if not (_go_reads if schema.lenient else has_format)(value, form):
+                self._wrong(path, value, f"must be of type {form}: {_shown(value)}", "FieldValueTypeInvalid")
+
     def _ask(self, schema: Schema, word: str, wanted: Any, value: Any, path: str) -> None:
         """Apply one restriction to a value. A restriction does not apply to values of other types."""
         if isinstance(wanted, list):
@@ -238,16 +354,11 @@ class _Judge:
         match word, value:
             case "required", dict():
                 self._require(schema, wanted, value, path)
-            case "enum", _ if not any(_same(value, one) for one in wanted):
-                self.faults.unsupported(path, _short(str(value)), [str(one) for one in wanted[:_SHOWN_VALUES_MAX]])
-            case "format", str() | int() | float() if not _is_of(wanted, value, self._steps):
-                self._wrong(path, value, f"must be of type {wanted}: {_shown(str(value))}", "FieldValueTypeInvalid")
-            case "pattern", str() if not self._matches(wanted, value):
-                self._wrong(path, value, f"should match '{_short(wanted)}'")
-            case "minLength", str() if len(value) < wanted:
-                self._wrong(path, value, f"should be at least {wanted} chars long")
-            case "maxLength", str() if len(value) > wanted:
-                self._add(path, f"Too long: may not be more than {wanted} bytes", "FieldValueTooLong")
+            case "enum", _ if wanted and (value is None or not any(_same(value, one) for one in wanted)):
+                shown = [
+                    one if isinstance(one, str) else json.dumps(one) for one in (value, *wanted[:_SHOWN_VALUES_MAX])
+                ]
+                self.faults.unsupported(path or WHOLE, _short(shown[0]), shown[1:])
             case (("minimum" | "maximum" | "multipleOf"), int() | float()) if not isinstance(value, bool):
                 self._compare(schema, word, wanted, value, path)
             case ("minItems", list()) | ("minProperties", dict()) if len(value) < wanted:
@@ -255,16 +366,13 @@ class _Judge:
                 self._wrong(path, len(value), f"should have at least {wanted} {what}")
             case ("maxItems", list()) | ("maxProperties", dict()) if len(value) > wanted:
                 self._add(path, f"Too many: {len(value)}: must have at most {wanted} items", "FieldValueTooMany")
-            case "x-kubernetes-list-type", list() if wanted != "atomic" and not schema.lenient:
-                self._unique(schema, value, path)
-            case "x-kubernetes-embedded-resource", dict():
-                for name in ("apiVersion", "kind"):
-                    if not value.get(name):
-                        self.faults.required(_below(path, name), "must not be empty")
+            case "additionalProperties", dict() if wanted is False and value:
+                name = next(iter(value))
+                self._add(path, f"Invalid value: {_shown(name)}: {path}.{_short(name)} in body is a forbidden property")
             case (("allOf" | "anyOf" | "oneOf"), _):
                 self._choose(word, wanted, value, path)
             case "not", _ if not self._tried(wanted, value, path):
-                self._wrong(path, None, f'"{path}" must not validate the schema (not)')
+                self._somewhere(f'"{path}" must not validate the schema (not)')
 
     def _require(self, schema: Schema, names: list[str], value: Mapping[str, Any], path: str) -> None:
         for name in names:
@@ -277,41 +385,31 @@ class _Judge:
                 self.judge(field, {}, at)
 
     def _compare(self, schema: Schema, word: str, wanted: float, value: float, path: str) -> None:
-        limit = int(wanted) if wanted == int(wanted) else wanted
+        # Kubernetes compares an integer with the whole part of a limit.
+        limit = int(wanted) if isinstance(value, int) or wanted == int(wanted) else wanted
         if word == "multipleOf":
-            times = value / wanted
-            if (
-                value % wanted
-                if isinstance(value, int) and isinstance(wanted, int)
-                else abs(times - round(times)) > 1e-9
-            ):
+            if limit <= 0:
+                self._add(path, f"Invalid value: {limit}: factor MultipleOf declared for {path} must be positive")
+            elif not _is_multiple(value, limit):
                 self._wrong(path, value, f"should be a multiple of {limit}")
             return
         low = word == "minimum"
         excluded = schema.node.get("exclusiveMinimum" if low else "exclusiveMaximum", False)
-        if (value < wanted if low else value > wanted) or (excluded and value == wanted):
+        if (value < limit if low else value > limit) or (excluded and value == limit):
             than = f"{'greater' if low else 'less'} than{'' if excluded else ' or equal to'}"
             self._wrong(path, value, f"should be {than} {limit}")
-
-    def _unique(self, schema: Schema, value: list[Any], path: str) -> None:
-        """Check that a set has no duplicate items, and a map no duplicate keys."""
-        seen: set[str] = set()
-        for at, item in enumerate(value):
-            text = _key_of(schema, item) if schema.list_type == "map" else json.dumps(item, sort_keys=True)
-            if text in seen:
-                self._add(f"{path}[{at}]", f"Duplicate value: {_short(text)}", "FieldValueDuplicate")
-            seen.add(text)
 
     def _choose(self, word: str, alternatives: tuple[Schema, ...], value: Any, path: str) -> None:
         tried = [self._tried(one, value, path) for one in alternatives]
         fitting = sum(not causes for causes in tried)
-        if word == "allOf":
+        if word == "allOf" and fitting < len(tried):
             self.faults.causes += [cause for causes in tried for cause in causes]
+            self._somewhere(f'"{path}" must validate all the schemas (allOf){"" if fitting else ". None validated"}')
         elif word == "anyOf" and not fitting:
-            self._wrong(path, None, f'"{path}" must validate at least one schema (anyOf)')
+            self._somewhere(f'"{path}" must validate at least one schema (anyOf)')
         elif word == "oneOf" and fitting != 1:
             found = f"Found {fitting} valid alternatives" if fitting else "Found none valid"
-            self._wrong(path, None, f'"{path}" must validate one and only one schema (oneOf). {found}')
+            self._somewhere(f'"{path}" must validate one and only one schema (oneOf). {found}')
         if word != "allOf" and not fitting:
             nearest = min(tried, key=len)  # the alternative with the fewest errors shows best what is missing
             self.faults.causes += nearest
@@ -324,17 +422,37 @@ class _Judge:
             return True
 
     def _tried(self, schema: Schema, value: Any, path: str) -> list[FieldCause]:
-        judge = _Judge(self._steps)
+        judge = _Judge(self._steps, self._top)
         judge.judge(schema, value, path)
         return judge.faults.causes
 
     def _wrong(self, path: str, value: Any, what: str, reason: str = "FieldValueInvalid") -> None:
         """Add an error in the format of Kubernetes, which repeats the field name in the message."""
-        sentence = what if what.startswith('"') else f"{path} in body {what}".lstrip()
-        self._add(path, f"Invalid value: {_shown(value)}: {sentence}", reason)
+        self._add(path, f"Invalid value: {_shown(value)}: {f'{path} in body {what}'.lstrip()}", reason)
 
-    def _add(self, path: str, message: str, reason: str) -> None:
-        self.faults.causes.append(FieldCause(path or _WHOLE, message, reason))
+    def _somewhere(self, sentence: str) -> None:
+        """Add an error that names its field only in the message."""
+        self._add(self._top, f'Invalid value: "": {sentence}')
+
+    def _add(self, path: str, message: str, reason: str = "FieldValueInvalid") -> None:
+        self.faults.causes.append(FieldCause(path or WHOLE, message, reason))
+
+
+def _duplicates(schema: Schema, value: Any, path: str) -> Iterator[FieldCause]:
+    """Yield an error for each item of a set, and for each key of a list of type ``map``, that occurs twice."""
+    for inner, items, at in () if schema.lenient else nested_values(schema, value, path):
+        if not isinstance(items, list) or inner.list_type == "atomic" or inner.lenient:
+            continue
+        counts: Counter[str] = Counter()
+        for number, item in enumerate(items):
+            if inner.list_type == "map" and not isinstance(item, dict | None):
+                why = f"Invalid value: {_short(json.dumps(item))}: must be an object for an array of list-type map"
+                yield FieldCause(f"{at}[{number}]", why, "FieldValueInvalid")
+                break
+            text = _key_of(inner, item or {}) if inner.list_type == "map" else json.dumps(item, sort_keys=True)
+            counts[text] += 1
+            if counts[text] == 2:
+                yield FieldCause(f"{at}[{number}]", f"Duplicate value: {_short(text)}", "FieldValueDuplicate")
 
 
 def _below(path: str, name: str) -> str:
@@ -345,7 +463,15 @@ def _is_number_of(types: tuple[str, ...], value: Any) -> bool:
     """Return whether a number is valid for the types: ``1`` is also a number, and ``1.0`` is also an integer."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         return False
-    return "number" in types or ("integer" in types and value == int(value))
+    return "number" in types or ("integer" in types and abs(value) < 1 << 53 and value == int(value))
+
+
+def _is_multiple(value: float, factor: float) -> bool:
+    """Return whether a number is a multiple of a positive factor, apart from the rounding errors of floats."""
+    if isinstance(value, int) and isinstance(factor, int):
+        return value % factor == 0
+    times = Fraction(value) / Fraction(factor)
+    return abs(times - round(times)) <= Fraction(1, 10**9)
 
 
 def _same(one: Any, other: Any) -> bool:
@@ -362,39 +488,13 @@ def _shown(value: Any) -> str:
     return json.dumps(_short(value) if isinstance(value, str) else "" if value is None else value, ensure_ascii=False)
 
 
-# -- string and number formats --------------------------------------------------------------------------------------
-
-_INTEGERS: Final = {"int32": 1 << 31, "int64": 1 << 63}
-#: Formats that are checked, by a pattern and by a function that raises ValueError. Other formats accept any text.
-_SHAPES: Final = {
-    "cidr": "/",
-    "date": r"^\d{4}-\d\d-\d\d$",
-    "date-time": r"(?i)^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)$",
-    "duration": r"^[+-]?(0|((\d+(\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h))+|\d+ ?[a-zµ]+)$",
-    "mac": r"(?i)^[0-9a-f]{2}([:-][0-9a-f]{2}){5}$",
-    "uri": r"^(/|[A-Za-z][A-Za-z0-9+.-]*:)\S*$",
-    "uuid": r"(?i)^[0-9a-f]{8}-?([0-9a-f]{4}-?){3}[0-9a-f]{12}$",
-}
-_READERS: Final[dict[str, Callable[[str], object]]] = {
-    "byte": lambda text: base64.b64decode("".join(text.split()), validate=True),
-    "cidr": ipaddress.ip_interface,
-    "date": date.fromisoformat,
-    "date-time": lambda text: datetime.fromisoformat(text.upper()),
-    "ipv4": ipaddress.IPv4Address,
-    "ipv6": ipaddress.IPv6Address,
-    "quantity": to_nano,
-}
-
-
-def _is_of(wanted: str, value: str | float, steps: Steps) -> bool:
-    if not isinstance(value, str):
-        limit = _INTEGERS.get(wanted, 0)
-        return not limit or -limit <= value < limit
-    steps.spend(len(value) // 50)
-    if wanted in _SHAPES and not regex(_SHAPES[wanted]).search(value, steps):
-        return False
+def _go_reads(text: str, form: str) -> bool:
+    """Return whether a text can be read into the Go type that a format of a built-in kind stands for."""
     try:
-        _READERS.get(wanted, str)(value)
+        if form == "byte":
+            base64.b64decode(text, validate=True)
+        elif form == "quantity":
+            to_nano(text)
     except ValueError:
         return False
-    return True
+    return form != "date-time" or has_format(text, form)

@@ -63,6 +63,14 @@ def test_defaults_are_filled_in_also_in_defaults_and_in_lists() -> None:
     }
 
 
+def test_null_in_a_map_of_a_built_in_kind_is_the_empty_string() -> None:
+    """Regression: the key was dropped, so that the selector matched every pod."""
+    policy = published("networking.k8s.io/v1", "NetworkPolicy")
+    assert policy is not None
+    completed = with_defaults(policy, {"spec": {"podSelector": {"matchLabels": {"app": None}}, "ingress": None}})
+    assert completed == {"spec": {"podSelector": {"matchLabels": {"app": ""}}}}
+
+
 def test_null_is_no_value_unless_the_schema_takes_it() -> None:
     schema = spec(a={**WHOLE, "default": 1}, b=WHOLE, c={**WHOLE, "nullable": True, "default": 2})
     checked = check(schema, {"a": None, "b": None, "c": None})
@@ -116,7 +124,7 @@ def test_null_is_no_value_unless_the_schema_takes_it() -> None:
         ),
         (
             {**WHOLE, "format": "int32"}, [2**31 - 1], 2**31,
-            'Invalid value: 2147483648: x in body must be of type int32: "2147483648"',
+            'Invalid value: "": Checked value must be of type integer with format int32 in x',
         ),
     ],
 )  # fmt: skip
@@ -129,7 +137,7 @@ def test_a_value_is_judged_in_the_words_of_kubernetes(schema: Json, right: list[
 @pytest.mark.parametrize(
     ("form", "right", "wrong"),
     [
-        ("byte", ["YQ==", ""], ["a", "?"]),
+        ("byte", ["YQ=="], ["a", "?", ""]),
         ("cidr", ["10.0.0.0/8", "::/0"], ["10.0.0.0", "10.0.0.0/99"]),
         ("date", ["2024-02-29"], ["2023-02-29", "20240229"]),
         ("date-time", ["2024-01-01T00:00:00Z", "2024-01-01t00:00:00.123456789+01:00"], ["2024-01-01", "now"]),
@@ -138,8 +146,11 @@ def test_a_value_is_judged_in_the_words_of_kubernetes(schema: Json, right: list[
         ("mac", ["00:00:5e:00:53:01"], ["00:00"]),
         ("uri", ["https://example.com/x", "/x"], ["x y", "x"]),
         ("uuid", ["6ba7b810-9dad-11d1-80b4-00c04fd430c8"], ["6ba7"]),
-        ("quantity", ["1Gi", "0.5"], ["1 GB"]),
-        ("creditcard", ["whatever it is"], []),
+        ("email", ["a@example.com", "Alice <a@example.com>"], ["a", "a b@example.com"]),
+        ("hostname", ["web", "web.example.com"], ["-web", "a..b", "a.1"]),
+        ("k8s-short-name", ["web-1"], ["Web", "a.b"]),
+        ("creditcard", ["4111-1111-1111-1111"], ["4111111111111112"]),
+        ("unknown", ["whatever it is"], []),
     ],
 )
 def test_a_text_must_have_the_format_of_its_field(form: str, right: list[str], wrong: list[str]) -> None:
@@ -180,7 +191,7 @@ def test_an_embedded_object_has_a_head_too() -> None:
     schema = spec(template={"type": "object", **embedded})
     checked = check(schema, {"template": {"kind": "Pod", "metadata": {"name": "a", "nope": 1}, "spec": {"x": 1}}})
     assert checked.unknown == ("template.metadata.nope",)
-    assert [cause.field for cause in checked.faults.causes] == ["template.apiVersion"]
+    assert checked.values["template"]["metadata"] == {"name": "a"}
 
 
 def test_kubernetes_own_kinds_take_what_go_takes() -> None:
@@ -207,7 +218,7 @@ def test_faults_are_counted_and_values_in_them_short() -> None:
 def test_what_takes_too_long_to_check_is_refused_soon() -> None:
     schema = Schema({"type": "array", "items": {**TEXT, "pattern": "(a|b)*a(a|b){900}c"}})
     (fault,) = said(schema, ["abbaababbbaabab" * 1_000] * 100)
-    assert fault.startswith("(document): Forbidden: it takes too long to check: ")
+    assert fault.startswith("<nil>: Forbidden: it takes too long to check: ")
 
 
 def test_what_is_too_deep_is_refused() -> None:

@@ -453,7 +453,7 @@ async def test_the_failure_policy_applies_if_parameters_cannot_be_converted(thin
 @pytest.mark.parametrize(
     ("said", "told"),
     [
-        ({"strategy": "Webhook"}, "clientConfig: Required value: required when strategy is set to Webhook"),
+        ({"strategy": "Webhook"}, "ClientConfig: Required value: required when strategy is set to Webhook"),
         ({"strategy": "None", "webhook": WEBHOOK}, "should not be set when strategy is not set to Webhook"),
         ({"strategy": "Webhook", "webhook": {**WEBHOOK, "conversionReviewVersions": ["v9"]}}, "at least one of v1"),
         ({"strategy": "Webhook", "webhook": {**WEBHOOK, "clientConfig": {"url": "http://x"}}}, "'https' is the only"),
@@ -499,7 +499,5 @@ async def test_a_version_stays_in_the_definition_while_objects_can_be_stored_in_
     only_v2 = definition(versions=[version("v2", "v2", host=TEXT)])
     with pytest.raises(InvalidError, match=r'storedVersions\[0\]: Invalid value: "v1": must appear in spec.versions'):
         await things.define(only_v2)
-    with pytest.raises(InvalidError, match="must have the storage version v2"):
-        await set_stored_versions("v1")
     await set_stored_versions("v2")
     await things.define(only_v2)

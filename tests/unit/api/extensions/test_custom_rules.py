@@ -14,6 +14,7 @@ from controlplane.api.cel.program import Program
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.extensions.custom_rules import rules_of
 from controlplane.api.extensions.custom_schema import check_custom_schema
+from controlplane.api.extensions.definition_form import FormError, in_stored_form
 from controlplane.api.patches.codec import fields_from_dict
 from controlplane.api.registry import Kind
 from controlplane.kube.encoding.jsonpb import FAULTS_MAX
@@ -268,7 +269,7 @@ def test_rules_of_alternatives_are_refused() -> None:
     node = {"type": "object", "properties": {"i": {**NUMBER, "allOf": [{"x-kubernetes-validations": [rule("true")]}]}}}
     found = check_custom_schema(node, "S").causes
     assert [(one.field, one.message) for one in found] == [
-        ("S.properties[i].allOf[0].x-kubernetes-validations", "Forbidden: must be empty to be structural")
+        ("S.properties[i].allOf[0].x-kubernetes-validations", "Forbidden: must be undefined to be structural")
     ]
 
 
@@ -278,13 +279,12 @@ def test_rules_of_alternatives_are_refused() -> None:
         {"type": "array", "items": {"type": ["string"]}},
         {"type": "object", "additionalProperties": {"type": "object", "properties": [1]}},
         {"type": "object", "additionalProperties": {"type": "string", "format": {}}},
-        None,
     ],
 )
 def test_a_rule_above_what_is_no_schema_does_not_hide_what_is_wrong_with_that(below: Any) -> None:
     node = {"type": "object", "properties": {"a": below}, "x-kubernetes-validations": [rule("has(self.a)")]}
-    (found,) = check_custom_schema(node, "S").causes
-    assert found.field.startswith("S.properties[a]")
+    with pytest.raises(FormError, match="must be a"):
+        in_stored_form({"spec": {"versions": [{"schema": {"openAPIV3Schema": node}}]}})
 
 
 def test_rules_that_take_long_to_read_are_refused_soon() -> None:

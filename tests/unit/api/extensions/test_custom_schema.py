@@ -8,6 +8,7 @@ import pytest
 
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.extensions.custom_schema import check_custom_schema
+from controlplane.api.extensions.definition_form import FormError, in_stored_form
 from controlplane.kube.encoding.schema import Schema, published
 from controlplane.kube.encoding.structural import check
 from controlplane.kube.encoding.unstructured import set_fields
@@ -16,6 +17,8 @@ from tests.unit.api.extensions.test_custom_resources import definition, version
 
 Json = dict[str, Any]
 TEXT: Json = {"type": "string"}
+MAP = {"x-kubernetes-list-type": "map"}
+NAMED = {"type": "object", "required": ["name"], "properties": {"name": TEXT}}
 EITHER = [{"type": "integer"}, {"type": "string"}]
 
 
@@ -37,30 +40,31 @@ def of(**properties: Any) -> Json:
         of(a={**TEXT, "default": "x", "enum": ["x", "y"]}),
         of(a={"type": "object", "additionalProperties": {"type": "array", "items": TEXT}}),
         of(a={"type": "object", "properties": {"b": TEXT, "c": TEXT}, "oneOf": [{"required": ["b"]}, {}]}),
-        of(a={"type": "array", "items": of(), "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["spec"]}),
+        of(a={"type": "array", "items": NAMED, **MAP, "x-kubernetes-list-map-keys": ["name"]}),
+        of(a={"type": "object", "additionalProperties": False}),
         of(a={"type": "object", "x-kubernetes-embedded-resource": True, "x-kubernetes-preserve-unknown-fields": True}),
-        {"type": "object", "properties": {"metadata": {"type": "object", "properties": {"name": {"maxLength": 5}}}}},
+        {"type": "object", "properties": {"metadata": {"type": "object", "properties": {"name": TEXT}}}},
     ],
 )  # fmt: skip
 def test_a_structural_schema_has_no_faults(schema: Json) -> None:
     assert faults(schema) == []
 
 
-MAP = {"x-kubernetes-list-type": "map"}
-
-
 @pytest.mark.parametrize(
     ("schema", "place", "fault"),
     [
-        ([], "", "Forbidden: S must be a schema object and not an array"),
         ({}, ".type", "Required value: must not be empty at the root"),
         (TEXT, ".type", 'Invalid value: "string": must be object at the root'),
-        ({"type": "object", "properties": 5}, ".properties", 'properties in body must be of type object: "integer"'),
         ({"type": "object", "additionalProperties": TEXT}, ".additionalProperties", "must not be used at the root"),
         (
-            {"type": "object", "properties": {"metadata": {"properties": {"labels": {}}}}},
+            {"type": "object", "properties": {"metadata": {"type": "object", "properties": {"uid": TEXT}}}},
             ".properties[metadata]",
             "Forbidden: must not specify anything other than name and generateName, but metadata is implicitly",
+        ),
+        (
+            {"type": "object", "not": {"properties": {"b": {"minLength": 1}}}},
+            ".properties[b]",
+            "Required value: because it is defined in S.not.properties[b]",
         ),
     ],
 )
@@ -78,20 +82,13 @@ def test_what_is_wrong_at_the_top_is_named(schema: Any, place: str, fault: str) 
         ({"type": "array"}, ".items", "Required value: must be specified"),
         ({"type": "array", "items": {}}, ".items.type", "must not be empty for specified array items"),
         ({"type": "array", "items": [TEXT]}, ".items", "items must be a schema object and not an array"),
-        ({"type": "array", "items": {"type": 5}}, ".items.type", 'must be of type string: "integer"'),
-        ({"type": "object", "additionalProperties": False}, ".additionalProperties", "must be a schema object"),
         ({**TEXT, "$ref": "#/x"}, ".$ref", "Forbidden: $ref is not supported"),
         ({**TEXT, "uniqueItems": True}, ".uniqueItems", "since the runtime complexity becomes quadratic"),
         ({**TEXT, "pattern": "(?=a)"}, ".pattern", "must be a valid regular expression, but isn't: error parsing"),
         ({**TEXT, "default": 5}, ".default", 'Invalid value: "integer": S.properties[spec].prop'),
-        ({"type": "object", "default": {"b": 1}}, ".default.b", "must not have fields that the schema does not have"),
+        ({"type": "object", "default": {"b": 1}}, ".default", "must not have unknown fields"),
         ({**TEXT, "anyOf": [{"type": "string"}]}, ".anyOf[0].type", "Forbidden: must be undefined to be structural"),
-        (
-            {"type": "object", "not": {"properties": {"b": {"minLength": 1}}}},
-            ".properties[b]",
-            "Required value: because it is defined in S.properties[spec].properties[a].not.properties[b]",
-        ),
-        ({"type": "array", "items": TEXT, **MAP}, ".x-kubernetes-list-map-keys", "must not be empty if x-kubernetes"),
+        ({"type": "array", "items": NAMED, **MAP}, ".x-kubernetes-list-map-keys", "must not be empty if x-kubernetes"),
     ],
 )
 def test_a_field_that_is_not_structural_is_named(field: Json, place: str, fault: str) -> None:
@@ -109,7 +106,8 @@ def test_a_schema_that_is_too_deep_is_refused() -> None:
     deep = TEXT
     for _ in range(900):
         deep = {"type": "array", "items": deep}
-    assert "takes too long" in faults(of(a=deep))[0]
+    with pytest.raises(FormError, match="nested deeper"):
+        in_stored_form({"spec": {"versions": [{"schema": {"openAPIV3Schema": deep}}]}})
 
 
 def resolved(schema: Any, depth: int = 0) -> Json:
