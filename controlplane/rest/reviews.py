@@ -9,19 +9,28 @@ Agents and kubelets ask about their callers, which the node authorizer allows.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 from controlplane.api.access.gate import Access, forbidden
 from controlplane.api.access.node_authorizer import node_of
-from controlplane.api.access.tokens import ISSUER
+from controlplane.api.access.token_keys import LIFE_S_MAX
+from controlplane.api.access.tokens import ISSUER, LIFE_S, LIFE_S_MIN
+from controlplane.api.kind import invalid
 from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
-from controlplane.api.rules.rbac import Attributes, Rule
+from controlplane.api.rules.authorization import AccessReview, validate_access_review
+from controlplane.api.rules.rbac import Attributes
 from controlplane.api.rules.users import UserInfo
 from controlplane.base.errors import Code
-from controlplane.kube.encoding.jsonpb import time_text
+from controlplane.base.identity import ADMINS
+from controlplane.kube.encoding.answers import answer_json
+from controlplane.kube.encoding.jsonpb import MessageReader, time_text, to_json
 from controlplane.kube.errors import ApiError, bad_request
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.pb.k8s import authentication_v1_pb2 as authentication
+from controlplane.pb.k8s import authorization_v1_pb2 as authorization
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.parameters import RequestTarget, target_of
 
@@ -31,13 +40,28 @@ _audit = logging.getLogger("quarterdeck.audit")
 
 _AUTHORIZATION: Final = "authorization.k8s.io/v1"
 _AUTHENTICATION: Final = "authentication.k8s.io/v1"
+#: Kubernetes refuses longer lifetimes of tokens.
+_REQUESTED_S_MAX: Final = 1 << 32
 
 
-async def answer(access: Access, request: Request, target: RequestTarget, review: Any) -> dict[str, Any]:
+@dataclass(frozen=True, slots=True)
+class _Question:
+    """The circumstances of a review."""
+
+    access: Access
+    request: Request
+    target: RequestTarget
+
+    @property
+    def caller(self) -> UserInfo:
+        return self.request.caller.user
+
+
+async def answer(access: Access, request: Request, target: RequestTarget, sent: Any) -> dict[str, Any]:
     """Answer a review. Returns the review with its status.
 
     Raises:
-        ApiError: the review cannot be read, or the caller is not authenticated or may not create it.
+        ApiError: the review cannot be read or is invalid, or the caller is not authenticated or may not create it.
     """
     request.caller = await access.caller(request)
     kind, caller = target.kind, request.caller.user
@@ -47,121 +71,142 @@ async def answer(access: Access, request: Request, target: RequestTarget, review
             attributes = Attributes("create", "", "serviceaccounts", "token", target.namespace, target.name)
         if not await access.why(caller, attributes):
             raise forbidden(caller, attributes)
-    if not isinstance(review, dict):
-        raise bad_request(f"the body is no {kind.kind}")
-    status = await _ANSWERS[kind.resource](access, caller, target, _mapping(review, "spec"))
-    return {"metadata": {}, **review, "apiVersion": kind.api_version, "kind": kind.kind, "status": status}
+    review = _read(sent, target, request)
+    await _ANSWERS[kind.resource](_Question(access, request, target), review)
+    return {"kind": kind.kind, "apiVersion": kind.api_version, **answer_json(review)}
 
 
-async def _own_access(
-    access: Access, caller: UserInfo, _target: RequestTarget, spec: Mapping[str, Any]
-) -> dict[str, Any]:
-    return await _allowed(access, caller, _attributes(spec))
+def _read(sent: Any, target: RequestTarget, request: Request) -> Any:
+    """Convert the body of a request to the message of its kind, without a status."""
+    kind = target.kind
+    if not isinstance(sent, dict):
+        raise bad_request(f"the body is not a valid {kind.kind}: it must be an object")
+    for field, wanted in (("apiVersion", kind.api_version), ("kind", kind.kind)):
+        if sent.get(field) not in (None, "", wanted):
+            raise bad_request(f"the {field} of the object is not that of the path ({wanted})")
+    review = getattr(authentication if kind.api_version == _AUTHENTICATION else authorization, kind.kind)()
+    reader = MessageReader(unknown=request.warnings.unknown, like_go=True)
+    reader.read({name: value for name, value in sent.items() if name not in ("apiVersion", "kind")}, review)
+    if reader.faults:
+        problems = ", ".join(f"{cause.field}: {cause.message}" for cause in reader.faults)
+        raise bad_request(f'{kind.kind} in version "{kind.version}" cannot be handled as a {kind.kind}: {problems}')
+    request.warnings.check(kind)
+    meta = review.metadata
+    if target.namespace and meta.namespace not in ("", target.namespace):
+        raise bad_request("the namespace of the provided object does not match the namespace sent on the request")
+    meta.namespace = target.namespace
+    for name in ("uid", "selfLink", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"):
+        meta.ClearField(name)
+    review.ClearField("status")
+    return review
 
 
-async def _access(access: Access, _caller: UserInfo, target: RequestTarget, spec: Mapping[str, Any]) -> dict[str, Any]:
-    attributes, groups = _attributes(spec), _texts(spec, "groups")
-    if target.namespace and attributes.namespace != target.namespace:
-        raise bad_request(f"spec.resourceAttributes.namespace: Invalid value: must be {target.namespace!r}")
-    user = UserInfo(_text(spec, "user"), groups)
-    if not (user.name or groups):
-        raise bad_request("spec.user: Required value: at least one of user or group must be specified")
-    return await _allowed(access, user, attributes)
+async def _access(question: _Question, review: AccessReview) -> None:
+    faults = FieldErrors()
+    validate_access_review(review, faults)
+    if faults.causes:
+        raise invalid(question.target.kind, "", faults)
+    user, url, resource = question.caller, review.spec.nonResourceAttributes, review.spec.resourceAttributes
+    if not isinstance(review, authorization.SelfSubjectAccessReview):
+        user = UserInfo(review.spec.user, tuple(review.spec.groups))
+    names = ("verb", "group", "resource", "subresource", "namespace", "name")
+    attributes = Attributes(**{name: getattr(resource, name) for name in names})
+    if review.spec.HasField("nonResourceAttributes"):
+        attributes = Attributes(url.verb, url=url.path)
+    why = await question.access.why(user, attributes)
+    review.status.allowed = bool(why)
+    if ADMINS not in user.groups:  # Kubernetes gives no reason for this group
+        review.status.reason = why
 
 
-async def _allowed(access: Access, user: UserInfo, attributes: Attributes) -> dict[str, Any]:
-    why = await access.why(user, attributes)
-    return {"allowed": True, "reason": why} if why else {"allowed": False}
+async def _own_rules(question: _Question, review: authorization.SelfSubjectRulesReview) -> None:
+    if not review.spec.namespace:
+        raise bad_request("no namespace on request: set spec.namespace")
+    rules = await question.access.rules(question.caller, review.spec.namespace)
+    review.ClearField("metadata")
+    review.ClearField("spec")
+    for rule in rules:
+        verbs = sorted(rule.verbs)
+        if rule.resources:
+            groups, resources, names = map(sorted, (rule.groups, rule.resources, rule.names))
+            review.status.resourceRules.add(verbs=verbs, apiGroups=groups, resources=resources, resourceNames=names)
+        if rule.urls:
+            review.status.nonResourceRules.add(verbs=verbs, nonResourceURLs=rule.urls)
 
 
-async def _own_rules(
-    access: Access, caller: UserInfo, _target: RequestTarget, spec: Mapping[str, Any]
-) -> dict[str, Any]:
-    rules: list[Rule] = await access.rules(caller, _text(spec, "namespace"))
-    return {
-        "resourceRules": [rule.as_json() for rule in rules if not rule.urls],
-        "nonResourceRules": [rule.as_json() for rule in rules if rule.urls],
-        "incomplete": False,
-    }
+async def _oneself(question: _Question, review: authentication.SelfSubjectReview) -> None:
+    review.ClearField("metadata")
+    review.metadata.creationTimestamp.seconds = question.access.tokens.now_s()
+    _describe(question.caller, review.status.userInfo)
 
 
-async def _oneself(
-    _access: Access, caller: UserInfo, _target: RequestTarget, _spec: Mapping[str, Any]
-) -> dict[str, Any]:
-    return {"userInfo": _shown(caller)}
+async def _token(question: _Question, review: authentication.TokenRequest) -> None:
+    access, target, meta, spec = question.access, question.target, review.metadata, review.spec
+    spec.ClearField("attestations")  # its feature gate is off
+    if not spec.audiences:
+        spec.audiences.append(ISSUER)
+    if not spec.HasField("expirationSeconds"):
+        spec.expirationSeconds = LIFE_S
+    faults = FieldErrors()
+    if meta.name not in ("", target.name):
+        faults.invalid("metadata.name", meta.name, "must match the service account name if specified")
+    faults.between("spec.expirationSeconds", spec.expirationSeconds, LIFE_S_MIN, _REQUESTED_S_MAX)
+    if faults.causes:
+        raise invalid(target.kind, target.name if meta.name not in ("", target.name) else "", faults)
+    if spec.expirationSeconds > LIFE_S_MAX:
+        shortened = f"requested expiration of {spec.expirationSeconds} seconds shortened to {LIFE_S_MAX} seconds"
+        question.request.warnings.warn([shortened])
+        spec.expirationSeconds = LIFE_S_MAX
+    await _restrict_node(question, spec)
+    meta.name, meta.uid = target.name, await access.tokens.account_uid(target.namespace, target.name)
+    token, expires_s = await access.tokens.issue(target.namespace, target.name, to_json(spec))
+    meta.creationTimestamp.seconds = expires_s - spec.expirationSeconds
+    review.status.token, review.status.expirationTimestamp.seconds = token, expires_s
+    expires, caller = time_text(expires_s), question.caller.name
+    _audit.info("event=token account=%s/%s expires=%s caller=%r", target.namespace, target.name, expires, caller)
 
 
-async def _token(access: Access, caller: UserInfo, target: RequestTarget, spec: Mapping[str, Any]) -> dict[str, Any]:
-    if node := node_of(caller):
-        pod = _mapping(spec, "boundObjectRef")
+async def _restrict_node(question: _Question, spec: authentication.TokenRequestSpec) -> None:
+    """Refuse the request of a node for a token that is not bound to one of its pods."""
+    if node := node_of(question.caller):
+        target, bound = question.target, spec.boundObjectRef
         asked = api_pb2.CreateTokenRequest(
             namespace=target.namespace,
             service_account=target.name,
-            for_pod=_text(pod, "name"),
-            pod_uid=_text(pod, "uid"),
-            audiences=_texts(spec, "audiences"),
+            for_pod=bound.name if bound.kind == "Pod" else "",
+            pod_uid=bound.uID,
+            audiences=() if spec.audiences == [ISSUER] else spec.audiences,
         )
-        if why := await access.nodes.why_no_token(node, asked):
+        if why := await question.access.nodes.why_no_token(node, asked):
             text = f'serviceaccounts "{target.name}" is forbidden: {why}'
             raise ApiError(Code.PERMISSION_DENIED, text, reason="Forbidden")
-    token, expires_s = await access.tokens.issue(target.namespace, target.name, spec)
-    expires = time_text(expires_s)
-    _audit.info("event=token account=%s/%s expires=%s caller=%r", target.namespace, target.name, expires, caller.name)
-    return {"token": token, "expirationTimestamp": expires}
 
 
-async def _whose(access: Access, _caller: UserInfo, _target: RequestTarget, spec: Mapping[str, Any]) -> dict[str, Any]:
-    audiences = _texts(spec, "audiences") or (ISSUER,)
+async def _whose(question: _Question, review: authentication.TokenReview) -> None:
+    if not review.spec.token:
+        raise bad_request("token is required for TokenReview in authentication")
     try:
-        user, good_for = await access.tokens.user_of(_text(spec, "token"), audiences)
+        user, audiences = await question.access.tokens.user_of(review.spec.token, review.spec.audiences or (ISSUER,))
     except ApiError as error:
         if error.code is not Code.UNAUTHENTICATED:
             raise
-        return {"authenticated": False, "error": "the token is not from this cluster, or it is no longer valid"}
-    return {"authenticated": True, "user": _shown(user), "audiences": good_for}
+        review.status.error = "invalid bearer token"
+        return
+    review.status.authenticated = True
+    review.status.audiences.extend(audiences)
+    _describe(user, review.status.user)
 
 
-def _shown(user: UserInfo) -> dict[str, Any]:
-    shown = {"username": user.name, "uid": user.uid, "groups": list(user.groups),
-             "extra": {name: list(values) for name, values in user.extra.items()}}  # fmt: skip
-    return {name: value for name, value in shown.items() if value}
+def _describe(user: UserInfo, into: authentication.UserInfo) -> None:
+    into.username, into.uid = user.name, user.uid
+    into.groups.extend(user.groups)
+    for name, values in user.extra.items():
+        into.extra[name].items.extend(values)
 
 
-def _attributes(spec: Mapping[str, Any]) -> Attributes:
-    """The attributes of the request that an access review asks about."""
-    of_resource, of_url = (_mapping(spec, name) for name in ("resourceAttributes", "nonResourceAttributes"))
-    if bool(of_resource) == bool(of_url):
-        raise bad_request("spec: want exactly one of resourceAttributes and nonResourceAttributes")
-    if of_url:
-        return Attributes(_text(of_url, "verb"), url=_text(of_url, "path"))
-    names = ("verb", "group", "resource", "subresource", "namespace", "name")
-    return Attributes(**{name: _text(of_resource, name) for name in names})
-
-
-def _mapping(values: Mapping[str, Any], name: str) -> Mapping[str, Any]:
-    value = values.get(name) or {}
-    if not isinstance(value, Mapping):
-        raise bad_request(f"{name}: Invalid value: must be an object")
-    return value
-
-
-def _text(values: Mapping[str, Any], name: str) -> str:
-    value = values.get(name) or ""
-    if not isinstance(value, str):
-        raise bad_request(f"{name}: Invalid value: must be a string")
-    return value
-
-
-def _texts(values: Mapping[str, Any], name: str) -> tuple[str, ...]:
-    listed = values.get(name) or []
-    if not isinstance(listed, list) or not all(isinstance(one, str) for one in listed):
-        raise bad_request(f"{name}: Invalid value: must be a list of strings")
-    return tuple(listed)
-
-
-_Answer = Callable[[Access, UserInfo, RequestTarget, Mapping[str, Any]], Awaitable[dict[str, Any]]]
-_ANSWERS: Final[dict[str, _Answer]] = {
-    "selfsubjectaccessreviews": _own_access,
+#: The functions that complete a review, by its resource.
+_ANSWERS: Final[dict[str, Callable[[_Question, Any], Awaitable[None]]]] = {
+    "selfsubjectaccessreviews": _access,
     "selfsubjectrulesreviews": _own_rules,
     "subjectaccessreviews": _access,
     "localsubjectaccessreviews": _access,

@@ -1,7 +1,8 @@
 """Service account tokens. The holder of a token acts as that service account until the token expires.
 
 Tokens are JSON Web Tokens with the claims that Kubernetes uses; ``token_keys`` describes their signatures. Deleting a
-service account invalidates its tokens. Deleting the pod or Secret that a token is bound to invalidates that token.
+service account invalidates its tokens. Deleting the pod, node or Secret that a token is bound to invalidates that
+token.
 """
 
 from __future__ import annotations
@@ -21,18 +22,19 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand, new_uuid
 from controlplane.kube.encoding.unstructured import fields_of
-from controlplane.kube.errors import ApiError, bad_request
+from controlplane.kube.errors import ApiError, ConflictError, ErrorSubject, bad_request
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
-__all__ = ["ISSUER", "ServiceAccountTokens", "has_own_issuer", "unauthorized"]
+__all__ = ["ISSUER", "LIFE_S", "LIFE_S_MIN", "ServiceAccountTokens", "has_own_issuer", "unauthorized"]
 
 #: Issuer of the tokens, and their default audience: this API.
 ISSUER: Final = "https://kubernetes.default.svc.cluster.local"
 
 #: The lifetime of tokens in Secrets. They become invalid when their Secret is deleted.
 _LASTING_S: Final = 100 * 365 * 86_400
-_LIFE_S: Final = 3_600
-_LIFE_S_MIN: Final = 600
+#: The default and the minimum lifetime of other tokens.
+LIFE_S: Final = 3_600
+LIFE_S_MIN: Final = 600
 _AUDIENCES_MAX: Final = 16
 #: Maximum clock skew: the clock of the replica that issued a token may be this far ahead of ours.
 _SKEW_S: Final = 60
@@ -55,8 +57,16 @@ class ServiceAccountTokens:
         self._rand = rand
         self.keys = SigningKeys(store, rand)
         kinds = ServedKinds()
-        self._accounts, self._pods = kinds.of_resource("serviceaccounts"), kinds.of_resource("pods")
-        self._secrets = kinds.of_resource("secrets")
+        self._accounts, self._secrets = kinds.of_resource("serviceaccounts"), kinds.of_resource("secrets")
+        #: The kinds of the objects that a token can be bound to, by the names of their claims.
+        self._holders = {"pod": kinds.of_resource("pods"), "node": kinds.of_resource("nodes"), "secret": self._secrets}
+
+    def now_s(self) -> int:
+        return self._clock.wall_ms() // 1000
+
+    async def account_uid(self, namespace: str, name: str) -> str:
+        """Return the uid of a service account. Raises ApiError if there is no such account."""
+        return str((await self._store.require(self._accounts, namespace, name)).message().metadata.uid)
 
     async def issue(self, namespace: str, name: str, spec: Mapping[str, Any]) -> tuple[str, int]:
         """Issue a token for a service account according to the spec of a TokenRequest.
@@ -67,17 +77,15 @@ class ServiceAccountTokens:
             ApiError: the service account does not exist, or the spec is invalid.
         """
         account = (await self._store.require(self._accounts, namespace, name)).message()
-        audiences, life_s = spec.get("audiences") or [ISSUER], spec.get("expirationSeconds") or _LIFE_S
-        if not (isinstance(audiences, list) and all(isinstance(one, str) for one in audiences)):
-            raise bad_request("spec.audiences: Invalid value: must be a list of strings")
+        audiences, life_s = spec.get("audiences") or [ISSUER], spec.get("expirationSeconds") or LIFE_S
         if len(audiences) > _AUDIENCES_MAX:
             raise bad_request(f"spec.audiences: Too many: must have at most {_AUDIENCES_MAX} items")
-        if isinstance(life_s, bool) or not isinstance(life_s, int) or not _LIFE_S_MIN <= life_s <= LIFE_S_MAX:
-            text = f"must be between {_LIFE_S_MIN} and {LIFE_S_MAX} seconds"
-            raise bad_request(f"spec.expirationSeconds: Invalid value: {str(life_s)[:32]}: {text}")
+        if not LIFE_S_MIN <= life_s <= LIFE_S_MAX:
+            text = f"must be between {LIFE_S_MIN} and {LIFE_S_MAX} seconds"
+            raise bad_request(f"spec.expirationSeconds: Invalid value: {life_s}: {text}")
         bound = spec.get("boundObjectRef")
-        own = {"pod": await self._bound(namespace, name, bound)} if bound else {}
-        now_s = self._clock.wall_ms() // 1000
+        own = {} if bound is None else await self._bound(namespace, name, bound)
+        now_s = self.now_s()
         return await self._signed(account.metadata, own, audiences, life_s), now_s + life_s
 
     async def issue_for_secret(self, account: ObjectMeta, secret: str) -> str:
@@ -89,7 +97,7 @@ class ServiceAccountTokens:
 
     async def _signed(self, account: ObjectMeta, own: Mapping[str, Any], audiences: list[str], life_s: int) -> str:
         """Create a signed token. ``own`` names the object that the token is bound to."""
-        now_s = self._clock.wall_ms() // 1000
+        now_s = self.now_s()
         holder = {"namespace": account.namespace, "serviceaccount": {"name": account.name, "uid": account.uid}}
         claims = {
             "iss": ISSUER, "sub": user_name(account.namespace, account.name), "aud": audiences, "iat": now_s,
@@ -100,15 +108,19 @@ class ServiceAccountTokens:
         signed = f"{_packed({'alg': key.algorithm, 'kid': key.id, 'typ': 'JWT'})}.{_packed(claims)}"
         return f"{signed}.{base64url(key.sign(signed.encode()))}"
 
-    async def _bound(self, namespace: str, account: str, bound: Any) -> dict[str, str]:
-        if not isinstance(bound, Mapping) or (bound.get("kind"), bound.get("apiVersion") or "v1") != ("Pod", "v1"):
-            raise bad_request("spec.boundObjectRef: Unsupported value: a token is bound to a Pod, or to nothing")
-        pod = (await self._store.require(self._pods, namespace, str(bound.get("name") or ""))).message()
-        if bound.get("uid") not in (None, "", pod.metadata.uid):
-            raise bad_request("spec.boundObjectRef.uid: Invalid value: the pod of that name has another uid")
-        if (pod.spec.serviceAccountName or "default") != account:
+    async def _bound(self, namespace: str, account: str, bound: Mapping[str, str]) -> dict[str, dict[str, str]]:
+        """Return the claim that names the object of a ``boundObjectRef``."""
+        claim, name = bound.get("kind", "").lower(), bound.get("name", "")
+        kind, group = self._holders.get(claim), bound.get("apiVersion", "").rpartition("/")[0]
+        if kind is None or kind.kind != bound["kind"] or group or not name:
+            raise bad_request("spec.boundObjectRef: Unsupported value: must name a Pod, a Node or a Secret")
+        holder = (await self._store.require(kind, namespace if kind.namespaced else "", name)).message()
+        if claim == "pod" and (holder.spec.serviceAccountName or "default") != account:
             raise bad_request(f"spec.boundObjectRef: Invalid value: the pod's service account is not {account!r}")
-        return {"name": pod.metadata.name, "uid": pod.metadata.uid}
+        if bound.get("uid") not in (None, "", holder.metadata.uid):
+            text = f'Operation cannot be fulfilled on {kind.kind} "{name}": the object of that name has another uid'
+            raise ConflictError(Code.ABORTED, text, reason="Conflict", subject=ErrorSubject(kind.kind, name))
+        return {claim: {"name": name, "uid": holder.metadata.uid}}
 
     async def user_of(self, token: str, audiences: Sequence[str] = (ISSUER,)) -> tuple[UserInfo, list[str]]:
         """Verify a token. Return its user, and which of ``audiences`` the token is valid for.
@@ -127,15 +139,17 @@ class ServiceAccountTokens:
         if not claims["nbf"] - _SKEW_S <= now_s < claims["exp"] or not asked_for:
             raise unauthorized()
         own, extra = claims["kubernetes.io"], {"authentication.kubernetes.io/credential-id": (f"JTI={claims['jti']}",)}
-        namespace, account, pod = own["namespace"], own["serviceaccount"], own.get("pod")
-        for kind, one in ((self._accounts, account), (self._pods, pod)):
-            stored = await self._store.get(kind, namespace, one["name"]) if one else None
-            if one and (stored is None or stored.message().metadata.uid != one["uid"]):
+        namespace, account = own["namespace"], own["serviceaccount"]
+        bound = {claim: own[claim] for claim in self._holders if "uid" in own.get(claim, ())}
+        for kind, one in ((self._accounts, account), *((self._holders[claim], one) for claim, one in bound.items())):
+            stored = await self._store.get(kind, namespace if kind.namespaced else "", one["name"])
+            if stored is None or stored.message().metadata.uid != one["uid"]:
                 raise unauthorized()
-        if own.get("secret") and not await self._holds(namespace, own["secret"]["name"], token):
+        # The claim of a token that a Secret contains has no uid.
+        if "secret" in own and "secret" not in bound and not await self._holds(namespace, own["secret"]["name"], token):
             raise unauthorized()
-        if pod:
-            extra |= {f"authentication.kubernetes.io/pod-{name}": (pod[name],) for name in ("name", "uid")}
+        for claim in bound.keys() - {"secret"}:
+            extra |= {f"authentication.kubernetes.io/{claim}-{name}": (own[claim][name],) for name in ("name", "uid")}
         return replace(user_named(claims["sub"]), uid=account["uid"], extra=extra), asked_for
 
     async def _holds(self, namespace: str, name: str, token: str) -> bool:

@@ -193,10 +193,8 @@ async def test_what_cannot_be_issued_is_refused_with_a_reason(gate: Gate, tokens
     await gate.cluster.create(pod("p"))
     for spec, why in (
         ({"expirationSeconds": 5}, "must be between 600 and"),
-        ({"expirationSeconds": "1"}, "must be between 600 and"),
-        ({"audiences": "x"}, "must be a list of strings"),
         ({"audiences": ["x"] * 17}, "at most 16"),
-        ({"boundObjectRef": {"kind": "Secret", "name": "x"}}, "bound to a Pod, or to nothing"),
+        ({"boundObjectRef": {"kind": "Service", "name": "x"}}, "must name a Pod, a Node or a Secret"),
         ({"boundObjectRef": {"kind": "Pod", "name": "p"}}, "service account is not 'robot'"),
     ):
         assert why in await refused(tokens.issue("default", "robot", spec))
