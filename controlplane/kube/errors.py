@@ -87,6 +87,10 @@ class ConflictError(ApiError):
 class UidConflictError(ConflictError):
     """The uid in an update is not that of the stored object."""
 
+    def __init__(self, message: str, uid: str) -> None:
+        super().__init__(Code.ABORTED, message, reason="Conflict")
+        self.uid = uid
+
 
 class FencedError(ApiError):
     """The writer is no longer the leader (FAILED_PRECONDITION, reason Fenced)."""

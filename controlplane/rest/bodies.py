@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import nullcontext
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from aiohttp import web
+from google.protobuf.message import Message
 
 from controlplane.api.patches.codec import load_json, message_class, read_object
-from controlplane.api.registry import built_in
+from controlplane.api.registry import Kind, built_in, invalid
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
 from controlplane.kube.encoding.documents import load_yaml_documents
 from controlplane.kube.encoding.envelope import unpacked
+from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.errors import ApiError, DecodingError, bad_request
+from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.parameters import REQUEST, RequestTarget
 
-__all__ = ["JSON", "NAMED", "PROTOBUF", "YAML", "read", "sent", "value", "values"]
+__all__ = ["JSON", "NAMED", "PROTOBUF", "YAML", "as_message", "check_namespace", "read", "sent", "value", "values"]
 
 PROTOBUF: Final = "application/vnd.kubernetes.protobuf"
 YAML: Final = "application/yaml"
@@ -28,6 +31,8 @@ _FORMATS: Final = (JSON, YAML, PROTOBUF)
 #: The object name in the request body, for error messages.
 NAMED: Final = web.RequestKey("name", str)
 _READ_S: Final = 60.0
+
+MessageT = TypeVar("MessageT", bound=Message)
 
 
 async def read(request: web.Request) -> bytes:
@@ -76,6 +81,10 @@ def _object_of(said: Any, request: web.Request, target: RequestTarget, is_custom
         request[NAMED] = given_meta["name"]
     for field, wanted in (("apiVersion", kind.api_version), ("kind", kind.kind)):
         given = said.get(field)
+        if is_custom and field == "kind" and given and isinstance(given, str) and given != wanted:
+            faults = FieldErrors()
+            faults.invalid("kind", given[:64], f"must be {wanted}")
+            raise invalid(Kind(kind.api_version, given[:64], kind.resource), request.get(NAMED, ""), faults)
         if given != wanted and (is_custom or given not in (None, "")):
             raise bad_request(f"the {field} of the object ({str(given or '')[:64]}) is not that of the path ({wanted})")
     try:
@@ -88,16 +97,40 @@ def _object_of(said: Any, request: web.Request, target: RequestTarget, is_custom
     meta = obj.metadata
     if not kind.namespaced:
         meta.ClearField("namespace")
-    elif meta.namespace in ("", target.namespace):
-        meta.namespace = target.namespace
     else:
-        text = "the namespace of the provided object does not match the namespace sent on the request"
-        raise bad_request(f"{text}: {meta.namespace!r}, {target.namespace!r}")
+        check_namespace(meta, target)
     if target.name and meta.name != target.name:
         raise bad_request(f"the name of the object ({meta.name}) does not match the name on the URL ({target.name})")
     wrapped = api_pb2.Object()
     getattr(wrapped, kind.field).CopyFrom(obj)
     return wrapped
+
+
+def check_namespace(meta: Any, target: RequestTarget) -> None:
+    """Give an object the namespace in the path. Raises ApiError if it has another one."""
+    if meta.namespace not in ("", target.namespace):
+        text = "the namespace of the provided object does not match the namespace sent on the request"
+        raise bad_request(f"{text}: {meta.namespace!r}, {target.namespace!r}")
+    meta.namespace = target.namespace
+
+
+def as_message(request: web.Request, said: Any, message: type[MessageT], *api_versions: str) -> MessageT:
+    """Convert the :func:`value` of a body to the message of a kind that is not stored, such as Eviction.
+
+    Raises:
+        ApiError: the body is not an object of this kind in one of these versions.
+    """
+    name, warnings = message.DESCRIPTOR.name, request[REQUEST].warnings
+    if not isinstance(said, dict) or said.get("kind") not in (None, "", name):
+        raise bad_request(f"the body is not a valid {name}")
+    if said.get("apiVersion") not in (None, "", *api_versions):
+        raise bad_request(f"the apiVersion of the {name} must be {api_versions[0]}")
+    made, reader = message(), MessageReader(unknown=warnings.unknown, like_go=True)
+    reader.read({field: one for field, one in said.items() if field not in ("apiVersion", "kind")}, made)
+    if reader.faults:
+        raise bad_request(f"the body is not a valid {name}: {reader.faults[0].field}: {reader.faults[0].message}")
+    warnings.check(Kind(api_versions[0], name, ""))
+    return made
 
 
 async def value(request: web.Request) -> Any:

@@ -1,7 +1,8 @@
-"""Convert the ``DeleteOptions`` in the body or query of a request to requests of the service."""
+"""Convert the ``DeleteOptions`` in the body or query of a request to requests of the service, and shape the answer."""
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
 
 from aiohttp import web
@@ -11,35 +12,49 @@ from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.errors import bad_request
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.meta_v1_pb2 import DeleteOptions
+from controlplane.pb.k8s.policy_v1_pb2 import Eviction
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.rest import bodies, parameters
-from controlplane.rest.parameters import RequestTarget
+from controlplane.rest import bodies, parameters, status
+from controlplane.rest.options import check_dry_run, refuse_options, write_options
+from controlplane.rest.parameters import REQUEST, RequestTarget
 
-__all__ = ["deletion", "eviction", "sent_options"]
+__all__ = ["as_before_deletion", "deletion", "eviction", "gone", "sent_options"]
 
-_OPTIONS: Final = Kind("meta.k8s.io/v1", "DeleteOptions", "deleteoptions", (), False, DeleteOptions, "")
 _POLICIES: Final = ("Foreground", "Background", "Orphan")
+#: Preconditions that no object meets. They stand for empty and malformed ones, which the service would not check.
+_NO_UID: Final = "(empty)"
+_NO_VERSION: Final = str(10**18)
+_JOB_WARNING: Final = (
+    "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them or set "
+    "propagationPolicy=Orphan to suppress this warning"
+)
 
 
-async def sent_options(request: web.Request) -> DeleteOptions:
-    """Read the options of a deletion. Options in the body take precedence over options in the query.
+async def sent_options(request: web.Request, kind: Kind) -> DeleteOptions:
+    """Read the options of a deletion from the body. Without a body, they are in the query.
 
     Raises:
         ApiError: the options cannot be read, or contradict each other.
     """
+    request[REQUEST].warnings.validation = "Ignore"
     said = await bodies.value(request)
-    said = {} if said is None else said
-    if not isinstance(said, dict):
-        raise bad_request("the body of a delete request is DeleteOptions, a JSON object")
-    asked: dict[str, Any] = {}
-    if (grace_s := parameters.number(request, "gracePeriodSeconds")) is not None:
-        asked["gracePeriodSeconds"] = grace_s
-    if not {"propagationPolicy", "orphanDependents"} & said.keys():
-        if policy := request.query.get("propagationPolicy"):
-            asked["propagationPolicy"] = policy
-        if "orphanDependents" in request.query:
-            asked["orphanDependents"] = parameters.flag(request, "orphanDependents")
-    return _read({**asked, **said})
+    if said is not None and (not isinstance(said, dict) or said.get("kind") not in (None, "", "DeleteOptions")):
+        raise bad_request("the body of a delete request must be DeleteOptions")
+    options = _read(_in_query(request) if said is None else said)
+    if kind.qualified == "jobs.batch" and not _policy(options):
+        request[REQUEST].warnings.warn([_JOB_WARNING])
+    return options
+
+
+def _in_query(request: web.Request) -> dict[str, Any]:
+    query = request.query
+    return {
+        "gracePeriodSeconds": parameters.integer(request, "gracePeriodSeconds"),
+        "preconditions": {name: query.get(name) for name in ("uid", "resourceVersion")},
+        "orphanDependents": parameters.flag(request, "orphanDependents") if "orphanDependents" in query else None,
+        "propagationPolicy": query.get("propagationPolicy"),
+        "dryRun": query.getall("dryRun", []),
+    }
 
 
 def _read(said: Any) -> DeleteOptions:
@@ -48,20 +63,25 @@ def _read(said: Any) -> DeleteOptions:
     if reader.faults:
         fault = reader.faults[0]
         raise bad_request(f"the DeleteOptions cannot be read: {fault.field}: {fault.message}")
+    _check(options)
+    return options
+
+
+def _check(options: DeleteOptions) -> None:
+    """Validate the options, and replace the preconditions that no object can meet."""
     faults = FieldErrors()
     if options.HasField("propagationPolicy"):
-        faults.one_of("propagationPolicy", options.propagationPolicy, _POLICIES)
         if options.HasField("orphanDependents"):
             text = "orphanDependents and deletionPropagation cannot be both set"
             faults.invalid("propagationPolicy", options.propagationPolicy, text)
-    for dry_run in options.dryRun:
-        faults.one_of("dryRun", dry_run, ("All",))
-    for name in ("uid", "resourceVersion"):
-        if options.preconditions.HasField(name) and not getattr(options.preconditions, name):
-            faults.required(f"preconditions.{name}", "no object has an empty one")
-    if faults.causes:
-        raise invalid(_OPTIONS, "", faults)
-    return options
+        faults.one_of("propagationPolicy", options.propagationPolicy, _POLICIES)
+    check_dry_run(list(options.dryRun), faults)
+    refuse_options("DeleteOptions", faults)
+    wanted = options.preconditions
+    if wanted.HasField("uid") and not wanted.uid:
+        wanted.uid = _NO_UID
+    if wanted.HasField("resourceVersion") and not re.fullmatch("[1-9][0-9]{0,17}", wanted.resourceVersion):
+        wanted.resourceVersion = _NO_VERSION
 
 
 def _policy(options: DeleteOptions) -> str:
@@ -71,10 +91,25 @@ def _policy(options: DeleteOptions) -> str:
 
 
 def _write_options(request: web.Request, options: DeleteOptions) -> api_pb2.WriteOptions:
-    """The write options of a deletion. It is a dry run if the body or the query requests one."""
-    found = parameters.write_options(request)
-    found.dry_run = found.dry_run or bool(options.dryRun)
-    return found
+    """The write options of a deletion. It is a dry run if the body or the query requests one. Kubernetes ignores the
+    query if there is a body, and would delete the object."""
+    return api_pb2.WriteOptions(dry_run=bool(options.dryRun) or "dryRun" in request.query)
+
+
+def gone(kind: Kind, obj: Any) -> dict[str, Any]:
+    """The Status that tells that an object has been removed."""
+    group = {"group": kind.group} if kind.group else {}
+    return status.success(details={"name": obj.metadata.name, **group, "kind": kind.resource, "uid": obj.metadata.uid})
+
+
+def as_before_deletion(obj: Any) -> None:
+    """Remove the marks of deletion from an object that was removed at once. Kubernetes sets them only on objects that
+    stay for a while, and on pods."""
+    meta = obj.metadata
+    meta.ClearField("deletionTimestamp")
+    meta.ClearField("deletionGracePeriodSeconds")
+    if meta.generation > 1:
+        meta.generation -= 1
 
 
 def deletion(request: web.Request, target: RequestTarget, options: DeleteOptions) -> api_pb2.DeleteRequest:
@@ -98,13 +133,18 @@ def eviction(request: web.Request, target: RequestTarget, sent: Any) -> api_pb2.
     Raises:
         ApiError: the body cannot be read, or names another pod than the path.
     """
-    sent = {} if sent is None else sent
-    meta = (sent.get("metadata") or {}) if isinstance(sent, dict) else None
-    if not isinstance(meta, dict):
-        raise bad_request("the body is no Eviction")
-    if meta.get("name") not in (None, "", target.name):
+    write_options(request)
+    body = bodies.as_message(request, sent, Eviction, "policy/v1", "policy/v1beta1")
+    if body.metadata.name != target.name:
         raise bad_request("name in URL does not match name in Eviction object")
-    options = _read(sent.get("deleteOptions") or {})
+    bodies.check_namespace(body.metadata, target)
+    options = body.deleteOptions
+    if options.ignoreStoreReadErrorWithClusterBreakingPotential:
+        faults = FieldErrors()
+        path = "deleteOptions.ignoreStoreReadErrorWithClusterBreakingPotential"
+        faults.invalid(path, True, "can not be set for pod eviction")
+        raise invalid(Kind("policy/v1", "Eviction", "evictions"), target.name, faults)
+    _check(options)
     return api_pb2.EvictRequest(
         namespace=target.namespace,
         name=target.name,

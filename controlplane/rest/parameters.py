@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -9,46 +10,47 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from controlplane.api.access.gate import attributes_of, named_in
-from controlplane.api.registry import Kind, KindTable, invalid
+from controlplane.api.access.gate import attributes_of
+from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
-from controlplane.api.request_warnings import RequestWarnings
 from controlplane.api.rules.rbac import Attributes
-from controlplane.api.stored.watching import parse_resource_version
+from controlplane.api.stored.selectors import required_value
 from controlplane.base.errors import Code
-from controlplane.kube.errors import ApiError, bad_request
-from controlplane.kube.field_errors import FieldErrors
-from controlplane.pb.k8s.meta_v1_pb2 import ListOptions
+from controlplane.kube.errors import ApiError, ErrorSubject, bad_request
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
+    "APPLY_PATCH",
     "REQUEST",
     "RequestTarget",
     "caller_headers",
-    "exact_revision",
     "flag",
     "given_id",
+    "integer",
     "number",
     "patch_type",
     "path_attributes",
     "request_attributes",
-    "request_warnings",
     "since_ms",
     "target_of",
+    "timeout_s",
     "verb_of",
     "websocket_protocols",
-    "write_options",
 ]
 
 #: The :class:`Request` for an HTTP request.
 REQUEST: Final = web.RequestKey("request", Request)
+APPLY_PATCH: Final = "application/apply-patch+yaml"
 _PATCHES: Final = {
     "application/strategic-merge-patch+json": api_pb2.PatchRequest.STRATEGIC,
     "application/merge-patch+json": api_pb2.PatchRequest.MERGE,
     "application/json-patch+json": api_pb2.PatchRequest.JSON,
-    "application/apply-patch+yaml": api_pb2.PatchRequest.APPLY,
+    APPLY_PATCH: api_pb2.PatchRequest.APPLY,
 }
-_LIST_OPTIONS: Final = Kind("meta.k8s.io/v1", "ListOptions", "listoptions", (), False, ListOptions, "")
+_INTEGER: Final = re.compile(r"[+-]?[0-9]{1,18}")
+_UNIT_S: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
+_DURATION_PART: Final = re.compile(rf"([0-9]{{1,18}}(?:\.[0-9]{{0,18}})?|\.[0-9]{{1,18}})({'|'.join(_UNIT_S)})")
+_DURATION: Final = re.compile(rf"[+-]?(?:0|(?:{_DURATION_PART.pattern}){{1,10}})")
 #: Maximum length of a request id that a client chooses.
 _ID_MAX: Final = 64
 _VERBS_OF_ONE: Final = {"GET": "get", "HEAD": "get", "POST": "create", "PUT": "update"}
@@ -61,12 +63,14 @@ _VERBS_OF_MANY: Final = {"GET": "list", "POST": "create", "DELETE": "deletecolle
 @dataclass(frozen=True, slots=True)
 class RequestTarget:
     """The object or collection that a path refers to. ``name`` is empty for a collection. ``namespace`` is empty for
-    all namespaces and for cluster-scoped kinds."""
+    all namespaces and for cluster-scoped kinds. ``is_watch`` is true for the old paths of watches, which begin with
+    ``watch/``."""
 
     kind: Kind
     namespace: str
     name: str
     subresource: str = ""
+    is_watch: bool = False
 
 
 def target_of(kinds: KindTable, api_version: str, parts: Sequence[str]) -> RequestTarget | None:
@@ -75,6 +79,7 @@ def target_of(kinds: KindTable, api_version: str, parts: Sequence[str]) -> Reque
     if not parts:
         return None
     namespace = ""
+    is_watch, parts = _without_watch(parts)
     # /namespaces/N/status refers to the Namespace, but /namespaces/N/pods refers to the pods in it.
     if len(parts) > 2 and parts[0] == "namespaces" and parts[2] not in ("status", "finalize"):
         namespace, parts = parts[1], parts[2:]
@@ -82,20 +87,31 @@ def target_of(kinds: KindTable, api_version: str, parts: Sequence[str]) -> Reque
     if kind is None or (namespace and not kind.namespaced) or len(parts) > 3:
         return None
     name, subresource = (*parts[1:], "", "")[:2]
-    if name and kind.namespaced and not namespace:
+    if (name and kind.namespaced and not namespace) or (is_watch and subresource):
         return None
-    return RequestTarget(kind, namespace, name, subresource)
+    return RequestTarget(kind, namespace, name, subresource, is_watch)
+
+
+def _without_watch(parts: Sequence[str]) -> tuple[bool, Sequence[str]]:
+    return (True, parts[1:]) if len(parts) > 1 and parts[0] == "watch" else (False, parts)
 
 
 def request_attributes(request: web.Request, target: RequestTarget) -> Attributes:
     """The attributes of a request for authorization. They are those of Kubernetes, and do not depend on the service
     calls that answer the request."""
-    verb = verb_of(request, target.name, target.subresource)
+    verb = "watch" if target.is_watch else verb_of(request, target.name, target.subresource)
     # As in Kubernetes, a list or watch that selects a single name counts as a request for this object.
     selector = request.query.get("fieldSelector", "")
-    one = named_in(selector) if verb in ("list", "watch") else ""
+    one = _selected(selector) if verb in ("list", "watch") else ""
     attributes = attributes_of(target.kind, verb, target.namespace, target.name or one, target.subresource)
-    return attributes._replace(selected_node=named_in(selector, "spec.nodeName")) if selector else attributes
+    return attributes._replace(selected_node=_selected(selector, "spec.nodeName")) if selector else attributes
+
+
+def _selected(field_selector: str, path: str = "metadata.name") -> str:
+    try:
+        return required_value(field_selector, path)
+    except ApiError:  # the list reports this error, after the caller is authorized for all objects
+        return ""
 
 
 def path_attributes(request: web.Request) -> tuple[Attributes, str]:
@@ -105,16 +121,18 @@ def path_attributes(request: web.Request) -> tuple[Attributes, str]:
     start = 2 if parts[0] == "api" else 3
     if parts[0] not in ("api", "apis") or len(parts) <= start:
         return Attributes(request.method.lower(), url=request.path), ""
-    group, version, parts = parts[1] if start == 3 else "", parts[start - 1], parts[start:]
+    group, version = parts[1] if start == 3 else "", parts[start - 1]
+    is_watch, rest = _without_watch(parts[start:])
+    parts = list(rest)
     namespace = ""
     if parts[0] == "namespaces" and len(parts) > 1:
         namespace = parts[1]
         if len(parts) > 2 and parts[2] not in ("status", "finalize"):
             parts = parts[2:]
     resource, name, subresource = (*parts, "", "")[:3]
-    verb = verb_of(request, name, subresource)
+    verb = "watch" if is_watch else verb_of(request, name, subresource)
     if not name and verb in ("list", "watch"):
-        name = named_in(request.query.get("fieldSelector", ""))
+        name = _selected(request.query.get("fieldSelector", ""))
     return Attributes(verb, group, resource, subresource, namespace, name), version
 
 
@@ -123,7 +141,7 @@ def verb_of(request: web.Request, name: str, subresource: str) -> str:
     if subresource in ("exec", "attach", "portforward"):
         # Also for GET, with which a WebSocket begins, because permission to read must not include running commands.
         return "create"
-    if request.method == "GET" and not subresource and flag(request, "watch"):
+    if request.method == "GET" and not name and flag(request, "watch"):
         return "watch"
     return (_VERBS_OF_ONE if name else _VERBS_OF_MANY).get(request.method, request.method.lower())
 
@@ -132,18 +150,35 @@ def verb_of(request: web.Request, name: str, subresource: str) -> str:
 
 
 def flag(request: web.Request, name: str) -> bool:
-    """Read a boolean query parameter."""
-    return request.query.get(name, "").lower() in ("1", "t", "true")  # the Python client sends True
+    """Read a boolean query parameter. As in Kubernetes, every value but 0 and false is true."""
+    return request.query.get(name, "0").lower() not in ("0", "false")
+
+
+def integer(request: web.Request, name: str) -> int | None:
+    """Read an integer query parameter. Returns None if it is missing."""
+    text = request.query.get(name)
+    if text is not None and not _INTEGER.fullmatch(text):
+        raise bad_request(f"{name}: Invalid value: {text[:64]!r}: must be a whole number")
+    return None if text is None else int(text)
 
 
 def number(request: web.Request, name: str) -> int | None:
-    """Read an integer query parameter. Returns None if it is missing."""
-    text = request.query.get(name, "")
+    """Read an integer query parameter that may not be negative. Returns None if it is missing."""
+    found = integer(request, name)
+    if found is not None and found < 0:
+        raise bad_request(f"{name}: Invalid value: {found}: must be greater than or equal to 0")
+    return found
+
+
+def timeout_s(request: web.Request) -> float | None:
+    """The time limit that the client has set with a duration such as ``timeout=1m30s``, or None."""
+    text = request.query.get("timeout")
     if not text:
         return None
-    if not (text.isascii() and text.isdigit() and len(text) < 19):
-        raise bad_request(f"{name}: Invalid value: {text[:64]!r}: must be a whole number")
-    return int(text)
+    if not _DURATION.fullmatch(text):
+        raise bad_request(f"invalid timeout specified in the request URL: {text[:64]!r} is not a duration such as 30s")
+    seconds = sum(float(amount) * _UNIT_S[unit] for amount, unit in _DURATION_PART.findall(text))
+    return seconds if seconds and not text.startswith("-") else None
 
 
 def since_ms(request: web.Request, now_ms: int) -> int | None:
@@ -164,57 +199,13 @@ def since_ms(request: web.Request, now_ms: int) -> int | None:
     return max(int(at.timestamp() * 1000), 0)
 
 
-def exact_revision(request: web.Request) -> int:
-    """The revision that a list must show, or 0 for the newest one.
-
-    Raises:
-        ApiError: the combination of ``resourceVersion`` and ``resourceVersionMatch`` is invalid.
-    """
-    match, text = (request.query.get(name, "") for name in ("resourceVersionMatch", "resourceVersion"))
-    faults = FieldErrors()
-    faults.one_of("resourceVersionMatch", match, ("Exact", "NotOlderThan", ""))
-    if match and "continue" in request.query:
-        faults.forbidden("resourceVersionMatch", "a continue token has its own revision")
-    elif match and not text:
-        faults.forbidden("resourceVersionMatch", "needs a resourceVersion")
-    elif match == "Exact" and text == "0":
-        faults.forbidden("resourceVersionMatch", 'there are no objects of resourceVersion "0"')
-    if faults.causes:
-        raise invalid(_LIST_OPTIONS, "", faults)
-    # Without resourceVersionMatch, a page of a list shows exactly this revision, and a complete list shows this
-    # revision or a newer one.
-    is_exact = match == "Exact" or (not match and number(request, "limit") and "continue" not in request.query)
-    return parse_resource_version(text) if is_exact else 0
-
-
-def request_warnings(request: web.Request) -> RequestWarnings:
-    """Create the collector for unknown and repeated fields. ``fieldValidation`` decides whether these are ignored,
-    reported as warnings, or refused."""
-    validation = request.query.get("fieldValidation") or "Warn"
-    if validation not in ("Ignore", "Warn", "Strict"):
-        raise bad_request(f'fieldValidation: Unsupported value: "{validation}": supported values: Ignore, Strict, Warn')
-    return RequestWarnings(validation, unknown=[], repeated=[])
-
-
-def write_options(request: web.Request) -> api_pb2.WriteOptions:
-    """Read the options of a write: dry run and field manager."""
-    dry_run = request.query.getall("dryRun", [])
-    if dry_run not in ([], ["All"]):
-        raise bad_request(f"dryRun: Unsupported value: {dry_run}: supported values: All")
-    manager = request.query.get("fieldManager", "")
-    # Server-side apply requires an explicit field manager.
-    if not manager and _PATCHES.get(request.content_type) != api_pb2.PatchRequest.APPLY:
-        manager, _, _ = request.headers.get("User-Agent", "").partition("/")
-    return api_pb2.WriteOptions(dry_run=bool(dry_run), field_manager=manager)
-
-
 # -- the headers ------------------------------------------------------------------------------------------------------
 
 
 def caller_headers(request: web.Request) -> tuple[tuple[str, str], ...]:
-    """The headers that identify the caller: the token and impersonation headers."""
+    """The headers that identify the caller: the token, impersonation, and the name of the program."""
     return tuple((name.lower(), value) for name, value in request.headers.items()
-                 if name.lower().startswith(("impersonate-", "authorization")))  # fmt: skip
+                 if name.lower().startswith(("impersonate-", "authorization", "user-agent")))  # fmt: skip
 
 
 def given_id(request: web.Request) -> str:
@@ -228,7 +219,7 @@ def patch_type(request: web.Request) -> Any:
     found = _PATCHES.get(request.content_type)
     if found is None:
         text = f"the body of the request was in an unknown format; accepted: {', '.join(_PATCHES)}"
-        raise ApiError(Code.INVALID_ARGUMENT, text, reason="UnsupportedMediaType")
+        raise ApiError(Code.INVALID_ARGUMENT, text, reason="UnsupportedMediaType", subject=ErrorSubject())
     return found
 
 

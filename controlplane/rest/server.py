@@ -4,8 +4,8 @@ The path and method of a request determine its kind, its object and the call of 
 clients use the same calls. The answer is JSON, a Table if kubectl requests one, or a Kubernetes Status if the call
 failed.
 
-Request bodies may be JSON, YAML or protobuf, which ``kubectl create`` sends. Answers are JSON, which every client
-accepts, or protobuf; see ``negotiation``.
+Request bodies may be JSON, YAML or protobuf, which ``kubectl create`` sends. Answers have the same formats; see
+``negotiation``.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ import dataclasses
 import io
 import json
 import logging
+import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, Final
 
 from aiohttp import web
@@ -25,14 +26,17 @@ from aiohttp import web
 from controlplane.api.access.gate import Access, forbidden
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.lifecycle import POD_PARTS, is_gone
-from controlplane.api.registry import Kind
+from controlplane.api.patches.codec import message_class
+from controlplane.api.registry import BUILT_IN, Kind, built_in, invalid
 from controlplane.api.request import Request, new_request_id
 from controlplane.api.rules.rbac import Attributes
 from controlplane.api.scale import scale_of
 from controlplane.api.service import SERVICE_NAMES, ResourceService
 from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
-from controlplane.api.stored.listing import Page, token_at, token_at_newest
+from controlplane.api.stored.listing import Page, token_at, token_at_newest, too_large_version
 from controlplane.api.stored.objects import Stored
+from controlplane.api.stored.selectors import required_value
+from controlplane.api.stored.watching import ANY_VERSION, parse_resource_version
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code, StatusError, StoppedError
@@ -43,13 +47,25 @@ from controlplane.base.long_steps import works_on
 from controlplane.base.loop_share import admit_write
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.encoding.jsonpb import to_json
-from controlplane.kube.errors import ApiError
+from controlplane.kube.errors import (
+    ApiError,
+    ConflictError,
+    DecodingError,
+    ErrorSubject,
+    NotFoundError,
+    UidConflictError,
+    bad_request,
+)
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.names import check_path_segment
+from controlplane.pb.k8s.meta_v1_pb2 import DeleteOptions
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest import (
     bodies,
     discovery,
     issuer,
     openapi,
+    options,
     parameters,
     reviews,
     scale,
@@ -59,12 +75,12 @@ from controlplane.rest import (
 )
 from controlplane.rest.aggregator import Aggregator
 from controlplane.rest.audit import AuditRecorder, records_answer
-from controlplane.rest.deletion import deletion, eviction, sent_options
+from controlplane.rest.deletion import as_before_deletion, deletion, eviction, gone, sent_options
 from controlplane.rest.exec import ExecClients
 from controlplane.rest.extension_discovery import ExtensionApi, with_schemas
 from controlplane.rest.forward import PortForwards
 from controlplane.rest.messages import MessageStream, is_websocket
-from controlplane.rest.negotiation import FORM, WHOLE, ResponseForm, form_of
+from controlplane.rest.negotiation import FORM, WHOLE, ResponseForm, form_of, in_wanted_format, is_converted
 from controlplane.rest.parameters import REQUEST, RequestTarget, request_attributes, target_of
 from controlplane.rest.proxy import Proxy, proxy_target
 from controlplane.rest.relay import begin_response
@@ -87,6 +103,8 @@ _BASE64: Final = "base64.binary.k8s.io"
 _LOG_PROTOCOLS: Final = ("binary.k8s.io", _BASE64)
 #: Subresources whose answer is not the object that was written.
 _OTHER_ANSWER: Final = ("eviction", "scale")
+#: Subresources whose answer is a stream that lasts as long as the client wants.
+_STREAMED: Final = ("attach", "exec", "log", "portforward")
 
 #: Returns the client certificate of a connection, in the format of ``auth_context()`` in grpc.
 Authenticate = Callable[[web.BaseRequest], Mapping[str, Sequence[bytes]]]
@@ -213,6 +231,7 @@ class KubernetesApi:
         code = None
         try:
             response = await self._recorded(request, self._answer_plainly)
+            await in_wanted_format(request, response)
             code = response.status
             if code == 401:
                 DENIED.labels("nobody", SERVICE_NAMES[0]).inc()
@@ -281,38 +300,63 @@ class KubernetesApi:
         """Answer a request for an API that this replica serves itself. ``parts`` is the path after the version."""
         if api_version == usage.API_VERSION and parts:
             return await self._usage(request, target_of(usage.KINDS, api_version, parts))
-        review = reviews.find(api_version, parts) if request.method == "POST" else None
+        review = reviews.find(api_version, parts)
         if review is not None and self._access is not None:
-            form_of(request, "create", has_table=False)
-            sent = await bodies.value(request)
-            answer = await reviews.answer(self._access, request[REQUEST], review, sent)
-            return json_response(answer, status=201)
+            return await self._review(request, self._access, review)
         if top == "apis" and self.refresh is not None and not self._knows(api_version, parts):
             await self._check_stranger(request)
             await self.refresh()
         if not discovery.serves(self.kinds, api_version) or (top == "api") != ("/" not in api_version):
+            group = api_version.partition("/")[0]
+            if top == "api" or any(kind.group == group for kind in BUILT_IN):
+                raise status.no_such_resource()
             return _no_such_path()
         if not parts:
+            if request.method != "GET":
+                raise status.no_such_method()
             return json_response(discovery.resources(self.kinds, api_version))
         target = target_of(self.kinds, api_version, parts)
         target = target or target_of(special_writes.BINDINGS, api_version, parts)
         if target is None:
-            raise ApiError(Code.NOT_FOUND, "the server could not find the requested resource", reason="NotFound")
-        request[REQUEST].operation = attributes = request_attributes(request, target)
-        has_message = target.kind.is_typed and not records_answer(request)
-        request[FORM] = form_of(request, attributes.verb, has_message=has_message)
-        serve: _Serve = KubernetesApi._watch if attributes.verb == "watch" else _method_of(request.method, target)
-        request[REQUEST].warnings = parameters.request_warnings(request)
-        request[REQUEST].warnings.warn(filter(None, [target.kind.deprecation]))
-        if request.method != "GET":
-            if request[FORM] is WHOLE and target.subresource not in _OTHER_ANSWER:
-                request[REQUEST].before_commit = self._texts.draft_soon
-            await admit_write((attributes.verb, attributes.resource))
+            raise status.no_such_resource()
         try:
-            return await serve(self, request, target)
+            return await self._serve_target(request, target)
         except ApiError as error:
             name = target.name or request.get(bodies.NAMED, "")
-            return _warned(request, status.respond(status.about(target.kind, name, status.failure(error))))
+            return _warned(request, status.respond(status.failure(status.about(target.kind, name, error))))
+
+    async def _review(self, request: web.Request, access: Access, target: RequestTarget) -> web.Response:
+        if request.method != "POST":
+            raise status.no_such_method()
+        form_of(request, "create", has_table=False)
+        options.write_options(request)
+        request[REQUEST].warnings = options.request_warnings(request)
+        answer = await reviews.answer(access, request[REQUEST], target, await bodies.value(request))
+        return _warned(request, json_response(answer, status=201))
+
+    async def _serve_target(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        """Answer a request for an object or a collection."""
+        traced, kind = request[REQUEST], target.kind
+        traced.operation = attributes = request_attributes(request, target)
+        serve = _method_of(request.method, attributes.verb, target)
+        if target.name and (problem := check_path_segment(target.name)):
+            raise bad_request(f"Name parameter invalid: {target.name[:300]!r}: {problem}")
+        traced.warnings = options.request_warnings(request)
+        traced.warnings.warn(filter(None, [kind.deprecation]))
+        if target.subresource in _STREAMED:
+            return await serve(self, request, target)
+        request[FORM] = form = _form_for(request, attributes.verb, kind)
+        timeout_s = None if attributes.verb == "watch" else parameters.timeout_s(request)
+        try:
+            async with nullcontext() if timeout_s is None else asyncio.timeout(timeout_s):
+                if request.method != "GET":
+                    if form is WHOLE and target.subresource not in _OTHER_ANSWER:
+                        traced.before_commit = self._texts.draft_soon
+                    await admit_write((attributes.verb, attributes.resource))
+                return await serve(self, request, target)
+        except TimeoutError as error:
+            text = "Timeout: the request did not complete within the requested timeout"
+            raise ApiError(Code.DEADLINE_EXCEEDED, text, reason="Timeout", subject=ErrorSubject()) from error
 
     def _extensions(self) -> list[ExtensionApi]:
         return [] if self._aggregator is None else self._aggregator.apis()
@@ -417,8 +461,24 @@ class KubernetesApi:
     # -- reads ------------------------------------------------------------------------------------------------------
 
     async def _get(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        stored = await self._stored(request, target)
+        wanted = parse_resource_version(request.query.get("resourceVersion", ""))
+        try:
+            stored = await self._stored(request, target)
+        except NotFoundError:
+            if wanted:
+                await self._revision_from(wanted, request, target)
+            raise
+        if wanted > stored.read_revision:
+            raise too_large_version(wanted, stored.read_revision)
         return _warned(request, await self._one(request, target.kind, stored.raw, stored.mod_revision))
+
+    async def _revision_from(self, wanted: int, request: web.Request, target: RequestTarget) -> int:
+        """Return the newest revision. Raises ApiError if it is older than ``wanted``."""
+        asked = api_pb2.ListRequest(resource=target.kind.request_name, namespace=target.namespace, limit=1)
+        page: Page = await self._call("List", asked, request)
+        if wanted > page.revision:
+            raise too_large_version(wanted, page.revision)
+        return page.revision
 
     async def _one(
         self, request: web.Request, kind: Kind, raw: bytes, revision: int, *, status: int = 200
@@ -427,46 +487,63 @@ class KubernetesApi:
         return _typed(await self._texts.one(request[FORM], kind, raw, revision), request[FORM], status)
 
     async def _list(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        token, revision = request.query.get("continue", ""), parameters.exact_revision(request)
+        try:
+            page = await self._page(request, target)
+        except ApiError as error:
+            if error.reason != "Expired" or not (token := request.query.get("continue")):
+                raise
+            failure = status.failure(error)
+            text = f"{error.message}, or go on at the newest revision with the continue token of this answer"
+            return status.respond({**failure, "message": text, "metadata": {"continue": token_at_newest(token)}})
+        return await self._many(request, page)
+
+    async def _page(self, request: web.Request, target: RequestTarget) -> Page:
+        """List the objects that the path and the query select."""
+        wanted = options.list_options(request)
         asked = api_pb2.ListRequest(
             resource=target.kind.request_name,
             namespace=target.namespace,
             label_selector=request.query.get("labelSelector", ""),
             field_selector=request.query.get("fieldSelector", ""),
-            limit=parameters.number(request, "limit") or 0,
-            continue_token=token_at(revision) if revision else token,
+            limit=wanted.limit,
+            continue_token=token_at(wanted.revision) if wanted.is_exact else wanted.continue_token,
         )
-        try:
-            page: Page = await self._call("List", asked, request)
-        except ApiError as error:
-            if error.reason != "Expired" or not token:
-                raise
-            failure = status.failure(error)
-            text = f"{error.message}, or go on at the newest revision with the continue token of this answer"
-            return status.respond({**failure, "message": text, "metadata": {"continue": token_at_newest(token)}})
+        page: Page = await self._call("List", asked, request)
+        if wanted.revision > page.revision:
+            raise too_large_version(wanted.revision, page.revision)
+        return page
+
+    async def _many(self, request: web.Request, page: Page) -> web.Response:
+        """Respond with a list in the requested format."""
         meta: dict[str, Any] = {"resourceVersion": str(page.revision)}
         if page.continue_token:
             meta["continue"] = page.continue_token
             if page.remaining:
                 meta["remainingItemCount"] = page.remaining
-        body = await self._texts.many(request[FORM], target.kind, page.items, meta)
-        response = _typed(body, request[FORM])
-        if len(body) > _AT_ONCE_BYTES_MAX and not records_answer(request):
+        form = request[FORM]
+        body = await self._texts.many(form, page.kind, page.items, meta)
+        response = _typed(body, form)
+        is_read_again = records_answer(request) or (is_converted(request) and not form.is_protobuf)
+        if len(body) > _AT_ONCE_BYTES_MAX and not is_read_again:
             response.body = io.BytesIO(body)
         return _warned(request, response)
 
     async def _watch(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        fields = request.query.get("fieldSelector", "")
-        if target.name:
-            fields = f"metadata.name={target.name}{',' if fields else ''}{fields}"
-        # The client requests a list in the form of a watch: all objects, followed by a bookmark that marks their end.
-        is_list = parameters.flag(request, "sendInitialEvents")
+        wanted, fields = options.list_options(request, is_watch=True), request.query.get("fieldSelector", "")
+        if target.name and not fields:
+            fields = "metadata.name=" + re.sub(r"[\\,=]", r"\\\g<0>", target.name)
+        elif target.name and required_value(fields, "metadata.name") != target.name:
+            raise bad_request("fieldSelector metadata.name doesn't match requested name")
+        since = wanted.revision
+        if wanted.initial_events == bool(since):
+            # The existing objects must not be older than this revision, or the watch begins after the newest change.
+            since = await self._revision_from(since, request, target)
         asked = api_pb2.WatchRequest(
             resource=target.kind.request_name,
             namespace=target.namespace,
             label_selector=request.query.get("labelSelector", ""),
             field_selector=fields,
-            resource_version="" if is_list else request.query.get("resourceVersion", ""),
+            resource_version="" if wanted.initial_events else str(since),
             bookmarks=parameters.flag(request, "allowWatchBookmarks"),
         )
         writer = EventWriter(
@@ -476,13 +553,13 @@ class KubernetesApi:
             request[FORM],
             framed=not is_websocket(request),
             bookmarks=asked.bookmarks,
-            is_list=is_list,
+            is_list=wanted.initial_events,
         )
         response = web.StreamResponse(headers={"Content-Type": writer.content_type})
         if is_websocket(request):
             offered = parameters.websocket_protocols(request)
             response = MessageStream(request, offered, is_text=not request[FORM].is_protobuf)
-        return await self._stream(request, response, "Watch", asked, writer.event, failed=writer.error)
+        return await self._stream(request, response, "Watch", asked, writer.event, writer.error, wanted.timeout_s)
 
     async def _stream(
         self,
@@ -492,10 +569,11 @@ class KubernetesApi:
         asked: Any,
         write: Callable[[Any], Awaitable[bytes | None]],
         failed: Callable[[dict[str, Any]], bytes] | None = None,
+        timeout_s: int = 0,
     ) -> web.StreamResponse:
         """Stream the answers of the service to ``asked``. The response headers are sent when the service starts to
         answer. ``write`` serializes each message. ``failed`` serializes an error that occurs after the headers were
-        sent."""
+        sent. The stream ends after ``timeout_s``, unless that is 0."""
         if self._streams >= _STREAMS_MAX:
             text = f"{_STREAMS_MAX} watches and logs are open on this replica"
             raise ApiError(Code.RESOURCE_EXHAUSTED, text, reason="TooManyRequests")
@@ -508,7 +586,6 @@ class KubernetesApi:
 
         self._streams += 1
         try:
-            timeout_s = parameters.number(request, "timeoutSeconds")
             async with asyncio.timeout(timeout_s or None) as limit:
                 if isinstance(response, MessageStream):
                     response.on_close = lambda: limit.reschedule(0)
@@ -589,15 +666,20 @@ class KubernetesApi:
     # -- writes -----------------------------------------------------------------------------------------------------
 
     async def _create(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        wrapped = await bodies.sent(request, target)
-        asked = api_pb2.CreateRequest(object=wrapped, options=parameters.write_options(request))
+        asked = api_pb2.CreateRequest(options=options.write_options(request), object=await bodies.sent(request, target))
+        meta = getattr(asked.object, target.kind.field).metadata
+        # Kubernetes checks the version only when it stores the object, and only if it is a number other than 0.
+        if meta.resourceVersion and (asked.options.dry_run or not re.fullmatch("0*[1-9][0-9]*", meta.resourceVersion)):
+            meta.ClearField("resourceVersion")
         return await self._written(request, target.kind, await self._object("Create", asked, request), status=201)
 
     async def _update(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        wrapped = await bodies.sent(request, target)
-        method = "UpdateStatus" if target.subresource else "Update"
-        asked = api_pb2.UpdateRequest(object=wrapped, options=parameters.write_options(request))
-        return await self._written(request, target.kind, await self._object(method, asked, request))
+        asked = api_pb2.UpdateRequest(options=options.write_options(request), object=await bodies.sent(request, target))
+        meta = getattr(asked.object, target.kind.field).metadata
+        if target.subresource and not meta.resourceVersion:
+            meta.resourceVersion = ANY_VERSION
+        obj = await self._object("UpdateStatus" if target.subresource else "Update", asked, request)
+        return await self._written(request, target.kind, obj, status=201 if request[REQUEST].warnings.created else 200)
 
     async def _patch(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         type_ = parameters.patch_type(request)
@@ -625,50 +707,65 @@ class KubernetesApi:
             name=target.name,
             type=type_,
             patch=patch,
-            subresource=target.subresource if target.subresource in ("status", *POD_PARTS) else "",
-            options=parameters.write_options(request),
-            force=parameters.flag(request, "force"),
+            subresource=target.subresource if target.subresource in ("status", "scale", *POD_PARTS) else "",
+            options=options.write_options(request),
+            force=request.method == "PATCH" and parameters.flag(request, "force"),
         )
-        return await self._object("Patch", asked, request)
+        try:
+            return await self._object("Patch", asked, request)
+        except DecodingError as error:
+            is_patch = request.method == "PATCH" and type_ != api_pb2.PatchRequest.APPLY
+            raise (status.invalid_patch(error) if is_patch else bad_request(error.message)) from error
+        except UidConflictError as error:
+            if request.method != "PATCH":
+                raise
+            faults = FieldErrors()  # only in a complete object is the uid a precondition
+            faults.invalid("metadata.uid", error.uid, "field is immutable")
+            raise invalid(target.kind, target.name, faults) from error
 
     async def _delete(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        asked = deletion(request, target, await sent_options(request))
-        obj = await self._object("Delete", asked, request)
-        if is_gone(target.kind, obj):
-            return _warned(request, json_response(_gone(target, obj)))
-        # The object still exists until its finalizers are removed or its agent has stopped it.
-        return await self._written(request, target.kind, obj)
+        kind, wanted = target.kind, await sent_options(request, target.kind)
+        obj = await self._deleted(request, target, wanted)
+        if not is_gone(kind, obj):  # it stays until its finalizers are removed or its agent has stopped it
+            is_accepted = wanted.HasField("orphanDependents") and not wanted.orphanDependents
+            return await self._written(request, kind, obj, status=202 if is_accepted else 200)
+        if not kind.returns_deleted:
+            return _warned(request, json_response(gone(kind, obj)))
+        if kind.qualified not in ("pods", "namespaces"):
+            as_before_deletion(obj)
+        return await self._written(request, kind, obj)
+
+    async def _deleted(self, request: web.Request, target: RequestTarget, wanted: DeleteOptions) -> Any:
+        try:
+            return await self._object("Delete", deletion(request, target, wanted), request)
+        except ConflictError as error:
+            if target.kind.qualified != "namespaces":  # a failed precondition names the kind, not the resource
+                error.subject = ErrorSubject(target.kind.kind, target.name, target.kind.group)
+            raise
 
     async def _delete_all(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        options = await sent_options(request)
-        listed = api_pb2.ListRequest(
-            resource=target.kind.request_name,
-            namespace=target.namespace,
-            label_selector=request.query.get("labelSelector", ""),
-            field_selector=request.query.get("fieldSelector", ""),
-        )
-        page: Page = await self._call("List", listed, request)
-        items = []
+        """Delete the selected objects, and answer with their states before the deletion."""
+        wanted = await sent_options(request, target.kind)
+        page = await self._page(request, target)
         for obj in page.objects():
-            one = RequestTarget(target.kind, obj.metadata.namespace, obj.metadata.name)
             request[REQUEST].restart_deadline()
-            try:
-                items.append(as_listed(await self._object("Delete", deletion(request, one, options), request)))
-            except ApiError as error:
-                if error.code is not Code.NOT_FOUND:  # another client may have deleted the object first
-                    raise
-        meta = {"resourceVersion": str(page.revision)}
-        return _warned(request, _typed(await self._texts.many(request[FORM], target.kind, items, meta), request[FORM]))
+            with suppress(NotFoundError):  # another client may have deleted the object first
+                await self._deleted(request, dataclasses.replace(target, name=obj.metadata.name), wanted)
+        return await self._many(request, page)
 
     async def _evict(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        sent = await bodies.value(request)
-        await self._object("Evict", eviction(request, target, sent), request)
+        asked = eviction(request, target, await bodies.value(request))
+        try:
+            await self._object("Evict", asked, request)
+        except ConflictError as error:
+            error.subject = error.subject or ErrorSubject(target.kind.kind, target.name)
+            raise
         return _warned(request, json_response(status.success(code=201), status=201))
 
     async def _bind(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         asked = api_pb2.BindRequest(
             bindings=[special_writes.binding(target, await bodies.value(request))],
-            options=parameters.write_options(request),
+            options=options.write_options(request),
         )
         answer: api_pb2.BindResponse = await self._call("Bind", asked, request)
         special_writes.check_bound(answer.results[0])
@@ -697,9 +794,7 @@ class KubernetesApi:
         return json_response(scale_of(target.kind, shown(stored.message())))
 
     async def _set_scale(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        sent = await bodies.value(request)
-        patch = scale.merge_patch_of(target.kind, sent, request.content_type)
-        obj = await self._patched(request, target, api_pb2.PatchRequest.MERGE, patch)
+        obj = await self._patched(request, target, *await scale.patch_of(request))
         return _warned(request, json_response(scale_of(target.kind, shown(obj))))
 
 
@@ -738,20 +833,36 @@ _SUBRESOURCES: Final[dict[tuple[str, str], _Serve]] = {
 }
 
 
-def _method_of(http_method: str, target: RequestTarget) -> _Serve:
-    """Choose the method that serves a request other than a watch. Raises ApiError if there is none."""
-    if target.subresource:
+def _method_of(http_method: str, verb: str, target: RequestTarget) -> _Serve:
+    """Choose the method that serves a request. Raises ApiError if there is none."""
+    kind, found = target.kind, None
+    if verb == "watch":
+        found = KubernetesApi._watch if http_method == "GET" and kind is not special_writes.BINDING else None
+    elif target.subresource:
+        if target.subresource not in [name for name, *_ in discovery.subresources(kind)]:
+            if built_in(kind.api_version, kind.kind):
+                raise status.no_such_resource()
+            raise NotFoundError(Code.NOT_FOUND, f'{kind.qualified} "{target.name}" not found', reason="NotFound")
         found = _SUBRESOURCES.get((http_method, target.subresource))
-        if found is None or target.subresource not in [name for name, *_ in discovery.subresources(target.kind)]:
-            text = f"{http_method} of {target.kind.resource}/{target.subresource} is not served here"
-            raise ApiError(Code.NOT_FOUND, text, reason="NotFound")
-        return found
-    methods = _OF_BINDINGS if target.kind is special_writes.BINDING else _OF_ONE if target.name else _OF_MANY
-    found = methods.get(http_method)
+    elif kind is special_writes.BINDING:
+        found = _OF_BINDINGS.get(http_method)
+    elif target.name:
+        found = _OF_ONE.get(http_method)
+    elif verb == "list" or (verb in discovery.verbs_of(kind) and kind.namespaced == bool(target.namespace)):
+        found = _OF_MANY.get(http_method)
     if found is None:
-        text = "the server does not allow this method on the requested resource"
-        raise ApiError(Code.UNIMPLEMENTED, text, reason="MethodNotAllowed")
+        raise status.no_such_method()
     return found
+
+
+def _form_for(request: web.Request, verb: str, kind: Kind) -> ResponseForm:
+    """Choose the format in which objects of a kind are serialized for a request."""
+    is_built_in = built_in(kind.api_version, kind.kind) is not None or kind is special_writes.BINDING
+    form = form_of(request, verb, has_message=is_built_in)
+    # CustomResourceDefinitions have no message here, and the audit log can include only JSON.
+    if form.is_protobuf and not form.kind and (message_class(kind) is None or records_answer(request)):
+        return WHOLE
+    return form
 
 
 def _typed(body: bytes, form: ResponseForm = WHOLE, status: int = 200) -> web.Response:
@@ -770,13 +881,6 @@ def _warned(request: web.Request, response: web.Response) -> web.Response:
     for warning in request[REQUEST].warnings.told():
         response.headers.add("Warning", f"299 - {json.dumps(warning)}")
     return response
-
-
-def _gone(target: RequestTarget, obj: Any) -> dict[str, Any]:
-    details = {"name": target.name, "kind": target.kind.resource, "uid": obj.metadata.uid}
-    if target.kind.group:
-        details["group"] = target.kind.group
-    return status.success(details=details)
 
 
 def _no_such_path() -> web.Response:

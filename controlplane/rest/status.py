@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import Any, Final
 
 from aiohttp import web
@@ -10,9 +11,9 @@ from controlplane.api.metrics import http_code
 from controlplane.api.registry import Kind
 from controlplane.base.errors import Code
 from controlplane.base.http import json_response
-from controlplane.kube.errors import ApiError
+from controlplane.kube.errors import ApiError, ErrorSubject, FieldCause
 
-__all__ = ["about", "failure", "respond", "success"]
+__all__ = ["about", "failure", "invalid_patch", "no_such_method", "no_such_resource", "respond", "success"]
 
 #: HTTP status codes for reasons, where they do not follow from the gRPC code.
 _HTTP_OF_REASON: Final = {
@@ -25,31 +26,64 @@ _REASONS: Final = {
     Code.DEADLINE_EXCEEDED: "Timeout", Code.UNAVAILABLE: "ServiceUnavailable",
     Code.RESOURCE_EXHAUSTED: "TooManyRequests", Code.INTERNAL: "InternalError",
 }  # fmt: skip
+#: The reasons whose Status names an object.
+_ABOUT_OBJECTS: Final = ("AlreadyExists", "Conflict", "Forbidden", "Invalid", "NotFound")
 
 
 def failure(error: ApiError) -> dict[str, Any]:
     """The Status for a failed request."""
-    reason = error.reason or ("" if error.http_code else _REASONS.get(error.code, ""))
+    reason = _reason(error)
     status: dict[str, Any] = {
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure", "message": error.message,
         "reason": reason, "code": error.http_code or _HTTP_OF_REASON.get(reason) or int(http_code(error.code)),
     }  # fmt: skip
-    if error.causes:
-        causes = [{"reason": cause.reason, "message": cause.message, "field": cause.field} for cause in error.causes]
-        status["details"] = {"causes": causes}
-    elif reason == "NotFound":
-        status["details"] = {}  # `kubectl debug` crashes if there are no details
-    return status
+    is_overload = reason == "TooManyRequests" and not error.causes and not error.http_code
+    details = {
+        **(error.subject or ErrorSubject())._asdict(),
+        "causes": [_without_empty(asdict(cause)) for cause in error.causes],
+        "retryAfterSeconds": error.retry_after_s or int(is_overload),
+    }
+    # `kubectl debug` crashes if NotFound has no details.
+    if any(details.values()) or error.subject is not None or reason == "NotFound":
+        status["details"] = _without_empty(details)
+    return status if reason else {name: value for name, value in status.items() if name != "reason"}
 
 
-def about(kind: Kind, name: str, status: dict[str, Any]) -> dict[str, Any]:
-    """Add the failed object to the Status, so that kubectl prints ``The Pod "web" is invalid``."""
-    if not name or status["reason"] not in ("AlreadyExists", "Conflict", "Invalid", "NotFound"):
-        return status
-    details = {"name": name, "kind": kind.kind if status["reason"] == "Invalid" else kind.resource}
-    if kind.group:
-        details["group"] = kind.group
-    return {**status, "details": {**details, **status.get("details", {})}}
+def _reason(error: ApiError) -> str:
+    return error.reason or ("" if error.http_code else _REASONS.get(error.code, ""))
+
+
+def _without_empty(values: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if value}
+
+
+def about(kind: Kind, name: str, error: ApiError) -> ApiError:
+    """Name the object of the request in an error that has no subject, so that kubectl prints ``The Pod "web" is
+    invalid``. The errors of admission webhooks stay as they are."""
+    reason = _reason(error)
+    is_of_apply = reason == "Conflict" and error.causes
+    if error.subject is None and reason in _ABOUT_OBJECTS and not error.http_code and not is_of_apply:
+        error.subject = ErrorSubject(kind.kind if reason == "Invalid" else kind.resource, name, kind.group)
+    return error
+
+
+def invalid_patch(error: ApiError) -> ApiError:
+    """The error for a patch whose result cannot be decoded."""
+    cause = FieldCause("patch", f"Invalid value: {error.message}", "FieldValueInvalid")
+    text = f"the patch is invalid: {error.message}"
+    return ApiError(Code.INVALID_ARGUMENT, text, reason="Invalid", causes=[cause], subject=ErrorSubject())
+
+
+def no_such_resource() -> ApiError:
+    """The error for a path that is not served."""
+    text = "the server could not find the requested resource"
+    return ApiError(Code.NOT_FOUND, text, reason="NotFound", subject=ErrorSubject())
+
+
+def no_such_method() -> ApiError:
+    """The error for a path that is served only with other methods."""
+    text = "the server does not allow this method on the requested resource"
+    return ApiError(Code.UNIMPLEMENTED, text, reason="MethodNotAllowed", subject=ErrorSubject())
 
 
 def success(**fields: Any) -> dict[str, Any]:
@@ -59,4 +93,7 @@ def success(**fields: Any) -> dict[str, Any]:
 
 def respond(status: dict[str, Any]) -> web.Response:
     """The HTTP response for the Status of a failure."""
-    return json_response(status, status=status["code"])
+    response = json_response(status, status=status["code"])
+    if seconds := status.get("details", {}).get("retryAfterSeconds"):
+        response.headers["Retry-After"] = str(seconds)
+    return response

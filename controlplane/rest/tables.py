@@ -11,15 +11,15 @@ from typing import Any, Final
 
 from controlplane.api.columns import AgeCell, Column, age
 from controlplane.api.patches.codec import as_answered, as_answered_message, to_dict
-from controlplane.api.registry import Kind
+from controlplane.api.registry import Kind, built_in
 from controlplane.api.stored import storage
 from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
 from controlplane.api.stored_columns import AGE, shown_name
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively, let_others_run
 from controlplane.base.encoding import varint
+from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.envelope import packed
-from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.encoding.unstructured import COMPARED_AS_BYTES, go_json
 from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.meta_v1_pb2 import ListMeta, PartialObjectMetadata, PartialObjectMetadataList
@@ -58,7 +58,14 @@ _DRAFT_DELAY_S: Final = 0.001
 def _whole_text(kind: Kind, obj: Any) -> bytes:
     values = shown(obj)
     let_others_run()
-    return go_json(values) if (kind.api_version, kind.kind) == COMPARED_AS_BYTES else _json(values)
+    if (kind.api_version, kind.kind) != COMPARED_AS_BYTES:
+        return _json(values)
+    return _type_meta(kind) + go_json({name: values[name] for name in values.keys() - {"apiVersion", "kind"}})[1:]
+
+
+def _type_meta(kind: Kind) -> bytes:
+    """The beginning of the JSON of each object of a kind."""
+    return _json({"apiVersion": kind.api_version, "kind": kind.kind})[:-1] + b","
 
 
 def _whole(kind: Kind, obj: Any) -> _Text:
@@ -70,7 +77,7 @@ def _whole_message(_kind: Kind, obj: Any) -> _Text:
 
 
 def _metadata(api_version: str, _kind: Kind, obj: Any) -> _Text:
-    return (_json({"kind": METADATA, "apiVersion": api_version, "metadata": to_json(obj.metadata)}),)
+    return (_json({"kind": METADATA, "apiVersion": api_version, "metadata": answer_json(obj.metadata)}),)
 
 
 def _metadata_message(_kind: Kind, obj: Any) -> _Text:
@@ -235,7 +242,10 @@ class ObjectTexts:
         """A complete List of objects. ``meta`` is the metadata of the list."""
         head = {"kind": f"{kind.kind}List", "apiVersion": kind.api_version, "metadata": meta}
         texts = [self.whole(kind, *item) async for item in self._in_steps(items)]
-        return _closed(head, "items", texts)
+        if built_in(kind.api_version, kind.kind) is None:
+            return _closed({**head, "metadata": {"continue": "", **meta}}, "items", texts)
+        # The items of a built-in kind have no apiVersion and kind.
+        return _closed(head, "items", texts, skipped=len(_type_meta(kind)))
 
     async def table(
         self,
@@ -287,9 +297,14 @@ def _json(values: Any) -> bytes:
     return _ENCODER.encode(values).encode()
 
 
-def _closed(head: Mapping[str, Any], name: str, texts: Sequence[bytes]) -> bytes:
-    """A JSON object whose last field is a list of serialized items."""
-    parts = [*texts] or [b""]  # joined only once, because each copy of a long list needs new memory
-    parts[0] = b'%b,"%b":[%b' % (_json(head)[:-1], name.encode(), parts[0])
-    parts[-1] += b"]}"
-    return b",".join(parts)
+def _closed(head: Mapping[str, Any], name: str, texts: Sequence[bytes], *, skipped: int = 1) -> bytes:
+    """A JSON object whose last field is a list of serialized objects. The first ``skipped`` bytes of each are replaced
+    by its opening brace."""
+    start = b'%b,"%b":[' % (_json(head)[:-1], name.encode())
+    if not texts:
+        return start + b"]}"
+    # Joined only once, because each copy of a long list needs new memory.
+    parts: list[bytes | memoryview] = [memoryview(text)[skipped:] for text in texts]
+    parts[0] = b"%b{%b" % (start, parts[0])
+    parts[-1] = b"%b]}" % parts[-1]
+    return b",{".join(parts)

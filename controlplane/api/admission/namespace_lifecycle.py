@@ -8,7 +8,7 @@ from controlplane.api.admission.step import Write
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.errors import Code
-from controlplane.kube.errors import FieldCause, NotFoundError
+from controlplane.kube.errors import ErrorSubject, FieldCause, NotFoundError
 
 __all__ = ["require_open_namespace"]
 
@@ -28,7 +28,8 @@ async def require_open_namespace(store: ObjectStore, write: Write) -> None:
             write.compare[stored.key] = stored.mod_revision
             return
     if stored is None:
-        raise NotFoundError(Code.NOT_FOUND, f'namespaces "{name}" not found', reason="NotFound")
+        subject = ErrorSubject("namespaces", name)
+        raise NotFoundError(Code.NOT_FOUND, f'namespaces "{name}" not found', reason="NotFound", subject=subject)
     raise write.forbidden(
         f"unable to create new content in namespace {name} because it is being terminated",
         FieldCause("metadata.namespace", f"namespace {name} is being terminated", "NamespaceTerminating"),

@@ -32,7 +32,7 @@ from controlplane.kube.errors import ApiError, ExpiredError, FieldCause, bad_req
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.store.kv import KVStore
 
-__all__ = ["Page", "list_page", "token_at", "token_at_newest"]
+__all__ = ["Page", "list_page", "token_at", "token_at_newest", "too_large_version"]
 
 #: In a token, stands for the newest revision.
 _NEWEST: Final = -1
@@ -141,13 +141,18 @@ def _list_errors(kv: KVStore, revision: int, *, is_first: bool) -> Iterator[None
             yield
     except ExpiredError as error:
         if is_first and revision > kv.revision:
-            cause = FieldCause("", "Too large resource version", "ResourceVersionTooLarge")
-            text = f"{cause.message}: {revision}, current: {kv.revision}"
-            raise ApiError(Code.DEADLINE_EXCEEDED, text, reason="Timeout", causes=[cause]) from error
+            raise too_large_version(revision, kv.revision) from error
         text = "The provided continue parameter is too old for a consistent list: start again without it"
         if is_first:
             text = f"resource version {revision} is too old: it is compacted; list the newest state"
         raise ExpiredError(Code.OUT_OF_RANGE, text, reason="Expired") from error
+
+
+def too_large_version(wanted: int, newest: int) -> ApiError:
+    """The error for a revision that the store has not reached. Informers then list again without a version."""
+    cause = FieldCause("", "Too large resource version", "ResourceVersionTooLarge")
+    text = f"Timeout: {cause.message}: {wanted}, current: {newest}"
+    return ApiError(Code.DEADLINE_EXCEEDED, text, reason="Timeout", causes=[cause], retry_after_s=1)
 
 
 def token_at(revision: int) -> str:

@@ -26,6 +26,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.errors import (
     ApiError,
+    ErrorSubject,
     ExpiredError,
     FencedError,
     NotFoundError,
@@ -159,7 +160,8 @@ class ObjectStore:
             raise bad_request(f"namespace: Required value: {kind.resource} live in namespaces")
         stored = await self.get(kind, namespace, name, serializable=serializable)
         if stored is None:
-            raise NotFoundError(Code.NOT_FOUND, f'{kind.qualified} "{name}" not found', reason="NotFound")
+            text, subject = f'{kind.qualified} "{name}" not found', ErrorSubject(kind.resource, name, kind.group)
+            raise NotFoundError(Code.NOT_FOUND, text, reason="NotFound", subject=subject)
         return stored
 
     async def commit(

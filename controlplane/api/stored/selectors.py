@@ -8,8 +8,8 @@ The syntax is that of Kubernetes: ``a=b,c!=d,e in (f,g),h notin (i),j,!k,l>1,m<2
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
 
 from controlplane.api.registry import Kind
 from controlplane.kube.errors import bad_request
@@ -34,12 +34,24 @@ _LabelTest = Callable[[Mapping[str, str]], bool]
 _LABEL: Final = "metadata.labels."
 _NAME: Final = "metadata.name"
 _NODE: Final = "spec.nodeName"
-_SET: Final = re.compile(r"(\S+)\s+(in|notin)\s*\(([^()]*)\)")
-_EQUAL: Final = re.compile(r"([^=!\s]+)\s*(==|=|!=)\s*([^=!\s]*)")
-_FIELD: Final = re.compile(r"([^=!]+?)\s*(==|=|!=)\s*(.*)")
-_COMPARED: Final = re.compile(r"([^=!<>\s]+)\s*([<>])\s*([^=!<>\s]*)")
+#: One requirement of a label selector, and what follows it. The quantifiers never go back, so the time is linear.
+_REQUIREMENT: Final = re.compile(
+    r"\s*+(?:!\s*+(?P<absent>[^\s=!(),<>]++)|(?P<key>[^\s=!(),<>]++)\s*+"
+    r"(?:(?P<operator>==|=|!=|<|>)\s*+(?P<value>[^\s=!(),<>]*+)|(?P<set>in|notin)\s*+\((?P<values>[^()]*+)\))?)"
+    r"\s*+(?P<end>,|\Z)"
+)
+#: One term of a field selector. A backslash in the value escapes a backslash, a comma or an equals sign.
+_FIELD_TERM: Final = re.compile(r"(?:([^=!,]*+)(==|=|!=)((?:[^\\,=]|\\[\\,=])*+))?(?:,|\Z)")
+_ESCAPED: Final = re.compile(r"\\(.)")
 _NUMBER: Final = re.compile(r"[+-]?[0-9]{1,18}")
-_COMMA_OUTSIDE_PARENTHESES: Final = re.compile(r",(?![^()]*\))")
+
+
+class _Requirement(NamedTuple):
+    """A requirement of a label selector. The operator is ``=``, ``in``, ``notin``, ``<``, ``>``, ``!`` or empty."""
+
+    key: str
+    operator: str
+    values: frozenset[str]
 
 
 def parse_selectors(kind: Kind, label_selector: str, field_selector: str) -> Predicate | None:
@@ -53,7 +65,7 @@ def parse_selectors(kind: Kind, label_selector: str, field_selector: str) -> Pre
     if label_selector.strip():
         labels_match = parse_label_selector(label_selector)
         tests.append(lambda obj: labels_match(obj.metadata.labels))
-    if field_selector.strip():
+    if field_selector:
         tests.append(parse_field_selector(kind, field_selector))
     if not tests:
         return None
@@ -62,76 +74,102 @@ def parse_selectors(kind: Kind, label_selector: str, field_selector: str) -> Pre
 
 def parse_label_selector(text: str) -> _LabelTest:
     """Parse a label selector into a predicate over labels."""
-    tests = [_label_term(term.strip(), text) for term in _COMMA_OUTSIDE_PARENTHESES.split(text)]
+    tests = [_label_test(requirement) for requirement in _requirements(text)]
     return lambda labels: all(test(labels) for test in tests)
 
 
-def _label_term(term: str, whole: str) -> _LabelTest:
-    if match := _SET.fullmatch(term):
-        key, operator, listed = match.groups()
-        values = frozenset(value.strip() for value in listed.split(","))
-        _check(key, values, whole)
-        if operator == "in":
-            return lambda labels: key in labels and labels[key] in values
+def _requirements(text: str) -> Iterator[_Requirement]:
+    at, goes_on = 0, bool(text.strip())
+    while goes_on:
+        match = _REQUIREMENT.match(text, at)
+        if match is None:
+            allowed = "a=b, a!=b, a in (b,c), a notin (b,c), a, !a, a>1 or a<1"
+            raise bad_request(f"unable to parse label selector {_shown(text)}: {_shown(text[at:])}: want {allowed}")
+        at, goes_on = match.end(), bool(match["end"])
+        operator = "!" if match["absent"] else match["set"] or match["operator"] or ""
+        listed = match["values"].split(",") if match["set"] else [match["value"]] if match["operator"] else []
+        found = _Requirement(
+            match["absent"] or match["key"],
+            {"==": "=", "!=": "notin"}.get(operator, operator),
+            frozenset(value.strip() for value in listed),
+        )
+        _check(found.key, found.values, text)
+        if operator in ("<", ">") and not _NUMBER.fullmatch(listed[0]):
+            why = f"{listed[0]!r}: '<' and '>' compare with an integer"
+            raise bad_request(f"unable to parse label selector {_shown(text)}: {why}")
+        yield found
+
+
+def _label_test(requirement: _Requirement) -> _LabelTest:
+    key, operator, values = requirement
+    if operator in ("=", "in"):
+        return lambda labels: key in labels and labels[key] in values
+    if operator == "notin":
         return lambda labels: key not in labels or labels[key] not in values
-    if match := _EQUAL.fullmatch(term):
-        key, operator, value = match.groups()
-        _check(key, frozenset((value,)), whole)
-        if operator == "!=":
-            return lambda labels: key not in labels or labels[key] != value
-        return lambda labels: key in labels and labels[key] == value
-    if match := _COMPARED.fullmatch(term):
-        key, operator, value = match.groups()
-        _check(key, frozenset(), whole)
-        if not _NUMBER.fullmatch(value):
-            raise bad_request(
-                f"unable to parse label selector {whole!r}: {value!r}: '<' and '>' compare with an integer"
-            )
-        sign, bound = (1 if operator == ">" else -1), int(value)
+    if operator in ("<", ">"):
+        sign, bound = (1 if operator == ">" else -1), int(min(values))
         return lambda labels: (
             _NUMBER.fullmatch(text := labels.get(key, "")) is not None and sign * (int(text) - bound) > 0
         )
-    key = term.removeprefix("!").strip()
-    _check(key, frozenset(), whole)
-    if term.startswith("!"):
-        return lambda labels: key not in labels
-    return lambda labels: key in labels
+    return (lambda labels: key not in labels) if operator == "!" else (lambda labels: key in labels)
+
+
+def _shown(text: str) -> str:
+    return repr(text if len(text) <= 200 else f"{text[:200]}...")
 
 
 def _check(key: str, values: frozenset[str], whole: str) -> None:
     problem = check_label_key(key)
     if problem is not None:
-        raise bad_request(f"unable to parse label selector {whole!r}: {key!r}: {problem}")
+        raise bad_request(f"unable to parse label selector {_shown(whole)}: {_shown(key)}: {problem}")
     for value in sorted(values):
         problem = check_label_value(value)
         if problem is not None:
-            raise bad_request(f"unable to parse label selector {whole!r}: {value!r}: {problem}")
+            raise bad_request(f"unable to parse label selector {_shown(whole)}: {_shown(value)}: {problem}")
 
 
 def parse_field_selector(kind: Kind, text: str) -> Predicate:
     """Parse a field selector into a predicate over objects of the kind."""
+    # Kubernetes' cluster-scoped kinds accept the namespace only if they have no selectable fields of their own.
+    has_namespace = kind.namespaced or not (kind.selectable or kind.is_custom)
     readers: dict[str, Callable[[Any], str]] = {
         "metadata.name": lambda obj: str(obj.metadata.name),
-        **({"metadata.namespace": lambda obj: str(obj.metadata.namespace)} if kind.namespaced else {}),
+        **({"metadata.namespace": lambda obj: str(obj.metadata.namespace)} if has_namespace else {}),
         **kind.selectable,
     }
-    tests = [_field_term(term.strip(), text, kind, readers) for term in text.split(",")]
+    tests = [_field_test(*term, kind, readers) for term in _field_terms(text)]
     return lambda obj: all(test(obj) for test in tests)
 
 
+def _field_terms(text: str) -> Iterator[tuple[str, bool, str]]:
+    """Yield the path of each term, whether the field must be equal to the value, and the value."""
+    at = 0
+    while at < len(text):
+        match = _FIELD_TERM.match(text, at)
+        if match is None:
+            why = f"{_shown(text[at:])} is not of the form path=value or path!=value"
+            raise bad_request(f"unable to parse field selector {_shown(text)}: {why}")
+        at = match.end()
+        if match[1] or match[3]:
+            yield match[1], match[2] != "!=", _ESCAPED.sub(r"\1", match[3])
+
+
 def required_value(field_selector: str, path: str) -> str:
-    """The value that a field selector requires of a field. Empty if it allows several values."""
-    terms = (_FIELD.fullmatch(term.strip()) for term in field_selector.split(","))
-    return next((term[3] for term in terms if term is not None and term[1] == path and term[2] != "!="), "")
+    """The value that a field selector requires of a field. Empty if it allows several values.
+
+    Raises:
+        ApiError: the selector cannot be parsed.
+    """
+    return next((value for at, is_equal, value in _field_terms(field_selector) if at == path and is_equal), "")
 
 
 def required_term(label_selector: str, field_selector: str) -> Term | None:
-    """A term that every object has which both selectors match. None if they require no such term."""
+    """A term that every object has which both selectors match. None if they require no such term. Raises ApiError."""
     for path in (_NAME, _NODE):
         if value := required_value(field_selector, path):
             return path, value
-    labels = (_EQUAL.fullmatch(term.strip()) for term in _COMMA_OUTSIDE_PARENTHESES.split(label_selector))
-    return next(((_LABEL + label[1], label[3]) for label in labels if label is not None and label[2] != "!="), None)
+    equal = (one for one in _requirements(label_selector) if one.operator == "=")
+    return next(((_LABEL + one.key, min(one.values)) for one in equal), None)
 
 
 def terms_of(kind: Kind, obj: Any) -> list[Term]:
@@ -142,18 +180,12 @@ def terms_of(kind: Kind, obj: Any) -> list[Term]:
     return terms
 
 
-def _field_term(term: str, whole: str, kind: Kind, readers: Mapping[str, Callable[[Any], str]]) -> Predicate:
-    match = _FIELD.fullmatch(term)
-    if match is None:
-        raise bad_request(
-            f"unable to parse field selector {whole!r}: {term!r} is not of the form path=value or path!=value"
-        )
-    path, operator, value = match.groups()
+def _field_test(
+    path: str, is_equal: bool, value: str, kind: Kind, readers: Mapping[str, Callable[[Any], str]]
+) -> Predicate:
     read = readers.get(path)
     if read is None:
         raise bad_request(
-            f'field label not supported for {kind.resource}: "{path}"; supported: {", ".join(sorted(readers))}'
+            f'field label not supported for {kind.resource}: "{path[:200]}"; supported: {", ".join(sorted(readers))}'
         )
-    if operator == "!=":
-        return lambda obj: read(obj) != value
-    return lambda obj: read(obj) == value
+    return (lambda obj: read(obj) == value) if is_equal else (lambda obj: read(obj) != value)

@@ -28,8 +28,10 @@ from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1.api_pb2 import WatchEvent
 from controlplane.store.kv import KVStore
 
-__all__ = ["open_watch", "parse_resource_version"]
+__all__ = ["ANY_VERSION", "open_watch", "parse_resource_version"]
 
+#: The resource version of an unconditional request, like an empty one.
+ANY_VERSION: Final = "0"
 #: Cache of encoded watch events, by kind and store event. Each entry also holds the kind and the event, so that Python
 #: cannot reuse their ids for other objects.
 _SEEN: Final = ByteLimitedCache[tuple[Kind, kv_pb2.Event, bytes | None]](4 << 20)
@@ -50,8 +52,8 @@ def parse_resource_version(text: str) -> int:
     """
     if not text:
         return 0
-    if not (text.isascii() and text.isdigit()) or int(text) >= 1 << 62:
-        raise bad_request(f"resource_version: Invalid value: {text!r}: must be one that a get, list or watch gave")
+    if not (text.isascii() and text.isdigit()) or len(text) > 19 or int(text) >= 1 << 62:
+        raise bad_request(f"resource_version: Invalid value: {text[:64]!r}: must be one that a get, list or watch gave")
     return int(text)
 
 
