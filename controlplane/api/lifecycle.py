@@ -15,13 +15,22 @@ from controlplane.api.ephemeral_containers import EPHEMERAL_CONTAINERS, with_eph
 from controlplane.api.kind import EVERYTHING, Kind, Warn, invalid
 from controlplane.api.ownership.upgrade import new_uid
 from controlplane.api.pod_resize import RESIZE, with_new_size
+from controlplane.api.stored.watching import ANY_VERSION
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
 from controlplane.kube.encoding.messages import read_message
 from controlplane.kube.encoding.presence import keep_form, same
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.utf8 import is_utf8
-from controlplane.kube.errors import ApiError, ConflictError, FieldCause, InvalidError, bad_request
+from controlplane.kube.errors import (
+    ApiError,
+    ConflictError,
+    ErrorSubject,
+    FieldCause,
+    InvalidError,
+    UidConflictError,
+    bad_request,
+)
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import GENERATED_SUFFIX_CHARS
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -53,9 +62,15 @@ PROTECTED_NAMESPACES: Final = ("default", "kube-system", "kube-public", NODE_LEA
 _FOREGROUND: Final = "foregroundDeletion"
 _ORPHAN: Final = "orphan"
 _POLICY_FINALIZERS: Final = {"": None, "Background": None, "Foreground": _FOREGROUND, "Orphan": _ORPHAN}
+_REPEATED_OWNERS: Final = (
+    ".metadata.ownerReferences contains duplicate entries; API server dedups owner references in 1.20+, and may reject "
+    "such requests as early as 1.24; please fix your requests; duplicate UID(s) observed"
+)
 #: Characters of generated names. Vowels are left out to avoid words, and 0, 1 and 3 because they look like letters.
 _SUFFIX_ALPHABET: Final = "bcdfghjklmnpqrstvwxz2456789"
 _GENERATED_NAME_MAX: Final = 63
+#: A longer grace period ends at this time too, which keeps the deletion timestamp inside the calendar.
+_GRACE_S_MAX: Final = 200 * 365 * 86_400
 
 
 def prepare_create(kind: Kind, obj: Any, *, now_s: int, rand: Rand, by_control_plane: bool = False) -> None:
@@ -63,13 +78,13 @@ def prepare_create(kind: Kind, obj: Any, *, now_s: int, rand: Rand, by_control_p
     validation comes later, because admission webhooks may still complete the object.
 
     Raises:
-        InvalidError: the namespace is not allowed, or a string is not UTF-8.
+        InvalidError: the namespace is missing, or a string is not UTF-8.
     """
     if not by_control_plane:  # a controller copies its strings from a stored object, so they need no check
         _check_text(kind, obj)
     meta = obj.metadata
     faults = FieldErrors()
-    if meta.resourceVersion:
+    if meta.resourceVersion not in ("", ANY_VERSION):
         raise bad_request("resourceVersion should not be set on objects to be created")
     if not meta.name and meta.generateName:
         suffix = "".join(
@@ -78,11 +93,10 @@ def prepare_create(kind: Kind, obj: Any, *, now_s: int, rand: Rand, by_control_p
         meta.name = meta.generateName[: _GENERATED_NAME_MAX - GENERATED_SUFFIX_CHARS] + suffix
     if kind.namespaced and not meta.namespace:
         faults.required("metadata.namespace", f"a {kind.kind} lives in a namespace")
-    if not kind.namespaced and meta.namespace:
-        faults.forbidden("metadata.namespace", f"a {kind.kind} lives in no namespace")
-    if faults.causes:
         raise invalid(kind, meta.name, faults)
-    for name in ("selfLink", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"):
+    if not kind.namespaced:
+        meta.ClearField("namespace")
+    for name in ("selfLink", "resourceVersion", "deletionTimestamp", "deletionGracePeriodSeconds"):
         meta.ClearField(name)
     meta.uid = new_uid(rand)
     meta.creationTimestamp.seconds = now_s
@@ -101,8 +115,25 @@ def _begin(kind: Kind, obj: Any) -> None:
 def finish_create(kind: Kind, obj: Any, warn: Warn, *, by_control_plane: bool = False) -> None:
     """Give an admitted new object its first status, and validate it. Raises InvalidError. ``warn`` gets the
     warnings."""
+    _drop_repeated_owners(obj.metadata, warn)
     warn(kind.on_create(obj) or ())
     kind.check(obj, warn, by_control_plane=by_control_plane)
+
+
+def _drop_repeated_owners(meta: Any, warn: Warn) -> None:
+    if len(meta.ownerReferences) < 2:
+        return
+    kept: dict[bytes, None] = {}
+    repeated = []
+    for owner in meta.ownerReferences:
+        if (encoded := owner.SerializeToString(deterministic=True)) in kept:
+            repeated.append(owner.uid)
+        kept[encoded] = None
+    if repeated:
+        del meta.ownerReferences[:]
+        for encoded in kept:
+            meta.ownerReferences.add().MergeFromString(encoded)
+        warn([f"{_REPEATED_OWNERS}: {', '.join(repeated)}"])
 
 
 def merge_update(kind: Kind, new: Any, old: Any) -> None:
@@ -115,7 +146,9 @@ def merge_update(kind: Kind, new: Any, old: Any) -> None:
     """
     _check_version(kind, new)
     _check_text(kind, new, old)
-    _keep_identity(kind, new, old)
+    _check_uid(kind, new, old)
+    _check_deletion_marks(kind, new.metadata, old.metadata)
+    _keep_identity(new, old)
     if kind.has_status:
         if old.HasField("status"):
             new.status.CopyFrom(old.status)
@@ -125,16 +158,26 @@ def merge_update(kind: Kind, new: Any, old: Any) -> None:
     kind.default(new)
     if kind.is_typed:
         keep_form(new, old)
+    if not kind.namespaced:
+        new.metadata.ClearField("namespace")
+
+
+def _check_deletion_marks(kind: Kind, new: Any, old: Any) -> None:
+    """Refuse an update that begins a deletion or changes its grace period. An update may leave these fields out."""
     faults = FieldErrors()
-    if not kind.namespaced and new.metadata.namespace:
-        faults.forbidden("metadata.namespace", f"a {kind.kind} lives in no namespace")
+    if new.deletionTimestamp.seconds and not old.HasField("deletionTimestamp"):
+        faults.invalid("metadata.deletionTimestamp", new.deletionTimestamp.seconds, "field is immutable")
+    grace = "deletionGracePeriodSeconds"
+    if new.HasField(grace) and not (old.HasField(grace) and getattr(old, grace) == getattr(new, grace)):
+        faults.invalid(f"metadata.{grace}", getattr(new, grace), "field is immutable")
     if faults.causes:
-        raise invalid(kind, new.metadata.name, faults)
+        raise invalid(kind, old.name, faults)
 
 
 def finish_update(kind: Kind, new: Any, old: Any, warn: Warn, *, by_control_plane: bool = False) -> None:
     """Validate the next state of ``old``, and increment its generation if the desired state changed. Raises
     InvalidError. ``warn`` gets the warnings."""
+    _drop_repeated_owners(new.metadata, warn)
     kind.on_update(new, old)
     kind.check_update(new, old, warn, by_control_plane=by_control_plane)
     if kind.has_generation and any(_differs(kind, name, new, old) for name in kind.desired):
@@ -157,7 +200,8 @@ def merge_status(kind: Kind, new: Any, old: Any, warn: Warn) -> Any:
     _check_uid(kind, new, old)
     merged = kind.message()
     merged.CopyFrom(old)
-    # Without a version, the client may not have read the metadata, and would remove it.
+    # Without a version, a client of our own API may not have read the metadata, and would remove it. The HTTP API
+    # sets ANY_VERSION instead.
     if new.metadata.resourceVersion:
         _take_metadata(kind, merged, new, old)
     if new.status != old.status and not (kind.is_typed and same(new.status, old.status)):
@@ -199,7 +243,7 @@ def keep_admitted(kind: Kind, made: Any, shown: Any, old: Any, subresource: str,
         raise invalid(kind, shown.metadata.name, faults)
     if old is None:
         _check_text(kind, made)
-        _keep_identity(kind, made, shown)
+        _keep_identity(made, shown)
         _begin(kind, made)
     elif subresource == "status" or subresource in POD_PARTS:
         made = merge_subresource(kind, subresource, made, old, warn)
@@ -214,13 +258,14 @@ def keep_admitted(kind: Kind, made: Any, shown: Any, old: Any, subresource: str,
 def _check_version(kind: Kind, new: Any) -> None:
     """Refuse an update without a resource version, if its kind requires one. Otherwise two clients that elect a leader
     by a Lease could both win."""
-    if not kind.versioned_updates or new.metadata.resourceVersion:
+    if not kind.versioned_updates or new.metadata.resourceVersion not in ("", ANY_VERSION):
         return
     cause = FieldCause(
         "metadata.resourceVersion", "Invalid value: 0x0: must be specified for an update", "FieldValueInvalid"
     )
     text = f'{kind.qualified} "{new.metadata.name}" is invalid: {cause.field}: {cause.message}'
-    raise InvalidError(Code.INVALID_ARGUMENT, text, reason="Invalid", causes=[cause])
+    subject = ErrorSubject(kind.resource, new.metadata.name, kind.group)
+    raise InvalidError(Code.INVALID_ARGUMENT, text, reason="Invalid", causes=[cause], subject=subject)
 
 
 def _check_text(kind: Kind, new: Any, old: Any = None) -> None:
@@ -249,8 +294,7 @@ def _differs(kind: Kind, name: str, new: Any, old: Any) -> bool:
     return bool(getattr(wanted, name) != getattr(stored, name))
 
 
-def _keep_identity(kind: Kind, new: Any, old: Any) -> None:
-    _check_uid(kind, new, old)
+def _keep_identity(new: Any, old: Any) -> None:
     for name in ("uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"):
         if old.metadata.HasField(name):
             if name.endswith("Timestamp"):
@@ -259,17 +303,12 @@ def _keep_identity(kind: Kind, new: Any, old: Any) -> None:
                 setattr(new.metadata, name, getattr(old.metadata, name))
         else:
             new.metadata.ClearField(name)
-    if old.metadata.generateName and not new.metadata.generateName:
-        new.metadata.generateName = old.metadata.generateName
 
 
 def _check_uid(kind: Kind, new: Any, old: Any) -> None:
     if new.metadata.uid and new.metadata.uid != old.metadata.uid:
-        raise conflict(
-            kind,
-            old.metadata.name,
-            f"Precondition failed: UID in precondition: {new.metadata.uid}, UID in object meta: {old.metadata.uid}",
-        )
+        why = f"Precondition failed: UID in precondition: {new.metadata.uid}, UID in object meta: {old.metadata.uid}"
+        raise UidConflictError(conflict(kind, old.metadata.name, why).message, new.metadata.uid)
 
 
 def conflict(kind: Kind, name: str, why: str = "") -> ConflictError:
@@ -294,25 +333,19 @@ def begin_deletion(
     its node even with ``terminationGracePeriodSeconds: 0``, unless the request itself has grace period 0.
 
     Args:
-        grace_s: the grace period; None: the pod's own ``terminationGracePeriodSeconds``.
+        grace_s: the grace period; None: the pod's own ``terminationGracePeriodSeconds``. A negative one counts as 1.
         policy: the propagation policy: Background, Foreground or Orphan. Empty: the policy of an earlier request, else
             ``default_policy``.
         default_policy: as ``policy``; empty means Background.
 
     Raises:
-        ApiError: the policy or the grace period is not allowed, or the namespace is protected.
+        ApiError: the policy is not allowed, or the namespace is protected.
     """
     if policy not in _POLICY_FINALIZERS:
         allowed = ", ".join(p for p in _POLICY_FINALIZERS if p)
         raise ApiError(
             Code.INVALID_ARGUMENT,
             f'propagation_policy: Unsupported value: "{policy}": supported values: {allowed}',
-            reason="Invalid",
-        )
-    if grace_s is not None and grace_s < 0:
-        raise ApiError(
-            Code.INVALID_ARGUMENT,
-            f"grace_period_seconds: Invalid value: {grace_s}: must be greater than or equal to 0",
             reason="Invalid",
         )
     if kind.qualified == "namespaces" and old.metadata.name in PROTECTED_NAMESPACES:
@@ -324,19 +357,25 @@ def begin_deletion(
     new = kind.message()
     new.CopyFrom(old)
     meta = new.metadata
-    has_policy = _FOREGROUND in meta.finalizers or _ORPHAN in meta.finalizers
-    _set_policy(meta.finalizers, policy or ("" if has_policy else default_policy))
     grace_s = _grace_s(kind, new, grace_s)
+    if 0 < meta.deletionGracePeriodSeconds <= grace_s:  # an earlier request's grace period and policy stay
+        return new
+    if (kind.stored_kind or kind).qualified == "events":  # the garbage collector would never remove its finalizers
+        policy = "Background"
+    earlier = next((name for name, one in _POLICY_FINALIZERS.items() if one and one in meta.finalizers), "")
+    _set_policy(meta.finalizers, policy or earlier or default_policy)
     if not meta.HasField("deletionTimestamp"):
-        meta.deletionTimestamp.seconds = now_s + grace_s
+        meta.deletionTimestamp.seconds = now_s + min(grace_s, _GRACE_S_MAX)
         meta.deletionGracePeriodSeconds = grace_s
         if meta.generation:
             meta.generation += 1
         if kind.qualified == "namespaces":
             new.status.phase = "Terminating"
     elif grace_s < meta.deletionGracePeriodSeconds:
-        meta.deletionTimestamp.seconds -= meta.deletionGracePeriodSeconds - grace_s
-        meta.deletionGracePeriodSeconds = grace_s
+        began_s = meta.deletionTimestamp.seconds - min(meta.deletionGracePeriodSeconds, _GRACE_S_MAX)
+        end_s = began_s + min(grace_s, _GRACE_S_MAX)
+        meta.deletionTimestamp.seconds = max(end_s, now_s)
+        meta.deletionGracePeriodSeconds = grace_s if end_s >= now_s else min(grace_s, 1)
     return new
 
 
@@ -360,19 +399,22 @@ def _set_policy(finalizers: Any, policy: str) -> None:
     kept = [f for f in finalizers if f not in (_FOREGROUND, _ORPHAN)]
     if wanted is not None:
         kept.append(wanted)
-    del finalizers[:]
-    finalizers.extend(kept)
+    if set(kept) != set(finalizers):
+        del finalizers[:]
+        finalizers.extend(kept)
 
 
 def _grace_s(kind: Kind, obj: Any, requested_s: int | None) -> int:
     if kind.qualified != "pods" or not obj.spec.nodeName or has_stopped(obj):
         return 0
     if requested_s is not None:
-        return requested_s
+        return 1 if requested_s < 0 else requested_s
+    if obj.metadata.HasField("deletionTimestamp"):
+        return int(obj.metadata.deletionGracePeriodSeconds)
     own_s = int(obj.spec.terminationGracePeriodSeconds) if obj.spec.HasField("terminationGracePeriodSeconds") else 30
     # As soon as the pod object is gone, another pod gets its ordinal. So only the pod's node may confirm the end, or a
     # client that forces the deletion.
-    return max(1, own_s) if has_ordinal(obj) else own_s
+    return max(1, own_s) if own_s < 0 or has_ordinal(obj) else own_s
 
 
 def has_ordinal(pod: Any) -> bool:
