@@ -21,7 +21,7 @@ from controlplane.base.errors import Code
 from controlplane.base.limits import TXN_OPS_MAX
 from controlplane.base.loop_share import share_loop
 from controlplane.kube.errors import ApiError
-from controlplane.kube.names import check_name_subdomain, check_path_segment
+from controlplane.kube.names import check_path_segment
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -57,7 +57,7 @@ async def bind(
     store: ObjectStore, bindings: Sequence[api_pb2.Binding], *, options: api_pb2.WriteOptions, now_s: int
 ) -> list[api_pb2.BindResult]:
     """Bind pods to nodes. Returns one result for each binding, in order. A pod that is already on the requested node
-    counts as bound.
+    counts as bound, with the reason AlreadyBound.
 
     Raises:
         ApiError: a binding is malformed, or there are too many.
@@ -106,8 +106,8 @@ def _check(bindings: Sequence[api_pb2.Binding]) -> None:
         for name, value in (("namespace", binding.namespace), ("name", binding.name)):
             if problem := check_path_segment(value):
                 raise _bad(f'bindings[{index}].{name}: Invalid value: "{value}": {problem}')
-        if problem := check_name_subdomain(binding.node_name):
-            raise _bad(f'bindings[{index}].node_name: Invalid value: "{binding.node_name}": {problem}')
+        if not binding.node_name:
+            raise _bad(f"bindings[{index}].node_name: Required value")
         if (binding.namespace, binding.name) in seen:
             raise _bad(f'bindings[{index}]: Duplicate value: "{binding.namespace}/{binding.name}"')
         seen.add((binding.namespace, binding.name))
@@ -167,11 +167,14 @@ def _judge(
     if pod is None or (binding.uid and pod.metadata.uid != binding.uid):
         return _refused("NotFound", f'pods "{binding.name}" not found')
     if pod.spec.nodeName:
+        text = f'pod {binding.name} is already assigned to node "{pod.spec.nodeName}"'
         if pod.spec.nodeName == binding.node_name:
-            return api_pb2.BindResult(bound=True)
-        return _refused("AlreadyBound", f'pod "{binding.name}" is already assigned to node "{pod.spec.nodeName}"')
+            return api_pb2.BindResult(bound=True, reason="AlreadyBound", message=text)
+        return _refused("AlreadyBound", text)
     if pod.metadata.HasField("deletionTimestamp"):
         return _refused("Deleted", f'pod "{binding.name}" is being deleted, cannot be assigned to a node')
+    if pod.spec.schedulingGates:
+        return _refused("Conflict", f"pod {binding.name} has non-empty .spec.schedulingGates")
     if binding.resource_version and pod.metadata.resourceVersion != binding.resource_version:
         return _refused("Conflict", f'pod "{binding.name}" has been modified since it was read')
     revision = int(pod.metadata.resourceVersion)

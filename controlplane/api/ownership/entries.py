@@ -15,6 +15,7 @@ from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
 from controlplane.base.cooperative import let_others_run
 from controlplane.base.limits import MIB
 from controlplane.kube.encoding.documents import DEPTH_MAX
+from controlplane.pb.k8s.meta_v1_pb2 import ManagedFieldsEntry, ObjectMeta
 
 __all__ = [
     "APPLY",
@@ -49,9 +50,13 @@ PATH_BYTES: Final = 200
 #: Maximum number of entries of updates. Beyond it, the oldest entries are merged into one.
 _UPDATES_MAX: Final = 10
 _OLDEST: Final = "ancient-changes"
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), sort_keys=True, check_circular=False)
 
-_FIELDS_BY_TEXT: Final = ByteLimitedCache[Fields](8 * MIB)
-_TEXT_BY_FIELDS: Final = ByteLimitedCache[bytes](8 * MIB)
+_FIELDS_BY_TEXT: Final = ByteLimitedCache[Fields](4 * MIB)
+_TEXT_BY_FIELDS: Final = ByteLimitedCache[bytes](4 * MIB)
+#: Whole entries, which are equal only for writes of the same second.
+_DECODED: Final = ByteLimitedCache["Entry"](8 * MIB)
+_ENCODED: Final = ByteLimitedCache[bytes](8 * MIB)
 
 
 class Entry(NamedTuple):
@@ -136,30 +141,49 @@ def read_entries(meta: Any) -> list[Entry]:
     """The entries of an ObjectMeta. If one of them is invalid, the result is empty: Kubernetes does not refuse such an
     object, because some clients damage fields that they do not know."""
     found: dict[tuple[str, str, str, str], Entry] = {}
-    for one in meta.managedFields:
-        if one.operation not in (APPLY, UPDATE) or one.fieldsType != "FieldsV1" or not one.apiVersion:
-            return []
-        try:
-            fields = _fields_of(one.fieldsV1.Raw)
-        except (ValueError, RecursionError):
-            return []
-        entry = Entry(one.manager, one.operation, one.apiVersion, one.subresource, one.time.seconds, fields)
+    for message in meta.managedFields[:]:  # a slice is faster than an iterator
+        encoded = message.SerializeToString()
+        entry = _DECODED.get(encoded)
+        if entry is None:
+            try:
+                entry = _decoded(message)
+            except (ValueError, RecursionError):
+                return []
+            _DECODED.keep(encoded, entry, len(encoded) + PATH_BYTES * len(entry.fields))
         found[entry.identity] = entry
     return list(found.values())
+
+
+def _decoded(one: ManagedFieldsEntry) -> Entry:
+    if one.operation not in (APPLY, UPDATE) or one.fieldsType != "FieldsV1" or not one.apiVersion:
+        raise ValueError("an entry must have an operation, a version and the type FieldsV1")
+    if not all(isinstance(text, str) for text in (one.manager, one.apiVersion, one.subresource)):
+        raise ValueError("a string is not UTF-8")
+    fields = _fields_of(one.fieldsV1.Raw)
+    return Entry(one.manager, one.operation, one.apiVersion, one.subresource, one.time.seconds, fields)
 
 
 def write_entries(meta: Any, entries: Iterable[Entry]) -> None:
     """Set the entries of an ObjectMeta, in Kubernetes' order: those of applies first, then by time."""
     meta.ClearField("managedFields")
-    for entry in sorted(entries, key=_order):
-        one = meta.managedFields.add(
-            manager=entry.manager, operation=entry.operation, apiVersion=entry.api_version, fieldsType="FieldsV1"
-        )
-        one.fieldsV1.Raw = _text_of(entry.fields)
-        if entry.time_s:
-            one.time.seconds = entry.time_s
-        if entry.subresource:
-            one.subresource = entry.subresource
+    meta.MergeFromString(b"".join([_ENCODED.get(entry) or _encoded(entry) for entry in sorted(entries, key=_order)]))
+
+
+def _encoded(entry: Entry) -> bytes:
+    """An ObjectMeta that has only this entry."""
+    meta = ObjectMeta()
+    one = meta.managedFields.add(
+        manager=entry.manager, operation=entry.operation, apiVersion=entry.api_version, fieldsType="FieldsV1"
+    )
+    one.fieldsV1.Raw = _text_of(entry.fields)
+    if entry.time_s:
+        one.time.seconds = entry.time_s
+    if entry.subresource:
+        one.subresource = entry.subresource
+    encoded = meta.SerializeToString()
+    size_bytes = len(encoded) + PATH_BYTES * len(entry.fields)
+    _DECODED.keep(one.SerializeToString(), entry, size_bytes)  # the next write of the object reads it
+    return _ENCODED.keep(entry, encoded, size_bytes)
 
 
 def _fields_of(text: bytes) -> Fields:
@@ -199,7 +223,7 @@ def _known_step(step: str) -> str:
 def _text_of(fields: Fields) -> bytes:
     text = _TEXT_BY_FIELDS.get(fields)
     if text is None:
-        text = json.dumps(_tree_of(fields), separators=(",", ":"), sort_keys=True).encode()
+        text = _ENCODER.encode(_tree_of(fields)).encode()
         _TEXT_BY_FIELDS.keep(fields, text, len(text) + PATH_BYTES * len(fields))
     return text
 
@@ -207,8 +231,9 @@ def _text_of(fields: Fields) -> bytes:
 def _tree_of(fields: Fields) -> dict[str, Any]:
     root: dict[str, Any] = {}
     members = []
-    for path in fields:
-        let_others_run()
+    for number, path in enumerate(fields):
+        if number % 256 == 255:
+            let_others_run()
         node = root
         for step in path:
             node = node.setdefault(step, {})

@@ -80,7 +80,7 @@ def item_step(item: Any, keys: Sequence[str], schema: Schema) -> str:
 
 @lru_cache(4_096)
 def _named_step(key: str, value: str) -> str:
-    return f"k:{step_text({key: value})}"
+    return f"k:{{{step_text(key)}:{step_text(value)}}}"  # strings are encoded much faster than a mapping
 
 
 def _key_default(key: str, keys: Sequence[str], item: Schema | None) -> Any:

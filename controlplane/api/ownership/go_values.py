@@ -39,7 +39,15 @@ def empty_values(kind: Kind) -> dict[str, Any]:
     if not is_built_in(kind):
         return {"metadata": {}}
     message = message_class(kind)
-    return {"metadata": {}, **_required_structs(schema_of(kind))} if message is None else answer_json(message())
+    if message is None:
+        return {"metadata": {}, **_required_structs(schema_of(kind))}
+    return _without_pod_security(answer_json(message()))
+
+
+def _without_pod_security(values: dict[str, Any]) -> dict[str, Any]:
+    """Every answer has the ``securityContext`` of a pod, but in Go that is a default, which the creator owns."""
+    kept = {name: value for name, value in values.items() if name != "securityContext"}
+    return {name: _without_pod_security(value) if isinstance(value, dict) else value for name, value in kept.items()}
 
 
 def _required_structs(schema: Schema | None) -> dict[str, Any]:

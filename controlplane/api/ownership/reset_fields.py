@@ -50,8 +50,8 @@ def reset_fields(kind: Kind, subresource: str) -> tuple[Path, ...]:
 def outside(fields: Fields, reset: Sequence[Path]) -> Fields:
     """The fields that are not reset."""
     for top in reset if fields else ():
-        length = len(top)
-        if inside := [path for path in fields if path[:length] == top]:
+        first, length = top[0], len(top)
+        if inside := [path for path in fields if path[0] == first and path[:length] == top]:
             fields = fields.difference(inside)
     return fields
 
