@@ -164,8 +164,11 @@ async def _objects(kv: KVStore, kind: Kind, keys: Sequence[bytes], *, serializab
 def _judge(
     binding: api_pb2.Binding, pod: Pod | None, index: int, labels: Mapping[str, str], now_s: int
 ) -> _Ready | api_pb2.BindResult:
-    if pod is None or (binding.uid and pod.metadata.uid != binding.uid):
+    if pod is None:
         return _refused("NotFound", f'pods "{binding.name}" not found')
+    if binding.uid and pod.metadata.uid != binding.uid:
+        why = f"Precondition failed: UID in precondition: {binding.uid}, UID in object meta: {pod.metadata.uid}"
+        return _refused("NotFound", why)
     if pod.spec.nodeName:
         text = f'pod {binding.name} is already assigned to node "{pod.spec.nodeName}"'
         if pod.spec.nodeName == binding.node_name:
