@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 from controlplane.api.rules.batch import default_cron_job, default_job
+from controlplane.api.rules.job_status import condition_of
 from controlplane.client.interface import AlreadyExistsError, ApiError, ConflictError, FencedError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.cronjob_decide import (
@@ -25,6 +26,7 @@ from controlplane.controllers.cronjob_decide import (
     surplus,
 )
 from controlplane.controllers.indexes import BY_OWNER
+from controlplane.controllers.job_decide import is_finished
 from controlplane.controllers.ownership import controller_of, is_a
 from controlplane.controllers.workload_objects import WorkloadObjects
 from controlplane.kube.cron import ScheduleError, parse
@@ -95,7 +97,20 @@ class CronJobController(Controller):
         finally:
             if not same(cron_job.status, stored):
                 await self._cron_jobs.write_status(cron_job)
+                self._report_ended(cron_job, stored, jobs)
         return next_s
+
+    def _report_ended(self, cron_job: CronJob, before: CronJobStatus, jobs: Iterable[Job]) -> None:
+        """Record an Event for each Job that was active and has finished or disappeared."""
+        by_uid = {job.metadata.uid: job for job in jobs}
+        for reference in before.active:
+            job = by_uid.get(reference.uid)
+            if job is None:
+                self.env.events.event(cron_job, "Normal", "MissingJob", f"Active job went missing: {reference.name}")
+            elif is_finished(job):
+                result = "Complete" if condition_of(job.status, "Complete") else "Failed"
+                message = f"Saw completed job: {reference.name}, condition: {result}"
+                self.env.events.event(cron_job, "Normal", "SawCompletedJob", message)
 
     async def _note_schedule(self, cron_job: CronJob) -> None:
         """Store when the CronJob got its current schedule, so that the next leader does not make up for earlier

@@ -1,18 +1,20 @@
 """Decide what a CronJob needs now, from the CronJob, its Jobs and the time. All functions are pure.
 
 The name of a Job contains the minute at which it was due. So each start happens only once, even if the leader changes.
+As in Kubernetes, a schedule such as ``@every 10s`` therefore starts at most one Job in each minute.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Final
 
-from controlplane.controllers.job_decide import condition_of, is_finished
+from controlplane.api.rules.job_status import condition_of
+from controlplane.controllers.job_decide import is_finished
 from controlplane.controllers.ownership import controller_reference
-from controlplane.kube.cron import CronSchedule
+from controlplane.kube.cron import Interval, Schedule
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.pb.k8s.batch_v1_pb2 import CronJob, CronJobStatus, Job
 from controlplane.pb.k8s.core_v1_pb2 import ObjectReference
@@ -104,11 +106,13 @@ def _since_s(cron_job: CronJob) -> int:
         return 0
 
 
-def decide_start(cron_job: CronJob, schedule: CronSchedule, now_s: float) -> DueStart:
+def decide_start(cron_job: CronJob, schedule: Schedule, now_s: float) -> DueStart:
     """The latest start that is due. Starts from before the current schedule was set, or before the last start, do not
     count."""
     since_s = cron_job.status.lastScheduleTime.seconds or cron_job.metadata.creationTimestamp.seconds
     since_s = max(since_s, _since_s(cron_job))
+    if isinstance(schedule, Interval):
+        schedule = replace(schedule, since_s=since_s)
     next_s = schedule.after(now_s)
     at_s = schedule.until(now_s)
     if at_s is None or at_s <= since_s:
@@ -118,9 +122,9 @@ def decide_start(cron_job: CronJob, schedule: CronSchedule, now_s: float) -> Due
         if at_s + deadline_s < now_s:
             return DueStart(at_s, next_s, late=True)
         since_s = max(since_s, int(now_s) - deadline_s)
-    missed, before = 0, schedule.until(at_s - 60)
+    missed, before = 0, schedule.until(at_s - 1)
     while before is not None and before > since_s and missed <= _MISSED_MAX:
-        missed, before = missed + 1, schedule.until(before - 60)
+        missed, before = missed + 1, schedule.until(before - 1)
     return DueStart(at_s, next_s, missed_many=missed > _MISSED_MAX)
 
 
@@ -129,7 +133,7 @@ def job_name(cron_job: CronJob, at_s: int) -> str:
     return f"{cron_job.metadata.name}-{at_s // 60}"
 
 
-def new_job(cron_job: CronJob, schedule: CronSchedule, at_s: int) -> Job:
+def new_job(cron_job: CronJob, schedule: Schedule, at_s: int) -> Job:
     """The Job for a start."""
     template = cron_job.spec.jobTemplate
     job = Job()
@@ -137,7 +141,8 @@ def new_job(cron_job: CronJob, schedule: CronSchedule, at_s: int) -> Job:
     job.metadata.namespace = cron_job.metadata.namespace
     job.metadata.labels.update(template.metadata.labels)
     job.metadata.annotations.update(template.metadata.annotations)
-    job.metadata.annotations[SCHEDULED_AT] = datetime.fromtimestamp(at_s, schedule.zone).isoformat()
+    scheduled_at = datetime.fromtimestamp(at_s, schedule.zone).isoformat()
+    job.metadata.annotations[SCHEDULED_AT] = scheduled_at.replace("+00:00", "Z")
     job.metadata.ownerReferences.append(controller_reference(cron_job))
     job.spec.CopyFrom(template.spec)
     return job

@@ -15,7 +15,9 @@ from controlplane.controllers.pod_control import PodControl, random_suffix
 from controlplane.controllers.readiness import ReadyTimes
 from controlplane.controllers.revisions import HASH_LABEL, Revisions
 from controlplane.controllers.workload_objects import WorkloadObjects
+from controlplane.kube.agent_support import unsupported_in_pod
 from controlplane.kube.encoding.presence import same
+from controlplane.kube.node_kinds import runs_only_images, runs_our_agent
 from controlplane.kube.objects import node_is_ready, queue_key
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
@@ -95,9 +97,9 @@ class DaemonSetController(Controller):
         if daemon_set is None or daemon_set.metadata.HasField("deletionTimestamp"):
             return None
         seen = self._control.expectations.wait_s(key) is None
-        pods = await self._control.claim(daemon_set, self._pods)
+        pods = await self._control.claim(daemon_set, self._pods, adopts_finished=True)
         newest = await self._revisions.newest(daemon_set)
-        revision = newest.obj.metadata.labels.get(HASH_LABEL, newest.name)
+        revision = newest.hash
         parts = decide(
             daemon_set,
             revision,
@@ -108,6 +110,8 @@ class DaemonSetController(Controller):
             now_s=self.env.clock.wall_ms() // 1000,
         )
         step = await run_cooperatively(parts, self.env.clock)
+        if daemon_set.status.observedGeneration != daemon_set.metadata.generation:
+            self._report_unsupported(daemon_set)
         failure: Exception | None = None
         if seen:
             if step.delete:
@@ -116,17 +120,28 @@ class DaemonSetController(Controller):
             made = [new_pod(daemon_set, *of) for of in zip(step.create, [revision] * _BURST, suffixes, strict=False)]
             failure = await self._control.create(key, daemon_set, made)
         if not same(step.status, daemon_set.status):
-            step.status.conditions.extend(daemon_set.status.conditions)
             daemon_set.status.CopyFrom(step.status)
             await self._sets.write_status(daemon_set)
         if failure is not None:
             raise failure  # retried with back-off
-        live = {newest.name, *(f"{daemon_set.metadata.name}-{pod.metadata.labels.get(HASH_LABEL)}" for pod in pods)}
+        live = {newest.name, *(pod.metadata.labels.get(HASH_LABEL, "") for pod in pods)}
         await self._revisions.trim(daemon_set, live, daemon_set.spec.revisionHistoryLimit)
         waits = [s for s in (step.recheck_s, self._control.expectations.wait_s(key)) if s is not None]
         return min(waits) if waits else None
 
+    def _report_unsupported(self, daemon_set: DaemonSet) -> None:
+        field = unsupported_in_pod(daemon_set.spec.template.spec)
+        if field and any(map(runs_our_agent, self._nodes.list())):
+            why = f"Nodes with Quarterdeck's agent get no pod, because it does not support {field}"
+            self.env.events.event(daemon_set, "Warning", "FailedPlacement", why)
+
 
 def _place(node: Node) -> tuple[object, ...]:
     """The properties of a node that decide which DaemonSet pods run there."""
-    return dict(node.metadata.labels), list(node.spec.taints), node_is_ready(node)
+    return (
+        dict(node.metadata.labels),
+        list(node.spec.taints),
+        node_is_ready(node),
+        runs_our_agent(node),
+        runs_only_images(node),
+    )

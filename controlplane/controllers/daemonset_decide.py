@@ -10,17 +10,19 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from controlplane.api.rules.apps import template_generation
 from controlplane.base.cooperative import Parts
 from controlplane.controllers.nodelifecycle_decide import SUSPECT_TAINT
 from controlplane.controllers.replicaset_decide import pod_of
 from controlplane.controllers.revisions import HASH_LABEL
 from controlplane.controllers.rollout_decide import resolve_count
-from controlplane.kube.labels import Labels, compile_requirement
-from controlplane.kube.node_kinds import needs_host_programs, runs_only_images
+from controlplane.kube.agent_support import unsupported_in_pod
+from controlplane.kube.node_kinds import needs_host_programs, runs_only_images, runs_our_agent
+from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.kube.tolerations import tolerates
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, DaemonSetStatus
-from controlplane.pb.k8s.core_v1_pb2 import Node, NodeSelectorTerm, Pod, PodSpec
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodSpec
 
 __all__ = ["DaemonStep", "decide", "fits", "new_pod", "node_of"]
 
@@ -49,6 +51,7 @@ def new_pod(daemon_set: DaemonSet, node: str, revision: str, suffix: str) -> Pod
     """The pod of the DaemonSet for a node."""
     pod = pod_of(daemon_set, daemon_set.spec.template, f"{daemon_set.metadata.name[:_NAME_MAX]}-{suffix}")
     pod.metadata.labels[HASH_LABEL] = revision
+    pod.metadata.labels["pod-template-generation"] = str(template_generation(daemon_set))
     terms = pod.spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms
     if not terms:
         terms.add()
@@ -83,27 +86,12 @@ def node_of(pod: Pod) -> str:
 
 def fits(spec: PodSpec, node: Node) -> tuple[bool, bool]:
     """Whether a pod with this spec should run on the node, and whether an existing pod may stay there."""
-    name, labels = node.metadata.name, node.metadata.labels
-    if spec.nodeName not in ("", name) or any(labels.get(key) != value for key, value in spec.nodeSelector.items()):
+    if spec.nodeName not in ("", node.metadata.name) or not selects_node(spec, node):
         return False, False
-    if runs_only_images(node) and needs_host_programs(spec):
+    if (runs_only_images(node) and needs_host_programs(spec)) or (runs_our_agent(node) and unsupported_in_pod(spec)):
         return False, False
-    affinity = spec.affinity.nodeAffinity
-    if affinity.HasField("requiredDuringSchedulingIgnoredDuringExecution"):
-        terms = affinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms
-        if not any(_matches(term, name, labels) for term in terms):
-            return False, False
     refused = [t.effect for t in node.spec.taints if not tolerates(spec.tolerations, (t.key, t.value, t.effect))]
     return not {"NoSchedule", "NoExecute"} & set(refused), "NoExecute" not in refused
-
-
-def _matches(term: NodeSelectorTerm, name: str, labels: Labels) -> bool:
-    if not term.matchExpressions and not term.matchFields:
-        return False
-    return all(compile_requirement(requirement)(labels) for requirement in term.matchExpressions) and all(
-        requirement.key == _NAME_FIELD and compile_requirement(requirement)({_NAME_FIELD: name})
-        for requirement in term.matchFields
-    )
 
 
 # -- decisions -------------------------------------------------------------------------------------------------------
@@ -160,6 +148,8 @@ def decide(
         currentNumberScheduled=0,
         numberMisscheduled=0,
         numberReady=0,
+        collisionCount=daemon_set.status.collisionCount or None,
+        conditions=daemon_set.status.conditions,
     )
     step = DaemonStep(status)
     template = PodSpec()

@@ -24,6 +24,7 @@ from controlplane.controllers.deployment_decide import (
 from controlplane.controllers.deployment_status_decide import condition_of, deadline_s, decide_status
 from controlplane.controllers.indexes import BY_CONTROLLER, BY_NAMESPACE, ORPHANS
 from controlplane.controllers.ownership import controller_of, controller_reference, is_a
+from controlplane.controllers.pod_control import may_adopt
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.labels import compile_selector
 from controlplane.kube.objects import pod_is_finished, queue_key, split_key
@@ -136,12 +137,8 @@ class DeploymentController(Controller):
             for rs in self._sets.by_index(ORPHANS, deployment.metadata.namespace)
             if matches(rs.metadata.labels) and not rs.metadata.HasField("deletionTimestamp")
         ]
-        if adopt:
-            fresh = await self.env.client.get(
-                Deployment, deployment.metadata.name, namespace=deployment.metadata.namespace
-            )
-            if fresh.metadata.uid != deployment.metadata.uid or fresh.metadata.HasField("deletionTimestamp"):
-                adopt = []
+        if adopt and not await may_adopt(self.env, deployment):
+            adopt = []
         for rs in adopt:
             changed = ReplicaSet()
             changed.CopyFrom(rs)
@@ -240,7 +237,8 @@ class DeploymentController(Controller):
         changed = Deployment()
         changed.CopyFrom(deployment)
         changed.metadata.annotations[REVISION] = revision
-        return await self.env.client.update(changed)
+        # In an ordinary update, a changed annotation would count as a new generation.
+        return await self.env.client.update_status(changed)
 
     async def _report(
         self, deployment: Deployment, rollout: DeploymentStep, created: str, failure: str

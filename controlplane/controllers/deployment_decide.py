@@ -14,6 +14,7 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from controlplane.api.rules.core.pod_defaults import default_pod_template
 from controlplane.controllers.ownership import controller_reference
 from controlplane.controllers.rollout_decide import (
     Bounds,
@@ -42,6 +43,7 @@ __all__ = [
     "find_new",
     "new_replica_set",
     "revision_of",
+    "same_template",
     "template_hash",
 ]
 
@@ -56,6 +58,8 @@ LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 _OWN_ANNOTATIONS = frozenset({LAST_APPLIED, REVISION, REVISION_HISTORY, DESIRED_REPLICAS, MAX_REPLICAS})
 
 HISTORY_LIMIT_DEFAULT = 10
+#: A name has at most 253 characters, and the hash needs 11 of them.
+_BASE_NAME_MAX = 242
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +108,19 @@ def template_hash(template: PodTemplateSpec, collision_count: int) -> str:
     return base64.b32encode(digest).decode().lower()[:10]
 
 
+def same_template(one: PodTemplateSpec, other: PodTemplateSpec) -> bool:
+    """Whether two templates produce the same pods. Either of them may lack defaults that are newer than the release
+    that stored it."""
+    return same(_with_defaults(one), _with_defaults(other))
+
+
+def _with_defaults(template: PodTemplateSpec) -> PodTemplateSpec:
+    complete = PodTemplateSpec()
+    complete.CopyFrom(template)
+    default_pod_template(complete)
+    return complete
+
+
 def _without_hash(template: PodTemplateSpec) -> PodTemplateSpec:
     plain = PodTemplateSpec()
     plain.CopyFrom(template)
@@ -134,7 +151,7 @@ def find_new(deployment: Deployment, sets: Sequence[ReplicaSet]) -> ReplicaSet |
     exact = next((rs for rs, template in templates if template == wanted), None)
     if exact is not None:
         return exact
-    return max((rs for rs, template in templates if same(template, wanted)), key=revision_of, default=None)
+    return max((rs for rs, template in templates if same_template(template, wanted)), key=revision_of, default=None)
 
 
 def decide(deployment: Deployment, sets: Sequence[ReplicaSet], *, old_pods_exist: bool = False) -> DeploymentStep:
@@ -315,7 +332,7 @@ def new_replica_set(deployment: Deployment, replicas: int, revision: int, annota
     """The ReplicaSet for the current template. Its name contains the hash of the template."""
     name = template_hash(deployment.spec.template, deployment.status.collisionCount)
     rs = ReplicaSet()
-    rs.metadata.name = f"{deployment.metadata.name}-{name}"
+    rs.metadata.name = f"{deployment.metadata.name[:_BASE_NAME_MAX]}-{name}"
     rs.metadata.namespace = deployment.metadata.namespace
     rs.metadata.labels.update(deployment.spec.template.metadata.labels)
     rs.metadata.labels[TEMPLATE_HASH_LABEL] = name

@@ -1,5 +1,5 @@
-"""Compute the status of a Deployment: the replica counts and the conditions Available and Progressing. All functions
-are pure.
+"""Compute the status of a Deployment: the replica counts and the conditions Available, Progressing and
+ReplicaFailure. All functions are pure.
 
 Reasons and messages are the same as in Kubernetes, because ``kubectl rollout status`` and scripts match on them.
 """
@@ -16,6 +16,7 @@ __all__ = ["condition_of", "deadline_s", "decide_status", "is_complete"]
 PROGRESS_DEADLINE_DEFAULT_S = 600
 #: The value that means "no deadline" in Kubernetes.
 _NO_DEADLINE = 2**31 - 1
+_OWN_CONDITIONS = ("Available", "Progressing", "ReplicaFailure")
 
 
 def deadline_s(deployment: Deployment) -> int | None:
@@ -71,12 +72,30 @@ def decide_status(
     status.unavailableReplicas = max(0, wanted - status.availableReplicas)
     if before.HasField("collisionCount"):
         status.collisionCount = before.collisionCount
-    status.conditions.extend(c for c in before.conditions if c.type not in ("Available", "Progressing"))
+    status.conditions.extend(c for c in before.conditions if c.type not in _OWN_CONDITIONS)
     _set(status, before, _available(deployment, status), now_s)
     progressing = _progressing(deployment, status, new, progress_age_s, created, failure)
     if progressing is not None:
         _set(status, before, progressing, now_s, moved=_moved(before, status) or bool(created))
+    if (refused := _replica_failure(sets)) is not None:
+        status.conditions.append(refused)
     return status
+
+
+def _replica_failure(sets: Sequence[ReplicaSet]) -> DeploymentCondition | None:
+    """A copy of the condition by which a ReplicaSet reports that it cannot create or delete pods. The last of ``sets``
+    takes precedence."""
+    found = next((c for rs in reversed(sets) for c in rs.status.conditions if c.type == "ReplicaFailure"), None)
+    if found is None:
+        return None
+    return DeploymentCondition(
+        type=found.type,
+        status=found.status,
+        reason=found.reason,
+        message=found.message,
+        lastUpdateTime=found.lastTransitionTime,
+        lastTransitionTime=found.lastTransitionTime,
+    )
 
 
 def _available(deployment: Deployment, status: DeploymentStatus) -> DeploymentCondition:

@@ -10,14 +10,16 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from controlplane.client.interface import ApiError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.disruption_decide import count, counts_replicas, fail
 from controlplane.controllers.indexes import BY_LABEL, label_key
-from controlplane.controllers.ownership import controller_of
+from controlplane.controllers.ownership import controller_of, is_a
+from controlplane.controllers.scales import NotScalableError, Scale, Scales
 from controlplane.controllers.workload_objects import WorkloadObjects
-from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.labels import Predicate, compile_selector
 from controlplane.kube.objects import queue_key, split_key
+from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.meta_v1_pb2 import OwnerReference
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
@@ -27,10 +29,8 @@ __all__ = ["DisruptionController"]
 
 #: Delay before a reconcile, so that pods that change together are counted together.
 _GATHER_S: Final = 0.02
-
-
-class _UnknownScaleError(Exception):
-    """The desired number of pods cannot be read from a pod's controller."""
+#: How often a budget reads the scales of its pods' controllers again. They can change while no pod changes.
+_RESYNC_S: Final = 30.0
 
 
 class DisruptionController(Controller):
@@ -40,6 +40,7 @@ class DisruptionController(Controller):
         super().__init__(env)
         self._budgets = WorkloadObjects(env, PodDisruptionBudget, lambda _budget: None)
         self._pods = env.caches.of(Pod)
+        self._scales = Scales(env)
         #: Namespace → budget → predicate of its selector. It is empty without budgets, so that
         #: events of pods then cost nothing.
         self._selected: defaultdict[str, dict[str, Predicate]] = defaultdict(dict)
@@ -89,17 +90,19 @@ class DisruptionController(Controller):
         before = budget.status.SerializeToString(deterministic=True)
         now_s, recheck_s = self.env.clock.wall_ms() // 1000, None
         try:
-            replicas = self._replicas(budget, pods) if counts_replicas(budget.spec) else 0
+            replicas = await self._replicas(budget, pods) if counts_replicas(budget.spec) else 0
             recheck_s = count(budget, pods, replicas, now_s)
-        except _UnknownScaleError as error:
+        except (NotScalableError, ApiError) as error:
             said = f"Failed to calculate the number of expected pods: {error}"
             self.env.events.event(budget, "Warning", "CalculateExpectedPodCountFailed", said)
             fail(budget, str(error), now_s)
+        if counts_replicas(budget.spec) and any(controller_of(pod.metadata) for pod in pods):
+            recheck_s = min(recheck_s or _RESYNC_S, _RESYNC_S)
         if budget.status.SerializeToString(deterministic=True) != before:
             await self._budgets.write_status(budget)
         return recheck_s
 
-    def _replicas(self, budget: PodDisruptionBudget, pods: Sequence[Pod]) -> int:
+    async def _replicas(self, budget: PodDisruptionBudget, pods: Sequence[Pod]) -> int:
         """The total number of pods that the controllers of these pods want."""
         wanted: dict[str, int] = {}
         unmanaged = []
@@ -108,9 +111,9 @@ class DisruptionController(Controller):
             if owner is None:
                 unmanaged.append(pod.metadata.name)
             elif owner.uid not in wanted:
-                uid, replicas = self._scale(owner, pod)
+                scale = await self._scale(owner, pod)
                 wanted[owner.uid] = 0  # the number of a Deployment already includes its older ReplicaSets
-                wanted[uid] = replicas
+                wanted[scale.metadata.uid] = scale.replicas
         if unmanaged:
             said = (
                 "Pods selected by this PodDisruptionBudget were found to be unmanaged. As a result, the status of the "
@@ -120,32 +123,19 @@ class DisruptionController(Controller):
             self.env.events.event(budget, "Warning", "UnmanagedPods", said)
         return sum(wanted.values())
 
-    def _scale(self, owner: OwnerReference, pod: Pod) -> tuple[str, int]:
-        """The uid and the replicas of the controller that scales a pod."""
-        found, resource = self._owner(owner, pod.metadata.namespace)
-        if found is None:
-            raise _UnknownScaleError(f'found no controllers for pod "{pod.metadata.name}"')
-        above = controller_of(found.metadata)
-        if above is not None and owner.kind == "ReplicaSet" and above.kind == "Deployment":
-            found = self._owner(above, pod.metadata.namespace)[0] or found
-        if isinstance(found, Unstructured):
-            spec = fields_of(found).get("spec")
-            replicas = spec.get("replicas") if isinstance(spec, dict) else None
-        else:
-            replicas = found.spec.replicas if found.spec.HasField("replicas") else 1
-        if not isinstance(replicas, int):
-            raise _UnknownScaleError(f"{resource} does not implement the scale subresource")
-        return found.metadata.uid, replicas
+    async def _scale(self, owner: OwnerReference, pod: Pod) -> Scale:
+        """The scale of a pod's controller, or that of the Deployment above it. Raises NotScalableError and ApiError."""
+        scale = await self._scale_of(owner, pod.metadata.namespace)
+        if scale is None:
+            raise NotScalableError(f'found no controllers for pod "{pod.metadata.name}"')
+        above = controller_of(scale.metadata)
+        if above is not None and is_a(owner, ReplicaSet) and is_a(above, Deployment):
+            return await self._scale_of(above, pod.metadata.namespace) or scale
+        return scale
 
-    def _owner(self, reference: OwnerReference, namespace: str) -> tuple[Any, str]:
-        """The cached owner, if its uid matches the reference, and the resource name of its kind."""
-        group = reference.apiVersion.rpartition("/")[0]
-        for row in self.env.kinds.all():
-            if (row.kind, row.api_version.rpartition("/")[0]) == (reference.kind, group):
-                found: Any = self.env.caches.of(row.as_type).get(reference.name, namespace)
-                is_meant = found is not None and found.metadata.uid == reference.uid
-                return found if is_meant else None, row.qualified
-        return None, ""
+    async def _scale_of(self, owner: OwnerReference, namespace: str) -> Scale | None:
+        scale = await self._scales.read(namespace, owner.apiVersion, owner.kind, owner.name)
+        return scale if scale is not None and scale.metadata.uid == owner.uid else None
 
 
 def _nobody(_labels: Any) -> bool:

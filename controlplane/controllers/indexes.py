@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from controlplane.client.caches import Caches
 from controlplane.controllers.ownership import controller_of
-from controlplane.kube.kinds import KINDS
-from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
+from controlplane.kube.kinds import KINDS, info_of
+from controlplane.pb.k8s.apps_v1_pb2 import ControllerRevision, Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 
@@ -28,7 +28,7 @@ __all__ = [
 
 #: uid of the managing controller -> its pods and ReplicaSets.
 BY_CONTROLLER: Final = "controller"
-#: Namespace -> pods and ReplicaSets that have no controller.
+#: Namespace -> pods, ReplicaSets and ControllerRevisions that have no controller.
 ORPHANS: Final = "orphans"
 #: Node name -> pods bound to the node.
 BY_NODE: Final = "node"
@@ -52,7 +52,7 @@ def _controller(obj: Pod | ReplicaSet) -> Iterable[str]:
     return () if owner is None else (owner.uid,)
 
 
-def _orphan(obj: Pod | ReplicaSet) -> Iterable[str]:
+def _orphan(obj: Any) -> Iterable[str]:
     return (obj.metadata.namespace,) if controller_of(obj.metadata) is None else ()
 
 
@@ -88,6 +88,7 @@ def add_indexes(caches: Caches) -> None:
     sets.add_index(BY_CONTROLLER, _controller)
     sets.add_index(ORPHANS, _orphan)
     sets.add_index(BY_NAMESPACE, _namespace)
+    caches.of(info_of(ControllerRevision).as_type).add_index(ORPHANS, _orphan)
     caches.of(Deployment).add_index(BY_NAMESPACE, _namespace)
     caches.of(EndpointSlice).add_index(BY_SERVICE, _service)
     for row in KINDS:

@@ -13,14 +13,15 @@ import logging
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from controlplane.api.rules.batch import CONTROLLER, CONTROLLER_UID, INDEXED, default_job
+from controlplane.api.rules.batch import CONTROLLER, CONTROLLER_UID, default_job
+from controlplane.api.rules.job_status import INDEXED, condition_of
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.client.interface import ConflictError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.gathering import delay_for_size_s, keeps_spec
 from controlplane.controllers.indexes import BY_CONTROLLER
 from controlplane.controllers.job_count_decide import COUNTED_PER_STEP, FINALIZER, count, settle, to_count, uncounted
-from controlplane.controllers.job_decide import JobStep, condition_of, decide, expires_in_s, is_finished, new_pod
+from controlplane.controllers.job_decide import JobStep, decide, expires_in_s, is_finished, new_pod
 from controlplane.controllers.ownership import controller_of, is_a
 from controlplane.controllers.pod_control import PodControl, random_suffix
 from controlplane.controllers.replicaset_decide import is_active
@@ -28,7 +29,7 @@ from controlplane.controllers.workload_objects import WorkloadObjects, may_find_
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.kinds import info_of
 from controlplane.kube.labels import compile_selector
-from controlplane.kube.objects import queue_key, split_key
+from controlplane.kube.objects import pod_is_ready, queue_key, split_key
 from controlplane.pb.k8s.batch_v1_pb2 import Job, JobStatus
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -161,6 +162,7 @@ class JobController(Controller):
         if doomed:
             await self._control.delete(key, job, doomed)
             step.status.active -= len(doomed)
+            step.status.ready -= sum(map(pod_is_ready, doomed))
             step.status.terminating += len(doomed)
         if not step.create:
             return None

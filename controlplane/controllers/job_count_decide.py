@@ -22,8 +22,8 @@ from collections.abc import Collection, Iterable
 from functools import lru_cache
 from typing import Final
 
-from controlplane.api.rules.batch import INDEXED, INDEXES_MAX
-from controlplane.kube.job_indexes import indexes_as_text, read_indexes
+from controlplane.api.rules.job_status import INDEXED
+from controlplane.kube.job_indexes import IndexSet
 from controlplane.pb.k8s.batch_v1_pb2 import Job, JobStatus, PodFailurePolicyRule
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
@@ -37,9 +37,9 @@ __all__ = [
     "failures_before",
     "failures_for_next",
     "has_failed",
-    "index_count",
     "index_of",
     "last_failures",
+    "record_indexes",
     "rule_for",
     "settle",
     "to_count",
@@ -107,7 +107,7 @@ def _met_by_condition(rule: PodFailurePolicyRule, pod: Pod) -> str:
 def _number(pod: Pod, annotation: str) -> int:
     """The number in this annotation of the pod, or -1 if it has none."""
     text = pod.metadata.annotations.get(annotation, "")
-    return int(text) if text.isdecimal() and len(text) < 10 else -1
+    return int(text) if text.isdecimal() and len(text) <= 10 else -1
 
 
 def index_of(pod: Pod) -> int:
@@ -115,28 +115,21 @@ def index_of(pod: Pod) -> int:
     return _number(pod, INDEX)
 
 
-def index_count(job: Job) -> int:
-    """The number of indexes of the Job. A Job that was stored before the limit existed may have more indexes, which are
-    ignored."""
-    return min(job.spec.completions, INDEXES_MAX)
-
-
 @lru_cache(maxsize=4)
-def _read_once(text: str, completions: int) -> frozenset[int]:
-    """The parsed indexes. They are cached because one reconcile needs them several times, and parsing 100,000 indexes
-    is slow."""
-    return frozenset(read_indexes(text, completions))
+def _read_once(text: str, completions: int) -> IndexSet:
+    """The parsed indexes. They are cached because one reconcile needs them several times, and the text may be long."""
+    return IndexSet.parse(text, completions)
 
 
-def completed_indexes(job: Job) -> frozenset[int]:
+def completed_indexes(job: Job) -> IndexSet:
     """The indexes that have succeeded."""
-    return _read_once(job.status.completedIndexes, index_count(job))
+    return _read_once(job.status.completedIndexes, job.spec.completions)
 
 
-def failed_indexes(job: Job) -> frozenset[int]:
+def failed_indexes(job: Job) -> IndexSet:
     """The indexes that have failed and are not retried. If an earlier leader that did not know the limit retried an
     index and it succeeded, it does not count as failed."""
-    failed = _read_once(job.status.failedIndexes, index_count(job))
+    failed = _read_once(job.status.failedIndexes, job.spec.completions)
     return failed - completed_indexes(job) if failed else failed
 
 
@@ -168,7 +161,7 @@ def last_failures(job: Job, pods: Iterable[Pod]) -> dict[int, Pod]:
     latest: dict[int, tuple[int, bool, str, Pod]] = {}
     for pod in pods:
         index = index_of(pod)
-        if FINALIZER in pod.metadata.finalizers and 0 <= index < index_count(job) and index not in over:
+        if FINALIZER in pod.metadata.finalizers and 0 <= index < job.spec.completions and index not in over:
             found = (sum(failures_before(pod)), not has_failed(job, pod), pod.metadata.uid, pod)
             latest[index] = max(found, latest.get(index, found), key=lambda one: one[:3])
     return {
@@ -220,9 +213,9 @@ def count(job: Job, ended: Iterable[Pod]) -> JobStatus:
     status = JobStatus()
     status.CopyFrom(job.status)
     named = status.uncountedTerminatedPods
-    done, failed = set(completed_indexes(job)), set(failed_indexes(job))
+    done, failed = set[int](), set[int]()
     for pod in ended:
-        is_of_index = 0 <= index_of(pod) < index_count(job)
+        is_of_index = 0 <= index_of(pod) < job.spec.completions
         if has_failed(job, pod):
             if rule_for(job, pod)[0] != "Ignore":
                 named.failed.append(pod.metadata.uid)
@@ -233,11 +226,21 @@ def count(job: Job, ended: Iterable[Pod]) -> JobStatus:
         elif is_of_index:
             done.add(index_of(pod))
     if job.spec.completionMode == INDEXED:
-        status.completedIndexes = indexes_as_text(done)
-        status.succeeded = len(done)
-    if job.spec.HasField("backoffLimitPerIndex"):
-        status.failedIndexes = indexes_as_text(failed - done)
+        record_indexes(
+            job, status, completed_indexes(job) | IndexSet.of(done), failed_indexes(job) | IndexSet.of(failed)
+        )
     return status
+
+
+def record_indexes(job: Job, status: JobStatus, done: IndexSet, failed: IndexSet) -> None:
+    """Write the results of the indexes of an Indexed Job into a status."""
+    status.completedIndexes = str(done)
+    # Indexes disappear when a Job is scaled down. The API lets the count fall only while the Job has the form that
+    # scaling requires.
+    may_fall = job.spec.completions == job.spec.parallelism
+    status.succeeded = len(done) if may_fall else max(len(done), status.succeeded)
+    if job.spec.HasField("backoffLimitPerIndex"):
+        status.failedIndexes = str(failed - done)
 
 
 def settle(status: JobStatus, free: Collection[str]) -> None:

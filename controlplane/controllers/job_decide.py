@@ -5,9 +5,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final
 
-from controlplane.api.rules.batch import INDEXED
+from controlplane.api.rules.job_status import INDEXED, condition_of
 from controlplane.base.cooperative import Parts
 from controlplane.controllers.job_count_decide import (
     FINALIZER,
@@ -17,34 +18,28 @@ from controlplane.controllers.job_count_decide import (
     failures_before,
     failures_for_next,
     has_failed,
-    index_count,
     index_of,
     last_failures,
+    record_indexes,
     rule_for,
 )
 from controlplane.controllers.replicaset_decide import deletion_order, is_active, pod_of
-from controlplane.kube.job_indexes import read_indexes
+from controlplane.kube.job_indexes import IndexSet
 from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.pb.k8s.batch_v1_pb2 import Job, JobCondition, JobStatus, SuccessPolicyRule
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
-__all__ = ["JobStep", "condition_of", "decide", "expires_in_s", "is_finished", "new_pod"]
+__all__ = ["JobStep", "decide", "expires_in_s", "is_finished", "new_pod"]
 
 _INDEX_VARIABLE: Final = "JOB_COMPLETION_INDEX"
 #: Maximum number of pods that one reconcile creates or deletes.
 PODS_PER_STEP: Final = 500
 _BACKOFF_BASE_S, _BACKOFF_MAX_S = 10.0, 600.0
-#: Maximum length of the first part of a pod name. A pod's name is also its host name, so this leaves
-#: room for an index and a suffix.
+#: Maximum length of a pod name before its random suffix. A pod's name is also its host name.
 _NAME_MAX: Final = 57
 
 
 # -- conditions of a Job ---------------------------------------------------------------------------------------------
-
-
-def condition_of(status: JobStatus, type_: str) -> JobCondition | None:
-    """The condition of this type if its status is True, or None."""
-    return next((c for c in status.conditions if c.type == type_ and c.status == "True"), None)
 
 
 def is_finished(job: Job) -> bool:
@@ -104,6 +99,8 @@ def decide(job: Job, pods: Sequence[Pod], now_s: int, *, seen: bool) -> Parts[Jo
     yield
     if not job.spec.suspend and not status.HasField("startTime"):
         status.startTime.seconds = now_s
+    if job.spec.completionMode == INDEXED and status.succeeded != len(done := completed_indexes(job)):
+        record_indexes(job, status, done, failed_indexes(job))  # the Job was scaled down
     status.active = len(active)
     status.ready = sum(1 for pod in active if pod_is_ready(pod))
     status.terminating = terminating
@@ -133,7 +130,9 @@ def _is_terminating(pod: Pod) -> bool:
     return bool(told) and not pod_is_finished(pod)
 
 
-def _succeeded(status: JobStatus) -> int:
+def _succeeded(job: Job, status: JobStatus) -> int:
+    if job.spec.completionMode == INDEXED:
+        return len(completed_indexes(job))
     return status.succeeded + len(status.uncountedTerminatedPods.succeeded)
 
 
@@ -156,13 +155,13 @@ def _outcome(job: Job, step: JobStep, pods: Sequence[Pod], now_s: int) -> JobCon
     failed += sum(1 for pod in step.failures.values() if rule_for(job, pod)[0] != "Ignore")
     if failed > spec.backoffLimit or _restarted_too_often(job, pods):
         return _failure("BackoffLimitExceeded", "Job has reached the specified backoff limit")
-    started = status.startTime.seconds if status.HasField("startTime") and not spec.suspend else now_s
-    if spec.HasField("activeDeadlineSeconds") and now_s - started >= spec.activeDeadlineSeconds:
+    has_deadline = spec.HasField("activeDeadlineSeconds") and not spec.suspend
+    if has_deadline and now_s - status.startTime.seconds >= spec.activeDeadlineSeconds:
         return _failure("DeadlineExceeded", "Job was active longer than specified deadline")
     by_index = spec.HasField("backoffLimitPerIndex") or spec.HasField("successPolicy")
     outcome = _outcome_of_indexes(job) if by_index else None
     wanted = spec.completions if spec.HasField("completions") else 1
-    if outcome is None and _succeeded(status) >= wanted and not status.active:
+    if outcome is None and _succeeded(job, status) >= wanted and not status.active:
         said = "Reached expected number of succeeded pods"
         return JobCondition(type="SuccessCriteriaMet", reason="CompletionsReached", message=said)
     return outcome
@@ -174,19 +173,19 @@ def _outcome_of_indexes(job: Job) -> JobCondition | None:
     if job.spec.HasField("maxFailedIndexes") and len(failed) > job.spec.maxFailedIndexes:
         said = "Job has exceeded the specified maximal number of failed indexes"
         return _failure("MaxFailedIndexesExceeded", said)
-    if failed and len(done) + len(failed) >= index_count(job):
+    if failed and len(done) + len(failed) >= job.spec.completions:
         return _failure("FailedIndexes", "Job has failed indexes")
     for number, rule in enumerate(job.spec.successPolicy.rules):
-        if done and _is_met(rule, done, index_count(job)):
+        if done and _is_met(rule, done, job.spec.completions):
             said = f"Matched rules at index {number}"
             return JobCondition(type="SuccessCriteriaMet", reason="SuccessPolicy", message=said)
     return None
 
 
-def _is_met(rule: SuccessPolicyRule, done: frozenset[int], completions: int) -> bool:
+def _is_met(rule: SuccessPolicyRule, done: IndexSet, completions: int) -> bool:
     if not rule.HasField("succeededIndexes"):
         return rule.HasField("succeededCount") and len(done) >= rule.succeededCount
-    named = read_indexes(rule.succeededIndexes, completions)
+    named = IndexSet.parse(rule.succeededIndexes, completions)
     wanted = rule.succeededCount if rule.HasField("succeededCount") else len(named)
     return bool(named) and len(named & done) >= wanted
 
@@ -213,7 +212,7 @@ def _restarted_too_often(job: Job, pods: Sequence[Pod]) -> bool:
 
 def _manage(job: Job, step: JobStep, active: list[Pod], pods: Sequence[Pod], now_s: int) -> Parts[None]:
     """Adapt the number of active pods to the desired number. One step either deletes or creates pods, never both."""
-    spec, succeeded = job.spec, _succeeded(step.status)
+    spec, succeeded = job.spec, _succeeded(job, step.status)
     over = completed_indexes(job) | failed_indexes(job)
     if spec.suspend:
         wanted = 0
@@ -237,18 +236,16 @@ def _manage(job: Job, step: JobStep, active: list[Pod], pods: Sequence[Pod], now
         return
     step.create = min(missing, PODS_PER_STEP)
     if spec.completionMode == INDEXED:
-        taken = over | waits.keys() | {index_of(pod) for pod in active}
+        taken = waits.keys() | {index_of(pod) for pod in active}
         if spec.podReplacementPolicy == "Failed":
             taken |= {index_of(pod) for pod in pods if _is_terminating(pod)}
-        for index in range(index_count(job)):
-            if len(step.indexes) == step.create:
-                break
-            if index not in taken:
-                step.indexes.append(index)
+        step.indexes = list(
+            islice((index for index in over.missing(spec.completions) if index not in taken), step.create)
+        )
         step.create = len(step.indexes)
 
 
-def _surplus(job: Job, over: frozenset[int], active: list[Pod], wanted: int) -> Parts[list[Pod]]:
+def _surplus(job: Job, over: IndexSet, active: list[Pod], wanted: int) -> Parts[list[Pod]]:
     if len(active) <= wanted and job.spec.completionMode != INDEXED:
         return []
     order = yield from deletion_order(active, lambda _node: True)
@@ -258,7 +255,7 @@ def _surplus(job: Job, over: frozenset[int], active: list[Pod], wanted: int) -> 
     surplus: list[Pod] = []
     for pod in reversed(order):  # if two pods have the same index, the better one stays
         index = index_of(pod)
-        if index in over or index in kept or not 0 <= index < index_count(job):
+        if index in over or index in kept or not 0 <= index < job.spec.completions:
             surplus.append(pod)
         else:
             kept[index] = pod
@@ -317,8 +314,10 @@ def _finish(status: JobStatus, outcome: JobCondition, now_s: int) -> None:
     complete = outcome.type == "SuccessCriteriaMet"
     final = JobCondition(type="Complete" if complete else "Failed", reason=outcome.reason, message=outcome.message)
     _set(status, final, now_s)
+    if not status.HasField("startTime"):  # the Job is suspended, but the API requires the time of a finished Job
+        status.startTime.seconds = now_s
     if complete:
-        status.completionTime.seconds = now_s
+        status.completionTime.seconds = max(now_s, status.startTime.seconds)  # the clock may have been set back
     status.ClearField("uncountedTerminatedPods")
     status.uncountedTerminatedPods.SetInParent()
 
@@ -340,15 +339,15 @@ def _tell_suspension(job: Job, status: JobStatus, now_s: int) -> None:
 def new_pod(job: Job, suffix: str, index: int | None = None, last: Pod | None = None) -> Pod:
     """Create a pod of the Job, with this index if the Job is indexed. ``last`` is the failed pod that it replaces, if
     failures are counted for each index."""
-    base = job.metadata.name if index is None else f"{job.metadata.name}-{index}"
-    pod = pod_of(job, job.spec.template, f"{base[:_NAME_MAX]}-{suffix}")
-    pod.metadata.generateName = f"{base}-"
+    name, of_index = job.metadata.name, "" if index is None else f"-{index}"
+    pod = pod_of(job, job.spec.template, f"{name[: _NAME_MAX - len(of_index)]}{of_index}-{suffix}")
+    pod.metadata.generateName = f"{name}{of_index}-"
     pod.metadata.finalizers.append(FINALIZER)
     if index is None:
         return pod
     pod.metadata.annotations[INDEX] = pod.metadata.labels[INDEX] = str(index)
     pod.metadata.annotations.update(failures_for_next(job, last))
-    pod.spec.hostname = pod.spec.hostname or base
+    pod.spec.hostname = f"{name}{of_index}"
     for container in (*pod.spec.initContainers, *pod.spec.containers):
         if not any(variable.name == _INDEX_VARIABLE for variable in container.env):
             variable = container.env.add(name=_INDEX_VARIABLE)

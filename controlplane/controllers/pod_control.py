@@ -25,7 +25,7 @@ from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
-__all__ = ["PodControl", "random_suffix"]
+__all__ = ["PodControl", "may_adopt", "random_suffix"]
 
 log = logging.getLogger("quarterdeck.controllers")
 
@@ -53,6 +53,14 @@ def _limited(write: Callable[[Pod], Awaitable[T]], pods: Iterable[Pod]) -> list[
     return [one(pod) for pod in pods]
 
 
+async def may_adopt(env: Environment, owner: Any) -> bool:
+    """Check in the store that a cached owner still exists and is not being deleted. Otherwise it would adopt the
+    objects that its deletion has just orphaned, and the garbage collector would delete them."""
+    kind: Any = info_of(type(owner)).as_type
+    fresh = await env.client.get(kind, owner.metadata.name, namespace=owner.metadata.namespace)
+    return bool(fresh.metadata.uid == owner.metadata.uid and not fresh.metadata.HasField("deletionTimestamp"))
+
+
 class PodControl:
     """Manage the pods of a controller's objects. In all methods, ``key`` is the queue key of the controlling object.
     ``owner`` is that object; Events are recorded for it."""
@@ -74,6 +82,8 @@ class PodControl:
         cache: Cache[Pod],
         may_be: Callable[[Pod], bool] = lambda pod: True,
         finalizer: str = "",
+        *,
+        adopts_finished: bool = False,
     ) -> list[Pod]:
         """Adopt orphans that the owner's selector matches, and release pods that it no longer matches.
 
@@ -82,25 +92,22 @@ class PodControl:
             cache: all pods.
             may_be: whether the owner could have created a pod.
             finalizer: the finalizer that pods have while the owner controls them, or an empty string.
+            adopts_finished: whether to adopt pods that have succeeded or failed.
 
         Returns:
             The pods that ``owner`` controls now.
         """
         meta = owner.metadata
         pods = [*cache.by_index(BY_CONTROLLER, meta.uid), *cache.by_index(ORPHANS, meta.namespace)]
-        claim = await run_cooperatively(claim_pods(owner, pods), self._env.clock)
+        claim = await run_cooperatively(claim_pods(owner, pods, adopts_finished=adopts_finished), self._env.clock)
         owned = [*claim.owned, *await self._adopt(owner, [pod for pod in claim.adopt if may_be(pod)], finalizer)]
         for pod in claim.release:
             await self._release(owner, pod, finalizer)
         return owned
 
     async def _adopt(self, owner: Any, pods: Sequence[Pod], finalizer: str) -> Sequence[Pod]:
-        if not pods:
+        if not pods or not await may_adopt(self._env, owner):
             return ()
-        kind: Any = info_of(type(owner)).as_type
-        fresh = await self._env.client.get(kind, owner.metadata.name, namespace=owner.metadata.namespace)
-        if fresh.metadata.uid != owner.metadata.uid or fresh.metadata.HasField("deletionTimestamp"):
-            return ()  # the cached owner may be stale, and a deleted owner must not adopt pods
         for pod in pods:
             changed = Pod()
             changed.CopyFrom(pod)
@@ -136,7 +143,8 @@ class PodControl:
                 self.expectations.expect_creation(key, pod.metadata.name)
             failures = [f for f in await asyncio.gather(*_limited(partial(self._create_one, key, owner), batch)) if f]
             if failures:
-                self._env.events.event(owner, "Warning", "FailedCreate", f"Error creating: {failures[0]}")
+                if not any(cause.reason == "NamespaceTerminating" for cause in failures[0].causes):
+                    self._env.events.event(owner, "Warning", "FailedCreate", f"Error creating: {failures[0]}")
                 return failures[0]
         return None
 
@@ -171,6 +179,8 @@ class PodControl:
         except ApiError as error:
             if not error.unknown_outcome:
                 self.expectations.deletion_observed(key, name)
+            if not isinstance(error, FencedError):
+                self._env.events.event(owner, "Warning", "FailedDelete", f"Error deleting: {error}")
             raise
         else:
             self._env.events.event(owner, "Normal", "SuccessfulDelete", f"Deleted pod: {name}")

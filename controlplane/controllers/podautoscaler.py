@@ -9,27 +9,23 @@ recommendations only for one term, so a new leader does not scale down in its fi
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, Final
+from typing import Final
 
 from controlplane.api.rules.autoscaling import default_pod_autoscaler
+from controlplane.api.stored.selectors import parse_label_selector
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_LABEL, label_key
-from controlplane.controllers.ownership import selector_of
 from controlplane.controllers.podautoscaler_decide import Condition, PodUsage, ScaleHistory, decide
 from controlplane.controllers.podautoscaler_metrics import ExtensionMetrics, ReadExtension
 from controlplane.controllers.podautoscaler_usage import read_pod_usage
+from controlplane.controllers.scales import NotScalableError, Scale, Scales
 from controlplane.controllers.workload_objects import WorkloadObjects
-from controlplane.kube.encoding.messages import as_message
-from controlplane.kube.encoding.unstructured import fields_of, set_fields
-from controlplane.kube.errors import ApiError, NotFoundError
-from controlplane.kube.kinds import info_of
-from controlplane.kube.labels import compile_selector
-from controlplane.kube.objects import split_key
-from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet, StatefulSet
+from controlplane.kube.errors import ApiError, FencedError, NotFoundError, bad_request
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
-from controlplane.pb.k8s.core_v1_pb2 import Pod, ReplicationController
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["PodAutoscaler", "Usage"]
@@ -41,12 +37,8 @@ _EVERY_S: Final = 15.0
 #: Measurements are reused for this long, so that autoscalers that are due at the same time
 #: share one request to the agents.
 _FRESH_S: Final = 5.0
-_TARGETS: Final[dict[tuple[str, str], Any]] = {
-    ("", "ReplicationController"): ReplicationController,
-    ("apps", "Deployment"): Deployment,
-    ("apps", "ReplicaSet"): ReplicaSet,
-    ("apps", "StatefulSet"): StatefulSet,
-}
+#: A term ``key=value`` of a selector, for which the cache of pods has an index.
+_EQUALITY: Final = re.compile(r"(?<![^,])([\w./-]+)=([\w.-]*)(?![^,])")
 
 
 class PodAutoscaler(Controller):
@@ -60,6 +52,7 @@ class PodAutoscaler(Controller):
         self._measuring = asyncio.Lock()
         self._autoscalers = WorkloadObjects(env, HorizontalPodAutoscaler, default_pod_autoscaler)
         self._pods = env.caches.of(Pod)
+        self._scales = Scales(env)
         self._usage = usage
         self._use: Mapping[tuple[str, str], PodUsage] = {}
         self._asked_at = -_FRESH_S
@@ -83,39 +76,54 @@ class PodAutoscaler(Controller):
         autoscaler = self._autoscalers.get(key)
         if autoscaler is None or autoscaler.metadata.HasField("deletionTimestamp"):
             return None
-        namespace, _ = split_key(key)
-        reference = autoscaler.spec.scaleTargetRef
-        kind = _TARGETS.get((reference.apiVersion.rpartition("/")[0], reference.kind))
-        target = None if kind is None else self._target(kind, reference.name, namespace)
-        before = autoscaler.status.SerializeToString(deterministic=True)
-        if target is None:
-            what = "is not found" if kind is not None else "is of a kind that the autoscaler cannot scale"
-            said = f"the HPA controller was unable to get the target's current scale: {reference.kind} {reference.name}"
-            said = f"{said} {what}"
-            self.env.events.event(autoscaler, "Warning", "FailedGetScale", said)
-            autoscaler.status.desiredReplicas = autoscaler.status.desiredReplicas  # a required field, even if it is 0
-            self._say(autoscaler, [Condition("AbleToScale", False, "FailedGetScale", said)])
+        before, reference = autoscaler.status.SerializeToString(deterministic=True), autoscaler.spec.scaleTargetRef
+        try:
+            namespace = autoscaler.metadata.namespace
+            target = await self._scales.read(namespace, reference.apiVersion, reference.kind, reference.name)
+            if target is None:
+                raise NotScalableError(f"{reference.kind} {reference.name} is not found")
+        except (NotScalableError, ApiError) as error:
+            why = f"the HPA controller was unable to get the target's current scale: {error}"
+            self._fail(autoscaler, "AbleToScale", "FailedGetScale", why)
         else:
-            await self._scale(autoscaler, kind, target)
+            await self._scale(autoscaler, target)
         autoscaler.status.observedGeneration = autoscaler.metadata.generation
         if autoscaler.status.SerializeToString(deterministic=True) != before:
             await self._autoscalers.write_status(autoscaler)
         return _EVERY_S
 
-    def _target(self, kind: Any, name: str, namespace: str) -> Any:
-        found: Any = self.env.caches.of(info_of(kind).as_type).get(name, namespace)
-        return as_message(found, kind) if isinstance(found, api_pb2.Unstructured) else found
+    def _fail(self, autoscaler: HorizontalPodAutoscaler, condition: str, reason: str, message: str) -> None:
+        self.env.events.event(autoscaler, "Warning", reason, message)
+        autoscaler.status.desiredReplicas = autoscaler.status.desiredReplicas  # a required field, even if it is 0
+        self._say(autoscaler, [Condition(condition, False, reason, message)])
 
-    async def _scale(self, autoscaler: HorizontalPodAutoscaler, kind: Any, target: Any) -> None:
-        now_s = self.env.clock.wall_ms() / 1000
-        current = target.spec.replicas if target.spec.HasField("replicas") else 1
-        use = await self._usage_of(autoscaler, target)
-        readings = await self._metrics.of(autoscaler, selector_of(target))
+    async def _scale(self, autoscaler: HorizontalPodAutoscaler, target: Scale) -> None:
+        now_s, current = self.env.clock.wall_ms() / 1000, target.replicas
+        namespace = autoscaler.metadata.namespace
+        try:
+            pods = self._pods_of(namespace, target.selector)
+        except ApiError as error:
+            autoscaler.status.currentReplicas = current
+            self._say(autoscaler, [Condition("AbleToScale", True, "SucceededGetScale", "the target has a scale")])
+            self._fail(autoscaler, "ScalingActive", "InvalidSelector", f"the HPA target's scale is unusable: {error}")
+            return
+        use = await self._usage_of(autoscaler, target.selector)
+        readings = await self._metrics.of(autoscaler, target.selector)
         history = self._history[autoscaler.metadata.uid]
-        made = decide(autoscaler, current, self._pods_of(target), use, history, now_s, readings)
+        made = decide(autoscaler, current, pods, use, history, now_s, readings)
         able = Condition("AbleToScale", True, "ReadyForNewScale", "recommended size matches current size")
         if made.replicas != current:
-            await self._set_replicas(kind, target, made.replicas)
+            try:
+                await self._scales.write(target, made.replicas)
+            except FencedError:
+                raise
+            except ApiError as error:
+                said = f"New size: {made.replicas}; reason: {made.why}; error: {error}"
+                self.env.events.event(autoscaler, "Warning", "FailedRescale", said)
+                said = f"the HPA controller was unable to update the target scale: {error}"
+                self._say(autoscaler, [Condition("AbleToScale", False, "FailedUpdateScale", said)])
+                autoscaler.status.currentReplicas = current
+                return
             history.changes.append((now_s, made.replicas - current))
             autoscaler.status.lastScaleTime.seconds = int(now_s)
             said = f"New size: {made.replicas}; reason: {made.why}"
@@ -133,34 +141,25 @@ class PodAutoscaler(Controller):
         # The conditions of the decision replace this one, because they are more specific.
         self._say(autoscaler, {one.type: one for one in (able, *made.conditions)}.values())
 
-    def _pods_of(self, target: Any) -> list[Pod]:
-        namespace, selector = target.metadata.namespace, selector_of(target)
-        keys = [label_key(namespace, name, value) for name, value in selector.matchLabels.items()]
+    def _pods_of(self, namespace: str, selector: str) -> list[Pod]:
+        """The pods that the selector of a scale matches. Raises ApiError if it is empty or malformed."""
+        if not selector:
+            raise bad_request("it is missing a selector")
+        selects = parse_label_selector(selector)
+        keys = [label_key(namespace, *term.groups()) for term in _EQUALITY.finditer(selector)]
         found = min((self._pods.by_index(BY_LABEL, key) for key in keys), key=len, default=None)
-        selects = compile_selector(selector)
         return [
             pod
             for pod in (self._pods.list() if found is None else found)
             if pod.metadata.namespace == namespace and selects(pod.metadata.labels)
         ]
 
-    async def _set_replicas(self, kind: Any, target: Any, replicas: int) -> None:
-        name, namespace = target.metadata.name, target.metadata.namespace
-        wanted: Any = await self.env.client.get(info_of(kind).as_type, name, namespace=namespace)
-        if isinstance(wanted, api_pb2.Unstructured):
-            values = fields_of(wanted)
-            values["spec"]["replicas"] = replicas
-            set_fields(wanted, values)
-        else:
-            wanted.spec.replicas = replicas
-        await self.env.client.update(wanted)
-
-    async def _usage_of(self, autoscaler: HorizontalPodAutoscaler, target: Any) -> Mapping[tuple[str, str], PodUsage]:
+    async def _usage_of(self, autoscaler: HorizontalPodAutoscaler, selector: str) -> Mapping[tuple[str, str], PodUsage]:
         """Return the usage of the target's pods. It is empty if the autoscaler needs none, or its server fails."""
         if not any(one.type in ("Resource", "ContainerResource") for one in autoscaler.spec.metrics):
             return {}
         try:
-            return await read_pod_usage(self._read_extension, target.metadata.namespace, selector_of(target))
+            return await read_pod_usage(self._read_extension, autoscaler.metadata.namespace, selector)
         except NotFoundError:
             async with self._measuring:
                 await self._measure()

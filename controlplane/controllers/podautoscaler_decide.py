@@ -257,7 +257,7 @@ def _wanted_for_total(
 ) -> int:
     """The number of replicas for a value that all pods share, such as the length of a queue. This also fills in the
     ``measured`` part of the status."""
-    is_average = target.type == "AverageValue"
+    is_average = target.HasField("averageValue") and (target.type == "AverageValue" or not target.HasField("value"))
     wanted = to_nano((target.averageValue if is_average else target.value).string or "0")
     if wanted <= 0:
         raise _UnmeasuredError(reason, "the metric's target is neither a value nor an average value above 0")
@@ -328,11 +328,11 @@ def _ratio(
     """Compute the ratio functions for a target, and fill in the ``measured`` part of the status."""
     average = sum(groups.known.values()) // len(groups.known)
     measured.averageValue.string = _quantity(average, resource)
-    if max(target.averageUtilization, to_nano(target.averageValue.string or "0")) <= 0:
+    if (to_nano(target.averageValue.string) if target.averageValue.string else target.averageUtilization) <= 0:
         raise _UnmeasuredError(
             reason, "the metric's target is neither an average utilization nor an average value above 0"
         )
-    if not target.HasField("averageUtilization"):
+    if target.averageValue.string:
         wanted = to_nano(target.averageValue.string)
         return lambda use: sum(use.values()) / len(use) / wanted, lambda _: wanted
     requests = {name: _request(pod, container, resource, reason) for name, pod in groups.pods.items()}

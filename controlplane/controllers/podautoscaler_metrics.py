@@ -38,23 +38,24 @@ class ExtensionMetrics:
         self._read = read
         self._kinds = kinds
 
-    async def of(self, autoscaler: HorizontalPodAutoscaler, pods: LabelSelector) -> dict[int, MetricReading]:
+    async def of(self, autoscaler: HorizontalPodAutoscaler, pods: str) -> dict[int, MetricReading]:
         """Read the metrics of an autoscaler whose target selects ``pods``. The keys are indexes of ``spec.metrics``."""
         wanted = {n: one for n, one in enumerate(autoscaler.spec.metrics) if one.type in ("External", "Object", "Pods")}
         readings = (self._reading(one, autoscaler.metadata.namespace, pods) for one in wanted.values())
         return dict(zip(wanted, await asyncio.gather(*readings), strict=True))
 
-    async def _reading(self, spec: MetricSpec, namespace: str, pods: LabelSelector) -> MetricReading:
+    async def _reading(self, spec: MetricSpec, namespace: str, pods: str) -> MetricReading:
         metric = getattr(spec, spec.type.lower()).metric
+        selector = _selector(metric.selector) if metric.selector.ByteSize() else ""
         try:
             if spec.type == "External":
-                path = _path("namespaces", namespace, metric.name, labelSelector=metric.selector)
+                path = _path("namespaces", namespace, metric.name, labelSelector=selector)
             elif spec.type == "Pods":
-                selectors = {"labelSelector": pods, "metricLabelSelector": metric.selector}
+                selectors = {"labelSelector": pods, "metricLabelSelector": selector}
                 path = _path("namespaces", namespace, "pods", "*", metric.name, **selectors)
             else:
                 of_object = self._segments(spec.object.describedObject)
-                path = _path("namespaces", namespace, *of_object, metric.name, metricLabelSelector=metric.selector)
+                path = _path("namespaces", namespace, *of_object, metric.name, metricLabelSelector=selector)
             return MetricReading(_values(await self._fetch(_EXTERNAL if spec.type == "External" else _CUSTOM, path)))
         except ApiError as error:
             return MetricReading({}, f"unable to get metric {metric.name}: {error.message}")
@@ -79,13 +80,13 @@ class ExtensionMetrics:
         raise bad_request(f"no APIService serves {versions[0].partition('/')[0]}; install a metrics adapter")
 
 
-def _path(*segments: str, **selectors: LabelSelector) -> str:
+def _path(*segments: str, **selectors: str) -> str:
     """Build a path with its query. The control plane reads it with all permissions, so each name must stay one
     segment."""
     for segment in segments:
         if segment in ("", ".", "..") or "/" in segment or "%" in segment:
             raise bad_request(f"{segment!r} is not a valid name: it must not be empty, '.' or '..', or contain / or %")
-    query = urlencode({name: _selector(one) for name, one in selectors.items() if one.ByteSize()})
+    query = urlencode({name: selector for name, selector in selectors.items() if selector})
     return "/".join(quote(segment, safe="*") for segment in segments) + (f"?{query}" if query else "")
 
 

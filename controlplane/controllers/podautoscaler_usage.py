@@ -9,24 +9,21 @@ from urllib.parse import urlencode
 
 from controlplane.api.cel.operators import duration
 from controlplane.api.cel.types import EvaluationError
-from controlplane.api.columns import selector_text
 from controlplane.controllers.podautoscaler_decide import PodUsage
 from controlplane.controllers.podautoscaler_metrics import ReadExtension
 from controlplane.kube.errors import bad_request
 from controlplane.kube.quantity import to_nano
-from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 
 __all__ = ["read_pod_usage"]
 
 
-async def read_pod_usage(read: ReadExtension, namespace: str, pods: LabelSelector) -> dict[tuple[str, str], PodUsage]:
+async def read_pod_usage(read: ReadExtension, namespace: str, selector: str) -> dict[tuple[str, str], PodUsage]:
     """Return the usage of the selected pods, by namespace and name.
 
     Raises:
         NotFoundError: no extension server serves the API.
         ApiError: the server has failed, or its answer is malformed.
     """
-    selector = selector_text(pods.matchLabels, ((one.key, one.operator, one.values) for one in pods.matchExpressions))
     query = urlencode({"labelSelector": selector})
     document = await read(f"/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?{query}")
     try:

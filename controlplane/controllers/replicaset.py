@@ -4,11 +4,11 @@ decisions."""
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from controlplane.base.cooperative import run_cooperatively
-from controlplane.client.interface import ApiError, NotFoundError
+from controlplane.client.interface import ApiError, FencedError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.gathering import Gathering, keeps_spec
 from controlplane.controllers.indexes import BY_NAMESPACE
@@ -140,7 +140,7 @@ class ReplicaSetController(Controller):
                 pods = [new_pod(rs, self._new_name(rs)) for _ in range(scale.create)]
                 failure = await self._control.create(key, rs, pods)
             elif scale.delete:
-                await self._control.delete(key, rs, scale.delete)
+                failure = await self._delete(key, rs, scale.delete)
         why = "" if failure is None else str(failure)
         counting = decide_status(rs, owned, self._ready.for_s, why, self.env.clock.wall_ms() // 1000)
         plan = await run_cooperatively(counting, self.env.clock)
@@ -152,6 +152,16 @@ class ReplicaSetController(Controller):
             raise failure  # retried with back-off
         waits = [s for s in (plan.recheck_s, self._expectations.wait_s(key)) if s is not None]
         return min(waits) if waits else None
+
+    async def _delete(self, key: str, rs: Replicated, pods: Sequence[Pod]) -> ApiError | None:
+        """Delete pods, and return the first error for the condition ReplicaFailure."""
+        try:
+            await self._control.delete(key, rs, pods)
+        except FencedError:
+            raise
+        except ApiError as error:
+            return error
+        return None
 
     async def _write_status(self, rs: Any, status: Any) -> None:
         changed = ReplicaSet()

@@ -59,15 +59,17 @@ class PodOwnership:
     release: tuple[Pod, ...]
 
 
-def claim_pods(rs: Any, pods: Sequence[Pod]) -> Parts[PodOwnership]:
+def claim_pods(rs: Any, pods: Sequence[Pod], *, adopts_finished: bool = False) -> Parts[PodOwnership]:
     """Decide which pods a controlling object of any kind owns, adopts and releases. Yields for each pod, so that other
     tasks can run.
 
     Orphans that match the selector are adopted, unless the pod or the set is being deleted. Owned pods that no longer
-    match are released, and continue to run without a controller. Finished orphans are not adopted.
+    match are released, and continue to run without a controller. Finished orphans are adopted only with
+    ``adopts_finished``.
     """
     matches = compile_selector(selector_of(rs))
     deleting = rs.metadata.HasField("deletionTimestamp")
+    may_be_adopted = _stays if adopts_finished else is_active
     owned: list[Pod] = []
     adopt: list[Pod] = []
     release: list[Pod] = []
@@ -80,9 +82,13 @@ def claim_pods(rs: Any, pods: Sequence[Pod]) -> Parts[PodOwnership]:
                 owned.append(pod)
             elif not deleting:
                 release.append(pod)
-        elif owner is None and fits and not deleting and is_active(pod):
+        elif owner is None and fits and not deleting and may_be_adopted(pod):
             adopt.append(pod)
     return PodOwnership(tuple(owned), tuple(adopt), tuple(release))
+
+
+def _stays(pod: Pod) -> bool:
+    return not pod.metadata.HasField("deletionTimestamp")
 
 
 def is_active(pod: Pod) -> bool:
@@ -187,7 +193,11 @@ class ReplicaSetStatusPlan:
 
 
 def decide_status(
-    rs: Replicated, pods: Sequence[Pod], ready_for_s: Callable[[Pod], float], failure: str = "", now_s: int = 0
+    rs: Replicated,
+    pods: Sequence[Pod],
+    ready_for_s: Callable[[Pod], float],
+    failure: str = "",
+    now_s: int = 0,
 ) -> Parts[ReplicaSetStatusPlan]:
     """Compute the status, with the same counts as in Kubernetes. Yields for each pod, so that other tasks can run.
 
@@ -221,7 +231,7 @@ def decide_status(
             status.availableReplicas += 1
         elif recheck_s is None or wait_s < recheck_s:
             recheck_s = wait_s
-    if terminating and isinstance(status, ReplicaSetStatus):
+    if isinstance(status, ReplicaSetStatus):
         status.terminatingReplicas = terminating
     status.conditions.extend(c for c in rs.status.conditions if c.type != "ReplicaFailure")
     before = next((c for c in rs.status.conditions if c.type == "ReplicaFailure"), None)
@@ -230,7 +240,8 @@ def decide_status(
         # once and so bypass the back-off.
         status.conditions.append(before)
     elif failure:
-        status.conditions.add(type="ReplicaFailure", status="True", reason="FailedCreate", message=failure)
+        reason = "FailedDelete" if status.replicas > rs.spec.replicas else "FailedCreate"
+        status.conditions.add(type="ReplicaFailure", status="True", reason=reason, message=failure)
         status.conditions[-1].lastTransitionTime.seconds = now_s
     return ReplicaSetStatusPlan(status, recheck_s)
 

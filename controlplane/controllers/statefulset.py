@@ -12,7 +12,7 @@ from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.ownership import controller_of, is_a
 from controlplane.controllers.pod_control import PodControl
 from controlplane.controllers.readiness import ReadyTimes
-from controlplane.controllers.revisions import Revision, Revisions
+from controlplane.controllers.revisions import HASH_LABEL, Revision, Revisions
 from controlplane.controllers.statefulset_claims import SetClaims
 from controlplane.controllers.statefulset_decide import SetStep, decide, new_pod, ordinal_of
 from controlplane.controllers.workload_objects import WorkloadObjects
@@ -99,7 +99,10 @@ class StatefulSetController(Controller):
             return None
         seen = self._control.expectations.wait_s(key) is None
         pods = await self._control.claim(
-            stateful_set, self._pods, lambda pod: ordinal_of(stateful_set, pod.metadata.name) is not None
+            stateful_set,
+            self._pods,
+            lambda pod: ordinal_of(stateful_set, pod.metadata.name) is not None,
+            adopts_finished=True,
         )
         update = await self._revisions.newest(stateful_set)
         known = {revision.name: revision for revision in (*self._revisions.of(stateful_set), update)}
@@ -128,7 +131,7 @@ class StatefulSetController(Controller):
             await self._sets.write_status(stateful_set)
         if failure is not None:
             raise failure  # retried with back-off
-        live = {current.name, update.name, step.status.currentRevision}
+        live = {current.name, update.name, *(pod.metadata.labels.get(HASH_LABEL, "") for pod in pods)}
         await self._revisions.trim(stateful_set, live, stateful_set.spec.revisionHistoryLimit)
         waits = [s for s in (step.recheck_s, self._control.expectations.wait_s(key)) if s is not None]
         return min(waits) if waits else None

@@ -2,7 +2,8 @@
 
 Claims are created before their pod, and are kept for the next pod with the same ordinal. If
 ``persistentVolumeClaimRetentionPolicy`` says so, they are deleted with the pod or the set. To achieve that, the pod or
-the set becomes their owner, and the garbage collector deletes them.
+the set becomes their controller, and the garbage collector deletes them. The policy does not apply to a claim that has
+another controller, for example from its template.
 """
 
 from __future__ import annotations
@@ -36,8 +37,9 @@ def new_claims(stateful_set: StatefulSet, ordinal: int) -> Iterator[PersistentVo
         claim.metadata.labels.update(template.metadata.labels)
         claim.metadata.labels.update(stateful_set.spec.selector.matchLabels)
         claim.metadata.annotations.update(template.metadata.annotations)
-        if (owner := owner_of_claims(stateful_set, ordinal, None)) is not None:
-            claim.metadata.ownerReferences.append(owner)
+        claim.metadata.finalizers.extend(template.metadata.finalizers)
+        wanted = owner_of_claims(stateful_set, ordinal, None)
+        claim.metadata.ownerReferences.extend(_with_owner(stateful_set, template.metadata.ownerReferences, wanted))
         yield claim
 
 
@@ -46,17 +48,16 @@ def owner_of_claims(stateful_set: StatefulSet, ordinal: int, pod: Pod | None) ->
     ordinal, if it exists."""
     policy = stateful_set.spec.persistentVolumeClaimRetentionPolicy
     if ordinal not in wanted_ordinals(stateful_set) and policy.whenScaled == "Delete":
-        return _reference(pod) if pod is not None else None
-    return _reference(stateful_set) if policy.whenDeleted == "Delete" else None
+        return controller_reference(pod) if pod is not None else None
+    return controller_reference(stateful_set) if policy.whenDeleted == "Delete" else None
 
 
-def _reference(owner: Any) -> OwnerReference:
-    """An owner reference that neither makes the owner the controller of the claim nor blocks the deletion of the
-    owner."""
-    made = controller_reference(owner)
-    made.ClearField("controller")
-    made.ClearField("blockOwnerDeletion")
-    return made
+def _with_owner(
+    stateful_set: StatefulSet, references: Iterable[OwnerReference], wanted: OwnerReference | None
+) -> list[OwnerReference]:
+    """The owners of a claim, with ``wanted`` in place of the set and its pods, unless another object controls it."""
+    others = [reference for reference in references if not _is_of(stateful_set, reference)]
+    return others if wanted is None or any(reference.controller for reference in others) else [*others, wanted]
 
 
 class SetClaims:
@@ -121,14 +122,17 @@ class SetClaims:
                     await self._own(stateful_set, stored, wanted)
 
     async def _own(self, stateful_set: StatefulSet, claim: Unstructured, wanted: OwnerReference | None) -> None:
-        ours = [ref for ref in claim.metadata.ownerReferences if _is_of(stateful_set, ref)]
-        if [ref.uid for ref in ours] == ([wanted.uid] if wanted is not None else []):
+        stored = claim.metadata.ownerReferences
+        owners = _with_owner(stateful_set, stored, wanted)
+        if wanted is not None and wanted not in owners:
+            why = f"PersistentVolumeClaim {claim.metadata.name} has another controller, so no retention policy applies"
+            self._env.events.event(stateful_set, "Warning", "ConflictingController", why)
+        if {(ref.uid, ref.controller) for ref in owners} == {(ref.uid, ref.controller) for ref in stored}:
             return
         changed = Unstructured()
         changed.CopyFrom(claim)
-        others = [ref for ref in claim.metadata.ownerReferences if not _is_of(stateful_set, ref)]
         del changed.metadata.ownerReferences[:]
-        changed.metadata.ownerReferences.extend([*others, *([wanted] if wanted is not None else [])])
+        changed.metadata.ownerReferences.extend(owners)
         try:
             await self._env.client.update(changed)
         except NotFoundError:

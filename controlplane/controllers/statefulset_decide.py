@@ -46,8 +46,7 @@ def new_pod(stateful_set: StatefulSet, template: PodTemplateSpec, revision: str,
     pod.metadata.labels["statefulset.kubernetes.io/pod-name"] = name
     pod.metadata.labels["apps.kubernetes.io/pod-index"] = str(ordinal)
     pod.spec.hostname = name
-    if stateful_set.spec.serviceName:
-        pod.spec.subdomain = stateful_set.spec.serviceName
+    pod.spec.subdomain = stateful_set.spec.serviceName
     add_claims(pod.spec, stateful_set.spec, name)
     return pod
 
@@ -201,6 +200,7 @@ def _status(stateful_set: StatefulSet, current: str, update: str, known: _Pods) 
         readyReplicas=sum(map(known.is_healthy, pods)),
         availableReplicas=sum(map(known.is_available, pods)),
         updateRevision=update,
+        collisionCount=stateful_set.status.collisionCount,
     )
     staying = [pod for pod in pods if not pod.metadata.HasField("deletionTimestamp")]
     status.updatedReplicas = sum(pod.metadata.labels.get(HASH_LABEL) == update for pod in staying)

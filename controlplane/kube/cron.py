@@ -1,9 +1,9 @@
-"""Cron schedules with five fields, as Kubernetes interprets them: finds the next start and the last one. All functions
-are pure.
+"""The schedules of CronJobs, in the syntax of robfig/cron that Kubernetes uses: five fields, a macro such as
+``@daily``, or an interval such as ``@every 1h30m``. A schedule finds its next start and its last one.
 
-A schedule starts at each minute whose local time matches the fields. Changes of daylight-saving time have the same
-effect as in Kubernetes. There are no starts in an hour that is skipped, and starts in an hour that is repeated happen
-twice.
+A schedule with fields starts at each minute whose local time matches them. Changes of daylight-saving time have the
+same effect as in Kubernetes. There are no starts in an hour that is skipped, and starts in an hour that is repeated
+happen twice.
 
 The search covers several years of minutes. It moves in steps of a day, an hour or a minute.
 """
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 
-__all__ = ["CronSchedule", "ScheduleError", "parse", "zone"]
+__all__ = ["CronSchedule", "Interval", "Schedule", "ScheduleError", "parse", "zone"]
 
 _MACROS: Final = {
     "@yearly": "0 0 1 1 *",
@@ -36,8 +36,12 @@ _FIELDS: Final = (
     ("month", 1, 12, _MONTHS),
     ("day of week", 0, 6, _DAYS),
 )
-_PART: Final = re.compile(r"(?a)([*?]|\w{1,3})(?:-(\w{1,3}))?(?:/(\d{1,3}))?")
-_TEXT_MAX: Final = 500
+_NUMBER: Final = re.compile(r"\+?0*([0-9]{1,18})")
+_ZONE_PREFIX: Final = re.compile(r"(?:CRON_)?TZ=([^ ]*) (.*)", re.DOTALL)
+_EVERY: Final = "@every "
+_UNITS_NS: Final = {"ns": 1, "us": 10**3, "\u00b5s": 10**3, "\u03bcs": 10**3, "ms": 10**6, "s": 10**9}
+_UNITS_NS.update(m=60 * 10**9, h=3600 * 10**9)
+_DURATION_PART: Final = re.compile(rf"(?=\.?[0-9])0*+([0-9]{{0,19}})(?:\.([0-9]*+))?({'|'.join(_UNITS_NS)})")
 #: A date that does not occur within this many days, such as the 30th of February, never occurs.
 _DAYS_MAX: Final = 5 * 366
 
@@ -68,6 +72,8 @@ class CronSchedule:
         return self._seek(int(time_s) // 60 * 60, forward=False)
 
     def _seek(self, at_s: int, *, forward: bool) -> int | None:
+        if not self.minutes or not self.hours:  # the field has only commas
+            return None
         at = datetime.fromtimestamp(at_s, UTC)
         last = at + timedelta(days=_DAYS_MAX if forward else -_DAYS_MAX)
         while (at < last) if forward else (at > last):
@@ -91,18 +97,41 @@ class CronSchedule:
         return by_date or by_weekday if self.either else by_date and by_weekday
 
 
-def parse(text: str, time_zone: str = "") -> CronSchedule:
-    """Parse a schedule such as ``*/5 8-17 * * mon-fri`` or ``@hourly``. The default time zone is UTC.
+@dataclass(frozen=True, slots=True)
+class Interval:
+    """A schedule that starts every ``period_s`` seconds, counted from ``since_s``."""
+
+    period_s: int
+    zone: tzinfo
+    since_s: int = 0
+
+    def after(self, time_s: float) -> int:
+        """Return the first start after a time, in seconds since 1970."""
+        return (self.until(time_s) or self.since_s) + self.period_s
+
+    def until(self, time_s: float) -> int | None:
+        """Return the last start at or before a time, or None if there is none."""
+        periods = (int(time_s) - self.since_s) // self.period_s
+        return self.since_s + periods * self.period_s if periods > 0 else None
+
+
+Schedule = CronSchedule | Interval
+
+
+def parse(text: str, time_zone: str = "") -> Schedule:
+    """Parse a schedule such as ``*/5 8-17 * * mon-fri``, ``@hourly`` or ``@every 90m``. The default time zone is UTC. A
+    prefix such as ``TZ=Europe/Berlin`` takes precedence over ``time_zone``.
 
     Raises:
         ScheduleError: the schedule or the time zone is invalid.
     """
-    if len(text) > _TEXT_MAX:
-        raise ScheduleError(f"the schedule is longer than {_TEXT_MAX} characters")
-    if "TZ=" in text:
-        raise ScheduleError("cannot use TZ or CRON_TZ in schedule, use timeZone field instead")
+    if prefixed := _ZONE_PREFIX.fullmatch(text):
+        time_zone, text = "" if prefixed[1] == "Local" else prefixed[1], prefixed[2].strip()
+    local = zone(time_zone) if time_zone else UTC
+    if text.startswith(_EVERY):
+        return Interval(max(1, _duration_s(text.removeprefix(_EVERY))), local)
     if text.startswith("@") and text not in _MACROS:
-        raise ScheduleError(f"unknown: use one of {', '.join(_MACROS)}, or five fields")
+        raise ScheduleError(f"unknown: use one of {', '.join(_MACROS)}, {_EVERY}DURATION, or five fields")
     words = _MACROS.get(text, text).split()
     if len(words) != len(_FIELDS):
         raise ScheduleError(
@@ -110,44 +139,55 @@ def parse(text: str, time_zone: str = "") -> CronSchedule:
         )
     found = [_field(word, *field) for word, field in zip(words, _FIELDS, strict=True)]
     (minutes, _), (hours, _), (dates, any_date), (months, _), (weekdays, any_weekday) = found
-    either = not (any_date or any_weekday)
-    return CronSchedule(minutes, hours, dates, months, weekdays, either, zone(time_zone) if time_zone else UTC)
+    return CronSchedule(minutes, hours, dates, months, weekdays, not (any_date or any_weekday), local)
+
+
+def _duration_s(text: str) -> int:
+    """Parse a duration in the format of Go, such as ``1h30m``, to whole seconds."""
+    unsigned = text[1:] if text.startswith(("+", "-")) else text
+    total_ns = position = 0
+    while part := _DURATION_PART.match(unsigned, position):
+        fraction = (part[2] or "")[:18]
+        total_ns += int(f"0{part[1]}{fraction}") * _UNITS_NS[part[3]] // 10 ** len(fraction)
+        position = part.end()
+    if unsigned != "0" and not (0 < position == len(unsigned) and total_ns < 2**63):
+        raise ScheduleError(f"{text!r} is not a duration such as 90s or 1h30m")
+    return (-total_ns if text.startswith("-") else total_ns) // 10**9
 
 
 def _field(text: str, name: str, low: int, high: int, names: tuple[str, ...]) -> tuple[frozenset[int], bool]:
     """Parse one field. Return its values, and whether it contains a star."""
     found: set[int] = set()
     star = False
-    for part in text.split(","):
-        match = _PART.fullmatch(part)
-        if match is None:
-            raise ScheduleError(f"{name}: {part!r} is not a value, a range (1-5) or a step (*/5)")
-        first, last, step = match[1], match[2], int(match[3] or 1)
-        if first in ("*", "?"):
-            if last:
-                raise ScheduleError(f"{name}: {part!r} is not a range")
+    for part in filter(None, dict.fromkeys(text.split(","))):
+        span, has_step, step_text = part.partition("/")
+        first, has_last, last = span.partition("-")
+        step = _number(step_text) if has_step else 1
+        if not step:
+            raise ScheduleError(f"{name}: the step must be greater than 0")
+        if first in ("*", "?"):  # Kubernetes ignores the rest of the range
             start, end = low, high
             star = star or step == 1
         else:
             start = _value(first, name, low, high, names)
-            end = _value(last, name, low, high, names) if last else high if match[3] else start
-        if start > end or step == 0:
-            raise ScheduleError(
-                f"{name}: the range {part!r} ends before it begins"
-                if step
-                else f"{name}: the step must be greater than 0"
-            )
+            end = _value(last, name, low, high, names) if has_last else high if has_step else start
+        if start > end:
+            raise ScheduleError(f"{name}: the range {part!r} ends before it begins")
         found.update(range(start, end + 1, step))
     return frozenset(found), star
 
 
+def _number(text: str) -> int | None:
+    match = _NUMBER.fullmatch(text)
+    return int(match[1]) if match else None
+
+
 def _value(text: str, name: str, low: int, high: int, names: tuple[str, ...]) -> int:
-    if text.lower() in names:
-        return names.index(text.lower()) + low
-    if not text.isdecimal() or not low <= int(text) <= high:
+    value = names.index(text.lower()) + low if text.lower() in names else _number(text)
+    if value is None or not low <= value <= high:
         also = f", or {names[0]} to {names[-1]}" if names else ""
         raise ScheduleError(f"{name}: {text!r} must be {low} to {high}{also}")
-    return int(text)
+    return value
 
 
 def zone(name: str) -> tzinfo:

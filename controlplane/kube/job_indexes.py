@@ -1,60 +1,94 @@
-"""Sets of a Job's indexes as text, such as ``0-2,5``, in its status and its success policy. This module does no I/O and
-reads no clock."""
+"""Sets of a Job's indexes, which its status and its success policy contain as text: ``0-2,5``."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
-from typing import Final
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from typing import Final, Self
 
-__all__ = ["indexes_as_text", "problem_of_indexes", "read_indexes"]
+__all__ = ["IndexSet", "problem_of_indexes"]
 
-_NUMBER: Final = re.compile(r"[0-9]{1,9}")
+_NUMBER: Final = re.compile(r"\+?0*([0-9]{1,18})")
 #: One index or one range of indexes between commas.
-_PART: Final = re.compile(r"(?<![^,])([0-9]{1,9})(?:-([0-9]{1,9}))?(?![^,])")
+_PART: Final = re.compile(r"(?<![^,])\+?0*([0-9]{1,10})(?:-\+?0*([0-9]{1,10}))?(?![^,])")
 
 
-def read_indexes(text: str, completions: int) -> set[int]:
-    """Parse the indexes below ``completions``. Invalid parts are ignored, because any client may have written the
-    text."""
-    parts = _PART.findall(text)
-    found = {index for first, last in parts if not last and (index := int(first)) < completions}
-    # The ranges are sorted, so that overlapping ranges cost little: each index is added once.
-    unread = 0
-    for first, last in sorted((int(first), int(last)) for first, last in parts if last):
-        end = min(last + 1, completions)
-        found.update(range(max(first, unread), end))
-        unread = max(unread, end)
-    return found
+class IndexSet:
+    """An immutable set of indexes. It stores ranges, because a few bytes of text can name two billion indexes."""
+
+    __slots__ = ("_ranges", "_size")
+
+    def __init__(self, ranges: Iterable[tuple[int, int]] = ()) -> None:
+        """Each range is its first index and the index after its last one. Ranges may overlap or be empty."""
+        self._ranges: list[tuple[int, int]] = []
+        for start, stop in sorted(one for one in ranges if one[0] < one[1]):
+            if self._ranges and start <= self._ranges[-1][1]:
+                self._ranges[-1] = self._ranges[-1][0], max(stop, self._ranges[-1][1])
+            else:
+                self._ranges.append((start, stop))
+        self._size = sum(stop - start for start, stop in self._ranges)
+
+    @classmethod
+    def of(cls, indexes: Iterable[int]) -> Self:
+        """The set of these indexes."""
+        return cls((index, index + 1) for index in indexes)
+
+    @classmethod
+    def parse(cls, text: str, completions: int) -> Self:
+        """Read the indexes below ``completions``. Invalid parts are ignored, because earlier releases stored any
+        text."""
+        return cls((int(first), min(int(last or first) + 1, completions)) for first, last in _PART.findall(text))
+
+    def __str__(self) -> str:
+        """The text for a status. Three or more consecutive indexes become a range: ``0,1,3-5``."""
+        return ",".join(
+            f"{start}-{stop - 1}" if stop - start > 2 else ",".join(map(str, range(start, stop)))
+            for start, stop in self._ranges
+        )
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __iter__(self) -> Iterator[int]:
+        for start, stop in self._ranges:
+            yield from range(start, stop)
+
+    def __contains__(self, index: int) -> bool:
+        after = bisect_right(self._ranges, index, key=lambda one: one[0])
+        return after > 0 and index < self._ranges[after - 1][1]
+
+    def __or__(self, other: IndexSet) -> IndexSet:
+        return IndexSet((*self._ranges, *other._ranges)) if other else self
+
+    def __sub__(self, other: IndexSet) -> IndexSet:
+        end = self._ranges[-1][1] if self else 0
+        return (self.missing(end) | other).missing(end)
+
+    def __and__(self, other: IndexSet) -> IndexSet:
+        return self - (self - other)
+
+    def missing(self, completions: int) -> IndexSet:
+        """The indexes below ``completions`` that are not in this set."""
+        starts = (0, *(stop for _, stop in self._ranges))
+        stops = (*(min(start, completions) for start, _ in self._ranges), completions)
+        return IndexSet(zip(starts, stops, strict=True))
 
 
-def indexes_as_text(indexes: Iterable[int]) -> str:
-    """Format indexes in ascending order. Three or more consecutive ones become a range: ``0,1,3-5``."""
-    spans: list[list[int]] = []
-    for index in sorted(indexes):
-        if spans and index == spans[-1][1] + 1:
-            spans[-1][1] = index
-        else:
-            spans.append([index, index])
-    parts = [
-        f"{first}-{last}" if last - first > 1 else ",".join(map(str, range(first, last + 1))) for first, last in spans
-    ]
-    return ",".join(parts)
-
-
-def problem_of_indexes(text: str, completions: int) -> str:
-    """Describe the first error in a user's text; empty if it is valid."""
+def problem_of_indexes(text: str, completions: int) -> str | None:
+    """Describe the first error in the text of a set, or return None. The indexes must be in ascending order."""
     last = -1
     for part in text.split(",") if text else ():
         bounds = part.split("-")
         if len(bounds) > 2:
-            return f'the fragment "{part}" violates the requirement that an index interval has at most two parts'
+            return f'"{part}" is neither an index nor a range such as 3-5'
         for bound in bounds:
-            if _NUMBER.fullmatch(bound) is None:
+            if (number := _NUMBER.fullmatch(bound)) is None:
                 return f'cannot convert string to integer for index: "{bound}"'
-            if int(bound) >= completions:
+            index = int(number[1])
+            if index >= completions:
                 return f'too large index: "{bound}"'
-            if int(bound) <= last:
-                return f"non-increasing order, previous: {last}, current: {int(bound)}"
-            last = int(bound)
-    return ""
+            if index <= last:
+                return f"non-increasing order, previous: {last}, current: {index}"
+            last = index
+    return None

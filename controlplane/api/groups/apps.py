@@ -7,11 +7,12 @@ from typing import Final
 from controlplane.api import columns
 from controlplane.api.columns import Columns
 from controlplane.api.kind import Kind, ScalePaths
-from controlplane.api.rules import apps as apps_rules
-from controlplane.api.rules import apps as set_rules
+from controlplane.api.rules import apps as rules
+from controlplane.api.rules.template_requests import carry_over_requests
 from controlplane.api.stored_columns import AGE, TEMPLATE, Values, containers, field, labels, selector, text, wide
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
+from controlplane.kube.names import check_name_label
 from controlplane.pb.k8s import apps_v1_pb2 as apps
 
 __all__ = ["KINDS"]
@@ -37,6 +38,10 @@ _OF_TEMPLATES: Final = ("Containers", "Images", "Selector")
 KINDS: Final = (
     Kind(
         *names_of("apps/v1", "ControllerRevision"),
+        model=apps.ControllerRevision,
+        validate=rules.validate_revision,
+        validate_create=rules.validate_new_revision,
+        validate_update=rules.validate_revision_update,
         readers="view",
         columns=(text("Controller", _controller), field("Revision", "revision", absent=0), AGE),
     ),
@@ -45,9 +50,15 @@ KINDS: Final = (
         desired=("spec",),
         with_status=True, categories=("all",),
         model=apps.DaemonSet,
-        default=set_rules.default_daemon_set,
-        validate=set_rules.validate_daemon_set,
-        validate_update=set_rules.validate_daemon_set_update,
+        default=rules.default_daemon_set,
+        on_create=rules.prepare_new_daemon_set,
+        on_update=rules.prepare_daemon_set_update,
+        on_status=rules.keep_template_generation,
+        validate=rules.validate_daemon_set,
+        validate_update=rules.validate_selector_update,
+        validate_status=rules.validate_status,
+        validate_status_update=rules.validate_collision_count,
+        warnings=rules.workload_warnings,
         template=("spec", "template"),
         readers="view", writers="edit",
         columns=(
@@ -66,11 +77,14 @@ KINDS: Final = (
         *names_of("apps/v1", "Deployment"),
         desired=("spec", "metadata.annotations"),
         categories=("all",), scale=_SELECTED,
-        default=apps_rules.default_deployment,
-        carry_over=apps_rules.carry_over_requests,
-        validate_status=apps_rules.validate_replicas,
-        validate=apps_rules.validate_deployment,
-        validate_update=apps_rules.validate_deployment_update,
+        default=rules.default_deployment,
+        carry_over=carry_over_requests,
+        on_update=rules.keep_stored_template,
+        validate=rules.validate_deployment,
+        validate_update=rules.validate_selector_update,
+        validate_status=rules.validate_status,
+        validate_status_update=rules.validate_collision_count,
+        warnings=rules.deployment_warnings,
         status_metadata=("annotations", "finalizers", "ownerReferences"),
         template=("spec", "template"),
         readers="view", writers="edit",
@@ -84,11 +98,13 @@ KINDS: Final = (
         *names_of("apps/v1", "ReplicaSet"),
         desired=("spec",),
         categories=("all",), scale=_SELECTED,
-        default=apps_rules.default_replica_set,
-        carry_over=apps_rules.carry_over_requests,
-        validate_status=apps_rules.validate_replicas,
-        validate=apps_rules.validate_replica_set,
-        validate_update=apps_rules.validate_replica_set_update,
+        default=rules.default_replicated,
+        carry_over=carry_over_requests,
+        on_update=rules.keep_stored_template,
+        validate=rules.validate_replica_set,
+        validate_update=rules.validate_selector_update,
+        validate_status=rules.validate_status,
+        warnings=rules.replica_set_warnings,
         selectable={"status.replicas": lambda o: str(o.status.replicas)},
         template=("spec", "template"),
         readers="view", writers="edit",
@@ -104,10 +120,17 @@ KINDS: Final = (
         desired=("spec",),
         with_status=True, scale=_SELECTED, categories=("all",),
         model=apps.StatefulSet,
-        default=set_rules.default_stateful_set,
-        validate=set_rules.validate_stateful_set,
-        validate_status=apps_rules.validate_replicas,
-        validate_update=set_rules.validate_stateful_set_update,
+        check_name=check_name_label,  # the name is a part of the host names of the pods
+        fill=rules.fill_claim_types,
+        default=rules.default_stateful_set,
+        carry_over=rules.carry_over_stateful_set,
+        on_update=rules.keep_stored_template,
+        validate=rules.validate_stateful_set,
+        validate_create=rules.validate_new_stateful_set,
+        validate_update=rules.validate_stateful_set_update,
+        validate_status=rules.validate_status,
+        validate_status_update=rules.validate_collision_count,
+        warnings=rules.stateful_set_warnings,
         template=("spec", "template"),
         readers="view", writers="edit",
         columns=(text("Ready", _ready), AGE, *containers(*TEMPLATE)),

@@ -10,8 +10,10 @@ from typing import Final
 from controlplane.api import autoscaling_v1
 from controlplane.api.json_kinds import stored_as_json
 from controlplane.api.kind import Kind
-from controlplane.api.rules import autoscaling as podautoscaler_rules
+from controlplane.api.rules import autoscaling as rules
 from controlplane.api.stored_columns import AGE, Values, field, text
+from controlplane.kube.encoding.messages import read_message
+from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.kinds import names_of
@@ -61,18 +63,34 @@ _V2: Final = stored_as_json(
         desired=("spec",),
         with_status=True, categories=("all",),
         model=HorizontalPodAutoscaler,
-        default=podautoscaler_rules.default_pod_autoscaler,
-        validate=podautoscaler_rules.validate_pod_autoscaler,
+        fill=rules.fill_policies,
+        default=rules.default_pod_autoscaler,
+        validate=rules.validate_pod_autoscaler,
+        validate_status=rules.validate_pod_autoscaler_status,
         readers="view", writers="edit",
         columns=_COLUMNS,
     )
 )  # fmt: skip
 
 
+def _default_v1(obj: Unstructured) -> None:
+    if all(isinstance(part, dict) for part in fields_of(obj).values()):  # otherwise validation refuses the object
+        stored = autoscaling_v1.to_v2(obj)
+        _V2.default(stored)
+        if not read_message(stored, HorizontalPodAutoscaler)[1]:
+            obj.CopyFrom(autoscaling_v1.from_v2(stored))
+
+
+def _prepare_status_v1(new: Unstructured, old: Unstructured) -> None:
+    autoscaling_v1.keep_spec(new, old)
+    _default_v1(new)
+
+
 def _validate_v1(obj: Unstructured, faults: FieldErrors) -> None:
+    """Apply the rules of version v2. As in Kubernetes, errors name the fields of that version."""
     stored = autoscaling_v1.to_v2(obj)
-    _V2.default(stored)
     _V2.validate(stored, faults)
+    _V2.validate_status(stored, faults)
 
 
 KINDS: Final = (
@@ -81,8 +99,12 @@ KINDS: Final = (
         *names_of("autoscaling/v1", "HorizontalPodAutoscaler"),
         desired=("spec",),
         with_status=True,
+        default=_default_v1,
+        carry_over=autoscaling_v1.keep_status,
+        on_create=autoscaling_v1.drop_status,
+        on_update=autoscaling_v1.count_spec_change,
+        on_status=_prepare_status_v1,
         validate=_validate_v1,
-        validate_status=_validate_v1,
         stored_version=_V2.api_version,
         to_stored=autoscaling_v1.to_v2,
         from_stored=autoscaling_v1.from_v2,

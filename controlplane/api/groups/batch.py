@@ -7,8 +7,8 @@ from typing import Final
 
 from controlplane.api.columns import AgeCell, Cell, Column
 from controlplane.api.kind import Kind
-from controlplane.api.rules import batch as batch_rules
-from controlplane.api.rules import batch as job_rules
+from controlplane.api.rules import batch as rules
+from controlplane.api.rules import job_status
 from controlplane.api.stored_columns import (
     AGE,
     TEMPLATE,
@@ -64,9 +64,13 @@ KINDS: Final = (
         desired=("spec",),
         with_status=True, categories=("all",),
         model=CronJob,
-        default=batch_rules.default_cron_job,
-        validate=batch_rules.validate_cron_job,
-        validate_update=batch_rules.validate_cron_job_update,
+        default=rules.default_cron_job,
+        on_create=rules.prepare_cron_job,
+        on_update=rules.prepare_cron_job,
+        validate=rules.validate_cron_job,
+        validate_create=rules.validate_new_cron_job,
+        validate_update=rules.validate_cron_job_update,
+        warnings=rules.cron_job_warnings,
         template=("spec", "jobTemplate", "spec", "template"),
         readers="view", writers="edit",
         columns=(
@@ -85,9 +89,15 @@ KINDS: Final = (
         desired=("spec",),
         with_status=True, categories=("all",), orphans_by_default=True,
         model=Job,
-        default=job_rules.default_job,
-        validate=job_rules.validate_job,
-        validate_update=job_rules.validate_job_update,
+        default=rules.default_job,
+        on_create=rules.prepare_job,
+        on_update=rules.prepare_job,
+        validate=rules.validate_job,
+        validate_create=rules.validate_generated_selector,
+        validate_update=rules.validate_job_update,
+        validate_status=job_status.validate_job_status,
+        validate_status_update=job_status.validate_job_status_update,
+        warnings=rules.job_warnings,
         selectable={"status.successful": text_at("status", "succeeded", absent="0")},
         template=("spec", "template"),
         readers="view", writers="edit",

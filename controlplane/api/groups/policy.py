@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Any, Final
 
 from controlplane.api.kind import Kind
-from controlplane.api.rules import policy as disruption_rules
+from controlplane.api.rules import policy as rules
 from controlplane.api.stored_columns import AGE, Values, field, text
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
+from controlplane.kube.names import check_path_segment
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 
 __all__ = ["KINDS"]
@@ -25,7 +26,9 @@ KINDS: Final = (
         desired=("spec",),
         with_status=True, versioned_updates=True,
         model=PodDisruptionBudget,
-        validate=disruption_rules.validate_disruption_budget,
+        check_name=check_path_segment, any_finalizers=True,
+        validate=rules.validate_disruption_budget,
+        validate_status=rules.validate_disruption_budget_status,
         readers="view", writers="edit",
         columns=(
             text("Min Available", lambda values: str(_said(values, "minAvailable"))),

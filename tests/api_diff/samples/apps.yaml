@@ -24,7 +24,9 @@ status:
   availableReplicas: 1
   unavailableReplicas: 1
   collisionCount: 1
-  conditions: [{type: Available, status: "True", reason: Ready, lastUpdateTime: "2025-01-01T00:00:00Z"}]
+  conditions:
+  - {type: Available, status: "True", reason: Tested, message: text, lastTransitionTime: "2025-01-01T00:00:00Z",
+     lastUpdateTime: "2025-01-01T00:00:00Z"}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -40,9 +42,16 @@ metadata: {name: replicas}
 spec:
   replicas: 1
   minReadySeconds: 2
-  selector: {matchLabels: {app: set}}
+  selector: {matchLabels: {app: set}, matchExpressions: [{key: tier, operator: NotIn, values: [back]}]}
   template: {metadata: {labels: {app: set}}, spec: {containers: [{name: app, image: "app:1"}]}}
-status: {replicas: 2, fullyLabeledReplicas: 2, readyReplicas: 2, availableReplicas: 1, observedGeneration: 1}
+status:
+  replicas: 2
+  fullyLabeledReplicas: 2
+  readyReplicas: 2
+  availableReplicas: 1
+  observedGeneration: 1
+  conditions:
+  - {type: ReplicaFailure, status: "True", reason: Tested, message: text, lastTransitionTime: "2025-01-01T00:00:00Z"}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -63,7 +72,69 @@ spec:
   volumeClaimTemplates:
   - metadata: {name: data}
     spec: {accessModes: [ReadWriteOnce], storageClassName: fast, resources: {requests: {storage: 1Gi}}}
-status: {replicas: 2, readyReplicas: 1, currentReplicas: 1, updatedReplicas: 1, availableReplicas: 1, currentRevision: db-1}
+status:
+  observedGeneration: 1
+  replicas: 2
+  readyReplicas: 1
+  currentReplicas: 1
+  updatedReplicas: 1
+  availableReplicas: 1
+  currentRevision: db-1
+  updateRevision: db-2
+  collisionCount: 1
+  conditions:
+  - {type: Tested, status: "True", reason: Tested, message: text, lastTransitionTime: "2025-01-01T00:00:00Z"}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: manual}
+spec:
+  updateStrategy: {type: OnDelete}
+  selector: {matchExpressions: [{key: app, operator: In, values: [queue]}]}
+  template:
+    metadata: {labels: {app: queue}}
+    spec:
+      hostname: queue
+      subdomain: queues
+      containers: [{name: queue, image: "queue:1", volumeDevices: [{name: disk, devicePath: /dev/disk}]}]
+      volumes: [{name: disk, emptyDir: {}}, {name: cache, emptyDir: {}}]
+  volumeClaimTemplates:
+  - apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata:
+      name: disk
+      labels: {app: queue}
+      annotations: {example.com/note: text}
+      finalizers: [example.com/backup]
+      ownerReferences: [{apiVersion: v1, kind: ConfigMap, name: owner, uid: 6ba7b810-9dad-11d1-80b4-00c04fd430c8}]
+    spec:
+      accessModes: [ReadWriteOncePod]
+      volumeMode: Block
+      volumeName: disk
+      volumeAttributesClassName: fast
+      selector: {matchLabels: {disk: fast}, matchExpressions: [{key: zone, operator: In, values: [a]}]}
+      resources: {requests: {storage: 1Gi}, limits: {storage: 2Gi}}
+      dataSource: {apiGroup: snapshot.storage.k8s.io, kind: VolumeSnapshot, name: nightly}
+      dataSourceRef: {apiGroup: snapshot.storage.k8s.io, kind: VolumeSnapshot, name: nightly}
+    status:
+      phase: Bound
+      accessModes: [ReadWriteOncePod]
+      capacity: {storage: 1Gi}
+      allocatedResources: {storage: 2Gi}
+      allocatedResourceStatuses: {storage: NodeResizePending}
+      currentVolumeAttributesClassName: slow
+      modifyVolumeStatus: {targetVolumeAttributesClassName: fast, status: Pending}
+      conditions:
+      - {type: Resizing, status: "True", reason: Tested, message: text,
+         lastProbeTime: "2025-01-01T00:00:00Z", lastTransitionTime: "2025-01-01T00:00:00Z"}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: manual, annotations: {deprecated.daemonset.template.generation: "3"}}
+spec:
+  updateStrategy: {type: OnDelete}
+  selector: {matchLabels: {app: logs}}
+  template: {metadata: {labels: {app: logs}}, spec: {containers: [{name: logs, image: "logs:1"}]}}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -72,12 +143,60 @@ spec:
   minReadySeconds: 3
   revisionHistoryLimit: 4
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 10%, maxSurge: 0}}
-  selector: {matchLabels: {app: agent}}
+  selector: {matchLabels: {app: agent}, matchExpressions: [{key: tier, operator: NotIn, values: [back]}]}
   template: {metadata: {labels: {app: agent}}, spec: {containers: [{name: agent, image: "agent:1"}]}}
-status: {currentNumberScheduled: 1, numberMisscheduled: 0, desiredNumberScheduled: 1, numberReady: 1}
+status:
+  observedGeneration: 1
+  currentNumberScheduled: 1
+  numberMisscheduled: 0
+  desiredNumberScheduled: 2
+  numberReady: 1
+  updatedNumberScheduled: 1
+  numberAvailable: 1
+  numberUnavailable: 1
+  collisionCount: 1
+  conditions:
+  - {type: Tested, status: "True", reason: Tested, message: text, lastTransitionTime: "2025-01-01T00:00:00Z"}
 ---
 apiVersion: apps/v1
 kind: ControllerRevision
 metadata: {name: db-1}
 revision: 1
 data: {spec: {image: "db:1"}}
+---
+newer: {why: 1.35 counts terminating pods}
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: terminating}
+spec:
+  selector: {matchLabels: {app: web}}
+  template: {metadata: {labels: {app: web}}, spec: {containers: [{name: web, image: "web:1"}]}}
+status: {replicas: 1, terminatingReplicas: 2}
+---
+newer: {why: 1.35 counts terminating pods}
+apiVersion: apps/v1
+kind: ReplicaSet
+metadata: {name: terminating}
+spec:
+  selector: {matchLabels: {app: web}}
+  template: {metadata: {labels: {app: web}}, spec: {containers: [{name: web, image: "web:1"}]}}
+status: {replicas: 1, terminatingReplicas: 2}
+---
+newer: {why: 1.37 updates several pods at once and knows the health of volumes}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: several}
+spec:
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 50%}}
+  selector: {matchLabels: {app: db}}
+  template: {metadata: {labels: {app: db}}, spec: {containers: [{name: db, image: "db:1"}]}}
+  volumeClaimTemplates:
+  - metadata: {name: data}
+    spec:
+      accessModes: [ReadWriteOnce]
+      resources: {requests: {storage: 1Gi}}
+      dataSourceRef: {apiGroup: snapshot.storage.k8s.io, kind: VolumeSnapshot, name: nightly, namespace: backups}
+    status:
+      healthStatus:
+        lastTransitionTime: "2025-01-01T00:00:00Z"
+        healthConditions: [{status: Degraded, reason: Tested, message: text}]

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from controlplane.api.autoscaling_v1 import from_v2, to_v2
+import pytest
+
+from controlplane.api.autoscaling_v1 import SPEC_ANNOTATIONS, STATUS_ANNOTATIONS, from_v2, to_v2
 from controlplane.kube.encoding.unstructured import fields_of, set_fields, to_values
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
@@ -47,8 +49,9 @@ def test_the_present_share_is_in_the_old_status() -> None:
     assert fields_of(made)["status"] == {"currentReplicas": 1, "currentCPUUtilizationPercentage": 42}
 
 
-def test_an_annotation_that_cannot_be_read_is_passed_over() -> None:
-    for text in ("{", "[]", '{"metrics": 1}'):
-        old = scaler("v1", {"maxReplicas": 9})
-        old.metadata.annotations["autoscaling.quarterdeck.dev/v2"] = text
-        assert fields_of(to_v2(old))["spec"] == {"maxReplicas": 9, "metrics": []}
+@pytest.mark.parametrize("text", ["{", "[1]", '{"metrics": 1}', "[" * 100_000], ids=len)
+@pytest.mark.parametrize("name", [*SPEC_ANNOTATIONS, *STATUS_ANNOTATIONS])
+def test_a_malformed_annotation_is_ignored(name: str, text: str) -> None:
+    old = scaler("v1", {"maxReplicas": 9})
+    old.metadata.annotations[name] = text
+    assert fields_of(to_v2(old)) == {"spec": {"maxReplicas": 9, "metrics": []}}

@@ -32,6 +32,10 @@ def shown(time_s: int | None) -> str:
         ("0 0 ? feb 0", "2026-02-01 00:00"),
         ("0 0 29 2 *", "2028-02-29 00:00"),
         ("0 0 30 2 *", "never"),
+        (",1,,+02 * * * *", "2026-01-01 00:01"),
+        ("*-x/20 * * * *", "2026-01-01 00:20"),
+        (", * * * *", "never"),
+        ("CRON_TZ=Asia/Tokyo 0 10 * * *", "2026-01-01 01:00"),
         ("@hourly", "2026-01-01 01:00"),
         ("@weekly", "2026-01-04 00:00"),
         ("@yearly", "2027-01-01 00:00"),
@@ -50,17 +54,27 @@ def test_the_next_start(schedule: str, first: str) -> None:
         ("* * * * 7", "day of week: '7' must be 0 to 6, or sun to sat"),
         ("*/0 * * * *", "the step must be greater than 0"),
         ("5-1 * * * *", "ends before it begins"),
-        ("1,,2 * * * *", "'' is not a value"),
-        ("@every 5m", "unknown: use one of @yearly"),
-        ("TZ=UTC * * * * *", "use timeZone field instead"),
-        ("* " * 400, "longer than 500 characters"),
-        ("٣ * * * *", "is not a value"),
+        ("1-2-3 * * * *", "'2-3' must be 0 to 59"),
+        ("@reboot", "unknown: use one of @yearly"),
+        ("@every 5", "'5' is not a duration"),
+        ("@every 1d", "'1d' is not a duration"),
+        ("@every ", "'' is not a duration"),
+        ("@every 3000000h", "is not a duration"),
+        ("TZ=Nowhere * * * * *", "unknown time zone Nowhere"),
+        ("٣ * * * *", "must be 0 to 59"),
     ],
 )
 def test_what_is_no_schedule_is_told_why(schedule: str, said: str) -> None:
     with pytest.raises(ScheduleError) as refused:
         parse(schedule)
     assert said in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("text", "period_s"), [("1h30m", 5400), ("1.5m", 90), (".5h", 1800), ("2500ms", 2), ("0", 1), ("-5m", 1)]
+)
+def test_an_interval_is_a_duration_of_go_in_whole_seconds(text: str, period_s: int) -> None:
+    assert parse(f"@every {text}").after(0) == period_s
 
 
 def starts(schedule: str, zone: str, begin: str, hours: int) -> list[str]:

@@ -52,6 +52,17 @@ async def test_a_job_is_made_when_its_time_has_come_and_the_last_three_are_kept(
         assert (status.get("active"), "lastSuccessfulTime" in status) == (None, True)
 
 
+async def test_an_interval_counts_from_the_creation_of_the_cron_job() -> None:
+    async with fleet() as f:
+        await f.pass_time(20, step_s=5)
+        await f.apply(CRON, schedule="@every 2m30s")
+        created_s = (await f.get(CronJob, "tick")).metadata.creationTimestamp.seconds
+        await f.pass_time(320, step_s=5)
+        await f.live(1)
+        assert await jobs(f) == [f"tick-{(created_s + 150 * number) // 60}" for number in (1, 2)]
+        assert f.events.reasons().count("SawCompletedJob") == 2
+
+
 @pytest.mark.parametrize(("policy", "running"), [("Allow", 3), ("Forbid", 1), ("Replace", 1)])
 async def test_jobs_overlap_wait_or_make_room_as_told(policy: str, running: int) -> None:
     async with fleet() as f:

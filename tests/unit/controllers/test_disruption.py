@@ -83,7 +83,7 @@ async def test_evictions_at_the_same_time_take_no_more_than_is_allowed(site: Rep
     went, refusals = await evict_all(site)
     assert went == 2
     assert {(one.message, one.reason) for one in refusals} == {(REFUSAL, "TooManyRequests")}
-    assert refusals[0].causes[0].message == "The disruption budget web needs 4 healthy pods and has 6 currently"
+    assert refusals[0].causes[0].message == "The disruption budget web does not allow evicting pods currently"
     await site.live(1.5)  # the Deployment replaces the evicted pods
     said = await status(site)
     assert (said["disruptionsAllowed"], said.get("disruptedPods")) == (2, None)

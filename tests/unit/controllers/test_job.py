@@ -232,7 +232,7 @@ async def test_what_a_job_cannot_mean_is_refused(changes: dict[str, Any], said: 
 
 async def test_an_indexed_job_has_a_name_that_its_pods_can_have_as_host_names() -> None:
     async with fleet(0) as f:
-        with pytest.raises(InvalidError, match=r"sum\.up-1 is the host name of a pod then"):
+        with pytest.raises(InvalidError, match=r"the host name of the last pod would be sum\.up-1"):
             await f.apply(JOB.replace("name: sum", "name: sum.up"), completionMode="Indexed", completions=2)
 
 

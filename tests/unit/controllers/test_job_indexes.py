@@ -7,10 +7,12 @@ from random import Random
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from controlplane.client.interface import InvalidError
 from controlplane.controllers.replicaset_decide import is_active
-from controlplane.kube.job_indexes import read_indexes
+from controlplane.kube.job_indexes import IndexSet, problem_of_indexes
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -175,10 +177,20 @@ async def test_the_pods_of_a_job_may_have_a_deadline_each() -> None:
 
 
 def test_indexes_are_read_from_any_text_in_the_time_of_one_look() -> None:
-    assert read_indexes("0-2,5,x,7-6,-1,3-,,99999999999,4-4,2-3,98-200", 100) == {0, 1, 2, 3, 4, 5, 98, 99}
+    assert set(IndexSet.parse("0-2,5,x,7-6,-1,3-,,99999999999,4-4,2-3,98-200", 100)) == {0, 1, 2, 3, 4, 5, 98, 99}
     # Anyone with permission to write a status can store this text. Parsing each span separately would block the leader
     # for minutes.
-    assert len(read_indexes("0-99999," * 100_000, 100_000)) == 100_000
+    assert len(IndexSet.parse("0-99999," * 100_000, 100_000)) == 100_000
+
+
+@given(st.sets(st.integers(0, 20)), st.sets(st.integers(0, 20)))
+def test_index_sets_behave_like_sets_of_numbers(left: set[int], right: set[int]) -> None:
+    one, other = IndexSet.of(left), IndexSet.of(right)
+    assert (set(one | other), set(one - other), set(one & other)) == (left | right, left - right, left & right)
+    assert list(one.missing(15)) == sorted(set(range(15)) - left)
+    assert ({index for index in range(-1, 22) if index in one}, len(one)) == (left, len(left))
+    assert set(IndexSet.parse(str(one), 21)) == left
+    assert problem_of_indexes(str(one), 21) is None
 
 
 def with_rules(*rules: dict[str, Any], **changes: Any) -> dict[str, Any]:
@@ -201,38 +213,29 @@ def by_success(**rule: Any) -> dict[str, Any]:
             "spec.maxFailedIndexes: Invalid value: 3: must be less than or equal to completions",
         ),
         ({"backoffLimitPerIndex": -1}, "spec.backoffLimitPerIndex: Invalid value: -1: must be greater than or equal"),
-        (
-            {
-                "completionMode": "Indexed",
-                "completions": 2,
-                "backoffLimitPerIndex": 1,
-                "template": template(0, "OnFailure"),
-            },
-            'only "Never" is supported when backoffLimitPerIndex is specified',
-        ),
         ({"successPolicy": {"rules": [{"succeededCount": 1}]}}, "requires indexed completion mode"),
-        (by_success(), "spec.successPolicy.rules: Required value: at least one rules must be specified"),
-        (by_success(succeededCount=6), "must be less than or equal to 5 (the number of specified completions)"),
+        (by_success(), "spec.successPolicy.rules: Required value: a successPolicy needs at least one rule"),
+        (by_success(succeededCount=6), "must be between 0 and 5 (the number of completions)"),
         (
             by_success(succeededIndexes="1-2", succeededCount=3),
-            "must be less than or equal to 2 (the number of indexes",
+            "must be between 0 and 2 (the number of indexes",
         ),
         (by_success(succeededIndexes="x"), 'cannot convert string to integer for index: "x"'),
         (by_success(succeededIndexes="1,5"), 'too large index: "5"'),
         (by_success(succeededIndexes="3,1"), "non-increasing order, previous: 3, current: 1"),
-        (by_success(succeededIndexes="1-2-3"), "at most two parts"),
+        (by_success(succeededIndexes="1-2-3"), "neither an index nor a range"),
         (
-            by_success() | {"successPolicy": {"rules": [{"succeededIndexes": "1," * 20_000}] * 2}},
-            "may have at most 65536 bytes of succeededIndexes in all",
+            by_success() | {"successPolicy": {"rules": [{"succeededIndexes": "1," * 40_000}]}},
+            "may not be more than 65536 bytes",
         ),
         (
             with_rules(DISRUPTED, template=template(0, "OnFailure")),
             'restartPolicy: Invalid value: "OnFailure": only "Never" is supported when podFailurePolicy',
         ),
-        (with_rules({"action": "Ignore"}), "specifying one of OnExitCodes and OnPodConditions is required"),
+        (with_rules({"action": "Ignore"}), "exactly one of onExitCodes and onPodConditions"),
         (
             with_rules(DISRUPTED | {"onExitCodes": {"operator": "In", "values": [1]}}),
-            "specifying both OnExitCodes and OnPodConditions is not supported",
+            "exactly one of onExitCodes and onPodConditions",
         ),
         (with_rules(DISRUPTED | {"action": "FailIndex"}), "requires the backoffLimitPerIndex to be set"),
         (
@@ -308,8 +311,8 @@ async def test_whatever_happens_each_index_fails_or_succeeds_by_its_own_pods_alo
         status = await f.status(Job, "sum")
     counted = {index: sum(how in COUNTED for how in befell[index]) for index in range(5)}
     lost = {index for index in range(5) if counted[index] > limit or "fatal" in befell[index]}
-    assert read_indexes(status.get("failedIndexes", ""), 5) == lost, befell
-    assert read_indexes(status.get("completedIndexes", ""), 5) == set(range(5)) - lost
+    assert set(IndexSet.parse(status.get("failedIndexes", ""), 5)) == lost, befell
+    assert set(IndexSet.parse(status.get("completedIndexes", ""), 5)) == set(range(5)) - lost
     assert all(befell[index][-1] == "done" for index in set(range(5)) - lost)
     assert status.get("failed", 0) == sum(counted.values())
     assert ("Failed" in true(status)) == bool(lost)

@@ -11,7 +11,9 @@ from controlplane.api.patches.codec import as_answered, dump_yaml, fields_from_d
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import put_op
+from controlplane.kube.kinds import info_of
 from controlplane.pb.etcd import rpc_pb2 as etcd
+from controlplane.pb.k8s.apps_v1_pb2 import ControllerRevision
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
 
@@ -70,3 +72,30 @@ async def test_requests_that_an_earlier_release_filled_in_replace_no_pod() -> No
         await f.live(1)
         assert await pods(f) == before
         assert await f.cluster.names("replicasets", namespace="default") == [name]
+
+
+@pytest.mark.parametrize("kind", ["Deployment", "StatefulSet", "DaemonSet"])
+async def test_defaults_that_an_earlier_release_did_not_store_replace_no_pod(kind: str) -> None:
+    history = "replicasets" if kind == "Deployment" else "controllerrevisions"
+    async with fleet(1) as f:
+        await f.apply(workload(kind))
+        await f.live(1)
+        before = await pods(f)
+        await f.manager.stop_leading()
+        (name,) = await f.cluster.names(history, namespace="default")
+        stored = await f.cluster.get(history, name)
+        if kind == "Deployment":
+            stored.spec.template.spec.ClearField("dnsPolicy")
+        else:
+            # That release computed another hash from the template, so the revision has another name.
+            await f.client.delete(info_of(ControllerRevision).as_type, name, namespace="default")
+            stored.fields.text = stored.fields.text.replace(b'"dnsPolicy":"ClusterFirst",', b"")
+            name = stored.metadata.name = stored.metadata.labels["controller-revision-hash"] = "web-old"
+            for pod in (await f.pods()).values():
+                pod.metadata.labels["controller-revision-hash"] = name
+                await f.client.update(pod)
+        await f.store_unchecked(stored)
+        await f.lead()
+        await f.live(1)
+        assert await pods(f) == before
+        assert await f.cluster.names(history, namespace="default") == [name]

@@ -202,7 +202,6 @@ async def test_metrics_of_extension_servers_scale_a_deployment(
     ("name", "items", "why"),
     [
         ("other", None, "no APIService serves external.metrics.k8s.io"),
-        ("../other/queue", None, "is not a valid name"),
         ("queue", [], "no metrics returned"),
         ("queue", [{"value": "many"}], "not a list of metric values"),
     ],

@@ -43,7 +43,7 @@ async def test_a_revision_of_an_earlier_release_is_rewritten_and_its_pods_stay()
         fields = fields_of(revision)
         del fields["data"]["spec"]["template"]["spec"]["containers"][0]["resources"]
         set_fields(revision, fields)
-        await f.client.update(revision)
+        await f.store_unchecked(revision)
         await f.client.patch(info_of(DaemonSet).as_type, "log", {"spec": {"minReadySeconds": 1}}, namespace="default")
         await f.live(0.3)
         (revision,) = (await f.client.list(REVISION)).items

@@ -267,7 +267,7 @@ CLAIM = {"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"]
             {"volumeClaimTemplates": [CLAIM]},
             "spec.volumeClaimTemplates[0].spec.resources[storage]: Required value",
         ),
-        ({"podManagementPolicy": "Any"}, 'supported values: "OrderedReady", "Parallel"'),
+        ({"podManagementPolicy": "Any"}, "must be 'OrderedReady' or 'Parallel'"),
         (
             {"updateStrategy": {"type": "OnDelete", "rollingUpdate": {"partition": 1}}},
             "only allowed for updateStrategy",
@@ -287,5 +287,5 @@ async def test_what_a_stateful_set_cannot_mean_is_refused(changes: dict[str, Any
 async def test_who_its_pods_are_never_changes() -> None:
     async with fleet(0) as f:
         await f.apply(SET)
-        with pytest.raises(InvalidError, match="updates to statefulset spec for fields other than 'replicas'"):
+        with pytest.raises(InvalidError, match="field is immutable"):
             await f.apply(SET, podManagementPolicy="Parallel")

@@ -12,15 +12,23 @@ import json
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import patch
 
 import yaml
 
 from controlplane.api.nodes.session_table import SessionTable
+from controlplane.api.registry import built_in, kind_of
+from controlplane.api.stored import storage
+from controlplane.api.stored.objects import put_op
 from controlplane.base.errors import Code
+from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import UnavailableError
 from controlplane.controllers.nodelifecycle import NodeLifecycle
 from controlplane.controllers.volumes import VolumeController
+from controlplane.kube.encoding.jsonpb import to_json
+from controlplane.kube.errors import InvalidError
 from controlplane.kube.kinds import info_of
+from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import OpenSession, SessionReport
@@ -69,6 +77,12 @@ class Fleet(Replica):
         self._table = table
         self._reports = 0
 
+    async def store_unchecked(self, obj: Any) -> None:
+        """Write an object directly to the store, as an earlier release may have stored it."""
+        kind = kind_of(obj) if not isinstance(obj, api_pb2.Unstructured) else built_in(obj.api_version, obj.kind)
+        key = storage.storage_key(kind, obj.metadata.namespace, obj.metadata.name)
+        await self.cluster.kv.txn(etcd.TxnRequest(success=[put_op(key, storage.encode(kind, obj)[0])]))
+
     async def apply(self, manifest: str, **changes: Any) -> list[str]:
         """Apply a manifest in YAML, with ``changes`` to its spec. Return the warnings."""
         values = yaml.safe_load(manifest)
@@ -81,7 +95,8 @@ class Fleet(Replica):
     async def status(self, kind: type[Any], name: str) -> dict[str, Any]:
         """The object's status as users see it."""
         found = await self.get(kind, name)
-        return dict(json.loads(found.status.text or b"{}"))
+        is_json = isinstance(found, api_pb2.Unstructured)
+        return dict(json.loads(found.status.text or b"{}")) if is_json else to_json(found.status)
 
     async def get(self, kind: type[Any], name: str) -> api_pb2.Unstructured:
         row: Any = info_of(kind).as_type
@@ -144,15 +159,28 @@ class Fleet(Replica):
 
 @asynccontextmanager
 async def fleet(nodes: int = 3, labels: Mapping[str, str] | None = None) -> AsyncIterator[Fleet]:
-    """A leader with this number of nodes."""
+    """A leader with this number of nodes. The test fails if the API finds a status of a controller invalid, because
+    that controller would repeat the write for ever."""
+    refused: list[str] = []
+    update_status = FencedClient.update_status
+
+    async def checked(client: FencedClient, obj: Any) -> Any:
+        try:
+            return await update_status(client, obj)
+        except InvalidError as error:
+            refused.append(str(error))
+            raise
+
     made = Fleet(await Cluster().start())
     try:
         for i in range(nodes):
             await add_node(made, f"node-{i}", labels)
-        await made.lead()
-        yield made
+        with patch.object(FencedClient, "update_status", checked):
+            await made.lead()
+            yield made
     finally:
         await made.stop()
+    assert refused == []
 
 
 async def add_node(fleet: Fleet, name: str, labels: Mapping[str, str] | None = None) -> None:
