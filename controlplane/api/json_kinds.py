@@ -12,9 +12,12 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+from google.protobuf.message_factory import GetMessageClass
+
 from controlplane.api.kind import Kind, no_rule
+from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.envelope import message_of
-from controlplane.kube.encoding.jsonpb import VALUES_MAX, to_json, write_out
+from controlplane.kube.encoding.jsonpb import VALUES_MAX, to_json
 from controlplane.kube.encoding.messages import read_message
 from controlplane.kube.encoding.presence import keep_form, leave_out_empty, same
 from controlplane.kube.encoding.schema import published
@@ -72,9 +75,8 @@ def stored_as_json(row: Kind) -> Kind:
 def _is_absent_spec(obj: Unstructured) -> bool:
     """Whether an object has only the empty spec that answers show in place of an absent one. A client that sends it
     back has not changed the object."""
-    shown: dict[str, Any] = {}
-    if (message := message_of(obj.api_version, obj.kind)) is not None:
-        write_out(shown, message)
+    message = message_of(obj.api_version, obj.kind)
+    shown = {} if message is None else answer_json(GetMessageClass(message)())
     return "spec" in shown and json.loads(obj.fields.text or b"{}") == {"spec": shown["spec"]}
 
 

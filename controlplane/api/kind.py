@@ -19,7 +19,7 @@ from controlplane.api.rules.meta import (
     validate_new_finalizers,
 )
 from controlplane.base.errors import Code
-from controlplane.kube.errors import InvalidError
+from controlplane.kube.errors import ErrorSubject, InvalidError
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_subdomain
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -381,5 +381,9 @@ def invalid(kind: Kind, name: str, faults: FieldErrors) -> InvalidError:
     text = said[0] if len(said) == 1 else f"[{', '.join(said)}]"
     title = f"{kind.kind}.{kind.group}" if kind.group else kind.kind
     return InvalidError(
-        Code.INVALID_ARGUMENT, f'{title} "{name}" is invalid: {text}', reason="Invalid", causes=faults.causes
+        Code.INVALID_ARGUMENT,
+        f'{title} "{name}" is invalid: {text}',
+        reason="Invalid",
+        causes=faults.causes,
+        subject=ErrorSubject(kind.kind, name, kind.group),
     )

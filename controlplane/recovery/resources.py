@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from controlplane.api.extension_servers import SETTINGS, is_automanaged
 from controlplane.api.kinds import BUILT_IN
-from controlplane.api.patches.codec import fields_from_dict, from_dict, to_dict
+from controlplane.api.patches.codec import from_dict, read_object, to_dict
 from controlplane.api.registry import KINDS, Kind
 from controlplane.api.stored.encrypted_store import open_values
 from controlplane.api.stored.encryption_at_rest import Encryption
@@ -179,7 +179,7 @@ def object_of(manifest: Mapping[str, Any]) -> tuple[ObjectId, Any]:
             obj.metadata.namespace = obj.metadata.namespace or "default"
     else:
         kind = Kind(api_version, name, "", (), True, Unstructured, "unstructured")
-        obj, _ = fields_from_dict(kind, manifest)
+        obj = read_object(kind, manifest)
     return ObjectId(_kind_name(obj), obj.metadata.namespace, obj.metadata.name), obj
 
 

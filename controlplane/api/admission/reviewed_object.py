@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from controlplane.api.extensions.admission_match import AdmissionRequest, text_of
-from controlplane.api.patches.codec import as_answered, fields_from_dict
+from controlplane.api.patches.codec import as_answered, read_object
 from controlplane.api.patches.patch import merge_patch
 from controlplane.api.registry import Kind
 from controlplane.api.scale import scale_of
@@ -99,7 +99,7 @@ class ReviewedObject:
         if to.conversion is not None:
             return (await self._converter.convert([values], to, self.message.ByteSize()))[0]
         if _has_own_fields(source, to):
-            obj = fields_from_dict(source, values, [])[0]
+            obj = read_object(source, values, [])
             obj = obj if source.to_stored is None else source.to_stored(obj)
             obj = obj if to.from_stored is None else to.from_stored(obj)
             obj.api_version = to.api_version
@@ -123,7 +123,7 @@ def _scaled(kind: Kind, message: Any, scale: dict[str, Any]) -> Any:
 
 def _decoded(kind: Kind, values: dict[str, Any], *, strict: bool) -> Any:
     try:
-        obj = fields_from_dict(kind, values, None if strict else [])[0]
+        obj = read_object(kind, values, None if strict else [])
     except ApiError as error:
         raise InvalidChangeError(error.message) from error
     kind.default(obj)  # the next webhook or policy must see the defaults, too
