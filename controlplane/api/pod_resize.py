@@ -7,8 +7,7 @@ the status. Source: "Resize CPU and Memory Resources assigned to Containers" of 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from controlplane.api.kind import Kind, invalid
 from controlplane.api.rules.core.pod import validate_changed_pod
@@ -20,13 +19,12 @@ from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.kube.pod_amounts import amounts
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodSpec, ResourceRequirements
 
-__all__ = ["RESIZE", "applied_sizes", "with_new_size"]
+__all__ = ["RESIZE", "with_new_size"]
 
 #: The name of the subresource.
 RESIZE: Final = "resize"
 _RESIZABLE: Final = ("cpu", "memory")
 _GROUPS: Final = ("initContainers", "containers")
-_APPLIED: Final = ("name", "resources", "resizePolicy")
 
 
 def with_new_size(kind: Kind, wanted: Pod, old: Pod) -> Pod:
@@ -48,15 +46,6 @@ def with_new_size(kind: Kind, wanted: Pod, old: Pod) -> Pod:
     if new.spec != old.spec:
         new.metadata.generation = max(old.metadata.generation, 1) + 1
     return new
-
-
-def applied_sizes(spec: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields of an applied pod spec that a resize can change, so that its manager owns no others."""
-    kept = {"resources": spec["resources"]} if "resources" in spec else {}
-    for group in _GROUPS:
-        if spec.get(group):
-            kept[group] = [{name: one[name] for name in _APPLIED if name in one} for one in spec[group] if one]
-    return kept
 
 
 def _resized(wanted: Pod, old: Pod) -> Pod:

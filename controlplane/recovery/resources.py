@@ -18,6 +18,7 @@ from controlplane.api.extension_servers import SETTINGS, is_automanaged
 from controlplane.api.kinds import BUILT_IN
 from controlplane.api.patches.codec import from_dict, read_object, to_dict
 from controlplane.api.registry import KINDS, Kind
+from controlplane.api.rules.core.pod_defaults import unmerge_label_keys
 from controlplane.api.stored.encrypted_store import open_values
 from controlplane.api.stored.encryption_at_rest import Encryption
 from controlplane.api.stored.storage import REGISTRY, decode, is_at_old_place, name_in_key, raw_message, read
@@ -364,6 +365,8 @@ async def put_back(
     try:
         live = await client.get(info.as_type, which.name, namespace=which.namespace)
     except NotFoundError:
+        if which.kind == "Pod":
+            unmerge_label_keys(wanted.spec)
         try:
             if not dry_run:
                 await client.create(wanted)

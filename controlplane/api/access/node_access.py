@@ -244,10 +244,16 @@ def _containers(spec: PodSpec) -> tuple[Container | EphemeralContainerCommon, ..
     return (*spec.initContainers, *spec.containers, *ephemeral)
 
 
+#: The fields in which volume sources name the credentials of their storage.
+_SECRET_REFERENCES: Final = ("secretRef", "nodePublishSecretRef")
+
+
 def _secrets_of(spec: PodSpec) -> Iterator[str]:
     """Names of the Secrets that a pod refers to."""
     for volume in spec.volumes:
-        yield volume.volumeSource.secret.secretName
+        for _, driver in volume.volumeSource.ListFields():
+            yield getattr(driver, "secretName", "")
+            yield from (getattr(driver, name).name for name in _SECRET_REFERENCES if hasattr(driver, name))
         for source in volume.volumeSource.projected.sources:
             yield source.secret.localObjectReference.name
     for container in _containers(spec):

@@ -1,10 +1,54 @@
-- deliberate: Pods tolerate an unreachable node for 0 s by default, not for 300 s, so that they are replaced at once.
-  path: tolerationSeconds
-  kubernetes: ^300$
-  quarterdeck: ^0$
-- version: containers have a restartPolicy
+- version: any container may have a restartPolicy and rules, which 1.34 drops
+  name: cause extra|other path
+  path: '[cC]ontainers\[\]\.restartPolicy'
+- version: an init container that runs once may not restart for a resize
+  name: too strict|cause extra
+  quarterdeck: resizePolicy\[\d+\]\.restartPolicy.*for init containers
+- version: the error about shareProcessNamespace has the path of the field
+  name: other path
+  path: securityContext\.shareProcessNamespace$
+- version: the error about the claim in a pod's status has the path of the field
+  name: other path
+  path: ^status\.resourceClaimStatuses\[\]\.name$
+  quarterdeck: \]\.resourceClaimName
+- version: a missing CSI driver is no longer reported as invalid too
+  name: other type
+  path: csi\.driver$
+  kubernetes: FieldValueInvalid, FieldValueRequired
+  quarterdeck: ^FieldValueRequired$
+- version: addresses with leading zeros are refused
+  kind: ^Pod|Set$|Job$|Deployment|ReplicationController
+  name: cause extra|other type
+  case: '"192\.0\.02\.1"'
+- version: empty pod-level resources no longer hide those of the containers from the QoS class
+  kind: ^Pod$
+  path: ^status\.qosClass$
+  case: spec\.resources
+  kubernetes: BestEffort
+- version: pod-level requests and limits are completed from those of the containers, also without pod-level limits
+  kind: ^Pod$
   name: other value
-  path: \.containers\[\]\.restartPolicy
-- version: updates see the restartPolicy of containers
-  name: too strict|generation
-  case: \.containers\[\d\]\.restartPolicy
+  path: ^spec\.resources\.(limits|requests)
+  kubernetes: ^absent$
+- version: an update without pod-level resources keeps them
+  kind: ^Pod$
+  name: too lax|cause missing
+  case: spec\.resources = (absent|null)
+- version: pod-level resources can be resized
+  mode: subresource
+  case: ^resize.* spec\.resources
+- version: init containers that run once can be resized
+  mode: subresource
+  name: too lax|cause extra|cause missing|other path
+  kubernetes: resources for non-sidecar init containers are immutable
+- version: a resize may not add claims to a container
+  mode: subresource
+  name: cause extra
+  case: ^resize.*resources\.claims
+- version: a bound pod may not get a nominated node
+  kind: ^Pod$
+  name: too strict|cause extra
+  quarterdeck: may not be set on pods that are already bound
+- deliberate: Amounts above 8 Pi count as whole numbers; Kubernetes overflows, and takes them for fractions.
+  name: warning missing|cause missing|too lax
+  kubernetes: '"9Pi"(: must be an integer| is invalid, must be an integer)'

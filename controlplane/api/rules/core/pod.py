@@ -13,12 +13,10 @@ from controlplane.api.rules.addresses import check_ip
 from controlplane.api.rules.core.pod_annotations import validate_pod_annotations, validate_profiles_match
 from controlplane.api.rules.core.pod_checks import all_containers
 from controlplane.api.rules.core.pod_containers import validate_containers
-from controlplane.api.rules.core.pod_resources import validate_container_resources as validate_resources
 from controlplane.api.rules.core.pod_resources import validate_overhead, validate_pod_claims, validate_pod_resources
 from controlplane.api.rules.core.pod_scheduling import (
     validate_affinity,
     validate_gates,
-    validate_toleration,
     validate_tolerations,
     validate_topology_spread,
 )
@@ -36,11 +34,8 @@ __all__ = [
     "validate_new_pod",
     "validate_pod",
     "validate_pod_spec",
-    "validate_pod_template",
     "validate_replica_template",
-    "validate_resources",
     "validate_template",
-    "validate_toleration",
 ]
 
 _Rule = Callable[[Any, str, FieldErrors], None]
@@ -100,14 +95,6 @@ def validate_replica_template(template: core.PodTemplateSpec, path: str, faults:
     faults.one_of(f"{path}.spec.restartPolicy", template.spec.restartPolicy, ("Always",))
     if template.spec.HasField("activeDeadlineSeconds"):
         faults.forbidden(f"{path}.spec.activeDeadlineSeconds", "replicas run forever, so they may have no deadline")
-
-
-def validate_pod_template(
-    spec: core.PodSpec, path: str, faults: FieldErrors, *, served: bool = True, replicas: bool = True
-) -> None:
-    """Validate a template without its metadata."""
-    validate = validate_replica_template if served and replicas else validate_template
-    validate(core.PodTemplateSpec(spec=spec), path.removesuffix(".spec"), faults)
 
 
 def validate_pod_spec(spec: core.PodSpec, path: str, faults: FieldErrors, *, pod: ObjectMeta | None = None) -> None:

@@ -34,6 +34,7 @@ __all__ = [
     "prepare_new_pod",
     "prepare_pod_update",
     "qos_class",
+    "unmerge_label_keys",
 ]  # fmt: skip
 
 MessageT = TypeVar("MessageT", bound=Message)
@@ -116,6 +117,18 @@ def _merge_label_keys(term: Any, keys: Iterable[str], operator: str, labels: Map
     for key in keys if term.HasField("labelSelector") else ():
         if key in labels:
             term.labelSelector.matchExpressions.add(key=key, operator=operator, values=[labels[key]])
+
+
+def unmerge_label_keys(spec: core.PodSpec) -> None:
+    """Remove the expressions that :func:`prepare_new_pod` added to selectors, so that the pod can be created again."""
+    terms: list[Any] = [*(term for _, term in pod_terms(spec.affinity, "")), *spec.topologySpreadConstraints]
+    for term in terms:
+        added = {(key, "In") for key in term.matchLabelKeys}
+        added |= {(key, "NotIn") for key in getattr(term, "mismatchLabelKeys", ())}
+        expressions = term.labelSelector.matchExpressions
+        while expressions and (last := (expressions[-1].key, expressions[-1].operator)) in added:
+            added.remove(last)
+            del expressions[-1]
 
 
 def carry_over_pod(new: core.Pod, old: core.Pod) -> None:

@@ -10,6 +10,7 @@ from controlplane.api.rules.addresses import check_ip, form_warnings
 from controlplane.api.rules.core.pod_checks import ID_MAX, validate_ids
 from controlplane.api.rules.core.pod_resources import round_up_resources
 from controlplane.api.rules.core.quantities import round_up
+from controlplane.kube.errors import FieldCause
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_label, check_name_subdomain
 from controlplane.kube.objects import containers_of
@@ -94,6 +95,8 @@ def _validate_addresses(addresses: Sequence[Any], path: str, faults: FieldErrors
         else:
             families.add(":" in address.ip)
             faults.warnings.extend(form_warnings(f"{path}[{index}].ip", address.ip))
+    if len(addresses) > 1 and any(check_ip(address.ip) for address in addresses):
+        faults.causes.append(FieldCause(path, "Internal error: the IP families are unknown", "InternalError"))
     if len(addresses) > max(len(families), 1):
         faults.invalid(path, len(addresses), "may specify no more than one IP for each IP family")
 
