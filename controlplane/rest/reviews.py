@@ -20,7 +20,7 @@ from controlplane.api.access.tokens import ISSUER, LIFE_S, LIFE_S_MIN
 from controlplane.api.kind import invalid
 from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
-from controlplane.api.rules.authorization import AccessReview, validate_access_review
+from controlplane.api.rules.authorization import AccessReview, unreadable_selectors, validate_access_review
 from controlplane.api.rules.rbac import Attributes
 from controlplane.api.rules.users import UserInfo
 from controlplane.base.errors import Code
@@ -114,7 +114,7 @@ async def _access(question: _Question, review: AccessReview) -> None:
     if review.spec.HasField("nonResourceAttributes"):
         attributes = Attributes(url.verb, url=url.path)
     why = await question.access.why(user, attributes)
-    review.status.allowed = bool(why)
+    review.status.allowed, review.status.evaluationError = bool(why), "; ".join(unreadable_selectors(review))
     if ADMINS not in user.groups:  # Kubernetes gives no reason for this group
         review.status.reason = why
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from controlplane.api.access.gate import Access
-from controlplane.api.admission import simple_steps
+from controlplane.api.admission import device_access, simple_steps
 from controlplane.api.admission.claims import ClaimClasses, grows
 from controlplane.api.admission.definition_names import check_kind_is_free
 from controlplane.api.admission.earlier_rules import EarlierRules
@@ -129,6 +129,7 @@ class AdmissionChain:
             # Kubernetes does the following outside of admission. Webhooks must not change the results.
             Step("", mutate={f"CREATE {SIGNING_REQUESTS}": _name_requester}),
             Step("", mutate={"CREATE,UPDATE secrets": lambda write: tokens.complete(write.new, write.old)}),
+            Step("", validate=dict.fromkeys(device_access.WRITES, partial(device_access.check_admin_access, store))),
             Step("", validate={"CREATE customresourcedefinitions.apiextensions.k8s.io": self._check_kind_is_free}),
             Step("", validate={"CREATE,UPDATE */*": lambda w: access.admit(w.request, w.kind, w.new, w.old)}),
             # ValidatingAdmissionPolicy and ValidatingAdmissionWebhook.

@@ -387,7 +387,8 @@ def judge_expressions(
         known["variables"] = ObjectType("kubernetes.variables", lambda: types)
     for number, variable in enumerate(spec.variables):
         path = f"spec.variables[{number}].expression"
-        types[variable.Name] = _judge(variable.Expression, known, path, faults, steps, constructs=mutates)
+        if variable.Expression.strip():
+            types[variable.Name] = _judge(variable.Expression, known, path, faults, steps, constructs=mutates)
     if isinstance(policy, MutatingAdmissionPolicy):
         for number, mutation in enumerate(policy.spec.mutations):
             if mutation.patchType in _PATCH_TYPES:

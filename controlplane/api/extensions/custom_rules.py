@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final
 
+from controlplane.api.cel.cost import estimated_cost, occurrences_max
 from controlplane.api.cel.program import (
     STEPS_MAX,
     CelError,
@@ -299,23 +300,27 @@ def judge_words(node: Node, path: str, faults: FieldErrors) -> None:
 
 
 def judge_expressions(
-    node: Node, path: str, faults: FieldErrors, steps: Steps, *, is_object: bool, uncorrelated: str
-) -> None:
-    """Validate the expressions of the rules at one place of a schema.
+    node: Node, path: str, faults: FieldErrors, steps: Steps, *, is_object: bool, uncorrelated: str, times: int | None
+) -> dict[str, int]:
+    """Validate the expressions of the rules at one place of a schema. Return their estimated costs by their paths.
 
     Args:
         steps: the budget for compilation.
         is_object: whether the values at this place are objects with a name and a kind.
         uncorrelated: path of the enclosing list whose items cannot be matched with their old values; empty if there is
             none.
+        times: how many values an object can have at this place; None if the schema sets no limit.
     """
     at, seen = f"{path}.x-kubernetes-validations", type_of(node, is_object=is_object)
     if seen is None:
         why = "Internal error: rules need a schema that declares the type of the value"
         faults.causes.append(FieldCause(at, why, "InternalError"))
-        return
+        return {}
+    costs, times = {}, occurrences_max(node) if times is None else times
     for number, rule in enumerate(node["x-kubernetes-validations"]):
-        _judge_expressions(rule, seen, f"{at}[{number}]", faults, uncorrelated, steps)
+        for word in _judge_expressions(rule, seen, f"{at}[{number}]", faults, uncorrelated, steps):
+            costs[f"{at}[{number}].{word}"] = estimated_cost(rule[word], node) * (times if word == "rule" else 1)
+    return costs
 
 
 def judge_default(node: Node, path: str, steps: Steps) -> FieldErrors:
@@ -350,7 +355,10 @@ def _judge_words(rule: Node, node: Node, at: str, faults: FieldErrors) -> None:
         faults.invalid(f"{at}.fieldPath", _Shown(json.dumps(path)), "must be a valid path")
 
 
-def _judge_expressions(rule: Node, seen: Type, at: str, faults: FieldErrors, uncorrelated: str, steps: Steps) -> None:
+def _judge_expressions(
+    rule: Node, seen: Type, at: str, faults: FieldErrors, uncorrelated: str, steps: Steps
+) -> list[str]:
+    """Return the names of the fields whose expressions could be compiled."""
     variables, shown = _variables(rule, seen), _dumped(rule)
     before = len(faults.causes)
     uses: frozenset[str] = frozenset()
@@ -370,14 +378,15 @@ def _judge_expressions(rule: Node, seen: Type, at: str, faults: FieldErrors, unc
         hint = f"oldSelf cannot be used on the uncorrelatable portion of the schema within {uncorrelated}"
         faults.invalid(f"{at}.rule", rule["rule"], hint)
     if not is_valid or not rule.get("messageExpression"):
-        return
+        return ["rule"] if is_valid else []
     try:
         message = compile_expression(rule["messageExpression"], variables, steps=steps)
     except CelError as error:
         faults.invalid(f"{at}.messageExpression", shown, f"messageExpression compilation failed: {error}")
-        return
+        return ["rule"]
     if message.type != STRING:
         faults.invalid(f"{at}.messageExpression", shown, "messageExpression must evaluate to a string")
+    return ["rule", "messageExpression"]
 
 
 @dataclass(frozen=True, slots=True)

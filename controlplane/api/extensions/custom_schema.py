@@ -54,6 +54,9 @@ _ROOT: Final = "at the root"
 #: Budget for the patterns, rules and defaults of a schema, in the steps of ``base.regex``. The cost of all other checks
 #: depends only on the size of the schema, which the size limit for requests bounds.
 _STEPS_MAX: Final = 400_000
+#: Kubernetes' limits for the estimated cost of one expression, and of all expressions of a schema.
+_COST_MAX: Final = 10_000_000
+_TOTAL_COST_MAX: Final = 100_000_000
 
 
 def check_custom_schema(node: Node, path: str, *, has_status: bool = False) -> FieldErrors:
@@ -73,9 +76,9 @@ def check_custom_schema(node: Node, path: str, *, has_status: bool = False) -> F
             _completeness(node, path, node, path, faults)
         if is_supported and len(faults.causes) == before:
             _defaults(node, path, (), faults, steps, is_object=True)
-        _keywords(
-            node, _Place(path, is_root=True, compiles=is_supported and len(faults.causes) == before), faults, steps
-        )
+        root = _Place(path, {}, is_root=True, compiles=is_supported and len(faults.causes) == before)
+        _keywords(node, root, faults, steps)
+        _costs(root.costs, path, faults)
     except (TooManyStepsError, RecursionError):
         faults.forbidden(path, "it takes too long to check: it is too deep, or has too large patterns or rules")
     if not is_supported and not faults.causes:
@@ -270,21 +273,34 @@ class _Place:
     """The place of a schema in its definition.
 
     Attributes:
+        costs: collects the estimated costs of the expressions in the whole schema, by their paths.
         compiles: whether the rules are compiled.
+        times: how many values an object can have at this place; None if the schema sets no limit.
         in_head: whether the schema describes a part of the apiVersion, kind or metadata of an object.
         no_defaults: the reason why defaults are forbidden; empty if they are allowed.
         uncorrelated: the path of the enclosing list whose items cannot be matched with their old values, if any.
     """
 
     path: str
+    costs: dict[str, int]
     is_root: bool = False
     compiles: bool = False
+    times: int | None = 1
     in_head: bool = False
     no_defaults: str = ""
     uncorrelated: str = ""
 
     def below(self, step: str) -> _Place:
-        return _Place(f"{self.path}.{step}", False, self.compiles, self.in_head, self.no_defaults, self.uncorrelated)
+        path = f"{self.path}.{step}"
+        return _Place(
+            path, self.costs, False, self.compiles, self.times, self.in_head, self.no_defaults, self.uncorrelated
+        )
+
+    def repeated(self, step: str, limit: int | None) -> _Place:
+        """Return the place of the items of a list, or of the values of a map."""
+        return replace(
+            self.below(step), times=None if limit is None or self.times is None else self.times * max(0, limit)
+        )
 
 
 def _keywords(node: Node, place: _Place, faults: FieldErrors, steps: Steps) -> bool:
@@ -307,15 +323,42 @@ def _keywords(node: Node, place: _Place, faults: FieldErrors, steps: Steps) -> b
         judge_words(node, path, faults)
         is_valid &= len(faults.causes) == before
         if is_valid and place.compiles:
-            judge_expressions(node, path, faults, steps, is_object=place.is_root, uncorrelated=place.uncorrelated)
+            place.costs.update(
+                judge_expressions(
+                    node,
+                    path,
+                    faults,
+                    steps,
+                    is_object=place.is_root,
+                    uncorrelated=place.uncorrelated,
+                    times=place.times,
+                )
+            )
     return is_valid
+
+
+def _costs(costs: Mapping[str, int], path: str, faults: FieldErrors) -> None:
+    advice = (
+        "simplify the rule, or add maxItems, maxProperties and maxLength to the lists, maps and strings that it reads"
+    )
+    for at, cost in costs.items():
+        if cost > _COST_MAX:
+            factor = "more than 100x" if cost > 100 * _COST_MAX else f"{cost / _COST_MAX:.1f}x"
+            faults.forbidden(
+                at, f"estimated {at.rpartition('.')[2]} cost exceeds budget by factor of {factor} ({advice})"
+            )
+    if sum(costs.values()) > _TOTAL_COST_MAX:
+        for at in sorted(costs, key=lambda at: -costs[at])[:4]:
+            if costs[at] >= _TOTAL_COST_MAX // 100:
+                faults.forbidden(at, "contributed to the estimated cost of all rules, which exceeds the budget")
+        faults.forbidden(path, f"the estimated cost of all rules exceeds the budget ({advice})")
 
 
 def _parts(node: Node, place: _Place) -> Iterator[tuple[Node, _Place]]:
     """Yield the schemas directly in a schema, with their places."""
     if isinstance(others := node.get("additionalProperties"), dict):
         why = "inside additionalProperties applying to object metadata" if place.in_head else place.no_defaults
-        yield others, replace(place.below("additionalProperties"), no_defaults=why)
+        yield others, replace(place.repeated("additionalProperties", node.get("maxProperties")), no_defaults=why)
     for name, inner in node.get("properties", {}).items():
         below = place.below(f"properties[{name}]")
         if name in _HEAD and (place.is_root or _EMBEDDED in node):
@@ -327,7 +370,7 @@ def _parts(node: Node, place: _Place) -> Iterator[tuple[Node, _Place]]:
         yield inner, replace(place.below(at), compiles=False)
     if isinstance(items := node.get("items"), dict):
         around = place.uncorrelated or ("" if node.get(_LIST_TYPE) == "map" else place.path)
-        yield items, replace(place.below("items"), uncorrelated=around)
+        yield items, replace(place.repeated("items", node.get("maxItems")), uncorrelated=around)
 
 
 def _general_keywords(node: Node, place: _Place, faults: FieldErrors) -> None:

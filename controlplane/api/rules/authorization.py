@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
+from controlplane.api.stored.selectors import parse_label_selector
 from controlplane.kube.encoding.answers import answer_json
+from controlplane.kube.errors import ApiError
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_label_value
 from controlplane.pb.k8s.authorization_v1_pb2 import (
@@ -15,7 +18,7 @@ from controlplane.pb.k8s.authorization_v1_pb2 import (
     SubjectAccessReview,
 )
 
-__all__ = ["AccessReview", "validate_access_review"]
+__all__ = ["AccessReview", "unreadable_selectors", "validate_access_review"]
 
 AccessReview = LocalSubjectAccessReview | SelfSubjectAccessReview | SubjectAccessReview
 
@@ -76,3 +79,18 @@ def _selector(selector: FieldSelectorAttributes | LabelSelectorAttributes, path:
         faults.check(f"{at}.key", requirement.key, check_label_key(requirement.key))
         for number, value in enumerate(requirement.values):
             faults.check(f"{at}.values[{number}]", value, check_label_value(value))
+
+
+def unreadable_selectors(review: AccessReview) -> Iterator[str]:
+    """Yield a note for each selector of a valid review that no request could have. Authorizers ignore it."""
+    fields, labels = review.spec.resourceAttributes.fieldSelector, review.spec.resourceAttributes.labelSelector
+    is_equality = all(one.operator in ("In", "NotIn") and len(one.values) == 1 for one in fields.requirements)
+    if not is_equality or not all("=" in term for term in fields.rawSelector.split(",") if term):
+        yield "spec.resourceAttributes.fieldSelector ignored due to parse error"
+    is_known = all(one.operator in ("In", "NotIn", "Exists", "DoesNotExist") for one in labels.requirements)
+    try:
+        parse_label_selector(labels.rawSelector)
+    except ApiError:
+        is_known = False
+    if not is_known:
+        yield "spec.resourceAttributes.labelSelector ignored due to parse error"

@@ -127,7 +127,7 @@ async def test_every_served_version_is_a_kind_and_the_stored_one_comes_first():
         ({"conversion": {"strategy": "Magic"}}, 'spec.conversion.strategy: Unsupported value: "Magic"'),
         (
             {"versions": [version(additionalPrinterColumns=[{"name": "a", "type": "string", "jsonPath": "{.a}"}])]},
-            "additionalPrinterColumns[0].jsonPath",
+            "additionalPrinterColumns[0].JSONPath",
         ),
     ],
 )

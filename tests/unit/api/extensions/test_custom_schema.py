@@ -147,3 +147,21 @@ def test_a_schema_may_require_what_every_object_has() -> None:
     set_fields(ship, {"spec": {"crew": 1}})
     ship.metadata.name = "ahoy"
     kind.check(ship)
+
+
+def test_a_rule_that_can_be_too_expensive_is_refused_until_its_values_have_limits() -> None:
+    rules = {"x-kubernetes-validations": [{"rule": "self.all(name, name.contains('a'))"}]}
+    (found,) = faults(of(a={"type": "array", "items": TEXT, "maxItems": 100, **rules}))
+    assert "x-kubernetes-validations[0].rule: Forbidden: estimated rule cost exceeds budget by factor of 3.1x" in found
+    assert faults(of(a={"type": "array", "items": {**TEXT, "maxLength": 64}, "maxItems": 100, **rules})) == []
+
+
+def test_the_cost_of_a_rule_counts_for_each_item_of_the_lists_around_it() -> None:
+    item = {**TEXT, "maxLength": 1_000, "x-kubernetes-validations": [{"rule": "self.contains('a')"}]}
+    assert faults(of(a={"type": "array", "items": item, "maxItems": 1_000})) == []
+    assert "exceeds budget" in faults(of(a={"type": "array", "items": item}))[0]
+
+
+def test_rules_in_an_atomic_map_can_use_the_old_value() -> None:
+    fixed = {**TEXT, "x-kubernetes-validations": [{"rule": "self == oldSelf"}]}
+    assert faults(of(a={"type": "object", "x-kubernetes-map-type": "atomic", "properties": {"b": fixed}})) == []

@@ -1,0 +1,27 @@
+- deliberate: >-
+    A CustomResourceDefinition is established, and its names are accepted, by the write that stores it. Kubernetes does
+    so a moment later.
+  kind: ^CustomResourceDefinition$
+  mode: ^(?!update of status)
+  name: other value
+  path: ^status\.(acceptedNames\.|conditions$)
+- deliberate: >-
+    A minimum or maximum of 2^63 or more in the schema of a custom kind means what it says. In Kubernetes it overflows.
+  kind: ^CustomResourceDefinition$
+  case: (minimum|maximum|multipleOf) = 9223372036854775808
+- version: the formats k8s-short-name and k8s-long-name are checked
+  kind: ^Gizmo$
+  name: too strict|cause extra
+  path: ^formats\.(short|long)Name$
+- version: the format int32 is checked
+  kind: ^(Widget|CustomResourceDefinition)$
+  name: too strict|cause extra
+  quarterdeck: Checked value must be of type integer with format int32
+- version: unknown formats get a warning for all types, not only for strings
+  kind: ^CustomResourceDefinition$
+  name: warning extra
+  quarterdeck: ^unrecognized format "date-time"
+- version: a set of objects or lists gets a warning
+  kind: ^CustomResourceDefinition$
+  name: warning extra
+  quarterdeck: "^x-kubernetes-list-type: set for items"
