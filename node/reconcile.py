@@ -17,7 +17,18 @@ from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.static_pods import is_mirror_of, is_static
 
-__all__ = ["Action", "DesiredPods", "Forget", "LocalPod", "Start", "Stop", "Update", "grace_s_of", "reconcile"]
+__all__ = [
+    "GRACE_S_MAX",
+    "Action",
+    "DesiredPods",
+    "Forget",
+    "LocalPod",
+    "Start",
+    "Stop",
+    "Update",
+    "grace_s_of",
+    "reconcile",
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,14 +129,16 @@ class DesiredPods:
 
 #: The grace period of a pod whose object was deleted. It is short, because the pod may already run on another node.
 REMOVED_GRACE_S = 1.0
+#: The API allows grace periods up to 2**63 seconds, which would overflow the timers of container runtimes.
+GRACE_S_MAX = 10 * 365 * 86_400.0
 
 
 def grace_s_of(pod: Pod) -> float:
     """Return the grace period of a pod in seconds."""
     if pod.metadata.HasField("deletionGracePeriodSeconds"):
-        return float(pod.metadata.deletionGracePeriodSeconds)
+        return min(float(pod.metadata.deletionGracePeriodSeconds), GRACE_S_MAX)
     if pod.spec.HasField("terminationGracePeriodSeconds"):
-        return float(pod.spec.terminationGracePeriodSeconds)
+        return min(float(pod.spec.terminationGracePeriodSeconds), GRACE_S_MAX)
     return 30.0
 
 

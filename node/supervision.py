@@ -18,6 +18,7 @@ from node.hooks import run_hook
 from node.pod_scope import PodScope
 from node.pod_status import ContainerView
 from node.probes import ProbeKind, ProbeOutcome, ProbeTarget, run_probe
+from node.reconcile import GRACE_S_MAX
 from node.runtime.base import ContainerInfo
 
 __all__ = ["supervise"]
@@ -130,5 +131,5 @@ async def _kill_when(
 def _grace_s(scope: PodScope, probe: Probe) -> float:
     """Return the grace period of a probe, or else that of the pod."""
     if probe.HasField("terminationGracePeriodSeconds"):
-        return float(probe.terminationGracePeriodSeconds)
-    return float(scope.pod.spec.terminationGracePeriodSeconds or 30)
+        return min(float(probe.terminationGracePeriodSeconds), GRACE_S_MAX)
+    return min(float(scope.pod.spec.terminationGracePeriodSeconds or 30), GRACE_S_MAX)

@@ -221,8 +221,9 @@ async def _projected(
             (wanted.certificateChainPath, _File(issued.chain, default_mode)),
         )
         return {_inside(path, "podCertificate"): file for path, file in parts if path}
-    kind = next((field.name for field, _ in source.ListFields()), "an empty source")
-    raise ContainerConfigError(f"{kind} is not supported in projected volumes")
+    if source.ByteSize():  # a later release of Kubernetes may add sources
+        raise ContainerConfigError("this node does not know the type of a projected source")
+    return {}
 
 
 async def _trust_anchors(pod: Pod, source: ClusterTrustBundleProjection, objects: PodSources) -> bytes:

@@ -127,15 +127,16 @@ def _endpoints(
 def _endpoint(
     service: Service, pod: Pod, node_of: Callable[[str], Node | None], serves: Callable[[Node], bool]
 ) -> Endpoint | None:
-    """The endpoint for a pod, or None if the pod has no address yet or is finished."""
-    if not pod.status.podIP or not pod.spec.nodeName or pod_is_finished(pod):
+    """The endpoint for a pod, or None if the pod has no IPv4 address or is finished."""
+    address = next((ip for ip in (pod.status.podIP, *(one.ip for one in pod.status.podIPs)) if ":" not in ip), "")
+    if not address or not pod.spec.nodeName or pod_is_finished(pod):
         return None
     node = node_of(pod.spec.nodeName)
     reachable = node is not None and serves(node)
     serving = (pod_is_ready(pod) or service.spec.publishNotReadyAddresses) and reachable
     terminating = pod.metadata.HasField("deletionTimestamp")
     ready = serving and (not terminating or service.spec.publishNotReadyAddresses)
-    endpoint = Endpoint(addresses=[pod.status.podIP], nodeName=pod.spec.nodeName)
+    endpoint = Endpoint(addresses=[address], nodeName=pod.spec.nodeName)
     endpoint.conditions.ready = ready
     endpoint.conditions.serving = serving
     endpoint.conditions.terminating = terminating

@@ -21,10 +21,10 @@ from controlplane.pb.k8s.core_v1_pb2 import (
 )
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 
-__all__ = ["VOLUME_SOURCES", "unsupported_in_claim", "unsupported_in_pod", "unsupported_in_volume"]
+__all__ = ["unsupported_in_claim", "unsupported_in_pod", "unsupported_in_volume"]
 
 #: The sources of a pod's volumes that agents provide.
-VOLUME_SOURCES: Final = frozenset(
+_VOLUME_SOURCES: Final = frozenset(
     {
         "configMap", "downwardAPI", "emptyDir", "ephemeral", "hostPath", "image", "persistentVolumeClaim", "projected",
         "secret",
@@ -51,7 +51,7 @@ def _in_source(source: VolumeSource) -> str:
         return "ephemeral.volumeClaimTemplate.spec.volumeMode (Block)"
     if source.HasField("csi"):
         return f"csi (driver {source.csi.driver})"
-    return next((field.name for field, _ in source.ListFields() if field.name not in VOLUME_SOURCES), "")
+    return next((field.name for field, _ in source.ListFields() if field.name not in _VOLUME_SOURCES), "")
 
 
 def _in_container(container: Container) -> str:

@@ -155,3 +155,13 @@ def test_traffic_distribution_gives_endpoints_hints(distribution: str, zones: li
     (created,) = whole(decide(made, [pod("p")], {"n1": here}.get, node_serves, [])).create
     hints = created.endpoints[0].hints
     assert ([one.name for one in hints.forZones], [one.name for one in hints.forNodes]) == (zones, nodes)
+
+
+@pytest.mark.parametrize(("ips", "addresses"), [(["fd00::1"], []), (["fd00::1", "10.0.0.1"], ["10.0.0.1"])])
+def test_only_ipv4_addresses_of_pods_become_endpoints(ips: list[str], addresses: list[str]) -> None:
+    """The API would refuse the whole slice for one address of another family."""
+    made = pod("p", ip=ips[0])
+    for ip in ips:
+        made.status.podIPs.add(ip=ip)
+    (created,) = plan_for(service(), [made]).create
+    assert [one.addresses[0] for one in created.endpoints] == addresses

@@ -16,6 +16,7 @@ from node.pod_names import hostname_of, hosts_file
 from node.pod_scope import WorkerDeps
 from node.podips import PodIPs
 from node.pods import NodePods
+from node.reconcile import grace_s_of
 from tests.unit.node.fake_runtime import FakeRuntime
 from tests.unit.node.support import AlwaysHealthy, NoSources, make_pod
 from tests.unit.node.virtual import VirtualClock
@@ -120,6 +121,15 @@ async def test_a_pod_waits_until_the_labels_of_the_node_can_be_read(agent):
     agent.node = node
     await agent.clock.run_for(2)
     assert agent.outcomes() == ["Running", "Running"]
+
+
+async def test_an_empty_projected_source_adds_no_file(agent):
+    await agent.gets(pod_with(volumes=[{"name": "v", "volumeSource": {"projected": {"sources": [{}]}}}]))
+    assert (agent.outcomes(), agent.warnings) == (["Running"], [])
+
+
+def test_the_longest_grace_period_fits_a_duration_of_go():
+    assert grace_s_of(pod_with(terminationGracePeriodSeconds=2**63 - 1)) * 10**9 < 2**63
 
 
 async def test_ignored_fields_cause_one_warning(agent):
