@@ -46,7 +46,9 @@ _CHECK_TIMEOUT_S = 3.0
 #: Maximum time between the end of one request and the complete head of the next, on one connection. Protects against
 #: idle and slow clients.
 _NEXT_REQUEST_S = 90.0
-#: Maximum length of one line in a request's head. The longest lines contain tokens. There may be 128 lines.
+#: Maximum length of a request's first line, as over HTTP/2. Label selectors with many values make long URLs.
+_URL_BYTES_MAX = 192 * 1024
+#: Maximum length of one header line. The longest lines contain tokens. There may be 128 lines.
 _LINE_BYTES_MAX = 16 * 1024
 #: Number of bytes of a request's body that are buffered before the handler reads them. The buffer may reach twice this
 #: size.
@@ -290,7 +292,7 @@ async def set_up_runner(app: web.Application) -> web.AppRunner:
         shutdown_timeout=1.0,
         handler_cancellation=True,
         keepalive_timeout=_NEXT_REQUEST_S,
-        max_line_size=_LINE_BYTES_MAX,
+        max_line_size=_URL_BYTES_MAX,
         max_field_size=_LINE_BYTES_MAX,
         read_bufsize=_UNREAD_BYTES,
     )

@@ -12,8 +12,9 @@ user         ``<name>``                        any groups of the user
 A node is one of our agents. The second organization of a kubelet keeps its certificate away from everything that only
 agents may do, even at replicas and agents of earlier releases, which refuse that subject.
 
-A subject that mixes these kinds is refused. The names and groups of a user must not begin with ``system:``. The only
-exception is the group ``system:masters``, whose users may do anything. Kubernetes' convention:
+Every other subject is a user, as in Kubernetes, whatever its name looks like. Only the exact subjects above can act as
+a replica or an agent, and a user is never in the group ``system:members``. Users of the group ``system:masters`` may do
+anything. The certificates that we issue for users have plainer names; see :func:`user`. Kubernetes' convention:
 https://kubernetes.io/docs/reference/access-authn-authz/node/.
 """
 
@@ -45,7 +46,6 @@ NODE_PREFIX: Final = "system:node:"
 
 _MEMBER_PREFIX: Final = "system:member:"
 _KUBELET_GROUPS: Final = (NODES, "quarterdeck:kubelets")
-_SYSTEM: Final = "system:"
 #: Maximum length of a common name and of an organization, in characters (X.520).
 _SUBJECT_CHARS_MAX: Final = 64
 #: Allowed characters of a name or group, which also appears in logs, file names and etcd user names.
@@ -89,6 +89,12 @@ class Identity:
         return self.kind is IdentityKind.USER and ADMINS in self.organizations
 
     @property
+    def resembles_machine(self) -> bool:
+        """Whether the subject has a name or a group of replicas or nodes. We issue no such certificate to a user."""
+        has_group = not {MEMBERS, *_KUBELET_GROUPS}.isdisjoint(self.organizations)
+        return has_group or self.common_name.startswith((_MEMBER_PREFIX, NODE_PREFIX))
+
+    @property
     def common_name(self) -> str:
         """The common name (CN) in the subject."""
         return _PREFIXES.get(self.kind, "") + self.name
@@ -113,7 +119,7 @@ def kubelet(name: str) -> Identity:
 
 
 def user(name: str, groups: Sequence[str] = ()) -> Identity:
-    """Return the identity of a user. Raises ConfigError if a user's certificate cannot contain the name or a group."""
+    """Return the identity of a user. Raises ConfigError if we issue no certificate with this name or group."""
     return _checked(Identity(IdentityKind.USER, name, tuple(dict.fromkeys(groups))))
 
 
@@ -129,8 +135,10 @@ def identity_of_subject(common_name: str, organizations: Sequence[str]) -> Ident
     elif common_name.startswith(NODE_PREFIX) and found in ((NODES,), _KUBELET_GROUPS):
         kind = IdentityKind.NODE if found == (NODES,) else IdentityKind.KUBELET
         identity = Identity(kind, common_name.removeprefix(NODE_PREFIX), found)
-    else:
-        identity = Identity(IdentityKind.USER, common_name, found)
+    elif common_name and all(text.isprintable() for text in (common_name, *found)):
+        return Identity(IdentityKind.USER, common_name, tuple(group for group in found if group != MEMBERS))
+    else:  # names are written to logs and to the headers for extension servers
+        raise IdentityError("the certificate's subject must have a common name, and only printable characters")
     try:
         return _checked(identity)
     except ConfigError as error:
@@ -145,13 +153,9 @@ def _checked(identity: Identity) -> Identity:
         room = _SUBJECT_CHARS_MAX - len(identity.common_name) + len(name)
         raise ConfigError(f"{kind} name {name!r}: want at most {room} characters, the limit of a certificate")
     if kind is IdentityKind.USER:
-        if name.startswith(_SYSTEM):
-            raise ConfigError(f"user name {name!r}: names that begin with {_SYSTEM!r} are reserved for the cluster")
+        if identity.resembles_machine:
+            raise ConfigError(f"user {name!r}: the names and groups of replicas and nodes are reserved for the cluster")
         for group in identity.organizations:
             if not _NAME.fullmatch(group) or len(group) > _SUBJECT_CHARS_MAX:
                 raise ConfigError(f"group {group!r}: want at most {_SUBJECT_CHARS_MAX} letters, digits and . _ @ : + -")
-            if group.startswith(_SYSTEM) and group != ADMINS:
-                raise ConfigError(
-                    f"group {group!r}: the only group that begins with {_SYSTEM!r} and that users can have is {ADMINS}"
-                )
     return identity

@@ -190,7 +190,8 @@ class Authority:
             raise ConfigError(f"{identity}: want at least one address or DNS name for its certificate")
         if days < 1:
             raise ConfigError(f"validity of {days} days: want at least 1")
-        identity_of_subject(identity.common_name, identity.organizations)
+        if identity_of_subject(identity.common_name, identity.organizations) != identity:
+            raise ConfigError(f"{identity}: a certificate with this subject would have another identity")
         if _utc(now_ms) >= self._certificate.not_valid_after_utc:
             raise ConfigError("the certificate authority has expired; make a new one with: qd certs init --force")
         key = ec.generate_private_key(ec.SECP256R1())
@@ -205,7 +206,7 @@ class Authority:
                 authority has expired.
         """
         asked = SigningRequest.read(request)
-        if asked.identity.kind is not IdentityKind.USER or asked.identity.is_admin:
+        if asked.identity.resembles_machine or asked.identity.is_admin:
             raise ValueError("certificates of replicas, nodes and administrators are issued only by: qd certs issue")
         return self._answer(asked.identity, asked.key, (), now_ms, seconds)
 

@@ -35,8 +35,8 @@ log = logging.getLogger("quarterdeck.events")
 
 #: Maximum number of new events that wait to be written.
 EVENTS_WAITING_MAX: Final = 5_000
-#: Maximum number of events that are remembered for counting. For older ones, the recorder finds the existing
-#: Event when it tries to create it.
+#: Maximum number of events that are remembered for counting. If an older one is repeated, it gets a new
+#: Event.
 _REMEMBERED_MAX: Final = 20_000
 _PARALLEL: Final = 8
 #: Repetitions within this time are written together.
@@ -77,6 +77,7 @@ class _Series:
     """An Event object, and what was recorded since it was last written."""
 
     message: str
+    name: str
     count: int = 0
     first_ms: int = 0
     last_ms: int = 0
@@ -141,7 +142,7 @@ class EventRecorder:
                 metrics.EVENTS_DROPPED.inc()
                 return
             self._new += 1
-            series = self._series[subject] = _Series(message)
+            series = self._series[subject] = _Series(message, self._name(subject, meta.creationTimestamp.seconds))
         self._series.move_to_end(subject)
         series.message = message
         series.last_ms = self._clock.wall_ms()
@@ -253,7 +254,7 @@ class EventRecorder:
         """Add the new occurrences to the stored Event. Returns how many of them were written."""
         count = series.count
         try:
-            stored = await self._client.get(Event, self._name(subject), namespace=subject.namespace or "default")
+            stored = await self._client.get(Event, series.name, namespace=subject.namespace or "default")
         except NotFoundError:
             await self._create(subject, series)  # the Event was deleted, so create it again
             return count
@@ -270,19 +271,27 @@ class EventRecorder:
         await self._client.update(stored)
         return count
 
-    def _name(self, subject: _Subject) -> str:
-        """The name of the Event for a subject. For pods, the name does not depend on the host, because only one node or
-        leader reports about a pod. For other objects, each host has its own Event."""
+    def _name(self, subject: _Subject, created_s: int) -> str:
+        """The name of a new Event. As in client-go, it ends with the time in nanoseconds, in hexadecimal. Tools measure
+        latencies with it. The digits below the precision of the time come from the subject.
+
+        A persistent condition has the time at which its object was created, so that a new leader finds the Event. For
+        pods, the name does not depend on the host, because only one node or leader reports about a pod.
+        """
         speaker = (self._component, "" if subject.kind == "Pod" else self._host)
-        digest = hashlib.blake2b(repr((speaker, subject)).encode(), digest_size=8)
-        suffix = f".{digest.hexdigest()}"
+        digest = int.from_bytes(hashlib.blake2b(repr((speaker, subject)).encode(), digest_size=8).digest())
+        if subject.reason in _LASTING:
+            time_ns = created_s * 10**9 + digest % 10**9
+        else:
+            time_ns = self._clock.wall_ms() * 10**6 + digest % 10**6
+        suffix = f".{time_ns:x}"
         return subject.name[: _NAME_CHARS_MAX - len(suffix)].rstrip(".-") + suffix
 
     async def _create(self, subject: _Subject, series: _Series) -> None:
         event = Event()
         # As in Kubernetes, events of cluster-scoped objects belong to the namespace ``default``.
         event.metadata.namespace = subject.namespace or "default"
-        event.metadata.name = self._name(subject)
+        event.metadata.name = series.name
         involved = event.involvedObject
         involved.kind = subject.kind
         involved.apiVersion = subject.api_version

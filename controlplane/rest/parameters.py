@@ -30,6 +30,7 @@ __all__ = [
     "number",
     "patch_type",
     "path_attributes",
+    "path_parts",
     "request_attributes",
     "since_ms",
     "target_of",
@@ -47,6 +48,7 @@ _PATCHES: Final = {
     "application/json-patch+json": api_pb2.PatchRequest.JSON,
     APPLY_PATCH: api_pb2.PatchRequest.APPLY,
 }
+_EMPTY_NAMESPACE: Final = re.compile(r"^(/api/v1/|/apis/[^/]+/[^/]+/)namespaces//")
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,18}")
 _UNIT_S: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
 _DURATION_PART: Final = re.compile(rf"([0-9]{{1,18}}(?:\.[0-9]{{0,18}})?|\.[0-9]{{1,18}})({'|'.join(_UNIT_S)})")
@@ -71,6 +73,11 @@ class RequestTarget:
     name: str
     subresource: str = ""
     is_watch: bool = False
+
+
+def path_parts(request: web.Request) -> list[str]:
+    """The segments of the path. Some clients write an empty namespace for all namespaces."""
+    return [part for part in _EMPTY_NAMESPACE.sub(r"\1", request.path).split("/") if part]
 
 
 def target_of(kinds: KindTable, api_version: str, parts: Sequence[str]) -> RequestTarget | None:
@@ -117,7 +124,7 @@ def _selected(field_selector: str, path: str = "metadata.name") -> str:
 def path_attributes(request: web.Request) -> tuple[Attributes, str]:
     """The attributes of a request, derived only from its path, because its kind may not exist. The API version is
     returned too."""
-    parts = [part for part in request.path.split("/") if part]
+    parts = path_parts(request)
     start = 2 if parts[0] == "api" else 3
     if parts[0] not in ("api", "apis") or len(parts) <= start:
         return Attributes(request.method.lower(), url=request.path), ""

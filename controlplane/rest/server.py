@@ -278,7 +278,7 @@ class KubernetesApi:
             return status.respond(status.failure(ApiError(error.code, error.message)))
 
     async def _route(self, request: web.Request) -> web.StreamResponse:
-        parts = [part for part in request.path.split("/") if part]
+        parts = parameters.path_parts(request)
         top, parts = parts[0], parts[1:]
         if top == "openapi":
             return await self._openapi(request, "/".join(parts))

@@ -102,7 +102,7 @@ _YIELD_BYTES = SEND_AHEAD_BYTES
 
 
 class CallContext(grpc.aio.ServicerContext[Any, Any]):
-    """The context of a call. It behaves as the documentation of grpc.aio says, but does not support compression."""
+    """The context of a call. It behaves as the documentation of grpc.aio says, but never compresses a response."""
 
     #: A unary handler may return a serialized response, as bytes or as a list of pieces.
     takes_pieces = True
@@ -242,10 +242,10 @@ class CallContext(grpc.aio.ServicerContext[Any, Any]):
             callback(self)
 
     def set_compression(self, compression: Any) -> None:
-        """Does nothing, because messages are never compressed."""
+        """Does nothing, because responses are never compressed."""
 
     def disable_next_message_compression(self) -> None:
-        """Does nothing, because messages are never compressed."""
+        """Does nothing, because responses are never compressed."""
 
 
 class RequestIterator:

@@ -58,7 +58,7 @@ from controlplane.transport.h2.headers import (
     trailers_only,
 )
 from controlplane.transport.h2.http_stream import HttpStream
-from controlplane.transport.h2.stream import STREAM_WINDOW, Method, Stream, StreamConnection
+from controlplane.transport.h2.stream import GZIP, HELD_BYTES_MAX, STREAM_WINDOW, Method, Stream, StreamConnection
 from controlplane.transport.tls import auth_context_of
 
 _log = logging.getLogger("quarterdeck.grpc")
@@ -68,8 +68,6 @@ STOPPING: Final = "the server is stopping"
 #: Flow-control window of a connection: how much a peer may send on all streams together before the
 #: server must extend the window.
 _CONNECTION_WINDOW: Final = 4 * 1024 * 1024
-#: Maximum number of received bytes that wait for the handlers of one connection. A call that exceeds it fails.
-_HELD_BYTES_MAX: Final = 64 * 1024 * 1024
 #: If more response bytes than this wait because the peer does not read them, new calls on the connection are refused.
 _QUEUED_BYTES_MAX: Final = 64 * 1024 * 1024
 #: Handlers wait when the transport has buffered this much.
@@ -87,6 +85,7 @@ _RAPID_S: Final = 1.0
 #: Maximum number of concurrent HTTP requests that are not gRPC, including watches. Each of them
 #: costs more than a gRPC call.
 _HTTP_STREAMS_MAX: Final = 1_000
+_HEADER_TABLE_BYTES_DEFAULT: Final = 4_096
 _CLOSE_TIMEOUT_S: Final = 1.0
 _DRAIN_PING: Final = b"qd-drain"
 _ALIVE_PING: Final = b"qd-alive"
@@ -460,7 +459,7 @@ class Connection(StreamConnection):
             self._on_end(stream)
         elif not stream.closed:
             stream.replenish()
-            if self.held > _HELD_BYTES_MAX:
+            if self.held > HELD_BYTES_MAX:
                 stream.fail(_CODE_EXHAUSTED, "grpc: too many unread bytes on this connection")
 
     def _on_end(self, stream: Stream) -> None:
@@ -541,9 +540,9 @@ class Connection(StreamConnection):
                 self._begin_http(stream_id, request, ended, server.http1())
                 return
             refusal = http_error(request.http_status)
-        elif request.encoding:
+        elif request.encoding and request.encoding != GZIP:
             text = f'grpc: Decompressor is not installed for grpc-encoding "{request.encoding}"'
-            refusal = trailers_only(_CODE_UNIMPLEMENTED, text, (("grpc-accept-encoding", "identity"),))
+            refusal = trailers_only(_CODE_UNIMPLEMENTED, text, (("grpc-accept-encoding", f"identity,{GZIP}"),))
         elif self.queued > _QUEUED_BYTES_MAX:
             refusal = trailers_only(_CODE_EXHAUSTED, "grpc: this connection does not read its responses")
         else:
@@ -551,7 +550,7 @@ class Connection(StreamConnection):
             if method is None:
                 refusal = trailers_only(_CODE_UNIMPLEMENTED, f"unknown method {request.method[:256]}")
         if method is None:
-            self._control(frames.headers(stream_id, refusal, end_stream=True))
+            self._control(self.header_frames(stream_id, refusal, end_stream=True))
             if not ended:
                 self._control(frames.reset(stream_id, ErrorCode.NO_ERROR))
             return
@@ -648,6 +647,8 @@ class Connection(StreamConnection):
                     if stream.send_window + more > WINDOW_MAX:
                         raise H2Error(ErrorCode.FLOW_CONTROL_ERROR, "window overflow by SETTINGS")
                     stream.send_window += more
+            elif key == Setting.HEADER_TABLE_SIZE and value < _HEADER_TABLE_BYTES_DEFAULT:
+                self.owes_table_size = True
             elif key == Setting.MAX_FRAME_SIZE:
                 self.peer_frame_bytes_max = min(value, _PUMP_BYTES)
         # gRPC's clients accept data for a larger window only after this acknowledgement.

@@ -23,8 +23,8 @@ from hpack.exceptions import HPACKError, OversizedHeaderListError
 from controlplane.transport.h2.frames import ErrorCode, H2Error
 
 #: Maximum total size of the names and values of a request, plus 32 bytes for each field (as
-#: SETTINGS_MAX_HEADER_LIST_SIZE counts).
-LIST_BYTES_MAX: Final = 64 * 1024
+#: SETTINGS_MAX_HEADER_LIST_SIZE counts). Label selectors with many values make long URLs.
+LIST_BYTES_MAX: Final = 192 * 1024
 #: Maximum size of a decoded block, and of an encoded block with all its frames. It is larger than the limit above, so
 #: that a block between both limits is fully decoded and only its request is refused. If decoding stopped early, the
 #: HPACK table would be incomplete and the connection would have to end.

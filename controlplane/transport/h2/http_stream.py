@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any, Final
 
-from controlplane.transport.h2.frames import END_STREAM, ErrorCode, FrameKind, frame, headers, reset, window_update
+from controlplane.transport.h2.frames import END_STREAM, ErrorCode, FrameKind, frame, reset, window_update
 from controlplane.transport.h2.headers import Metadata, RequestHeaders, literal, status_field
 from controlplane.transport.h2.stream import SEND_AHEAD_BYTES, STREAM_WINDOW, Method, Stream, StreamConnection
 
@@ -85,7 +85,7 @@ class HttpStream(Stream):
             self._chunked = True
             lines.append(b"transfer-encoding: chunked")
         if waits and not ended:
-            self.connection.write(headers(self.id, status_field(100), end_stream=False))
+            self.connection.write(self.connection.header_frames(self.id, status_field(100), end_stream=False))
         return b"\r\n".join((*lines, b"connection: close\r\n\r\n"))
 
     def receive(self, data: bytes) -> None:
@@ -134,7 +134,7 @@ class HttpStream(Stream):
                 block += literal(name.encode(), value.encode())
         self.headers_sent = True
         connection = self.connection
-        connection.write(headers(self.id, block, end_stream=False, frame_bytes_max=connection.peer_frame_bytes_max))
+        connection.write(connection.header_frames(self.id, block, end_stream=False))
         connection.spoke = True
 
     def write(self, data: Any) -> None:
@@ -215,7 +215,7 @@ class HttpStream(Stream):
             return
         self.headers_sent = True
         status = 503 if code == _GRPC_UNAVAILABLE else 400
-        self.connection.write(headers(self.id, status_field(status), end_stream=True))
+        self.connection.write(self.connection.header_frames(self.id, status_field(status), end_stream=True))
         self._done()
 
     def finish(self, code: int, details: str, metadata: Metadata) -> None:

@@ -13,6 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import zlib
 from collections import deque
 from collections.abc import Mapping, Sequence
 from struct import Struct
@@ -41,7 +42,16 @@ from controlplane.transport.h2.headers import (
 )
 from controlplane.transport.handlers import HandlerTable
 
-__all__ = ["PREFIX_BYTES", "SEND_AHEAD_BYTES", "STREAM_WINDOW", "Method", "Stream", "StreamConnection"]
+__all__ = [
+    "GZIP",
+    "HELD_BYTES_MAX",
+    "PREFIX_BYTES",
+    "SEND_AHEAD_BYTES",
+    "STREAM_WINDOW",
+    "Method",
+    "Stream",
+    "StreamConnection",
+]
 
 #: Flow-control window of a stream. Requests up to the maximum size in etcd need no window update.
 STREAM_WINDOW: Final = 512 * 1024
@@ -49,6 +59,13 @@ STREAM_WINDOW: Final = 512 * 1024
 SEND_AHEAD_BYTES: Final = 64 * 1024
 #: Size of a message prefix: the compression flag and the length.
 PREFIX_BYTES: Final = 5
+
+#: Maximum number of received bytes that wait for the handlers of one connection. A call that exceeds it fails.
+HELD_BYTES_MAX: Final = 64 * 1024 * 1024
+#: The only compression of requests that is supported, as in etcd.
+GZIP: Final = "gzip"
+#: The HPACK instruction that sets the size of the dynamic table to 0. Our header blocks never use that table.
+_NO_TABLE: Final = b"\x20"
 
 _CODE_INTERNAL: Final = 13
 _CODE_EXHAUSTED: Final = 8
@@ -99,6 +116,15 @@ class StreamConnection:
         self.spoke = False
         #: Number of streams that are not gRPC calls.
         self.http_streams = 0
+        #: Whether the peer has made its header table smaller. The next header block must confirm that (RFC 9113,
+        #: section 4.3.1).
+        self.owes_table_size = False
+
+    def header_frames(self, stream_id: int, block: bytes, *, end_stream: bool) -> bytes:
+        """Return the frames of a header block. The caller must write them at once."""
+        if self.owes_table_size:
+            self.owes_table_size, block = False, _NO_TABLE + block
+        return headers(stream_id, block, end_stream=end_stream, frame_bytes_max=self.peer_frame_bytes_max)
 
     def write(self, data: bytes | memoryview) -> None:
         """Send data at the end of this iteration of the event loop."""
@@ -190,10 +216,10 @@ class Stream:
             partial = self._partial = bytearray()
         partial += data
         self._hold(end)
-        while len(partial) >= PREFIX_BYTES:
+        while len(partial) >= PREFIX_BYTES and not self.closed:
             flag, length = _PREFIX.unpack_from(partial)
             limit = self.connection.recv_bytes_max
-            if flag:
+            if flag and (flag != 1 or self.request.encoding != GZIP):
                 self.fail(_CODE_INTERNAL, "grpc: compressed flag set with identity or empty encoding")
             elif length > limit:
                 self.fail(_CODE_EXHAUSTED, f"grpc: received message larger than max ({length} vs. {limit})")
@@ -201,9 +227,32 @@ class Stream:
                 return
             message = bytes(partial[PREFIX_BYTES : PREFIX_BYTES + length])
             del partial[: PREFIX_BYTES + length]
-            self._deliver(message)
+            if flag:
+                self._deliver_unpacked(message)
+            else:
+                self._deliver(message)
         if not partial:
             self._partial = None
+
+    def _deliver_unpacked(self, packed: bytes) -> None:
+        """Deliver a message in gzip. The limit for messages applies to its unpacked size too."""
+        limit = self.connection.recv_bytes_max
+        if self.connection.held > HELD_BYTES_MAX:  # one read from the socket can unpack to hundreds of megabytes
+            self.fail(_CODE_EXHAUSTED, "grpc: too many unread bytes on this connection")
+            return
+        unpacker = zlib.decompressobj(16 + zlib.MAX_WBITS)
+        try:
+            message = unpacker.decompress(packed, limit + 1)
+        except zlib.error as error:
+            self.fail(_CODE_INTERNAL, f"grpc: failed to decompress the received message: {error}")
+            return
+        if len(message) > limit:
+            self.fail(_CODE_EXHAUSTED, f"grpc: received message after decompression larger than max {limit}")
+        elif not unpacker.eof or unpacker.unused_data:
+            self.fail(_CODE_INTERNAL, "grpc: failed to decompress the received message: it is not one gzip member")
+        else:
+            self._hold(len(message) - len(packed))
+            self._deliver(message)
 
     def end(self) -> bool:
         """Handle the end of the request. Returns False if the last message is incomplete."""
@@ -263,6 +312,7 @@ class Stream:
             self.headers_sent
             or self.closed
             or connection.paused
+            or connection.owes_table_size
             or size > self.send_window
             or size > connection.send_window
             or size > connection.peer_frame_bytes_max
@@ -290,7 +340,7 @@ class Stream:
         self.headers_sent = True
         connection = self.connection
         block = response_block(metadata)
-        connection.write(headers(self.id, block, end_stream=False, frame_bytes_max=connection.peer_frame_bytes_max))
+        connection.write(connection.header_frames(self.id, block, end_stream=False))
         connection.spoke = True
 
     def send(self, payload: bytes) -> None:
@@ -412,7 +462,7 @@ class Stream:
     def _send_trailers(self) -> None:
         block, connection = self._trailers, self.connection
         assert block is not None
-        connection.write(headers(self.id, block, end_stream=True, frame_bytes_max=connection.peer_frame_bytes_max))
+        connection.write(connection.header_frames(self.id, block, end_stream=True))
         connection.spoke = True
         self._done()
 
