@@ -13,8 +13,11 @@ from typing import Any, Final
 
 from controlplane.api.ephemeral_containers import EPHEMERAL_CONTAINERS, with_ephemeral_containers
 from controlplane.api.kind import EVERYTHING, Kind, Warn, invalid
+from controlplane.api.ownership.entries import read_entries
 from controlplane.api.ownership.upgrade import new_uid
 from controlplane.api.pod_resize import RESIZE, with_new_size
+from controlplane.api.rules import apiextensions
+from controlplane.api.signing_requests import APPROVAL, for_approval
 from controlplane.api.stored.watching import ANY_VERSION
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
@@ -213,11 +216,11 @@ def merge_status(kind: Kind, new: Any, old: Any, warn: Warn) -> Any:
 
 
 def merge_subresource(kind: Kind, subresource: str, new: Any, old: Any, warn: Warn) -> Any:
-    """Compute the next state of ``old`` when a client writes ``new`` to the status or to one of :data:`POD_PARTS`.
-    Raises ApiError and its subclasses."""
+    """Compute the next state of ``old`` when a client writes ``new`` to the status, the approval or one of
+    :data:`POD_PARTS`. Raises ApiError and its subclasses."""
     if subresource in POD_PARTS:
         return POD_PARTS[subresource](kind, new, old)
-    return merge_status(kind, new, old, warn)
+    return merge_status(for_approval(kind) if subresource == APPROVAL else kind, new, old, warn)
 
 
 def _take_metadata(kind: Kind, merged: Any, new: Any, old: Any) -> None:
@@ -245,13 +248,14 @@ def keep_admitted(kind: Kind, made: Any, shown: Any, old: Any, subresource: str,
         _check_text(kind, made)
         _keep_identity(made, shown)
         _begin(kind, made)
-    elif subresource == "status" or subresource in POD_PARTS:
+    elif subresource in ("status", APPROVAL, *POD_PARTS):
         made = merge_subresource(kind, subresource, made, old, warn)
     else:
         merge_update(kind, made, old)
     made.metadata.resourceVersion = shown.metadata.resourceVersion
-    del made.metadata.managedFields[:]
-    made.metadata.managedFields.extend(shown.metadata.managedFields)
+    if subresource or (made.metadata.managedFields and not read_entries(made.metadata)):
+        del made.metadata.managedFields[:]
+        made.metadata.managedFields.extend(shown.metadata.managedFields)
     return made
 
 
@@ -371,6 +375,9 @@ def begin_deletion(
             meta.generation += 1
         if kind.qualified == "namespaces":
             new.status.phase = "Terminating"
+            meta.ClearField("deletionGracePeriodSeconds")
+        elif kind.qualified == "customresourcedefinitions.apiextensions.k8s.io":
+            apiextensions.begin_deletion(new, now_s)
     elif grace_s < meta.deletionGracePeriodSeconds:
         began_s = meta.deletionTimestamp.seconds - min(meta.deletionGracePeriodSeconds, _GRACE_S_MAX)
         end_s = began_s + min(grace_s, _GRACE_S_MAX)

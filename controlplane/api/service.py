@@ -372,7 +372,9 @@ def _operation(name: str, call: _Call, kind: Kind | None, message: Any) -> Attri
 def _subresource(call: _Call, message: Any) -> str:
     """Return the subresource of a call for metrics. Clients can send any name, so unknown names share one label."""
     part: str = call.subresource or getattr(message, "subresource", "")
-    return part if part in ("", "status", "scale", "binding", "eviction", "token", *POD_PARTS) else "unknown"
+    return (
+        part if part in ("", "status", "scale", "approval", "binding", "eviction", "token", *POD_PARTS) else "unknown"
+    )
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from aiohttp import web
 from google.protobuf.message import Message
 
 from controlplane.api.patches.codec import load_json, message_class, read_object
-from controlplane.api.registry import Kind, built_in, invalid
+from controlplane.api.registry import Kind, invalid
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
@@ -63,12 +63,12 @@ async def sent(request: web.Request, target: RequestTarget) -> api_pb2.Object:
         ApiError: the object cannot be read, or does not match the path.
     """
     kind, warnings = target.kind, request[REQUEST].warnings
-    is_custom = built_in(kind.api_version, kind.kind) is None
+    is_custom = message_class(kind) is None
     content_type = _content_type(request, (JSON, YAML) if is_custom else _FORMATS)
     body = await read(request)
     if not body:
         raise bad_request(f"the body is empty: send a {kind.kind}")
-    said = await _value_of(body, content_type, warnings, keep_floats=message_class(kind) is not None)
+    said = await _value_of(body, content_type, warnings, keep_floats=not is_custom)
     return await call_cooperatively(len(body), _object_of, {} if said is None else said, request, target, is_custom)
 
 

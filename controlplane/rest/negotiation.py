@@ -18,7 +18,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from controlplane.base.errors import Code
 from controlplane.kube.encoding.documents import dump_yaml
-from controlplane.kube.encoding.envelope import message_of, packed
+from controlplane.kube.encoding.envelope import packed, wire_message_of
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.encoding.presence import fill_implied
 from controlplane.kube.errors import ApiError, bad_request
@@ -122,7 +122,7 @@ def _as_yaml(body: bytes) -> bytes:
 
 def _as_protobuf(body: bytes) -> bytes | None:
     values = json.loads(body)
-    descriptor = message_of(values["apiVersion"], values["kind"])
+    descriptor = wire_message_of(values["apiVersion"], values["kind"])
     if descriptor is None:
         return None
     message = GetMessageClass(descriptor)()

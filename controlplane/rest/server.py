@@ -26,8 +26,8 @@ from aiohttp import web
 from controlplane.api.access.gate import Access, forbidden
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.lifecycle import POD_PARTS, is_gone
-from controlplane.api.patches.codec import message_class
-from controlplane.api.registry import BUILT_IN, Kind, built_in, invalid
+from controlplane.api.patches.codec import message_class, to_dict
+from controlplane.api.registry import BUILT_IN, Kind, invalid
 from controlplane.api.request import Request, new_request_id
 from controlplane.api.rules.rbac import Attributes
 from controlplane.api.scale import scale_of
@@ -46,7 +46,6 @@ from controlplane.base.limits import MIB
 from controlplane.base.long_steps import works_on
 from controlplane.base.loop_share import admit_write
 from controlplane.base.rand import Rand, SystemRand
-from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.errors import (
     ApiError,
     ConflictError,
@@ -331,7 +330,11 @@ class KubernetesApi:
         form_of(request, "create", has_table=False)
         options.write_options(request)
         request[REQUEST].warnings = options.request_warnings(request)
-        answer = await reviews.answer(access, request[REQUEST], target, await bodies.value(request))
+        try:
+            answer = await reviews.answer(access, request[REQUEST], target, await bodies.value(request))
+        except ApiError as error:
+            status.about(target.kind, target.name, error)
+            raise
         return _warned(request, json_response(answer, status=201))
 
     async def _serve_target(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
@@ -686,14 +689,13 @@ class KubernetesApi:
         obj = await self._patched(request, target, type_, await bodies.read(request))
         return await self._written(request, target.kind, obj, status=201 if request[REQUEST].warnings.created else 200)
 
-    async def _set_pod_part(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        """Set the ephemeral containers or the size of a pod. All other fields of the Pod in the body are ignored, so
-        the change is made by a patch."""
-        pod = (await bodies.sent(request, target)).pod
-        patch: list[Any] = [{"op": "replace", "path": "/spec", "value": to_json(pod.spec)}]
-        if version := pod.metadata.resourceVersion:
-            patch.append({"op": "add", "path": "/metadata/resourceVersion", "value": version})
-        changed = await self._patched(request, target, api_pb2.PatchRequest.JSON, json.dumps(patch).encode())
+    async def _update_part(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        """Update a subresource that the service offers only for patches, by a patch that replaces the whole object."""
+        obj = getattr(await bodies.sent(request, target), target.kind.field)
+        if obj.metadata.resourceVersion == ANY_VERSION:
+            obj.metadata.ClearField("resourceVersion")
+        patch = json.dumps([{"op": "replace", "path": "", "value": to_dict(obj)}]).encode()
+        changed = await self._patched(request, target, api_pb2.PatchRequest.JSON, patch)
         return await self._written(request, target.kind, changed)
 
     async def _written(self, request: web.Request, kind: Kind, obj: Any, *, status: int = 200) -> web.Response:
@@ -707,7 +709,7 @@ class KubernetesApi:
             name=target.name,
             type=type_,
             patch=patch,
-            subresource=target.subresource if target.subresource in ("status", "scale", *POD_PARTS) else "",
+            subresource="" if target.subresource == "finalize" else target.subresource,
             options=options.write_options(request),
             force=request.method == "PATCH" and parameters.flag(request, "force"),
         )
@@ -764,28 +766,12 @@ class KubernetesApi:
 
     async def _bind(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         asked = api_pb2.BindRequest(
-            bindings=[special_writes.binding(target, await bodies.value(request))],
+            bindings=[special_writes.binding(request, target, await bodies.value(request))],
             options=options.write_options(request),
         )
         answer: api_pb2.BindResponse = await self._call("Bind", asked, request)
-        special_writes.check_bound(answer.results[0])
+        special_writes.check_bound(asked.bindings[0].name, answer.results[0])
         return _warned(request, json_response(status.success(code=201), status=201))
-
-    async def _approve(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        patch = special_writes.approval_patch(await bodies.value(request))
-        return await self._merge(request, dataclasses.replace(target, subresource="status"), patch)
-
-    async def _patch_approval(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        """Patch the status. Changes other than an approval need the permission to sign; see ``access.signers``."""
-        return await self._patch(request, dataclasses.replace(target, subresource="status"))
-
-    async def _finalize(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        patch = special_writes.finalize_patch(await bodies.value(request))
-        return await self._merge(request, dataclasses.replace(target, subresource=""), patch)
-
-    async def _merge(self, request: web.Request, target: RequestTarget, patch: dict[str, Any]) -> web.StreamResponse:
-        merged = await self._patched(request, target, api_pb2.PatchRequest.MERGE, json.dumps(patch).encode())
-        return await self._written(request, target.kind, merged)
 
     # -- scale ------------------------------------------------------------------------------------------------------
 
@@ -812,7 +798,7 @@ _SUBRESOURCES: Final[dict[tuple[str, str], _Serve]] = {
     ("PUT", "status"): KubernetesApi._update,
     ("PATCH", "status"): KubernetesApi._patch,
     **{("GET", part): KubernetesApi._get for part in POD_PARTS},
-    **{("PUT", part): KubernetesApi._set_pod_part for part in POD_PARTS},
+    **{("PUT", part): KubernetesApi._update_part for part in POD_PARTS},
     **{("PATCH", part): KubernetesApi._patch for part in POD_PARTS},
     ("GET", "scale"): KubernetesApi._get_scale,
     ("PUT", "scale"): KubernetesApi._set_scale,
@@ -821,9 +807,9 @@ _SUBRESOURCES: Final[dict[tuple[str, str], _Serve]] = {
     ("POST", "eviction"): KubernetesApi._evict,
     ("POST", "binding"): KubernetesApi._bind,
     ("GET", "approval"): KubernetesApi._get,
-    ("PATCH", "approval"): KubernetesApi._patch_approval,
-    ("PUT", "approval"): KubernetesApi._approve,
-    ("PUT", "finalize"): KubernetesApi._finalize,
+    ("PATCH", "approval"): KubernetesApi._patch,
+    ("PUT", "approval"): KubernetesApi._update_part,
+    ("PUT", "finalize"): KubernetesApi._update_part,
     ("GET", "exec"): KubernetesApi._exec,
     ("POST", "exec"): KubernetesApi._exec,
     ("GET", "attach"): KubernetesApi._exec,
@@ -840,7 +826,7 @@ def _method_of(http_method: str, verb: str, target: RequestTarget) -> _Serve:
         found = KubernetesApi._watch if http_method == "GET" and kind is not special_writes.BINDING else None
     elif target.subresource:
         if target.subresource not in [name for name, *_ in discovery.subresources(kind)]:
-            if built_in(kind.api_version, kind.kind):
+            if message_class(kind) is not None:
                 raise status.no_such_resource()
             raise NotFoundError(Code.NOT_FOUND, f'{kind.qualified} "{target.name}" not found', reason="NotFound")
         found = _SUBRESOURCES.get((http_method, target.subresource))
@@ -857,12 +843,9 @@ def _method_of(http_method: str, verb: str, target: RequestTarget) -> _Serve:
 
 def _form_for(request: web.Request, verb: str, kind: Kind) -> ResponseForm:
     """Choose the format in which objects of a kind are serialized for a request."""
-    is_built_in = built_in(kind.api_version, kind.kind) is not None or kind is special_writes.BINDING
-    form = form_of(request, verb, has_message=is_built_in)
-    # CustomResourceDefinitions have no message here, and the audit log can include only JSON.
-    if form.is_protobuf and not form.kind and (message_class(kind) is None or records_answer(request)):
-        return WHOLE
-    return form
+    form = form_of(request, verb, has_message=kind is special_writes.BINDING or message_class(kind) is not None)
+    # The audit log can include only JSON.
+    return WHOLE if form.is_protobuf and not form.kind and records_answer(request) else form
 
 
 def _typed(body: bytes, form: ResponseForm = WHOLE, status: int = 200) -> web.Response:

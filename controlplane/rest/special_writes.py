@@ -1,79 +1,58 @@
-"""Subresources that change one part of an object: pod bindings, approvals of CertificateSigningRequests, and finalizers
-of Namespaces."""
+"""Bindings, which assign a pod to a node."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
+from aiohttp import web
+
 from controlplane.api.registry import Kind, KindTable
 from controlplane.base.errors import Code
-from controlplane.kube.errors import ApiError, ConflictError, NotFoundError, bad_request
+from controlplane.kube.errors import ConflictError, ErrorSubject, NotFoundError, bad_request
+from controlplane.pb.k8s.core_v1_pb2 import Binding
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.rest import bodies
 from controlplane.rest.parameters import RequestTarget
 
-__all__ = ["BINDING", "BINDINGS", "approval_patch", "binding", "check_bound", "finalize_patch"]
+__all__ = ["BINDING", "BINDINGS", "binding", "check_bound"]
 
 #: The collection ``bindings``. Schedulers can post a Binding there instead of to the pod.
 BINDING: Final = Kind("v1", "Binding", "bindings")
 BINDINGS: Final = KindTable((BINDING,))
-_NOT_FOUND: Final = frozenset({"NotFound"})
 
 
-def binding(target: RequestTarget, sent: Any) -> api_pb2.Binding:
+def binding(request: web.Request, target: RequestTarget, sent: Any) -> api_pb2.Binding:
     """Read the Binding in a POST to ``pods/NAME/binding`` or ``bindings``.
 
     Raises:
         ApiError: the Binding names no node or no pod, or names another pod than the path.
     """
-    meta, node = _mapping(sent, "metadata"), _mapping(sent, "target")
-    name = target.name or str(meta.get("name") or "")
-    if meta.get("name") not in (None, "", name):
+    body = bodies.as_message(request, sent, Binding, "v1")
+    meta, node = body.metadata, body.target
+    bodies.check_namespace(meta, target)
+    if target.name and meta.name != target.name:
         raise bad_request("name in URL does not match name in Binding object")
-    if not name:
+    if not meta.name:
         raise bad_request("metadata.name: must name a Pod")
-    if node.get("kind") not in (None, "", "Node") or not node.get("name"):
+    if node.kind not in ("", "Node") or not node.name:
         raise bad_request("target: must name a Node")
     return api_pb2.Binding(
         namespace=target.namespace,
-        name=name,
-        uid=str(meta.get("uid") or ""),
-        resource_version=str(meta.get("resourceVersion") or ""),
-        node_name=str(node["name"]),
+        name=meta.name,
+        uid=meta.uid,
+        resource_version=meta.resourceVersion,
+        node_name=node.name,
+        annotations=meta.annotations,
     )
 
 
-def check_bound(result: api_pb2.BindResult) -> None:
-    """Raise ApiError if the pod was not bound."""
-    if result.bound:
+def check_bound(name: str, result: api_pb2.BindResult) -> None:
+    """Raise ApiError unless this request has bound the pod."""
+    if result.bound and result.reason != "AlreadyBound":
         return
-    if result.reason in _NOT_FOUND:
-        raise NotFoundError(Code.NOT_FOUND, result.message, reason="NotFound")
-    raise ConflictError(
-        Code.ABORTED, f"Operation cannot be fulfilled on pods/binding: {result.message}", reason="Conflict"
-    )
-
-
-def approval_patch(sent: Any) -> dict[str, Any]:
-    """The patch for a PUT to ``certificatesigningrequests/NAME/approval``. Only the conditions, labels and
-    annotations of the object in the body are used."""
-    status, meta = _mapping(sent, "status"), _mapping(sent, "metadata")
-    added = {name: meta[name] for name in ("labels", "annotations") if meta.get(name)}
-    return {"metadata": {**_version(sent), **added}, "status": {"conditions": status.get("conditions") or []}}
-
-
-def finalize_patch(sent: Any) -> dict[str, Any]:
-    """The patch for a PUT to ``namespaces/NAME/finalize``. Only the finalizers in the spec of the Namespace in the body
-    are used."""
-    return {"metadata": _version(sent), "spec": {"finalizers": _mapping(sent, "spec").get("finalizers") or None}}
-
-
-def _version(sent: Any) -> dict[str, Any]:
-    version = _mapping(sent, "metadata").get("resourceVersion")
-    return {"resourceVersion": version} if version else {}
-
-
-def _mapping(sent: Any, field: str) -> dict[str, Any]:
-    found = sent.get(field) if isinstance(sent, dict) else None
-    if found is not None and not isinstance(found, dict):
-        raise ApiError(Code.INVALID_ARGUMENT, f"{field}: must be an object", reason="BadRequest")
-    return found or {}
+    has_other_uid = result.message.startswith("Precondition failed")
+    if result.reason == "NotFound" and not has_other_uid:
+        raise NotFoundError(Code.NOT_FOUND, result.message, reason="NotFound", subject=ErrorSubject("pods", name))
+    subject = ErrorSubject("pods" if has_other_uid else "pods/binding", name)
+    text = f'Operation cannot be fulfilled on {subject.kind} "{name}": {result.message}'
+    raise ConflictError(Code.ABORTED, text, reason="Conflict", subject=subject)

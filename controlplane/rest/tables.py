@@ -10,8 +10,8 @@ from functools import partial
 from typing import Any, Final
 
 from controlplane.api.columns import AgeCell, Column, age
-from controlplane.api.patches.codec import as_answered, as_answered_message, to_dict
-from controlplane.api.registry import Kind, built_in
+from controlplane.api.patches.codec import as_answered, as_answered_message, message_class, to_dict
+from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
 from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
 from controlplane.api.stored_columns import AGE, shown_name
@@ -22,7 +22,12 @@ from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.envelope import packed
 from controlplane.kube.encoding.unstructured import COMPARED_AS_BYTES, go_json
 from controlplane.kube.errors import ApiError
-from controlplane.pb.k8s.meta_v1_pb2 import ListMeta, PartialObjectMetadata, PartialObjectMetadataList
+from controlplane.pb.k8s.meta_v1_pb2 import (
+    ListMeta,
+    ManagedFieldsEntry,
+    PartialObjectMetadata,
+    PartialObjectMetadataList,
+)
 from controlplane.rest.negotiation import METADATA, TABLE, ResponseForm
 
 __all__ = ["ObjectTexts", "as_listed", "shown"]
@@ -44,6 +49,8 @@ def as_listed(obj: Any) -> tuple[bytes, int]:
 #: The protobuf tag of each item in a list.
 _ITEM: Final = b"\x12"
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False)
+#: The JSON of entries of managed fields. All versions of an object, and all pods of a template, have equal ones.
+_ENTRIES: Final = ByteLimitedCache[bytes](4 << 20)
 #: JSON text in parts. A number is a time in seconds since 1970, and is replaced by the age.
 _Text = tuple[bytes | float, ...]
 #: The resource version in a draft, which is the JSON of an object whose write has no revision yet.
@@ -56,11 +63,24 @@ _DRAFT_DELAY_S: Final = 0.001
 
 
 def _whole_text(kind: Kind, obj: Any) -> bytes:
+    """The JSON of an object. This removes its managed fields."""
+    if (kind.api_version, kind.kind) == COMPARED_AS_BYTES:
+        values = shown(obj)
+        return _type_meta(kind) + go_json({name: values[name] for name in values.keys() - {"apiVersion", "kind"}})[1:]
+    entries = [_entry_text(entry) for entry in obj.metadata.managedFields[:]]
+    obj.metadata.ClearField("managedFields")
     values = shown(obj)
     let_others_run()
-    if (kind.api_version, kind.kind) != COMPARED_AS_BYTES:
+    if not entries:
         return _json(values)
-    return _type_meta(kind) + go_json({name: values[name] for name in values.keys() - {"apiVersion", "kind"}})[1:]
+    values["metadata"]["managedFields"] = 0  # the metadata comes first, and has no other number with this name
+    return _json(values).replace(b'"managedFields":0', b'"managedFields":[%b]' % b",".join(entries), 1)
+
+
+def _entry_text(entry: ManagedFieldsEntry) -> bytes:
+    encoded = entry.SerializeToString()
+    known = _ENTRIES.get(encoded)
+    return known or _ENTRIES.keep(encoded, _json(answer_json(entry)), 2 * len(encoded))
 
 
 def _type_meta(kind: Kind) -> bytes:
@@ -242,7 +262,7 @@ class ObjectTexts:
         """A complete List of objects. ``meta`` is the metadata of the list."""
         head = {"kind": f"{kind.kind}List", "apiVersion": kind.api_version, "metadata": meta}
         texts = [self.whole(kind, *item) async for item in self._in_steps(items)]
-        if built_in(kind.api_version, kind.kind) is None:
+        if message_class(kind) is None:
             return _closed({**head, "metadata": {"continue": "", **meta}}, "items", texts)
         # The items of a built-in kind have no apiVersion and kind.
         return _closed(head, "items", texts, skipped=len(_type_meta(kind)))

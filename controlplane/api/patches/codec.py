@@ -18,10 +18,10 @@ from google.protobuf.message_factory import GetMessageClass
 from controlplane.api.registry import Kind, built_in, invalid, kind_of, kind_of_manifest
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.documents import DocumentError, dump_yaml, load_json, load_yaml_documents
-from controlplane.kube.encoding.envelope import message_of
+from controlplane.kube.encoding.envelope import wire_message_of
 from controlplane.kube.encoding.jsonpb import MessageReader, fields_v1_values, to_json
 from controlplane.kube.encoding.presence import fill_implied
-from controlplane.kube.encoding.structural import check, with_defaults
+from controlplane.kube.encoding.structural import with_defaults
 from controlplane.kube.encoding.unstructured import fields_of, fill, set_fields, to_values
 from controlplane.kube.errors import DecodingError, FieldCause
 from controlplane.kube.field_errors import FieldErrors
@@ -54,16 +54,15 @@ class DecodedManifest:
 
     kind: Kind
     message: Any
-    warnings: tuple[str, ...] = ()
 
 
 def message_class(kind: Kind) -> type[Any] | None:
-    """Kubernetes' message of a kind. None for custom kinds and their definitions, which exist only as JSON."""
+    """Kubernetes' message of a kind. None for custom kinds, which exist only as JSON."""
     return _message_class(kind.api_version, kind.kind)
 
 
 def _message_class(api_version: str, kind: str) -> type[Any] | None:
-    descriptor = message_of(api_version, kind) if built_in(api_version, kind) else None
+    descriptor = wire_message_of(api_version, kind) if built_in(api_version, kind) else None
     return None if descriptor is None else GetMessageClass(descriptor)
 
 
@@ -193,15 +192,13 @@ def read_object(
 
 
 def _known(kind: Kind, manifest: Mapping[str, Any], reader: MessageReader) -> Mapping[str, Any]:
-    """The fields that the schema of a kind without a message knows. ``reader`` collects the unknown ones."""
+    """The fields that the schema of a custom kind knows. ``reader`` collects the unknown ones."""
     schema = kind.schema() if kind.schema is not None else None
     if schema is None:
         return manifest
     unknown: list[str] = []
     fields = {name: value for name, value in manifest.items() if name != "metadata"}
     known = with_defaults(schema, fields, unknown)
-    if schema.lenient:  # Kubernetes reads this kind into a Go type
-        reader.faults += [one for one in check(schema, known).faults.causes if one.reason == "FieldValueTypeInvalid"]
     if reader.unknown is None:
         reader.faults += [FieldCause(path, "unknown field", "FieldValueUnknown") for path in unknown]
     else:

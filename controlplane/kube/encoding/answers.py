@@ -50,7 +50,7 @@ def answer_json(message: Any) -> dict[str, Any]:
         name, convert, writes_empty = fields[field]
         if convert is None:
             if value or writes_empty:
-                values[name] = scalar_to_json(value) if type(value) is bytes else value
+                values[name] = scalar_to_json(value) if type(value) in (bytes, float) else value
         elif not name:
             values.update(convert(value))
         elif (plain := convert(value)) is not None:
@@ -82,7 +82,7 @@ def _converter(field: FieldDescriptor) -> _Convert | None:
 
 
 def _writer(message: Descriptor | None) -> _Convert:
-    return scalar_to_json if message is None else special_writer(message) or answer_json
+    return scalar_to_json if message is None else special_writer(message, answer_json) or answer_json
 
 
 def _absent(descriptor: Descriptor) -> Iterator[tuple[str, Callable[[], Any]]]:

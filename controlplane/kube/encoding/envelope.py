@@ -27,10 +27,10 @@ from controlplane.kube.encoding.presence import leave_out_empty
 from controlplane.kube.encoding.utf8 import parse_utf8
 from controlplane.kube.errors import ApiError, bad_request
 from controlplane.pb import k8s
-from controlplane.pb.k8s import go_pb2, meta_v1_pb2
+from controlplane.pb.k8s import apiextensions_v1_pb2, go_pb2, meta_v1_pb2
 from controlplane.pb.k8s.runtime_pb2 import TypeMeta, Unknown
 
-__all__ = ["ENVELOPE", "message_of", "packed", "unpacked"]
+__all__ = ["ENVELOPE", "message_of", "packed", "unpacked", "wire_message_of"]
 
 #: Every envelope starts with these bytes.
 ENVELOPE: Final = b"k8s\0"
@@ -58,7 +58,7 @@ def unpacked(data: bytes, *, drops_unknown: bool = False) -> dict[str, Any]:
     if envelope is None:
         raise bad_request("this is no object in protobuf: it has not Kubernetes' envelope")
     said = envelope.typeMeta
-    found = message_of(said.apiVersion, said.kind)
+    found = wire_message_of(said.apiVersion, said.kind)
     if found is None:
         text = f'"{said.kind[:64]}" in version "{said.apiVersion[:64]}" is not read in protobuf here: send JSON'
         raise ApiError(Code.INVALID_ARGUMENT, text, reason="UnsupportedMediaType")
@@ -77,16 +77,23 @@ def unpacked(data: bytes, *, drops_unknown: bool = False) -> dict[str, Any]:
     return {"apiVersion": said.apiVersion, "kind": said.kind, **to_json(message)}
 
 
-@lru_cache(1_024)
-def message_of(api_version: str, kind: str) -> Descriptor | None:
-    """Return the descriptor of the Kubernetes message of a kind, or None if it is unknown.
+def wire_message_of(api_version: str, kind: str) -> Descriptor | None:
+    """Return the descriptor of the message in which clients send and receive a kind, or None if there is none.
 
-    DeleteOptions have the same message in every API version.
+    These are the messages of :func:`message_of` and a few more. DeleteOptions are the same in every API version.
     """
     if kind == "DeleteOptions":
         return meta_v1_pb2.DeleteOptions.DESCRIPTOR
     if (api_version, kind) == ("v1", "Status"):
         return meta_v1_pb2.Status.DESCRIPTOR
+    if (api_version, kind) == ("apiextensions.k8s.io/v1", "CustomResourceDefinition"):
+        return apiextensions_v1_pb2.CustomResourceDefinition.DESCRIPTOR
+    return message_of(api_version, kind)
+
+
+@lru_cache(1_024)
+def message_of(api_version: str, kind: str) -> Descriptor | None:
+    """Return the descriptor of the Kubernetes message of a kind, or None if the kind is handled only as JSON."""
     group, _, version = api_version.rpartition("/")
     module = f"{group.partition('.')[0] or 'core'}_{version}_pb2"
     found = _messages(module) if module in _MODULES else {}

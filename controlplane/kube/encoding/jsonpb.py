@@ -28,13 +28,13 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
 from controlplane.kube.encoding.documents import DEPTH_MAX, refuse_constant
-from controlplane.kube.encoding.presence import has_presence, implied, is_inlined, is_written_empty
+from controlplane.kube.encoding.presence import has_presence, is_inlined
 from controlplane.kube.errors import FieldCause, bad_request
 from controlplane.kube.quantity import QuantityError, canonical
 
 __all__ = [
     "EMBEDDED_KIND", "FAULTS_MAX", "VALUES_MAX", "MessageReader", "escaped_as_by_go", "fields_v1_values",
-    "scalar_to_json", "special_writer", "time_text", "to_json", "write_out",
+    "scalar_to_json", "special_writer", "time_text", "to_json",
 ]  # fmt: skip
 
 FAULTS_MAX: Final = 20
@@ -44,8 +44,11 @@ _META: Final = "k8s.io.apimachinery.pkg.apis.meta.v1."
 _QUANTITY: Final = "k8s.io.apimachinery.pkg.api.resource.Quantity"
 _INT_OR_STRING: Final = "k8s.io.apimachinery.pkg.util.intstr.IntOrString"
 
+_SCHEMA: Final = "k8s.io.apiextensions_apiserver.pkg.apis.apiextensions.v1.JSON"
 #: The only kind whose objects are part of other objects, with their apiVersion and kind: in a StatefulSet.
 EMBEDDED_KIND: Final = "k8s.io.api.core.v1.PersistentVolumeClaim"
+#: Messages that may have an apiVersion and a kind although they are part of another message.
+_WITH_TYPE: Final = (EMBEDDED_KIND, f"{_META}DeleteOptions")
 
 _INTEGERS: Final = {
     FieldDescriptor.CPPTYPE_INT32: (-(1 << 31), (1 << 31) - 1),
@@ -178,13 +181,32 @@ _STRICT_JSON: Final = json.JSONDecoder(parse_constant=refuse_constant)
 
 @dataclass(frozen=True, slots=True)
 class _Special:
-    read: Callable[[Any, Any], None]
+    """How a message is read and written. A message without ``read`` is a union; see :func:`_union_fields`."""
+
+    read: Callable[[Any, Any], None] | None
     write: Callable[[Any], Any]
+
+
+def _union_fields(value: Any, union: Descriptor) -> dict[str, Any]:
+    """Return the fields of a message whose JSON is either a schema or something else, such as ``items`` of a schema."""
+    other = next(field.json_name for field in union.fields if field.name != "schema")
+    if _is_mapping(value):
+        return {"schema": value, **({other: True} if other == "allows" else {})}
+    return {other: value} if other == "allows" or isinstance(value, list) else {}
+
+
+def _union_to(message: Any, write: Callable[[Any], dict[str, Any]] | None = None) -> Any:
+    values = (write or to_json)(message)
+    if "schema" in values:
+        return values["schema"]
+    return values.get("allows", False) if hasattr(message, "allows") else next(iter(values.values()), None)
 
 
 _SPECIAL: Final[dict[str, _Special]] = {
     f"{_META}FieldsV1": _Special(_json_from, lambda m: fields_v1_values(m.Raw)),
     "k8s.io.apimachinery.pkg.runtime.RawExtension": _Special(_extension_from, _extension_to),
+    _SCHEMA: _Special(_extension_from, _extension_to),
+    **{f"{_SCHEMA}SchemaPropsOr{other}": _Special(None, _union_to) for other in ("Array", "Bool", "StringArray")},
     _QUANTITY: _Special(_quantity_from, lambda m: m.string or "0"),
     _INT_OR_STRING: _Special(_int_or_string_from, lambda m: m.strVal if m.type else m.intVal),
     f"{_META}Time": _Special(lambda v, m: _time_from(v, m, micro=False), lambda m: _time_to(m, micro=False)),
@@ -195,10 +217,13 @@ _SPECIAL: Final[dict[str, _Special]] = {
 }  # fmt: skip
 
 
-def special_writer(message: Descriptor) -> Callable[[Any], Any] | None:
-    """Return the function that converts a message with a special JSON form, such as a time. None for other messages."""
+def special_writer(message: Descriptor, write: Callable[[Any], dict[str, Any]]) -> Callable[[Any], Any] | None:
+    """Return the function that converts a message with a special JSON form, such as a time. None for other messages.
+    ``write`` converts the messages inside."""
     special = _SPECIAL.get(message.full_name)
-    return None if special is None else special.write
+    if special is None:
+        return None
+    return partial(_union_to, write=write) if special.read is None else special.write
 
 
 # -- cached descriptors ---------------------------------------------------------------------------------------------
@@ -295,7 +320,7 @@ class MessageReader:
                 return
             known = fields.get(name)
             if known is None:
-                if name in ("apiVersion", "kind") and message.DESCRIPTOR.full_name == EMBEDDED_KIND:
+                if name in ("apiVersion", "kind") and message.DESCRIPTOR.full_name in _WITH_TYPE:
                     continue
                 at = _below(path, name)
                 if self.unknown is None:
@@ -333,8 +358,12 @@ class MessageReader:
             return
         if known.special is None:
             self.read(value, message, at, depth)
-        else:
+        elif known.special.read is not None:
             known.special.read(value, message)
+        else:
+            unknown, self.unknown = self.unknown, []  # Kubernetes does not report the unknown fields in a union
+            self.read(_union_fields(value, message.DESCRIPTOR), message, at, depth - 1)
+            self.unknown = unknown
 
     def _list(self, known: _Field, value: Any, target: Any, at: str, depth: int) -> None:
         if not isinstance(value, list):
@@ -407,6 +436,8 @@ def _scalar(field: FieldDescriptor) -> Callable[[Any], Any]:
         return _string
     if field.cpp_type == FieldDescriptor.CPPTYPE_BOOL:
         return _boolean
+    if field.cpp_type == FieldDescriptor.CPPTYPE_DOUBLE:
+        return _number
     return partial(_integer, *_INTEGERS[field.cpp_type])
 
 
@@ -440,6 +471,12 @@ def _boolean(value: Any) -> bool:
     if not isinstance(value, bool):
         raise _WrongValueError(f"must be true or false, not {_shown(value)}")
     return value
+
+
+def _number(value: Any) -> float:
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise _WrongValueError(f"must be a number, not {_shown(value)}")
+    return float(value)
 
 
 def _integer(low: int, high: int, value: Any) -> int:
@@ -478,7 +515,7 @@ def _write(message: Any, into: dict[str, Any]) -> None:
         how = _WRITERS.get(descriptor) or _WRITERS.setdefault(descriptor, _FieldWriter(descriptor))
         if how.is_scalar:
             if how.has_presence or value != "":
-                into[how.name] = scalar_to_json(value) if isinstance(value, bytes) else value
+                into[how.name] = scalar_to_json(value) if type(value) in _CONVERTED else value
         elif how.is_inlined:
             _write(value, into)
         elif how.is_map:
@@ -519,92 +556,14 @@ class _FieldWriter:
 _WRITERS: Final[dict[Any, _FieldWriter]] = {}
 
 
-# -- fields that are written although they are empty ----------------------------------------------------------------
+# -- bytes and numbers ----------------------------------------------------------------------------------------------
 
-
-@dataclass(slots=True)
-class _WrittenOut:
-    """The values that :func:`write_out` adds to the JSON object of a message.
-
-    Attributes:
-        values: defaults of numbers, booleans and strings that are written although they are absent, by name.
-        objects: names of objects that are written although they are empty.
-        inner: the same for the objects in a field. For lists, this applies to each item.
-    """
-
-    values: dict[str, Any] = field(default_factory=dict)
-    objects: list[str] = field(default_factory=list)
-    inner: dict[str, _WrittenOut] = field(default_factory=dict)
-
-
-def write_out(values: dict[str, Any], descriptor: Descriptor) -> None:
-    """Add the empty fields that Kubernetes writes in JSON but :func:`to_json` leaves out.
-
-    ``values`` is changed in place.
-
-    Examples are ``resources: {}`` of a container and ``status.loadBalancer: {}`` of a Service. JSON patches refer to
-    such fields, and clients access their contents without a check.
-    """
-    _write_out(values, _written_out(descriptor))
-
-
-def _write_out(values: dict[str, Any], what: _WrittenOut) -> None:
-    for name, value in what.values.items():
-        values.setdefault(name, value)
-    for name in what.objects:
-        values.setdefault(name, {})
-    for name, inner in what.inner.items():
-        found = values.get(name)
-        if isinstance(found, dict):
-            _write_out(found, inner)
-        elif isinstance(found, list):
-            for item in found:
-                if isinstance(item, dict):
-                    _write_out(item, inner)
-
-
-@cache
-def _written_out(descriptor: Descriptor) -> _WrittenOut:
-    return _plan(descriptor, {}) or _WrittenOut()
-
-
-def _plan(descriptor: Descriptor, above: dict[str, _WrittenOut]) -> _WrittenOut | None:
-    """Return the values to add to a message, or None if there are none.
-
-    ``above`` has the results of its parent messages.
-    """
-    if descriptor.full_name in above:
-        return above[descriptor.full_name]
-    found = _WrittenOut()
-    above = {**above, descriptor.full_name: found}
-    for d in descriptor.fields:
-        name, message = d.json_name, d.message_type
-        if message is None:
-            if is_written_empty(d) and not d.is_repeated and not has_presence(d):
-                found.values[name] = d.default_value
-            elif (default := implied(d)) is not None:
-                found.values[name] = default
-        elif message.full_name == _QUANTITY:
-            if not d.is_repeated and not has_presence(d):
-                found.values[name] = "0"
-        elif message.full_name not in _SPECIAL and not message.GetOptions().map_entry:
-            inner = _plan(message, above)
-            if is_inlined(d):
-                inner = inner or _WrittenOut()
-                found.values |= inner.values
-                found.objects += inner.objects
-                found.inner |= inner.inner
-                continue
-            if not d.is_repeated and not has_presence(d):
-                found.objects.append(name)
-            if inner is not None:
-                found.inner[name] = inner
-    return found if found.values or found.objects or found.inner else None
-
-
-# -- bytes ----------------------------------------------------------------------------------------------------------
+_CONVERTED: Final = (bytes, float)
 
 
 def scalar_to_json(value: Any) -> Any:
-    """Encode bytes as base64. A string field also returns bytes if its value is not valid UTF-8."""
+    """Encode bytes as base64, and whole numbers as integers. A string field also returns bytes if its value is not
+    valid UTF-8."""
+    if type(value) is float:
+        return int(value) if value.is_integer() and abs(value) < 1 << 63 else value
     return base64.b64encode(value).decode() if isinstance(value, bytes) else value

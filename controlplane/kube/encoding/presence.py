@@ -167,9 +167,9 @@ def _fill(message: Any, plan: _ImpliedPlan) -> None:
 
 @cache
 def _implied_plan(descriptor: Descriptor) -> _ImpliedPlan | None:
-    """Return None if the message implies no values. The message must not contain its own type."""
+    """Return None if the message implies no values. Only a schema contains its own type, and it implies none."""
     plan = _ImpliedPlan({"string": "0"} if descriptor is Quantity.DESCRIPTOR else {}, [], [], {}, {}, {})
-    for field in descriptor.fields:
+    for field in () if descriptor.name == "JSONSchemaProps" else descriptor.fields:
         if field.full_name in _NEVER_NIL:
             plan.never_nil.append(field.name)
         kind, plans = field.message_type, plan.lists if field.is_repeated else plan.single

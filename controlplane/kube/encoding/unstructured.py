@@ -29,7 +29,6 @@ __all__ = [
     "completed_when_read",
     "fields_of",
     "fill",
-    "forgive_by_schema",
     "from_stored",
     "from_values",
     "go_json",
@@ -150,22 +149,6 @@ def completed_when_read(
         return obj
 
     return read
-
-
-def forgive_by_schema(
-    schema: Callable[[], Schema | None],
-) -> Callable[[api_pb2.Unstructured, api_pb2.Unstructured, FieldErrors], None]:
-    """Return the function ``forgive`` for the registry entry of a kind.
-
-    It drops the schema errors of values that an update leaves unchanged.
-    """
-
-    def forgive(new: api_pb2.Unstructured, old: api_pb2.Unstructured, faults: FieldErrors) -> None:
-        found = schema()
-        if found is not None:
-            faults.causes = check(found, _judged(new), old=_judged(old)).faults.causes
-
-    return forgive
 
 
 def _judged(obj: api_pb2.Unstructured) -> dict[str, Any]:

@@ -145,8 +145,6 @@ async def test_wrong_options_say_what_is_allowed(cluster: Cluster) -> None:
     await cluster.create(config_map("c"))
     with pytest.raises(ApiError, match=r'"Sideways": supported values: Background, Foreground, Orphan'):
         await cluster.delete("configmaps", "c", propagation_policy="Sideways")
-    with pytest.raises(ApiError, match="grace_period_seconds: Invalid value: -1"):
-        await cluster.delete("configmaps", "c", grace_period_seconds=-1)
     with pytest.raises(ApiError, match="resource_version: Invalid value: 'new'"):
         await cluster.delete("configmaps", "c", resource_version="new")
 

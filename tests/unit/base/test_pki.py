@@ -116,27 +116,34 @@ def test_an_authority_must_fit_together(authority: Authority, tmp_path: Path) ->
         ("system:member:r1", ("system:nodes",)),
         ("system:member:r1", ("system:members", "system:masters")),
         ("system:node:node-1", ("system:members",)),
-        ("system:node:", ("system:nodes",)),
         ("alice", ("system:members",)),
         ("alice", ("system:nodes", "dev")),
         ("system:anything", ()),
-        ("", ()),
         ("../alice", ()),
         ("ali ce", ()),
-        ("alice\x00", ()),
+        ("system:serviceaccount:ops:operator", ("system:serviceaccounts", "team/a")),
     ],
 )
-def test_a_subject_that_mixes_kinds_is_nobody(common_name: str, organizations: tuple[str, ...]) -> None:
+def test_any_other_subject_is_a_user_outside_the_group_of_replicas(
+    common_name: str, organizations: tuple[str, ...]
+) -> None:
+    found = identity_of_subject(common_name, organizations)
+    assert (found.kind, found.name) == ("user", common_name)
+    assert set(found.organizations) == set(organizations) - {"system:members"}
+
+
+@pytest.mark.parametrize(
+    ("common_name", "organizations"), [("system:node:", ("system:nodes",)), ("", ()), ("alice\n", ()), ("a", ("\0",))]
+)
+def test_an_empty_or_unprintable_subject_is_refused(common_name: str, organizations: tuple[str, ...]) -> None:
     with pytest.raises(IdentityError):
         identity_of_subject(common_name, organizations)
 
 
-def test_a_user_cannot_be_given_the_clusters_own_groups() -> None:
-    for group in ("system:members", "system:nodes", "system:other"):
-        with pytest.raises(ConfigError, match="system:masters"):
-            user("alice", (group,))
-    with pytest.raises(ConfigError, match="reserved for the cluster"):
-        user("system:member:r1")
+def test_a_user_cannot_be_given_the_names_and_groups_of_machines() -> None:
+    for name, groups in (("alice", ["system:members"]), ("alice", ["system:nodes"]), ("system:member:r1", [])):
+        with pytest.raises(ConfigError, match="reserved for the cluster"):
+            user(name, groups)
 
 
 def test_names_end_where_a_certificate_does() -> None:

@@ -137,7 +137,12 @@ async def test_what_happened_before_and_happens_again_is_seen_at_once(api: FakeA
             clock.advance(0.2)
             await settle()
         task.cancel()
-    assert [e.count for e in api.all(Event)] == [2]
+    events = api.all(Event)
+    assert [e.count for e in events] == [1, 1]
+    # As in client-go, the name ends with the time in nanoseconds. kube-burner measures latencies with it.
+    assert [int(e.metadata.name.rpartition(".")[2], 16) // 10**9 for e in events] == [
+        e.firstTimestamp.seconds for e in events
+    ]
 
 
 async def test_an_event_somebody_deleted_is_said_anew(api: FakeApi, recorder: EventRecorder) -> None:

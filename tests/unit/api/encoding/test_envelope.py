@@ -80,8 +80,8 @@ def test_an_empty_field_of_a_newer_client_is_passed_over() -> None:
     assert unpacked(envelope("v1", "ConfigMap", raw))["data"] == {"a": "b"}
 
 
-def _volume_of_field_7() -> bytes:
-    volume = b"\x0a\x01v" + b"\x12\x04" + b"\x3a\x02\x0a\x00"
+def _volume_of_field_99() -> bytes:
+    volume = b"\x0a\x01v" + b"\x12\x05" + b"\x9a\x06\x02\x0a\x00"
     spec = b"\x0a" + bytes([len(volume)]) + volume
     return b"\x12" + bytes([len(spec)]) + spec
 
@@ -97,7 +97,7 @@ def _volume_of_field_7() -> bytes:
         (envelope("", "", b""), "UnsupportedMediaType", "send JSON"),
         (envelope("example.com/v1", "Ship", b""), "UnsupportedMediaType", '"Ship" in version "example.com/v1"'),
         (envelope("v1", "PodSpec", b""), "UnsupportedMediaType", '"PodSpec" in version "v1"'),
-        (envelope("v1", "Pod", _volume_of_field_7()), "BadRequest", "the Pod has field 7 of VolumeSource"),
+        (envelope("v1", "Pod", _volume_of_field_99()), "BadRequest", "the Pod has field 99 of VolumeSource"),
         (
             envelope("rbac.authorization.k8s.io/v1", "Role", b"\x12\x00" * (VALUES_MAX + 1)),
             "BadRequest",

@@ -9,12 +9,10 @@ import pytest
 import yaml
 
 from controlplane.api.patches.codec import decode, dump_yaml, from_dict, load_manifests, to_dict
-from controlplane.api.rules.ignored import IGNORED_FIELDS
 from controlplane.kube.encoding.documents import DEPTH_MAX, DocumentError, load_json, load_yaml_documents
 from controlplane.kube.encoding.jsonpb import FAULTS_MAX
 from controlplane.kube.errors import ApiError, InvalidError
 from controlplane.pb.k8s.core_v1_pb2 import Event, Pod
-from controlplane.pb.k8s.scheduling_v1_pb2 import PriorityClass
 
 DATA = Path(__file__).parents[1] / "data"
 EXAMPLES = Path(__file__).parents[4] / "examples"
@@ -150,7 +148,7 @@ def _pod(**spec: Any) -> dict[str, Any]:
         ),
         (
             {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "x", "creationTimestamp": "2024-13-01T00:00:00Z"}},
-            "metadata.creationTimestamp: is no such time",
+            "metadata.creationTimestamp: is not a valid time",
         ),
         (
             {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "x"}, "binaryData": {"a": "!"}},
@@ -189,38 +187,6 @@ def test_an_unknown_kind_is_named_with_the_nearest(manifest: Any, said: str) -> 
     with pytest.raises(ApiError) as caught:
         decode(manifest)
     assert said in caught.value.message
-
-
-def test_fields_kept_but_not_acted_on_are_warned_of() -> None:
-    manifest = _pod(
-        hostNetwork=True,
-        dnsPolicy="ClusterFirst",
-        securityContext={},
-        containers=[
-            {
-                "name": "a",
-                "image": "host",
-                "terminationMessagePath": "/tmp/why",
-                "securityContext": {"privileged": True, "seLinuxOptions": {"level": "s0"}},
-                "livenessProbe": {"grpc": {"port": 1}},
-            },
-            {"name": "b", "image": "nginx", "securityContext": {"readOnlyRootFilesystem": True}},
-        ],
-        volumes=[{"name": "v", "secret": {"secretName": "s"}}],
-    )
-    only = "acted on only by nodes that run containers of images (--runtime cri)"
-    assert set(decode(manifest).warnings) == {
-        "spec.containers[0].terminationMessagePath: acted on only in containers with an image, not with `image: host`",
-        "spec.containers[0].securityContext.seLinuxOptions: kept, but not acted on by this control plane",
-        f"spec.containers[0].securityContext.privileged: {only}",
-    }
-
-
-def test_every_field_warned_of_exists() -> None:
-    pool = PriorityClass.DESCRIPTOR.file.pool
-    for message, fields in IGNORED_FIELDS.items():
-        known = pool.FindMessageTypeByName(message).fields_by_name
-        assert set(fields) <= set(known), message
 
 
 def test_yaml_scalars_are_read_as_kubernetes_tools_read_them() -> None:

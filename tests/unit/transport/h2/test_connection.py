@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 from typing import Any
 
 import grpc
@@ -231,13 +232,53 @@ async def test_a_deadline_ends_the_call_with_its_status() -> None:
         await rig.services.cancelled.wait()
 
 
-async def test_compressed_messages_are_refused_by_name() -> None:
+async def test_an_unknown_compression_is_refused_by_name() -> None:
     async with running() as rig:
         client = await rig.connect()
-        client.send(call(1, b"x", request_block(ECHO, (b"grpc-encoding", b"gzip"))))
+        client.send(call(1, b"x", request_block(ECHO, (b"grpc-encoding", b"snappy"))))
         _, trailers = await client.until(HEADERS, 1)
         assert literal(b"grpc-status", b"12") in trailers
-        assert literal(b"grpc-accept-encoding", b"identity") in trailers
+        assert literal(b"grpc-accept-encoding", b"identity,gzip") in trailers
+
+
+def _packed_call(stream_id: int, packed: bytes) -> bytes:
+    block = request_block(ECHO, (b"grpc-encoding", b"gzip"))
+    data = b"\x01" + len(packed).to_bytes(4, "big") + packed
+    return frames.headers(stream_id, block, end_stream=False) + frame(
+        FrameKind.DATA, frames.END_STREAM, stream_id, data
+    )
+
+
+async def test_a_gzip_request_is_unpacked() -> None:
+    async with running() as rig:
+        client = await rig.connect()
+        client.send(_packed_call(1, gzip.compress(b"hello" * 100)))
+        assert await client.echoed(1) == b"hello" * 100
+
+
+@pytest.mark.parametrize(
+    ("packed", "code"),
+    [(gzip.compress(bytes(100_001)), b"8"), (gzip.compress(b"hello")[:-3], b"13"), (b"hello", b"13")],
+    ids=["too large", "truncated", "no gzip"],
+)
+async def test_a_bad_gzip_request_fails_alone(packed: bytes, code: bytes) -> None:
+    async with running(ServerOptions(recv_bytes_max=100_000)) as rig:
+        client = await rig.connect()
+        client.send(_packed_call(1, packed), call(3, b"next"))
+        assert literal(b"grpc-status", code) in (await client.until(HEADERS, 1))[1]
+        assert await client.echoed(3) == b"next"
+
+
+async def test_a_smaller_header_table_is_confirmed_in_the_next_block_only() -> None:
+    """Regression: nghttp2 ended the connection, because the table size update was missing."""
+    async with running() as rig:
+        client = await rig.connect(hello=False)
+        client.hello({Setting.HEADER_TABLE_SIZE: 0})
+        starts = []
+        for stream_id in (1, 3):
+            client.send(call(stream_id, b"x"))
+            starts.append((await client.until(HEADERS, stream_id))[1][0])
+        assert starts == [0x20, 0x88]
 
 
 async def test_more_streams_than_allowed_are_refused_not_failed() -> None:
@@ -349,7 +390,7 @@ async def test_a_call_with_too_much_metadata_is_refused_alone(taken_up: bool) ->
 
         client.send(call(1, b"hello", block(20_000)))
         assert await client.echoed(1) == b"hello"
-        client.send(call(3, b"hello", block(100_000)))
+        client.send(call(3, b"hello", block(220_000)))
         _, code = await client.until(FrameKind.RST_STREAM, 3)
         # gRPC clients report this code as RESOURCE_EXHAUSTED
         assert int.from_bytes(code, "big") == ErrorCode.ENHANCE_YOUR_CALM
