@@ -38,6 +38,8 @@ class Change:
 UNCHANGED: Final = Change("the valid sample", (), None)
 #: The two changes of a pair are at most so far apart, because fields that depend on each other are usually close.
 _NEIGHBOURS: Final = 150
+#: Most limits on the length of a list are below this.
+_MANY: Final = 65
 
 
 #: Special mistakes for strings of a certain form: the sort, the form, and the values to try.
@@ -70,7 +72,7 @@ def mistakes_for(value: Any, name: str) -> Iterator[tuple[str, Any]]:
         yield from (("other value", not value), ("wrong type", str(value).lower()))
     elif isinstance(value, int | float):
         yield from (("zero", 0), ("negative", -1), ("other value", value + 1), ("other value", value - 1))
-        yield from (("too large", number) for number in (101, 65_536, 2**31, 2**63))
+        yield from (("too large", number) for number in (101, 65_536, 1_000_001, 2**31 - 1, 2**31, 2**63))
         yield from (("wrong type", str(value)), ("wrong type", value + 0.5))
     elif isinstance(value, str):
         yield from (("empty", ""), ("wrong type", 7), ("blank at the end", f"{value} "), ("other value", f"{value}x"))
@@ -79,17 +81,18 @@ def mistakes_for(value: Any, name: str) -> Iterator[tuple[str, Any]]:
         yield from ((sort, one) for sort, values in forms for one in values)
         is_enum = re.fullmatch(r"[A-Z][A-Za-z]+", value) and name != "name"
         if not is_enum:
-            yield from (("bad name", text) for text in ("Bad_Name", "two words", "1st", "a.b", "-dash"))
-            yield from (("too long", "a" * length) for length in (53, 64, 254))
+            yield from (("bad name", text) for text in ("Bad_Name", "two words", "1st", "a.b", "-dash", "a/b", "é"))
+            yield from (("too long", "a" * length) for length in (53, 64, 254, 1025))
     elif isinstance(value, list):
         yield "empty", []
         if value:
             yield from (("duplicate entry", [*value, value[0]]), ("wrong type", value[0]))
             yield "empty entry", [*value, type(value[0])()]
             if isinstance(value[0], str):
-                yield from (("wildcard entry", [*value, "*"]), ("other entry", [*value, f"{value[0]}x"]))
-            elif isinstance(value[0], dict) and isinstance(value[0].get("name"), str):
-                yield "other entry", [*value, {**value[0], "name": f"{value[0]['name']}x"}]
+                yield "wildcard entry", [*value, "*"]
+            if _numbered(value[0], 1) != value[0]:
+                yield "other entry", [*value, _numbered(value[0], 1)]
+            yield "many entries", [*value, *(_numbered(value[0], number) for number in range(_MANY))]
             if len(value) > 1:
                 yield "other order", value[::-1]
     elif isinstance(value, dict):
@@ -97,11 +100,28 @@ def mistakes_for(value: Any, name: str) -> Iterator[tuple[str, Any]]:
         if value:
             first, inner = next(iter(value.items()))
             if name in FREE_MAPS or name == "selector":
-                keys = ("other", "Bad Key", "a/b/c", "Example.com/key", "k" * 64, "..", "")
+                keys = (
+                    "other",
+                    "Bad Key",
+                    "a/b/c",
+                    "Example.com/key",
+                    "example.com/key",
+                    "kubernetes.io/key",
+                    "k" * 64,
+                    "..",
+                    "",
+                )
                 yield from (("other key", {**value, key: inner}) for key in keys)
             else:
                 rest = {key: one for key, one in value.items() if key != first}
                 yield "misspelt field", {first[0].upper() + first[1:]: inner, **rest}
+
+
+def _numbered(item: Any, number: int) -> Any:
+    """Return an item of a list with another name, if it has one."""
+    if isinstance(item, dict) and isinstance(item.get("name"), str):
+        return {**item, "name": f"{item['name']}{number}"}
+    return f"{item}{number}" if isinstance(item, str) else item
 
 
 class Vocabulary:

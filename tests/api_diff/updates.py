@@ -79,8 +79,11 @@ class _Stored:
 
     def try_all(self, changes: Sequence[Change]) -> None:
         """Try changes through the object, and through its status if it has one."""
-        for change in (UNCHANGED, *changes):
-            if change.place[:1] != ("status",):
+        self._put(UNCHANGED)
+        case = case_of("update", self._sample, Change("a get", (), None), self._sample.obj)
+        self._run.results.add(case, self._run.pair.ask(Request("GET", self._url)), self._usual)
+        for change in changes:
+            if change.place[0] != "status":
                 self._put(change)
         if "status" in self._sample.obj and not self._sample.part:
             # Each of the two ways must ignore the part of the other.
