@@ -57,6 +57,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--cases", type=int, default=1000, help="at most so many changes in each mode")
     parser.add_argument("--kinds", default="", help="only these kinds, separated by commas")
     parser.add_argument("--samples", default="", metavar="REGEX", help="only samples with such a name")
+    parser.add_argument("--every", type=int, default=1, metavar="N", help="only one in N samples")
     parser.add_argument("--mode", action="append", choices=MODES, help="repeatable; default: all")
     parser.add_argument("--top", type=int, default=25, help="groups of differences to print for each aspect")
     parser.add_argument("--json", type=Path, help="write all groups to this file, with the requests of an example")
@@ -78,7 +79,7 @@ def _run(args: argparse.Namespace, pair: Pair, results: Results) -> None:
     if args.again:
         again = {(group["kind"], title) for group in json.loads(args.again.read_text()) for title in group["cases"]}
     pair.prepare(data.fixtures())
-    run = Run(pair, args.seed, args.cases, args.kinds, args.samples, again, results)
+    run = Run(pair, args.seed, args.cases, args.kinds, args.samples, args.every, again, results)
     for mode in args.mode or MODES:
         began, before = time.monotonic(), results.cases
         _say(f"{mode} ")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import re
+import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cache
@@ -24,6 +25,7 @@ class Run:
         cases: the largest number of changes that each mode tries.
         kinds: only these kinds are tested. Empty for all kinds.
         labels: a regular expression. Only samples in whose labels it is found are tested.
+        every: only one in so many samples is tested. The seed chooses them.
         again: the kinds and titles of the only changes to try, in place of a random choice.
     """
 
@@ -32,11 +34,14 @@ class Run:
     cases: int
     kinds: frozenset[str] = frozenset()
     labels: str = ""
+    every: int = 1
     again: set[tuple[str, str]] | None = None
     results: Results = field(default_factory=Results)
 
     def wants(self, kind: str, label: str) -> bool:
         if self.again is not None and not any(kind == one and title.startswith(label) for one, title in self.again):
+            return False
+        if label and zlib.crc32(f"{self.seed} {kind} {label}".encode()) % self.every:
             return False
         return (not self.kinds or kind in self.kinds) and re.search(self.labels, label) is not None
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import random
 from typing import Any, Final
 
@@ -12,7 +11,7 @@ from tests.api_diff.cases import Run, is_understood, usual_differences
 from tests.api_diff.results import Case
 from tests.api_diff.sampling import one_of_each_kind
 from tests.api_diff.servers import APPLY_PATCH, DRY_RUN, JSON, JSON_PATCH, MERGE_PATCH, STRATEGIC_PATCH, Request
-from tests.api_diff.values import ABSENT, Object, changed
+from tests.api_diff.values import ABSENT, Object, changed, compact
 
 #: The fields by which Kubernetes can select the objects of at least one kind.
 _SELECTABLE: Final = (
@@ -44,7 +43,7 @@ def _requests(collection: str, sample: Object, stored: Object) -> dict[str, Requ
     url, missing = f"{collection}/{name}", f"{collection}/missing"
     new = changed(sample, ("metadata", "name"), "missing")
     unknown = {**stored, "unknown": 1}
-    twice = json.dumps(stored).replace('"metadata": {', '"metadata": {"name": "first", ', 1).encode()
+    twice = compact(stored).replace('"metadata":{', '"metadata":{"name":"first",', 1).encode()
     label = {"metadata": {"labels": {"new": "x"}}}
 
     def write(method: str, to: str, body: Any, media: str = JSON, **query: str) -> Request:

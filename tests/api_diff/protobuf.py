@@ -8,6 +8,7 @@ must be equal. In the report, the result of JSON has the place of Kubernetes.
 
 from __future__ import annotations
 
+import json
 import random
 from collections.abc import Sequence
 from dataclasses import replace
@@ -19,7 +20,7 @@ from tests.api_diff.cases import Run, case_of, is_understood, usual_differences
 from tests.api_diff.mistakes import UNCHANGED, Change
 from tests.api_diff.sampling import Sample
 from tests.api_diff.servers import DRY_RUN, OWN_STATUS, PROTOBUF, Request
-from tests.api_diff.values import ABSENT
+from tests.api_diff.values import ABSENT, compact
 
 #: These changes give valid objects with empty values, which protobuf tells from absent ones only for some fields.
 _MISTAKES: Final = frozenset({"empty", "zero", "other value", "removed"})
@@ -87,8 +88,8 @@ def _stored(run: Run, sample: Sample) -> None:
         if not got[1].protobuf or not listed.protobuf:
             run.results.add(case_of("protobuf answer", sample, UNCHANGED, sample.obj), (got[0], listed))
             return
-        identity = {name: theirs["metadata"][name] for name in ("uid", "resourceVersion")}
-        in_json = {**ours, "metadata": {**ours["metadata"], **identity}}
+        in_json = json.loads(compact(ours).replace(ours["metadata"]["uid"], theirs["metadata"]["uid"]))
+        in_json["metadata"]["resourceVersion"] = theirs["metadata"]["resourceVersion"]
         for name, body in (("get", got[1].protobuf), ("list", wire.first_item(listed.protobuf))):
             for to in urls:
                 requests = [Request("PUT", to, one, query=DRY_RUN) for one in (in_json, wire.as_stored(body, theirs))]

@@ -17,7 +17,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import yaml
 
-from tests.api_diff.values import Object, brief
+from tests.api_diff.values import Object, brief, compact
 
 JSON: Final = "application/json"
 MERGE_PATCH: Final = "application/merge-patch+json"
@@ -31,8 +31,8 @@ NO_ANSWER: Final = 0
 NAMESPACE: Final = "api-diff"
 #: Objects of these kinds restrict the other objects in their namespace, even for a moment after their deletion.
 _NAMESPACES: Final = {"LimitRange": "api-diff-limited", "ResourceQuota": "api-diff-limited"}
-#: A kube-apiserver writes the status of these kinds itself, shortly after each write. It adds this condition last.
-OWN_STATUS: Final = {"CustomResourceDefinition": "Established", "FlowSchema": "Dangling", "APIService": "Available"}
+#: A kube-apiserver writes the status of these kinds itself, shortly after each write.
+OWN_STATUS: Final = ("CustomResourceDefinition", "FlowSchema", "APIService")
 _TIMEOUT_S: Final = 120
 
 
@@ -117,7 +117,7 @@ class Server:
         """Send a request. `finish` returns the answer."""
         body = request.body
         if body is not None and not isinstance(body, bytes):
-            body = json.dumps(body).encode()
+            body = compact(body).encode()
         headers = {**self._headers, "Content-Type": request.media, "Accept": request.accept}
         try:
             self._connection.request(request.method, f"{request.url}?{urlencode(request.query)}", body, headers)
@@ -167,12 +167,15 @@ class Server:
             self.send("DELETE", url)
 
 
-def _has_condition(name: str) -> Callable[[Answer], bool]:
-    def has(answer: Answer) -> bool:
-        conditions = answer.body.get("status", {}).get("conditions") or ()
-        return any(one["type"] == name and (name == "Dangling" or one["status"] == "True") for one in conditions)
-
-    return has
+def _has_own_status(answer: Answer) -> bool:
+    """Whether a kube-apiserver has finished the status of a new object."""
+    obj = answer.body
+    conditions = {one["type"]: one["status"] for one in obj.get("status", {}).get("conditions") or ()}
+    if obj["kind"] != "CustomResourceDefinition":
+        return bool(conditions)
+    is_protected = obj["spec"]["group"].endswith((".k8s.io", ".kubernetes.io"))
+    is_judged = not is_protected or "KubernetesAPIApprovalPolicyConformant" in conditions
+    return conditions.get("Established") == "True" and is_judged
 
 
 class Pair:
@@ -215,7 +218,7 @@ class Pair:
         created = answers = self.ask(Request("POST", self.collection(obj), obj))
         url = self.url(obj)
         if obj["kind"] in OWN_STATUS and all(answer.accepted for answer in created):
-            theirs = self.servers[0].wait_for(url, _has_condition(OWN_STATUS[obj["kind"]]))
+            theirs = self.servers[0].wait_for(url, _has_own_status)
             answers = theirs, self.quarterdeck.send("GET", url)
         yield answers
         for server, answer in zip(self.servers, created, strict=True):

@@ -217,6 +217,13 @@ given:
 - {apiVersion: v1, kind: ServiceAccount, metadata: {name: holder}}
 - {apiVersion: v1, kind: Secret, metadata: {name: holder}}
 ---
+name: token with attestations
+subresource: token
+method: POST
+body: {apiVersion: authentication.k8s.io/v1, kind: TokenRequest, spec: {attestations: {example.com/claim: [value]}}}
+given:
+- {apiVersion: v1, kind: ServiceAccount, metadata: {name: holder}}
+---
 name: finalize
 subresource: finalize
 method: PUT

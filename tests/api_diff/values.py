@@ -82,6 +82,11 @@ def general(path: str) -> str:
     return re.sub(r"\[[^\]]*\]", "[]", path)
 
 
+def compact(value: Any) -> str:
+    """Encode a value as Go does. A kube-apiserver compares embedded documents byte by byte."""
+    return json.dumps(value, separators=(",", ":"))
+
+
 def brief(value: Any, width: int = 120) -> str:
     text = "absent" if value is ABSENT else json.dumps(value, ensure_ascii=False)
     return text if len(text) <= width else f"{text[: width - 20]}… ({len(text)} characters)"

@@ -70,8 +70,9 @@ def _with_message(envelope: bytes, message: bytes) -> bytes:
 def as_stored(envelope: bytes, stored: Object) -> bytes:
     """Give an encoded object the uid and the resource version of a stored one, so that it can replace that object."""
     message = _message(envelope)
-    metadata = _set(_get(message, _METADATA), _UID, stored["metadata"]["uid"].encode())
-    metadata = _set(metadata, _RESOURCE_VERSION, stored["metadata"]["resourceVersion"].encode())
+    # The labels of a Job repeat its uid. All uids have the same length.
+    message = message.replace(_get(_get(message, _METADATA), _UID), stored["metadata"]["uid"].encode())
+    metadata = _set(_get(message, _METADATA), _RESOURCE_VERSION, stored["metadata"]["resourceVersion"].encode())
     return _with_message(envelope, _set(message, _METADATA, metadata))
 
 

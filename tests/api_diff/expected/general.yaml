@@ -1,8 +1,13 @@
-- version: addresses with leading zeros are refused
+- version: addresses and networks must be in their strict form, without leading zeros or host bits
+  name: too strict|cause extra|other path|other type
+  case: '"(192\.0\.02\.1|198\.51\.100\.1/24)"'
+- version: requests for tokens have attestations
+  case: ^token with attestations
+  name: warning missing
+  kubernetes: ^unknown field "spec\.attestations"
+- version: requests for tokens have attestations
+  case: '^token with attestations: .*spec\.attestations'
   name: too strict
-  case: '"192\.0\.02\.1"'
-- version: networks with host bits are refused
-  name: too strict
-  case: '"198\.51\.100\.1/24"'
+  quarterdeck: ^400 .*attestations
 - deliberate: A mistake in a request gets status 400 or 422 where Kubernetes answers 500, as for a wrong type in an apply.
   name: ^(400|422) instead of 500$
