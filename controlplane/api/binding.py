@@ -183,6 +183,7 @@ def _judge(
     revision = int(pod.metadata.resourceVersion)
     pod.spec.nodeName = binding.node_name
     pod.metadata.labels.update(labels)
+    pod.metadata.annotations.update(binding.annotations)
     pod.status.ClearField("nominatedNodeName")
     _set_scheduled(pod, now_s)
     value, _ = storage.encode(_POD, pod)

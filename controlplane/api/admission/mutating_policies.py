@@ -13,13 +13,11 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import jsonpatch
-
 from controlplane.api.admission.policies import AdmissionPolicies, BoundPolicy, ParamsError, PolicyBinding, Selects
 from controlplane.api.admission.reviewed_object import InvalidChangeError, ReviewedObject
 from controlplane.api.extensions.admission_match import AdmissionRequest
 from controlplane.api.patches.apply_configuration import with_configuration
-from controlplane.api.patches.json_patch import json_patch
+from controlplane.api.patches.json_patch import FailedTestError, json_patch
 from controlplane.api.registry import Kind
 from controlplane.api.request import Request
 from controlplane.base.cooperative import call_cooperatively
@@ -159,7 +157,7 @@ def _patched(kind: Kind, values: dict[str, Any], patch: Any) -> Any:
             raise ValueError(f"error applying patch: invalid ApplyConfiguration: {error}") from error
     try:
         return json_patch(values, patch)
+    except FailedTestError:
+        return values
     except ApiError as error:
-        if isinstance(error.__cause__, jsonpatch.JsonPatchTestFailed):
-            return values
         raise ValueError(f"JSON Patch: {error.message:.1000}") from error

@@ -18,7 +18,7 @@ from controlplane.base.limits import MIB
 from controlplane.kube.encoding.documents import DEPTH_MAX
 from controlplane.kube.errors import ApiError, ErrorSubject, bad_request
 
-__all__ = ["OPERATIONS_MAX", "json_patch"]
+__all__ = ["OPERATIONS_MAX", "FailedTestError", "json_patch"]
 
 #: Maximum number of operations in one patch.
 OPERATIONS_MAX: Final = 10_000
@@ -27,6 +27,10 @@ _COPIED_BYTES_MAX: Final = 3 * MIB
 _INDEX: Final = re.compile(r"[+-]?[0-9]{1,18}")
 
 _Container = dict[str, Any] | list[Any]
+
+
+class FailedTestError(ApiError):
+    """The operation ``test`` has found another value."""
 
 
 class _MismatchError(Exception):
@@ -52,8 +56,12 @@ def json_patch(target: Any, operations: Any) -> Any:
             document.apply(operation or {})
         return _copy(document.root)  # this checks the depth, which `add` and `move` can increase
     except _MismatchError as error:
-        text = f"the JSON patch cannot be applied: {error!s:.1000}"
-        raise ApiError(Code.INVALID_ARGUMENT, text, reason="Invalid", subject=ErrorSubject()) from error
+        raise _invalid(ApiError, str(error)) from error
+
+
+def _invalid(error: type[ApiError], why: str) -> ApiError:
+    text = f"the JSON patch cannot be applied: {why:.1000}"
+    return error(Code.INVALID_ARGUMENT, text, reason="Invalid", subject=ErrorSubject())
 
 
 def _is_operation(operation: Any) -> bool:
@@ -87,7 +95,7 @@ class _Document:
         elif name == "test":
             found = self.root if path == "" else _get(*self._find(path))
             if json.dumps(_copy(found), sort_keys=True) != json.dumps(value, sort_keys=True):
-                raise _MismatchError(f"testing value {path} failed")
+                raise _invalid(FailedTestError, f"testing value {path} failed")
         else:
             raise _MismatchError(f"unknown operation {name!r}")
 

@@ -16,7 +16,10 @@ from typing import Any, Final
 
 import aiohttp
 
-from controlplane.api.patches.managed_fields import paths_of, shown
+from controlplane.api.ownership.entries import read_entries
+from controlplane.api.ownership.fields import shown
+from controlplane.kube.encoding.jsonpb import MessageReader
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
 __all__ = ["PATH", "RECORD", "asked", "outline"]
 
@@ -43,12 +46,14 @@ def outline(answer: dict[str, Any]) -> dict[str, Any]:
         return {"code": answer["code"], "message": answer["message"]}
     spec, meta = answer["spec"], answer["metadata"]
     owners = {}
-    for entry in meta.get("managedFields", ()):
-        paths = paths_of(entry["fieldsV1"])
+    message = ObjectMeta()
+    MessageReader(unknown=[]).read(meta, message)
+    for entry in read_entries(message):
+        paths = entry.fields
         # Leave out mappings that have fields. They add no information, and kube-apiserver has some more empty ones.
         above = {path[:length] for path in paths for length in range(1, len(path))}
         named = (path for path in paths if path not in above and path[-1] not in ("f:resources", "f:securityContext"))
-        owners[f"{entry['manager']} {entry['operation']}"] = sorted(map(shown, named))
+        owners[f"{entry.manager} {entry.operation}"] = sorted(map(shown, named))
     containers = [
         [one["name"], one["image"], [[env["name"], env["value"]] for env in one.get("env", ())]]
         for one in spec["template"]["spec"]["containers"]

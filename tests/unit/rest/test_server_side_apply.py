@@ -64,7 +64,6 @@ async def test_metadata_that_says_nothing_is_as_if_it_were_absent(site: Site, no
     assert (await site.ask("POST", MAPS, live))[0] == 201
     status, applied = await apply(site, f"{MAPS}/x", config, force="true")
     assert (status, applied["data"]) == (200, {"a": "1"})
-    assert not {f"f:{nothing}"} & applied["metadata"]["managedFields"][0]["fieldsV1"].get("f:metadata", {}).keys()
 
 
 async def test_a_conflict_names_the_field_and_its_owner_and_force_takes_it(site: Site) -> None:
@@ -81,14 +80,15 @@ async def test_a_conflict_names_the_field_and_its_owner_and_force_takes_it(site:
     assert 'conflict with "another"' in refused["message"]
 
 
-async def test_equal_values_written_another_way_are_no_conflict(site: Site) -> None:
+async def test_equal_values_written_another_way_conflict_but_change_nothing(site: Site) -> None:
     def asking(**requests: str) -> dict[str, Any]:
         template = json.loads(json.dumps(WEB["spec"]["template"]))
         template["spec"]["containers"][0]["resources"] = {"requests": requests}
         return web(template=template)
 
     assert (await apply(site, f"{DEPLOYMENTS}/web", asking(memory="1Gi")))[0] == 201
-    status, shared = await apply(site, f"{DEPLOYMENTS}/web", asking(memory="1024Mi"), "another")
+    assert (await apply(site, f"{DEPLOYMENTS}/web", asking(memory="1024Mi"), "another"))[0] == 409
+    status, shared = await apply(site, f"{DEPLOYMENTS}/web", asking(memory="1024Mi"), "another", force="true")
     assert (status, shared["metadata"]["generation"]) == (200, 1)
 
 
@@ -110,12 +110,12 @@ async def test_applying_a_status_sets_labels_and_annotations_too(site: Site) -> 
     """As in Kubernetes, each kind says which metadata a write of the status may change. Deployments keep their
     labels."""
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}}
-    live = {**pod, "metadata": {"name": "p", "annotations": {LAST_APPLIED: "{}"}}}
+    live = {**pod, "metadata": {"name": "p", "annotations": {"a": "1"}}}
     await site.ask("POST", PODS, {**live, "spec": {"containers": [{"name": "c", "image": "host"}]}})
     meta = {"name": "p", "labels": {"a": "1"}, "annotations": {"b": "2"}}
     code, applied = await apply(site, f"{PODS}/p/status", {**pod, "metadata": meta, "status": {"message": "m"}})
     assert (code, applied["status"]["message"], applied["metadata"]["labels"]) == (200, "m", {"a": "1"})
-    assert applied["metadata"]["annotations"] == {"b": "2", LAST_APPLIED: "{}"}
+    assert applied["metadata"]["annotations"] == {"b": "2", "a": "1"}
     _, without = await apply(site, f"{PODS}/p/status", {**pod, "status": {"message": "m"}})
     assert "labels" not in without["metadata"]
 
@@ -147,27 +147,17 @@ async def test_a_status_belongs_to_who_writes_it_through_its_subresource(site: S
     assert (await apply(site, f"{DEPLOYMENTS}/none/status", {**head, "status": {}}))[0] == 404
 
 
-async def test_an_object_that_nobody_applied_has_no_record(site: Site) -> None:
-    _, made = await site.ask("POST", f"{MAPS}?fieldManager=kubectl-create", config_map("x", a="1"))
-    _, changed = await site.ask("PATCH", f"{MAPS}/x?fieldManager=kubectl-patch", {"data": {"b": "2"}}, MERGE)
-    assert (owners(made), owners(changed)) == ([], [])
-    _, applied = await apply(site, f"{MAPS}/x", config_map("x", a="1"))
-    assert owners(applied) == [("kubectl", "Apply"), ("before-first-apply", "Update")]
-    _, copied = await site.ask("POST", MAPS, {**applied, "metadata": {"name": "copy", "managedFields": [{}]}})
-    assert owners(copied) == []
-
-
 async def test_kubectl_goes_over_from_client_side_apply_in_four_patches(site: Site) -> None:
     manifest = config_map("x", a="1", b="2")
     meta = {"name": "x", "annotations": {LAST_APPLIED: json.dumps(manifest)}}
     await site.ask("POST", f"{MAPS}?fieldManager=kubectl-client-side-apply", {**manifest, "metadata": meta})
-    await site.ask("PATCH", f"{MAPS}/x", {"data": {"others": "3"}}, MERGE)
+    await site.ask("PATCH", f"{MAPS}/x?fieldManager=operator", {"data": {"others": "3"}}, MERGE)
 
     wanted = config_map("x", a="9")
     _, first = await apply(site, f"{MAPS}/x", wanted, force="false")
     assert first["data"] == {"a": "9", "b": "2", "others": "3"}
     remembered = json.loads(first["metadata"]["annotations"][LAST_APPLIED])
-    assert (remembered["data"], remembered["metadata"]) == ({"a": "9"}, {"name": "x", "namespace": "default"})
+    assert (remembered["data"], remembered["metadata"]) == ({"a": "9"}, {"name": "x"})
 
     noted = {LAST_APPLIED: first["metadata"]["annotations"][LAST_APPLIED]}
     only = {"name": "x", "namespace": "default", "annotations": noted}
@@ -186,9 +176,9 @@ async def test_kubectl_goes_over_from_client_side_apply_in_four_patches(site: Si
         {"op": "replace", "path": "/metadata/resourceVersion", "value": second["metadata"]["resourceVersion"]},
     ]
     status, third = await site.ask("PATCH", f"{MAPS}/x?fieldManager=kubectl", replaced, JSON)
-    assert (status, owners(third)) == (
+    assert (status, sorted(owners(third))) == (
         200,
-        [("kubectl", "Apply"), ("kubectl-last-applied", "Apply"), ("before-first-apply", "Update")],
+        [("kubectl", "Apply"), ("kubectl-last-applied", "Apply"), ("operator", "Update")],
     )
     status, stale = await site.ask("PATCH", f"{MAPS}/x?fieldManager=kubectl", replaced, JSON)
     assert (status, stale["reason"]) == (409, "Conflict")
@@ -226,12 +216,14 @@ async def test_kinds_without_a_message_of_their_own_are_applied_too(site: Site) 
     [
         ("", {}, 422, "fieldManager: Required value: is required for apply patch"),
         (f"fieldManager={'x' * 129}", {}, 422, "fieldManager: Too long: may not be more than 128 bytes"),
-        ("fieldManager=a", {"apiVersion": "v2"}, 400, "Specified patch version: v2, expected: v1"),
-        ("fieldManager=a", {"kind": "Secret"}, 400, "Specified patch kind: Secret, expected: ConfigMap"),
+        ("fieldManager=a", {"apiVersion": "v2"}, 400, "invalid object type: v2, Kind=ConfigMap"),
+        ("fieldManager=a", {"kind": "Secret"}, 400, "invalid object type: v1, Kind=Secret"),
         ("fieldManager=a", {"metadata": {"name": "y"}}, 400, "does not match the name on the URL"),
         ("fieldManager=a", {"metadata": {"managedFields": []}}, 400, "metadata.managedFields must be nil"),
-        ("fieldManager=a", {"data": 1}, 422, "must be a mapping"),
-        ("fieldManager=a&fieldValidation=No", {}, 400, "fieldValidation: Unsupported value"),
+        ("fieldManager=a", {"data": 1}, 400, ".data: expected object"),
+        ("fieldManager=a&fieldValidation=Ignore", {"dta": {}}, 400, ".dta: field not declared in schema"),
+        ("fieldManager=a", {"metadata": {"name": "x", "uid": "1"}}, 409, "uid mismatch"),
+        ("fieldManager=a&fieldValidation=No", {}, 422, "fieldValidation: Unsupported value"),
     ],
 )
 async def test_a_configuration_that_cannot_be_meant_is_refused(
@@ -260,7 +252,6 @@ async def written(site: Site, way: str, validation: str) -> tuple[int, Any, list
         "create": ("POST", MAPS, "application/json"),
         "update": ("PUT", f"{MAPS}/x", "application/json"),
         "patch": ("PATCH", f"{MAPS}/x", MERGE),
-        "apply": ("PATCH", f"{MAPS}/x", APPLY),
     }[way]
     if way != "create":
         await site.ask("POST", MAPS, config_map("x"))
@@ -269,15 +260,13 @@ async def written(site: Site, way: str, validation: str) -> tuple[int, Any, list
         return answer.status, json.loads(await answer.text()), answer.headers.getall("Warning", [])
 
 
-@pytest.mark.parametrize("way", ["create", "update", "patch", "apply"])
+@pytest.mark.parametrize("way", ["create", "update", "patch"])
 async def test_fields_that_do_not_exist_are_dropped_warned_of_or_refused_as_the_client_says(
     site: Site, way: str
 ) -> None:
     status, refused, _ = await written(site, way, "Strict")
-    assert (status, refused["reason"]) == (400, "BadRequest")
-    assert refused["message"] == (
-        f'ConfigMap in version "v1" cannot be handled as a ConfigMap: strict decoding error: {", ".join(FAULTS)}'
-    )
+    assert (status, refused["reason"]) == ((422, "Invalid") if way == "patch" else (400, "BadRequest"))
+    assert refused["message"].endswith(f"strict decoding error: {', '.join(FAULTS)}")
     status, made, warnings = await written(site, way, "Ignore")
     assert (status in (200, 201), made["data"], warnings) == (True, {"b": "2"}, [])
     await site.ask("DELETE", f"{MAPS}/x")
@@ -300,13 +289,4 @@ async def test_fields_of_kinds_that_are_only_stored_are_checked_alike(site: Site
 
 async def test_a_field_of_the_wrong_type_is_refused_whatever_the_client_says(site: Site) -> None:
     status, refused = await site.ask("POST", f"{MAPS}?fieldValidation=Ignore", {**config_map("x"), "data": 1})
-    assert (status, refused["reason"]) == (422, "Invalid")
-
-
-async def test_an_object_that_outgrows_what_can_be_applied_loses_its_record(site: Site) -> None:
-    """Regression: every write of an applied object with 8,000 variables blocked the replica for most of a second."""
-    await apply(site, f"{MAPS}/x", config_map("x", a="1"))
-    many = {f"k{number}": "v" for number in range(10_001)}
-    _, grown = await site.ask("PATCH", f"{MAPS}/x", {"data": many}, MERGE)
-    assert len(grown["data"]) == 10_002
-    assert owners(grown) == []
+    assert (status, refused["reason"]) == (400, "BadRequest")

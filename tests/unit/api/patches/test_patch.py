@@ -11,8 +11,9 @@ import pytest
 
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.codec import as_answered, fields_from_dict, load_manifests, to_dict
+from controlplane.api.patches.json_patch import OPERATIONS_MAX, json_patch
 from controlplane.api.patches.manifests import LAST_APPLIED
-from controlplane.api.patches.patch import OPERATIONS_MAX, json_patch, merge_patch, three_way_merge
+from controlplane.api.patches.patch import merge_patch, three_way_merge
 from controlplane.base.limits import MIB, OBJECT_BYTES_MAX
 from controlplane.kube.encoding.schema import Schema, definition, published
 from controlplane.kube.errors import ApiError, ConflictError, InvalidError
@@ -95,6 +96,32 @@ def test_a_merge_patch_is_rfc_7386s(target: Any, patch: Any, result: Any) -> Non
 def test_a_json_patch_that_does_not_fit_is_refused(operations: Any, said: str) -> None:
     with pytest.raises(ApiError, match=said):
         json_patch({"a": 1}, operations)
+
+
+@pytest.mark.parametrize(
+    ("operation", "after"),
+    [
+        ({"op": "replace", "path": "/b", "value": 2}, {"a": [1, 2], "b": 2}),
+        ({"op": "test", "path": "/b", "value": None}, {"a": [1, 2]}),
+        ({"op": "add", "path": "/b"}, {"a": [1, 2], "b": None}),
+        ({"op": "add", "path": "/a/-1", "value": 3}, {"a": [1, 2, 3]}),
+        ({"op": "remove", "path": "/a/-2"}, {"a": [2]}),
+        ({"op": "move", "from": "/a/0", "path": "/b~1~0"}, {"a": [2], "b/~": 1}),
+        ({"op": "replace", "path": "", "value": {"b": 1}}, {"b": 1}),
+    ],
+)
+def test_a_json_patch_is_as_lenient_as_in_kubernetes(operation: Any, after: Any) -> None:
+    assert json_patch({"a": [1, 2]}, [operation]) == after
+
+
+def test_a_json_patch_cannot_nest_values_without_limit() -> None:
+    deeper = [
+        {"op": "add", "path": "/b", "value": {}},
+        {"op": "move", "from": "/a", "path": "/b/a"},
+        {"op": "move", "from": "/b", "path": "/a"},
+    ]
+    with pytest.raises(ApiError, match="nested deeper"):
+        json_patch({"a": 1}, deeper * 3_000)
 
 
 def test_apply_removes_what_the_manifest_says_no_more_and_leaves_the_rest() -> None:
@@ -291,8 +318,8 @@ async def test_patches_change_objects(cluster: Cluster) -> None:
     ("patch", "said"),
     [
         ([], "a merge patch must be a JSON object"),
-        ({"metadata": None}, "may not remove the object or its metadata"),
-        ({"metadata": {"name": "d"}}, "may not change metadata.name from 'c' to 'd'"),
+        ({"metadata": None}, "does not match the name on the URL"),
+        ({"metadata": {"name": "d"}}, "the name of the object (d) does not match the name on the URL (c)"),
         ({"kind": "Pod"}, "may not change kind from 'ConfigMap' to 'Pod'"),
         ({"dta": {}}, 'dta: unknown field; did you mean "data"?'),
         ({"data": {"a": 1}}, "data.a: must be a string (quote it), not the number 1"),
@@ -402,5 +429,5 @@ async def test_a_merge_patch_changes_what_it_names_and_nothing_else() -> None:
     assert dict(emptied.metadata.labels) == {"tier": "b"}
     with pytest.raises(InvalidError, match="unknown field"):
         await cluster.patch("configmaps", "x", {"dota": {"a": "b"}})
-    with pytest.raises(ApiError, match=r"may not change metadata\.name"):
+    with pytest.raises(ApiError, match="does not match the name on the URL"):
         await cluster.patch("configmaps", "x", {"metadata": {"name": "y"}})

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from controlplane.api.patches.managed_fields import FieldManager, applied_fields, fields_of, shown, updated
-from controlplane.api.patches.server_side_apply import FIELDS_MAX, LAST_APPLIED, server_side_apply
+from controlplane.api.ownership.entries import Entry, after_update
+from controlplane.api.ownership.fields import applied_fields, compare, schema_errors, shown
+from controlplane.api.patches.server_side_apply import server_side_apply
 from controlplane.kube.encoding.schema import Schema, published
-from controlplane.kube.errors import ApiError, ConflictError
+from controlplane.kube.errors import ConflictError
 
 DEPLOYMENT = published("apps/v1", "Deployment")
 
@@ -24,17 +23,14 @@ class Applied:
 
     def apply(self, manager, config, *, force=False):
         self.now_s += 1
-        applier = FieldManager(manager, "Apply", frozenset(), "apps/v1", self.now_s)
+        applier = Entry(manager, "Apply", "apps/v1", time_s=self.now_s)
         self.live, self.owners = server_side_apply(self.live, config, self.owners, applier, self.schema, force=force)
         return self.live
 
     def update(self, manager, live):
         self.now_s += 1
-        before, after = fields_of(self.live, self.schema), fields_of(live, self.schema)
-        self.live = live
-        self.owners = updated(
-            self.owners, FieldManager(manager, "Update", frozenset(), "apps/v1", self.now_s), before, after
-        )
+        writer = Entry(manager, "Update", "apps/v1", time_s=self.now_s)
+        self.live, self.owners = live, after_update(self.owners, writer, compare(self.live, live, self.schema))
 
     def of(self, manager):
         return sorted(shown(path) for owner in self.owners if owner.manager == manager for path in owner.fields)
@@ -168,22 +164,18 @@ def test_a_set_has_an_owner_for_each_item():
     assert sorted(it.apply("a", held())["metadata"]["finalizers"]) == ["x/b", "x/c"]
 
 
-def test_an_item_named_twice_is_refused():
-    with pytest.raises(ApiError) as raised:
-        Applied().apply("a", deployment(containers=[{"name": "x"}, {"name": "x", "image": "i"}]))
-    assert raised.value.message == (
-        "failed to create typed patch object (/web; apps/v1, Kind=Deployment): .spec.template.spec.containers: "
-        'duplicate entries for key [name="x"]'
-    )
-
-
-def test_a_configuration_has_a_limited_number_of_fields():
-    def labelled(count):
-        return {"metadata": {"name": "web", "labels": dict.fromkeys(map(str, range(count)), "x")}}
-
-    Applied().apply("a", labelled(FIELDS_MAX))
-    with pytest.raises(ApiError, match=f"has {FIELDS_MAX + 1} fields; at most {FIELDS_MAX} can be applied"):
-        Applied().apply("a", labelled(FIELDS_MAX + 1))
+@pytest.mark.parametrize(
+    ("config", "error"),
+    [
+        (deployment(containers=[{"name": "x"}, {"name": "x"}]), 'containers: duplicate entries for key [name="x"]'),
+        (deployment(containers=[None]), "containers: element 0 is null"),
+        (deployment(replica=1), ".spec.replica: field not declared in schema"),
+        (deployment(replicas="1"), '.spec.replicas: expected integer, got "1"'),
+    ],
+)
+def test_a_configuration_that_does_not_fit_the_schema_has_an_error(config, error):
+    (found,) = schema_errors(config, DEPLOYMENT)
+    assert error in found
 
 
 def test_items_of_one_name_that_are_stored_already_are_kept_until_somebody_applies_that_name():
@@ -194,35 +186,6 @@ def test_items_of_one_name_that_are_stored_already_are_kept_until_somebody_appli
     once = [{"name": "A", "value": "9"}]
     it.apply("a", deployment(containers=[{"name": "x", "env": once}]), force=True)
     assert it.live["spec"]["template"]["spec"]["containers"][0]["env"] == [*once, env[2]]
-
-
-def test_an_object_without_a_record_belongs_to_who_was_there_before():
-    it = Applied({**deployment(replicas=3, paused=True), "status": {"replicas": 3}})
-    with pytest.raises(ConflictError, match=r'"before-first-apply" using apps/v1: \.spec\.replicas$'):
-        it.apply("a", deployment(replicas=4))
-    it.apply("a", deployment(replicas=3))
-    assert it.of("before-first-apply") == [".spec.paused", ".spec.replicas"]
-    assert it.of("a") == [".spec.replicas"]
-
-
-def test_kubectl_goes_over_from_client_side_apply_without_a_conflict():
-    live = deployment(replicas=5, paused=True, minReadySeconds=1)  # somebody has changed the number of replicas
-    live["metadata"]["annotations"] = {LAST_APPLIED: json.dumps(deployment(replicas=3, minReadySeconds=1))}
-    it = Applied(live)
-    with pytest.raises(ConflictError, match=r'"before-first-apply" using apps/v1: \.spec\.replicas$'):
-        it.apply("kubectl", deployment(replicas=3, minReadySeconds=2))
-    with pytest.raises(ConflictError, match="kubectl-client-side-apply"):
-        it.apply("another", deployment(minReadySeconds=2))
-    it.apply("kubectl", deployment(minReadySeconds=2))
-    assert it.live["spec"] == {"replicas": 5, "paused": True, "minReadySeconds": 2}
-    assert it.of("kubectl-client-side-apply") == [f".metadata.annotations.{LAST_APPLIED}"]
-
-
-def test_an_annotation_that_is_no_configuration_is_passed_over():
-    for text in ("{", "[]", "1", '{"metadata": 1}'):
-        live = deployment(replicas=5)
-        live["metadata"]["annotations"] = {LAST_APPLIED: text}
-        assert Applied(live).apply("kubectl", deployment(paused=True))["spec"] == {"replicas": 5, "paused": True}
 
 
 def test_a_mapping_goes_with_the_last_field_that_anybody_owns_in_it():
@@ -275,11 +238,15 @@ def test_applying_again_changes_nothing_and_every_field_has_an_owner(steps):
         config = {"always": 1, **part}  # the common field keeps a manager from being forgotten as one that owns nothing
         it.apply(manager, config, force=True)
         live, owners = it.live, it.owners
-        there = applied_fields(live, ANY)
-        for path, value in applied_fields(config, ANY).items():
-            # applying an empty mapping removes no fields of others
-            assert there.get(path) == value or value in ({}, [])
-        assert it.apply(manager, config) == live
-        assert it.owners == owners
+        assert content(it.apply(manager, config)) == content(live)
+        assert {one.manager: one.fields for one in it.owners} == {one.manager: one.fields for one in owners}
         owned = frozenset().union(*(owner.fields for owner in owners))
-        assert owned >= {path for path, value in there.items() if value not in ({}, [])}
+        assert owned >= applied_fields(config, ANY) | applied_fields(content(live), ANY)
+
+
+def content(value):
+    """A value without the mappings and lists that are empty, or null because they have lost their content."""
+    if isinstance(value, dict):
+        inner = {name: content(one) for name, one in value.items()}
+        return {name: one for name, one in inner.items() if one not in (None, {}, [])}
+    return [content(item) for item in value] if isinstance(value, list) else value

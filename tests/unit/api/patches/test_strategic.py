@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from controlplane.api.patches.patch import without_nulls
 from controlplane.api.patches.strategic import strategic_merge
 from controlplane.kube.encoding.schema import published
 from controlplane.kube.errors import ApiError
@@ -44,7 +45,17 @@ def test_finalizers_are_a_set() -> None:
     assert strategic_merge(live, {"$deleteFromPrimitiveList/finalizers": ["a"]}, META) == {"finalizers": ["b"]}
 
 
-@pytest.mark.parametrize("patch", [[], {"x": {"$patch": "burn"}}])
+@pytest.mark.parametrize(
+    "patch",
+    [
+        [],
+        {"x": {"$patch": "burn"}},
+        {"x": {"$retainKeys": ["k"], "m": 3}},
+        {"containers": [{"image": "2"}]},
+        {"$setElementOrder/containers": 1},
+        {"containers": [{"name": "b"}, {"name": "a"}], "$setElementOrder/containers": [{"name": "a"}, {"name": "b"}]},
+    ],
+)
 def test_what_is_no_strategic_patch_is_refused(patch: object) -> None:
     with pytest.raises(ApiError):
         strategic_merge(LIVE, patch, PODS)
@@ -53,7 +64,7 @@ def test_what_is_no_strategic_patch_is_refused(patch: object) -> None:
 def test_lists_and_objects_merge_as_the_schema_of_each_kind_says() -> None:
     account = published("v1", "ServiceAccount")
     live, patch = {"secrets": [{"name": "a"}]}, {"secrets": [{"name": "b"}]}
-    assert strategic_merge(live, patch, account) == {"secrets": [{"name": "a"}, {"name": "b"}]}
+    assert strategic_merge(live, patch, account) == {"secrets": [{"name": "b"}, {"name": "a"}]}
     assert strategic_merge(live, patch, None) == patch
     budget = published("policy/v1", "PodDisruptionBudget")
     live, patch = ({"spec": {"selector": {"matchLabels": {name: "x"}}}} for name in "ab")
@@ -75,9 +86,13 @@ TCP, UDP = {"port": 53, "protocol": "TCP", "name": "tcp"}, {"port": 53, "protoco
     [
         ([UDP], [{"port": 53, "targetPort": 5353}], [{**UDP, "targetPort": 5353}]),
         ([TCP], [{"port": 53, "protocol": "UDP"}], [{**TCP, "protocol": "UDP"}]),
-        ([TCP, UDP], [{"port": 53, "protocol": "UDP", "targetPort": 1}], [TCP, {**UDP, "targetPort": 1}]),
+        (
+            [TCP, UDP],
+            [{"port": 53, "protocol": "UDP", "targetPort": 1}],
+            [{**TCP, "protocol": "UDP", "targetPort": 1}, UDP],
+        ),
         ([TCP, UDP], [{"port": 53, "$patch": "delete"}], []),
-        ([UDP], [{"port": 80}], [UDP, {"port": 80}]),
+        ([UDP], [{"port": 80}], [{"port": 80}, UDP]),
     ],
 )
 def test_ports_of_a_service_merge_by_their_number(live: Any, patch: Any, after: Any) -> None:
@@ -88,12 +103,22 @@ def test_ports_of_a_service_merge_by_their_number(live: Any, patch: Any, after: 
 
 
 @pytest.mark.parametrize(
-    ("live", "patch", "after"),
-    [([TCP], [UDP], [TCP, UDP]), ([TCP, UDP], [{"port": 53, "$patch": "delete"}], [TCP])],
+    ("live", "patch", "order", "after"),
+    [
+        ("ab", "c", None, "cab"),
+        ("abc", "ca", None, "bca"),
+        ("hu", "u", "u", "hu"),  # a variable that another client has put first stays first
+        ("asb", "", "ba", "sba"),
+        ("as", "n", "an", "ans"),
+        ("as", "An", "n", "sn"),
+    ],
 )
-def test_a_service_may_have_one_number_on_two_protocols(live: Any, patch: Any, after: Any) -> None:
-    sent = {"spec": {"ports": patch, "$setElementOrder/ports": [{"port": 53}] * len(after)}}
-    assert strategic_merge({"spec": {"ports": live}}, sent, published("v1", "Service")) == {"spec": {"ports": after}}
+def test_merged_lists_have_kubernetes_order(live: str, patch: str, order: str | None, after: str) -> None:
+    """Each letter is an item. A capital letter deletes its item."""
+    items = [{"name": name.lower()} | ({"$patch": "delete"} if name.isupper() else {}) for name in patch]
+    sent = {"containers": items} | ({"$setElementOrder/containers": [{"name": n} for n in order]} if order else {})
+    merged = strategic_merge({"containers": [{"name": name} for name in live]}, sent, PODS)
+    assert "".join(item["name"] for item in merged["containers"]) == after
 
 
 CONTAINERS = st.lists(
@@ -109,6 +134,6 @@ def test_a_patch_that_is_sent_twice_changes_nothing_more(live: list[Any], patch:
     order = [{"name": one["name"]} for one in patch]
     sent = {"containers": patch, "$setElementOrder/containers": order}
     once = strategic_merge({"containers": live}, sent, PODS)
-    assert strategic_merge(once, sent, PODS) == once
-    assert [{"name": one["name"]} for one in once["containers"]][: len(order)] == order
+    assert without_nulls(strategic_merge(once, sent, PODS)) == without_nulls(once)
+    assert [name for one in once["containers"] if (name := {"name": one["name"]}) in order] == order
     assert {one["name"] for one in once["containers"]} == {one["name"] for one in (*live, *patch)}

@@ -1,0 +1,9 @@
+- deliberate: Server-side apply of a custom resource's `scale` works also if nobody owns the replicas. Kubernetes then answers 500.
+  mode: sequence|subresource
+  kubernetes: failed to create manager for existing fields
+- deliberate: >-
+    For the owners of fields, a list that a client sends empty equals an absent one, as it does in the stored object.
+    Kubernetes tells them apart for the few lists that it writes as `null`, such as the `endpoints` of an EndpointSlice.
+  kind: EndpointSlice|Role|CSINode
+  name: ^owner
+  path: ^(endpoints|ports|rules|spec\.drivers)$
