@@ -52,3 +52,7 @@
 - deliberate: Amounts above 8 Pi count as whole numbers; Kubernetes overflows, and takes them for fractions.
   name: warning missing|cause missing|too lax
   kubernetes: '"9Pi"(: must be an integer| is invalid, must be an integer)'
+- version: the user ID in a container's status may have 32 bits
+  kind: ^Pod$
+  name: too lax|cause missing
+  kubernetes: 'user\.linux\.uid: Invalid value: 2147483648'

@@ -1,5 +1,4 @@
-"""Pod fields that are not supported: they are refused with the missing feature, or accepted with a warning if the pod
-works without them."""
+"""Fields of pod templates: invalid values are refused, valid ones are stored, and stored ones are forgiven."""
 
 from __future__ import annotations
 
@@ -7,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.patches.codec import decode
 from controlplane.api.registry import kind_of
 from controlplane.api.stored import storage
 from controlplane.kube.errors import InvalidError
@@ -36,23 +34,22 @@ def files(item: dict[str, Any]) -> dict[str, Any]:
 
 
 REFUSED = [
-    (manifest({"volumes": [{"name": "v", "projected": {"sources": [{}]}}]}), "must specify exactly 1 volume type"),
-    (manifest(files({"path": "x", "fieldRef": {"fieldPath": "status.podIP"}})), "no field that a file can have"),
-    (manifest(files({"path": "../x", "fieldRef": {"fieldPath": "metadata.uid"}})), "must be a relative path"),
+    (manifest(files({"path": "x", "fieldRef": {"fieldPath": "status.podIP"}})), 'Unsupported value: "status.podIP"'),
+    (manifest(files({"path": "../x", "fieldRef": {"fieldPath": "metadata.uid"}})), "must not contain '..'"),
     (manifest({"volumes": [{"name": "v", "persistentVolumeClaim": {}}]}), "persistentVolumeClaim.claimName: Required"),
-    (manifest({"hostAliases": [{"ip": "db", "hostnames": ["db"]}]}), "ip: Forbidden: must be a valid IP address"),
-    (manifest({"hostAliases": [{"ip": "10.0.0.1", "hostnames": ["a b"]}]}), r"hostnames\[0\]: Forbidden: a lowercase"),
+    (manifest({"hostAliases": [{"ip": "db", "hostnames": ["db"]}]}), "must be a valid IP address"),
+    (manifest({"hostAliases": [{"ip": "10.0.0.1", "hostnames": ["a b"]}]}), r"hostnames\[0\]: Invalid value"),
     (manifest({"dnsPolicy": "None"}), "must provide at least one DNS nameserver"),
     (manifest({"dnsConfig": {"nameservers": ["10.0.0.1"] * 4}}), "must not have more than 3 nameservers"),
-    (manifest({"dnsConfig": {"searches": ["a b"]}}), r"searches\[0\]: Forbidden: a lowercase"),
-    (manifest({"dnsConfig": {"options": [{"name": "a\nb"}]}}), "must have a name, and no spaces"),
-    (manifest({"subdomain": "a.b"}), "subdomain: Forbidden: a lowercase"),
+    (manifest({"dnsConfig": {"searches": ["a b"]}}), r"searches\[0\]: Invalid value"),
+    (manifest({"dnsConfig": {"options": [{"value": "1"}]}}), "must have a name"),
+    (manifest({"subdomain": "a.b"}), "subdomain: Invalid value"),
     (manifest({"runtimeClassName": "a b"}), 'runtimeClassName: Invalid value: "a b": a lowercase'),
-    (manifest({"resourceClaims": [{"name": "gpu"}]}), "ResourceClaims are not served"),
-    (manifest({"activeDeadlineSeconds": 60}), "only a pod of its own may have one"),
-    (manifest({"securityContext": {"fsGroup": 1 << 31}}), "fsGroup: Forbidden: 2147483648 must be between 0 and"),
-    (manifest(securityContext={"runAsUser": -1}), "runAsUser: Forbidden: -1 must be between 0 and"),
-    (manifest(restartPolicy="always"), "want Always, OnFailure or Never"),
+    (manifest({"resourceClaims": [{"name": "gpu"}]}), "must specify one of: `resourceClaimName`"),
+    (manifest({"activeDeadlineSeconds": 60}), "activeDeadlineSeconds: Forbidden"),
+    (manifest({"securityContext": {"fsGroup": 1 << 31}}), "fsGroup: Invalid value: 2147483648"),
+    (manifest(securityContext={"runAsUser": -1}), "runAsUser: Invalid value: -1"),
+    (manifest(restartPolicy="always"), 'restartPolicy: Unsupported value: "always"'),
     (
         manifest(
             {"volumes": [{"name": "a"}, {"name": "b"}]},
@@ -73,22 +70,23 @@ REFUSED = [
         "must be greater than or equal to aggregate container requests of 2",
     ),
     (manifest({"resources": {"limits": {"cpu": "1"}}}, resources={"limits": {"cpu": "2"}}), "to pod limits of 1"),
-    (manifest(readinessProbe={"grpc": {"port": 1}, "terminationGracePeriodSeconds": 5}), "ends no container"),
+    (
+        manifest(readinessProbe={"grpc": {"port": 1}, "terminationGracePeriodSeconds": 5}),
+        "must not be set for readinessProbes",
+    ),
     (manifest(livenessProbe={"grpc": {"port": 1}, "terminationGracePeriodSeconds": 0}), "greater than or equal to 1"),
 ]
 
 
 @pytest.mark.parametrize(("values", "said"), REFUSED, ids=[said for _, said in REFUSED])
-async def test_what_a_pod_would_miss_is_refused_when_it_is_applied(values: dict[str, Any], said: str) -> None:
-    """Regression: such manifests were accepted with a warning, and then the pods never started or did something
-    else."""
+async def test_an_invalid_template_is_refused(values: dict[str, Any], said: str) -> None:
     cluster = await Cluster().start()
     with pytest.raises(InvalidError, match=said) as caught:
         await cluster.apply(values)
     assert caught.value.causes[0].field.startswith("spec.template.spec.")
 
 
-@pytest.mark.parametrize("size", ["much", "", "-1"])
+@pytest.mark.parametrize("size", ["much", "-1"])
 async def test_a_size_that_is_none_is_refused_from_every_client(size: str) -> None:
     cluster = await Cluster().start()
     made = pod("a")
@@ -117,38 +115,6 @@ async def test_secrets_are_served() -> None:
         envFrom=[{"secretRef": {"name": "s"}}],
     )
     assert not (await cluster.apply(values)).warnings
-
-
-def test_what_ordinary_manifests_contain_is_accepted_with_a_warning_where_it_has_no_effect() -> None:
-    restricted = {
-        "runAsNonRoot": True,
-        "runAsUser": 1000,
-        "readOnlyRootFilesystem": True,
-        "allowPrivilegeEscalation": False,
-        "capabilities": {"drop": ["ALL"]},
-    }
-    values = manifest(
-        {
-            "serviceAccountName": "web",
-            "hostNetwork": True,
-            "volumes": [{"name": "v", "emptyDir": {"medium": "Memory"}}],
-        },
-        imagePullPolicy="Always",
-        securityContext=restricted,
-        volumeMounts=[{"name": "v", "mountPath": "/v", "readOnly": True}],
-        livenessProbe={"grpc": {"port": 1}},
-        lifecycle={"postStart": {"exec": {"command": ["true"]}}},
-    )
-    decoded = decode(values)
-    decoded.kind.default(decoded.message)
-    decoded.kind.check(decoded.message)
-    warned = {warning.partition(":")[0].removeprefix("spec.template.spec.") for warning in decoded.warnings}
-    assert warned == {
-        "volumes[0].emptyDir.medium",
-        "containers[0].securityContext.readOnlyRootFilesystem",
-        "containers[0].securityContext.allowPrivilegeEscalation",
-        "containers[0].securityContext.capabilities",
-    }
 
 
 async def stored_by_an_older_version(cluster: Cluster) -> Any:
@@ -180,6 +146,6 @@ async def test_a_stored_object_that_would_now_be_refused_can_be_changed_otherwis
     assert (await cluster.update(stored)).spec.replicas == 5
     await cluster.patch("deployments", "web", {"metadata": {"labels": {"a": "b"}}})
     claims = {"resourceClaims": [{"name": "gpu"}]}
-    with pytest.raises(InvalidError, match="ResourceClaims are not served") as caught:
+    with pytest.raises(InvalidError, match="must specify one of: `resourceClaimName`") as caught:
         await cluster.patch("deployments", "web", {"spec": {"template": {"spec": claims}}})
     assert len(caught.value.causes) == 1

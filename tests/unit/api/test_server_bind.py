@@ -160,5 +160,5 @@ async def test_a_malformed_binding_is_named(cluster: Cluster, bindings: list[api
 async def test_a_bound_pod_stays_on_its_node(cluster: Cluster) -> None:
     made = await cluster.create(pod("a", node="n1"))
     made.spec.nodeName = "n2"
-    with pytest.raises(InvalidError, match=r"spec.nodeName: .*field is immutable: the pod is bound to n1"):
+    with pytest.raises(InvalidError, match=r"changed: spec\.nodeName"):
         await cluster.update(made)

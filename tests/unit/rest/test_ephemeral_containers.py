@@ -61,8 +61,8 @@ async def test_an_update_may_add_but_not_change_or_remove_and_nothing_else_of_th
         ({"image": ""}, "image: Required value"),
         ({"ports": [{"containerPort": 80}]}, "ports: Forbidden: cannot be set for an Ephemeral Container"),
         ({"livenessProbe": {"exec": {"command": ["true"]}}}, "livenessProbe: Forbidden: cannot be set"),
-        ({"targetContainerName": "other"}, 'targetContainerName: Invalid value: "other"'),
-        ({"volumeMounts": [{"name": "none", "mountPath": "/x"}]}, "no such volume"),
+        ({"targetContainerName": "other"}, 'targetContainerName: Not found: "other"'),
+        ({"volumeMounts": [{"name": "none", "mountPath": "/x"}]}, 'name: Not found: "none"'),
     ],
 )
 async def test_what_an_ephemeral_container_cannot_have_is_refused(site: Site, fields: dict[str, Any], why: str) -> None:

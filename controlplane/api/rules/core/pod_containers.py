@@ -353,8 +353,10 @@ def _validate_probe(probe: core.Probe, path: str, faults: FieldErrors) -> None:
 
 def _validate_lifecycle(lifecycle: core.Lifecycle, spec: core.PodSpec, path: str, faults: FieldErrors) -> None:
     grace_s = spec.terminationGracePeriodSeconds
-    for name in filter(lifecycle.HasField, ("postStart", "preStop")):
-        at, hook = f"{path}.{name}", getattr(lifecycle, name)
+    for field, hook in lifecycle.ListFields():
+        if field.name == "stopSignal":
+            continue
+        at = f"{path}.{field.name}"
         if _validate_handler(hook, at, faults) == "sleep" and not 0 <= hook.sleep.seconds <= grace_s:
             why = f"must be between 0 and terminationGracePeriodSeconds ({grace_s})"
             faults.invalid(f"{at}.sleep", hook.sleep.seconds, why)

@@ -174,8 +174,10 @@ def _restore(new: Any, defaulted: Any, stored: Any) -> None:
         if value == default:
             new.ClearField(field.name)
             new.MergeFrom(type(new)(**{field.name: before}))
-        elif field.message_type is None or None in (value, default, before) or isinstance(value, Mapping):
-            continue
+        elif value is None or default is None or before is None:
+            continue  # the update adds or removes the field
+        elif field.message_type is None or isinstance(value, Mapping):
+            continue  # the update changes the field
         elif field.is_repeated:
             for items in zip(value, default, before, strict=False):
                 _restore(*items)

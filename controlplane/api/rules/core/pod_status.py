@@ -43,9 +43,10 @@ def complete_pod_status(new: Pod, old: Pod) -> None:
     _keep_observed_generations(status, stored)
     status.ClearField("nodeAllocatableResourceClaimStatuses")
     status.ClearField("volumeHealth")
-    containers = [one for group in _GROUPS for one in getattr(status, group)]
+    containers = [one for group in _GROUPS for one in getattr(status, group)[:]]
     for reported in (status, *containers):
-        round_up(reported.allocatedResources)
+        if reported.allocatedResources:
+            round_up(reported.allocatedResources)
         if reported.HasField("resources"):
             round_up_resources(reported.resources)
     for container in containers:
@@ -57,6 +58,8 @@ def complete_pod_status(new: Pod, old: Pod) -> None:
 def _keep_observed_generations(status: PodStatus, stored: PodStatus) -> None:
     if stored.observedGeneration and not status.observedGeneration:
         status.observedGeneration = stored.observedGeneration
+    if all(condition.observedGeneration for condition in status.conditions[:]):
+        return
     generations: defaultdict[str, deque[int]] = defaultdict(deque)  # a type may occur several times
     for condition in stored.conditions:
         generations[condition.type].append(condition.observedGeneration)
@@ -69,7 +72,7 @@ def _keep_observed_generations(status: PodStatus, stored: PodStatus) -> None:
 def validate_pod_status(pod: Pod, faults: FieldErrors) -> None:
     """Validate the status of a pod by itself."""
     status = pod.status
-    for index, condition in enumerate(status.conditions):
+    for index, condition in enumerate(status.conditions[:]):
         if problem := check_label_key(condition.type):
             faults.invalid(f"status.conditions[{index}].Type", condition.type, problem)
         if condition.observedGeneration < 0:
@@ -158,7 +161,8 @@ def _validate_health(status: ContainerStatus, names: set[str] | None, path: str,
 
 
 def _validate_claims(pod: Pod, path: str, faults: FieldErrors) -> None:
-    declared, seen = {claim.name for claim in pod.spec.resourceClaims}, set()
+    declared = {claim.name for claim in pod.spec.resourceClaims}
+    seen: set[str] = set()
     for index, claim in enumerate(pod.status.resourceClaimStatuses):
         at = f"{path}[{index}]"
         if claim.name not in declared:

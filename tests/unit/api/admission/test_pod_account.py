@@ -128,6 +128,5 @@ async def test_a_manifest_is_applied_again_without_what_creation_added() -> None
     assert (await cluster.apply(manifest)).outcome == api_pb2.ApplyResponse.UNCHANGED
     plain = pod("a")
     plain.spec.CopyFrom(made.spec)
-    plain.spec.ClearField("serviceAccountName")
-    del plain.spec.volumes[1:], plain.spec.containers[0].volumeMounts[1:]
+    plain.spec.ClearField("serviceAccountName")  # its older name, serviceAccount, remains
     assert (await cluster.update(plain)).spec == made.spec

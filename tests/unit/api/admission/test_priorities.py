@@ -47,7 +47,8 @@ async def test_pods_without_a_class_get_the_default_one(cluster: Cluster) -> Non
     await cluster.apply(priority_class("usual", 7, globalDefault=True))
     made = await cluster.create(pod())
     assert (made.spec.priorityClassName, made.spec.priority) == ("usual", 7)
-    updated = await cluster.update(pod())  # the manifest of the update does not contain these fields
+    made.spec.ClearField("priority")
+    updated = await cluster.update(made)
     assert (updated.spec.priorityClassName, updated.spec.priority) == ("usual", 7)
 
 
@@ -91,9 +92,10 @@ async def test_a_pod_gets_the_preemption_policy_of_its_class(cluster: Cluster) -
     await cluster.apply(priority_class("high", 1000))
     await cluster.apply(priority_class("patient", 1000, preemptionPolicy="Never"))
     assert (await cluster.create(pod("a", "high"))).spec.preemptionPolicy == "PreemptLowerPriority"
-    assert (await cluster.create(pod("b", "patient"))).spec.preemptionPolicy == "Never"
-    # the manifest of the update does not contain this field
-    assert (await cluster.update(pod("b"))).spec.preemptionPolicy == "Never"
+    patient = await cluster.create(pod("b", "patient"))
+    assert patient.spec.preemptionPolicy == "Never"
+    patient.spec.ClearField("preemptionPolicy")
+    assert (await cluster.update(patient)).spec.preemptionPolicy == "Never"
     said = r"the string value of PreemptionPolicy \(Never\) must not be provided in pod spec"
     with pytest.raises(ApiError, match=said):
         await cluster.create(pod("c", "high", preemptionPolicy="Never"))

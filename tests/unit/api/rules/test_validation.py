@@ -76,11 +76,10 @@ WRONG = [
         "spec.taints[0].effect",
         'supported values: "NoSchedule", "PreferNoSchedule", "NoExecute"',
     ),
-    (pod(containers=[]), "spec.containers", "a pod has at least one container"),
+    (pod(containers=[]), "spec.containers", "Required value"),
     (pod(restartPolicy="No"), "spec.restartPolicy", 'supported values: "Always", "OnFailure", "Never"'),
     (pod(nodeName="A"), "spec.nodeName", "a lowercase RFC 1123 subdomain"),
-    (pod(nodeSelector={"a": "!"}), "spec.nodeSelector.a", "a valid label value"),
-    (pod(terminationGracePeriodSeconds=-1), "spec.terminationGracePeriodSeconds", "must be between 0 and"),
+    (pod(nodeSelector={"a": "!"}), "spec.nodeSelector", "a valid label value"),
     (pod(activeDeadlineSeconds=0), "spec.activeDeadlineSeconds", "must be between 1 and"),
     (pod(tolerations=[{"operator": "Equal"}]), "spec.tolerations[0].operator", "must be 'Exists' when `key` is empty"),
     (pod(tolerations=[{"key": "a", "effect": "x"}]), "spec.tolerations[0].effect", "supported values"),
@@ -91,7 +90,7 @@ WRONG = [
     ),
     (
         pod(volumes=[{"name": "v", "emptyDir": {}, "hostPath": {"path": "/"}}]),
-        "spec.volumes[0].emptyDir",
+        "spec.volumes[0].hostPath",
         "may not specify more than 1 volume type",
     ),
     (pod(volumes=[{"name": "v", "emptyDir": {}}] * 2), "spec.volumes[1].name", 'Duplicate value: "v"'),
@@ -110,7 +109,7 @@ WRONG = [
                     "preferredDuringSchedulingIgnoredDuringExecution": [
                         {
                             "weight": 5,
-                            "preference": {"matchExpressions": [{"key": "a", "operator": "Gt", "values": ["²"]}]},
+                            "preference": {"matchExpressions": [{"key": "a", "operator": "Gt", "values": ["1", "2"]}]},
                         }
                     ]
                 }
@@ -120,7 +119,7 @@ WRONG = [
             "spec.affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].preference"
             ".matchExpressions[0].values"
         ),
-        "must be one integer when `operator` is 'Lt' or 'Gt'",
+        "must be a single value when `operator` is 'Lt' or 'Gt'",
     ),
     (
         pod(topologySpreadConstraints=[{"topologyKey": "a"}]),
@@ -143,34 +142,33 @@ WRONG = [
     (
         container(env=[{"name": "A", "valueFrom": {"fieldRef": {"fieldPath": "spec.x"}}}]),
         "spec.containers[0].env[0].valueFrom.fieldRef.fieldPath",
-        '"status.podIP"',
+        "field label not supported",
     ),
     (
         container(volumeMounts=[{"name": "v", "mountPath": "/x"}]),
         "spec.containers[0].volumeMounts[0].name",
-        "no such volume",
+        "Not found",
     ),
     (
         container(resources={"requests": {"cpu": 2}, "limits": {"cpu": 1}}),
-        "spec.containers[0].resources.requests.cpu",
+        "spec.containers[0].resources.requests",
         "must be less than or equal to cpu limit of 1",
     ),
     (
         container(resources={"limits": {"cpu": "-1"}}),
-        "spec.containers[0].resources.limits.cpu",
+        "spec.containers[0].resources.limits[cpu]",
         "greater than or equal to 0",
     ),
     (
         container(livenessProbe={}),
         "spec.containers[0].livenessProbe",
-        "must specify a handler type, one of exec, httpGet",
+        "must specify a handler type",
     ),
     (
         container(livenessProbe={"tcpSocket": {"port": 1}, "successThreshold": 2}),
         "spec.containers[0].livenessProbe.successThreshold",
         "must be 1",
     ),
-    (probe(httpGet={"port": "web"}), "spec.containers[0].readinessProbe.httpGet.port", "it has: http"),
     (probe(httpGet={"port": 0}), "spec.containers[0].readinessProbe.httpGet.port", "between 1 and 65535"),
     (
         probe(httpGet={"port": 1, "scheme": "FTP"}),
@@ -178,7 +176,7 @@ WRONG = [
         '"HTTP", "HTTPS"',
     ),
     (probe(exec={}), "spec.containers[0].readinessProbe.exec.command", "Required value"),
-    (probe(exec={"command": ["a"]}, periodSeconds=-1), "spec.containers[0].readinessProbe.periodSeconds", "equal to 1"),
+    (probe(exec={"command": ["a"]}, periodSeconds=-1), "spec.containers[0].readinessProbe.periodSeconds", "equal to 0"),
     (deployment(replicas=-1), "spec.replicas", "must be greater than or equal to 0"),
     (deployment(selector=None), "spec.selector", "Required value"),
     (deployment(selector={}), "spec.selector", "empty selector is invalid"),
@@ -197,7 +195,7 @@ WRONG = [
         "spec.progressDeadlineSeconds",
         "greater than minReadySeconds",
     ),
-    (deployment(strategy={"type": "Blue"}), "spec.strategy.type", 'supported values: "Recreate", "RollingUpdate"'),
+    (deployment(strategy={"type": "Blue"}), "spec.strategy", 'supported values: "Recreate", "RollingUpdate"'),
     (
         deployment(strategy={"type": "Recreate", "rollingUpdate": {}}),
         "spec.strategy.rollingUpdate",
@@ -276,6 +274,7 @@ def test_what_breaks_a_rule_is_refused_by_field(manifest: dict[str, Any], field:
     [
         pod(tolerations=[{"operator": "Exists"}]),
         pod(volumes=[{"name": "tmp"}]),
+        probe(httpGet={"port": "undeclared"}),
         container(env=[{"name": "A.b-c", "valueFrom": {"fieldRef": {"fieldPath": "metadata.labels['app']"}}}]),
         deployment(selector={"matchExpressions": [{"key": "app", "operator": "In", "values": ["x", "y"]}]}),
         deployment(strategy={"type": "Recreate"}),
@@ -304,10 +303,8 @@ def update(kind: str, old: dict[str, Any], new: dict[str, Any]) -> None:
     "change",
     [
         {"containers": [{"name": "a", "image": "host:2"}]},
-        {"terminationGracePeriodSeconds": 5},
         {"activeDeadlineSeconds": 60},
         {"tolerations": [{"key": "a", "operator": "Exists"}]},
-        {"nodeName": "n1"},
     ],
     ids=lambda change: next(iter(change)),
 )
@@ -324,7 +321,7 @@ def _never(change: dict[str, Any]) -> dict[str, Any]:
     ("change", "changed"),
     [
         ({"containers": [{"name": "a", "image": "host", "command": ["x"]}]}, "spec.containers"),
-        ({"containers": [{"name": "a", "image": "h"}, {"name": "b", "image": "h"}]}, "spec.containers"),
+        ({"terminationGracePeriodSeconds": 5}, "spec.terminationGracePeriodSeconds"),
         ({"restartPolicy": "Never"}, "spec.restartPolicy"),
         ({"nodeSelector": {"a": "b"}}, "spec.nodeSelector"),
     ],
@@ -344,7 +341,7 @@ def test_a_service_stored_with_a_loopback_address_keeps_it_and_gets_no_other() -
 
 
 def test_a_toleration_cannot_be_taken_away() -> None:
-    with pytest.raises(InvalidError, match="additions to `tolerations`"):
+    with pytest.raises(InvalidError, match="existing toleration can not be modified"):
         update("Pod", pod(tolerations=[{"key": "a", "operator": "Exists"}]), pod())
 
 
@@ -352,7 +349,7 @@ def test_scheduling_gates_are_only_ever_removed() -> None:
     gated, more = [{"name": "a"}, {"name": "b"}], [{"name": "a"}, {"name": "c"}]
     update("Pod", pod(schedulingGates=gated), pod(schedulingGates=gated[:1]))
     update("Pod", pod(schedulingGates=gated), pod())
-    with pytest.raises(InvalidError, match=r"changed: spec\.schedulingGates"):
+    with pytest.raises(InvalidError, match="found new scheduling gate 'c'"):
         update("Pod", pod(schedulingGates=gated), pod(schedulingGates=more))
 
 

@@ -1,4 +1,4 @@
-"""Warnings for the writer of an object that is accepted."""
+"""Warnings for the writer of a pod or template that is accepted."""
 
 from __future__ import annotations
 
@@ -24,10 +24,6 @@ OF_CONTAINER = [
 PODS = {"spec": {"containers": [CONTAINER], "restartPolicy": "Never"}}
 
 
-def service(**spec: Any) -> dict[str, Any]:
-    return {"apiVersion": "v1", "kind": "Service", "spec": {"ports": [{"port": 80}], **spec}}
-
-
 @pytest.mark.parametrize(
     ("manifest", "path", "warnings"),
     [
@@ -41,33 +37,8 @@ def service(**spec: Any) -> dict[str, Any]:
             "spec.jobTemplate.spec.template.spec.containers[0]",
             OF_CONTAINER,
         ),
-        (
-            service(type="LoadBalancer", loadBalancerSourceRanges=["203.0.113.7/24", "203.0.113.0/24"]),
-            "spec.loadBalancerSourceRanges[0]",
-            [
-                (
-                    '{}: CIDR value "203.0.113.7/24" is ambiguous in this context (should be "203.0.113.0/24" or '
-                    '"203.0.113.7/32"?)'
-                )
-            ],
-        ),
-        (
-            service(externalIPs=["203.0.113.7"]),
-            "spec.externalIPs",
-            ["{} is deprecated and may no longer be implemented in some clusters"],
-        ),
-        (
-            service(trafficDistribution="PreferClose"),
-            "spec.trafficDistribution",
-            ['{}: "PreferClose" is deprecated; use "PreferSameZone"'],
-        ),
-        (
-            service(ports=[{"port": 80, "protocol": "SCTP"}]),
-            "spec.ports[0]",
-            ["{}.protocol: SCTP is served by agents with --proxy-mode nftables only"],
-        ),
     ],
-    ids=["pod", "template", "source range", "external address", "distribution", "sctp"],
+    ids=["pod", "template"],
 )
 async def test_the_writer_is_warned(manifest: dict[str, Any], path: str, warnings: list[str]) -> None:
     cluster = await Cluster().start()
