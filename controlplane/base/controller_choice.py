@@ -43,6 +43,7 @@ KUBERNETES_NAMES: Final = {
     "statefulset": "statefulset-controller",
     "storageversionmigrator": "storage-version-migrator-controller",
     "tainteviction": "taint-eviction-controller",
+    "volumeattributesclass-protection": "volumeattributesclass-protection-controller",
 }
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from controlplane.controllers.attribute_classes import AttributesClassProtection
 from controlplane.controllers.cleanup import CertificateRequestSweeper, EventSweeper, PodSweeper
 from controlplane.controllers.clusterroles import ClusterRoleAggregation
 from controlplane.controllers.cronjob import CronJobController
@@ -42,6 +43,7 @@ def all_controllers() -> list[ControllerFactory]:
         CronJobController,
         DisruptionController,
         ResourceQuotaController,
+        AttributesClassProtection,
         EndpointSliceController,
         EndpointSliceMirroring,
         EndpointsController,

@@ -12,15 +12,14 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any, Final
 
-from controlplane.api.rules.core.resource_quota import counted_resource, set_used, usage
 from controlplane.client.interface import NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.workload_objects import WorkloadObjects
-from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.kube.objects import pod_is_finished, queue_key, split_key
-from controlplane.kube.pod_amounts import counted_spec, may_be_resized, of_pod
-from controlplane.pb.k8s.core_v1_pb2 import Pod, ResourceQuota, Service
+from controlplane.kube.pod_amounts import amounts, may_be_resized
+from controlplane.kube.quota_usage import add_used, counted_form, counted_resource, in_scope, usage_of
+from controlplane.pb.k8s.core_v1_pb2 import Pod, ResourceQuota, ResourceQuotaStatus, Service
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["ResourceQuotaController"]
@@ -30,6 +29,11 @@ _GATHER_S: Final = 0.1
 #: Interval between regular recounts. They are needed because a replica of an older release, or one that does not know
 #: the quota yet, creates objects without counting them.
 _RECOUNT_S: Final = 300.0
+#: Delay before a count is repeated that found more than the status had. That count may have missed objects that were
+#: created before the quota applied, or have included one whose charge was published afterwards.
+_CONFIRM_S: Final = 0.5
+#: Interval between recounts while a quota names a kind that is not served, such as one whose definition comes later.
+_AWAIT_KIND_S: Final = 10.0
 
 
 class ResourceQuotaController(Controller):
@@ -54,10 +58,10 @@ class ResourceQuotaController(Controller):
             self._with_quota[new.metadata.namespace] += 1
         elif new is None and old is not None:
             self._with_quota[old.metadata.namespace] -= 1
-        if new is not None and (old is None or old.metadata.generation != new.metadata.generation):
+        if new is not None and (old is None or old.fields != new.fields):
             self.enqueue(queue_key(new))
 
-    def _gone(self, old: Any, new: Any) -> None:
+    def _object_changed(self, old: Any, new: Any) -> None:
         """Recount after an object was deleted, or changed in a way that may lower its usage."""
         if old is None or not self._with_quota[old.metadata.namespace]:
             return
@@ -76,36 +80,48 @@ class ResourceQuotaController(Controller):
         quota = self._objects.read(found)
         if quota is None:
             return None
-        before = quota.status.SerializeToString(deterministic=True)
-        taken = []
-        for resource in sorted({counted_resource(one) for one in quota.spec.hard}):
-            row = self._row(resource)
-            if row is None:
-                continue  # a kind that is not served has no objects
-            if resource not in self._followed:
-                self._followed.add(resource)
-                self.env.caches.of(row.as_type).on_change(self._gone)
-            for obj in (await self.env.client.list(row.as_type, namespace=namespace)).items:
-                held = fields_of(obj) if isinstance(obj, Unstructured) else obj
-                taken.append(usage(quota, resource, held))
-        set_used(quota, taken, anew=True)
-        if quota.status.SerializeToString(deterministic=True) != before:
+        resources = {one: counted_resource(one) for one in quota.spec.hard}
+        rows = {row.qualified: row for row in self.env.kinds.all() if row.namespaced}
+        total: Counter[str] = Counter()
+        for resource in sorted(rows.keys() & resources.values()):
+            total.update(await self._usage(quota, rows[resource]))
+        used = {one: total[one] for one, resource in resources.items() if resource}
+        before, is_current = amounts(quota.status.used), quota.status.hard == quota.spec.hard
+        if not is_current or used != before:
+            quota.status.CopyFrom(ResourceQuotaStatus(hard=quota.spec.hard))
+            add_used(quota, used)
             await self._objects.write_status(quota)
-        return _RECOUNT_S
+        if not is_current and (unknown := sorted(resources.keys() - used.keys())):
+            why = f"no object uses {', '.join(unknown)}; to limit an extended resource, write requests.NAME"
+            self.env.events.event(quota, "Warning", "ResourceNotCounted", why)
+        if any(amount > before.get(one, -1) for one, amount in used.items()):
+            return _CONFIRM_S
+        return _RECOUNT_S if {"", *rows}.issuperset(resources.values()) else _AWAIT_KIND_S
 
-    def _row(self, resource: str) -> KindInfo | None:
-        return next((row for row in self.env.kinds.all() if row.qualified == resource), None)
+    async def _usage(self, quota: ResourceQuota, row: KindInfo) -> Counter[str]:
+        """The amounts that the objects of one kind in the quota's scope use."""
+        if row.qualified not in self._followed:
+            self._followed.add(row.qualified)
+            self.env.caches.of(row.as_type).on_change(self._object_changed)
+        total: Counter[str] = Counter()
+        now_s = self.env.clock.wall_ms() // 1000
+        for stored in (await self.env.client.list(row.as_type, namespace=quota.metadata.namespace)).items:
+            obj = counted_form(row.qualified, stored)
+            if in_scope(quota, obj):
+                total.update(usage_of(row.qualified, obj, now_s))
+        return total
 
 
 def _usage_differs(old: Any, new: Any) -> bool:
-    """Whether a Service has another type or other ports, or a pod has finished or was resized."""
+    """Whether a change may have altered the amounts or the scopes of a Service, claim or pod."""
     if isinstance(new, Service):
         return bool(old.spec.type != new.spec.type or old.spec.ports != new.spec.ports)
+    if isinstance(new, Unstructured):
+        return new.kind == "PersistentVolumeClaim" and (old.fields, old.status) != (new.fields, new.status)
     if not isinstance(new, Pod):
         return False
     if pod_is_finished(new):
         return not pod_is_finished(old)
-    if not may_be_resized(new):
-        return False
-    before, now = counted_spec(old), counted_spec(new)
-    return any(of_pod(before, part) != of_pod(now, part) for part in ("requests", "limits"))
+    if old.spec.HasField("activeDeadlineSeconds") != new.spec.HasField("activeDeadlineSeconds"):
+        return True
+    return may_be_resized(new) and usage_of("pods", old) != usage_of("pods", new)

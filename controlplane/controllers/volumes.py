@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol
 
-from controlplane.api.admission.claims import DEFAULT_CLASS
 from controlplane.client.interface import AlreadyExistsError, ApiError, NotFoundError
 from controlplane.client.storage_objects import StorageObjects, read
 from controlplane.controllers.base import Controller, Environment
@@ -39,13 +38,17 @@ from controlplane.kube.tolerations import tolerates_node
 from controlplane.kube.volumes import (
     BOUND_BY_US,
     CLAIM_FINALIZER,
+    DEFAULT_CLASS_MARKS,
     LOCAL_PROVISIONER,
     SELECTED_NODE,
     VOLUME_FINALIZER,
     claim_reference,
     claims_of,
+    class_of,
     is_bound,
     is_free,
+    names_class,
+    newest_marked,
 )
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, PersistentVolumeClaim, Pod
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
@@ -68,8 +71,8 @@ _VOLUME_ROW: Final[Any] = info_of(PersistentVolume).as_type
 _AGENT_S: Final = 5.0
 _BIND_COMPLETED: Final = "pv.kubernetes.io/bind-completed"
 _PROVISIONED_BY: Final = "pv.kubernetes.io/provisioned-by"
-#: Annotation by which external provisioners find their claims.
-_PROVISIONER: Final = "volume.kubernetes.io/storage-provisioner"
+#: Annotations by which external provisioners find their claims.
+_PROVISIONER: Final = ("volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner")
 #: Condition of a claim that requests more storage than its volume has yet.
 _RESIZING: Final = "Resizing"
 
@@ -175,11 +178,11 @@ class VolumeController(Controller):
         if CLAIM_FINALIZER not in meta.finalizers:  # an earlier release stored it
             await self._change(claim, metadata={"finalizers": [*meta.finalizers, CLAIM_FINALIZER]})
             return
-        default = "" if claim.spec.HasField("storageClassName") or claim.spec.volumeName else self._default_class()
+        default = "" if names_class(claim) or claim.spec.volumeName else self._default_class()
         if default:  # no default class existed when the claim was created
             await self._change(claim, spec={"storageClassName": default})
             return
-        storage_class = self._stored.classes.get(claim.spec.storageClassName)
+        storage_class = self._stored.classes.get(class_of(claim))
         there = () if claim.spec.volumeName else self._nodes.list()  # most claims are already bound and need no nodes
         nodes = {node.metadata.name: node for node in there if _takes_pods(node)}
         selected = self._nodes.get(meta.annotations.get(SELECTED_NODE, ""))
@@ -220,12 +223,7 @@ class VolumeController(Controller):
         return next((pod.spec.nodeName for pod in pods if not pod_is_finished(pod)), "")
 
     def _default_class(self) -> str:
-        found = [
-            (-one.metadata.creationTimestamp.seconds, name)
-            for name, one in self._stored.classes.items()
-            if one.metadata.annotations.get(DEFAULT_CLASS) == "true"
-        ]
-        return min(found)[1] if found else ""
+        return newest_marked((one.metadata for one in self._stored.classes.values()), DEFAULT_CLASS_MARKS)
 
     async def _wait(
         self, claim: PersistentVolumeClaim, storage_class: StorageClass | None, reason: str, message: str, type_: str
@@ -236,8 +234,8 @@ class VolumeController(Controller):
             await self._set_status(claim, {"phase": "Pending"})
         if reason == "ExternalProvisioning" and storage_class is not None:
             provisioner = storage_class.provisioner
-            if claim.metadata.annotations.get(_PROVISIONER) != provisioner:
-                await self._change(claim, metadata={"annotations": {_PROVISIONER: provisioner}})
+            if any(claim.metadata.annotations.get(key) != provisioner for key in _PROVISIONER):
+                await self._change(claim, metadata={"annotations": dict.fromkeys(_PROVISIONER, provisioner)})
 
     async def _is_used(self, claim: PersistentVolumeClaim) -> bool:
         """Whether a pod with a node still uses the claim. The use ends when the node has stopped the pod for good."""
@@ -274,8 +272,13 @@ class VolumeController(Controller):
             notes = {_BIND_COMPLETED: "yes"} | ({} if claim.spec.volumeName else {BOUND_BY_US: "yes"})
             await self._change(claim, metadata={"annotations": notes}, spec={"volumeName": volume.metadata.name})
         said = to_json(volume.spec)
-        status = {"phase": "Bound", "accessModes": said.get("accessModes"), "capacity": said.get("capacity")}
-        has_grown = _is_resizing(claim) and not has_outgrown(claim, volume)
+        status = {"phase": "Bound", "accessModes": said.get("accessModes")}
+        is_ours = volume.spec.persistentVolumeSource.csi.driver == LOCAL_PROVISIONER
+        if claim.status.phase != "Bound":
+            status["currentVolumeAttributesClassName"] = said.get("volumeAttributesClassName")
+        if claim.status.phase != "Bound" or is_ours:  # other drivers report a new size when the file system has grown
+            status["capacity"] = said.get("capacity")
+        has_grown = is_ours and _is_resizing(claim) and not has_outgrown(claim, volume)
         if has_grown:
             others = [one for one in to_json(claim.status)["conditions"] if one["type"] != _RESIZING]
             status["conditions"] = others or None
@@ -313,19 +316,20 @@ class VolumeController(Controller):
             await self._change(volume, metadata={"finalizers": [*meta.finalizers, VOLUME_FINALIZER]})
             return
         claim = await self._claim_of(volume)
-        phase, why = phase_of(volume, claim), ""
+        phase, reason, why = phase_of(volume, claim), "", ""
         if phase == "Released" and volume.spec.persistentVolumeReclaimPolicy == "Delete":
             if await self._reclaim(volume):
                 return
             if not volume.metadata.annotations.get(_PROVISIONED_BY):
-                phase, why = "Failed", "no deletable volume plugin matched"
+                phase, reason, why = "Failed", "VolumeFailedDelete", "no deletable volume plugin matched"
+        elif phase == "Released" and volume.spec.persistentVolumeReclaimPolicy == "Recycle":
+            phase, reason, why = "Failed", "VolumeFailedRecycle", "volumes are not recycled; the data remain"
         if going and phase != "Bound":
             await self._let_go(volume)
         elif volume.status.phase != phase:
-            now = time_text(self.env.clock.wall_ms() // 1000)
             if why:
-                self.env.events.event(volume, "Warning", "VolumeFailedDelete", why)
-            await self._set_status(volume, {"phase": phase, "message": why or None, "lastPhaseTransitionTime": now})
+                self.env.events.event(volume, "Warning", reason, why)
+            await self._set_status(volume, {"phase": phase, "message": why or None})
         if claim is not None and not claim.spec.volumeName:
             self.enqueue(f"{_CLAIMS}|{ref.namespace}/{ref.name}")
 
@@ -390,8 +394,7 @@ class VolumeController(Controller):
     async def _say_released(self, volume: PersistentVolume, why: str) -> None:
         self.env.events.event(volume, "Warning", "VolumeFailedDelete", why)
         if volume.status.phase != "Released":
-            now = time_text(self.env.clock.wall_ms() // 1000)
-            await self._set_status(volume, {"phase": "Released", "lastPhaseTransitionTime": now})
+            await self._set_status(volume, {"phase": "Released"})
 
     async def _let_go(self, volume: PersistentVolume, *, fresh: bool = True) -> None:
         if VOLUME_FINALIZER in volume.metadata.finalizers:
@@ -428,7 +431,7 @@ class VolumeController(Controller):
 
 def _directory(volume: PersistentVolume | None) -> list[tuple[str, str]]:
     """The node and the handle of a volume that an agent created; an empty list for other volumes."""
-    if volume is None or not volume.spec.persistentVolumeSource.HasField("csi"):
+    if volume is None or volume.spec.persistentVolumeSource.csi.driver != LOCAL_PROVISIONER:
         return []
     source = volume.spec.persistentVolumeSource.csi
     return [(source.volumeAttributes.get("node", ""), source.volumeHandle)]

@@ -18,6 +18,7 @@ from controlplane.kube.volumes import (
     LOCAL_PROVISIONER,
     ON_DEMAND,
     SELECTED_NODE,
+    class_of,
     fits,
     is_for,
     is_free,
@@ -157,10 +158,10 @@ def _provision(
     claim: PersistentVolumeClaim, storage_class: StorageClass | None, node: Node | None, nodes: Iterable[Node]
 ) -> ClaimStep:
     if storage_class is None:
-        if not claim.spec.storageClassName:
+        if not class_of(claim):
             why = "no persistent volumes available for this claim and no storage class is set"
             return Wait("FailedBinding", why)
-        why = f'storageclass.storage.k8s.io "{claim.spec.storageClassName}" not found'
+        why = f'storageclass.storage.k8s.io "{class_of(claim)}" not found'
         return Wait("ProvisioningFailed", why, "Warning")
     provisioner = storage_class.provisioner
     if provisioner == BY_HAND:
@@ -174,14 +175,7 @@ def _provision(
             "correctly registered."
         )
         return Wait("ExternalProvisioning", why)
-    why = ""
-    if claim.spec.HasField("selector"):
-        why = "claim Selector is not supported"
-    elif "storage" not in claim.spec.resources.requests:  # an earlier release stored it
-        why = "the claim requests no storage; set spec.resources.requests.storage"
-    elif not set(claim.spec.accessModes) <= _LOCAL_MODES:
-        why = f"{LOCAL_PROVISIONER} creates each volume on one node; use ReadWriteOnce or ReadWriteOncePod"
-    if why:
+    if why := _unsupported(claim, storage_class):
         text = f'failed to provision volume with StorageClass "{storage_class.metadata.name}": {why}'
         return Wait("ProvisioningFailed", text, "Warning")
     if node is None:  # the claim does not wait for a pod, so any node is suitable
@@ -190,6 +184,29 @@ def _provision(
             return Wait("ProvisioningFailed", "no ready node can hold the volume", "Warning")
         return Provision(names[sum(claim.metadata.uid.encode()) % len(names)])
     return Provision(node.metadata.name)
+
+
+def _unsupported(claim: PersistentVolumeClaim, storage_class: StorageClass) -> str:
+    """Why an empty directory on one node cannot serve a claim, or an empty string if it can."""
+    spec = claim.spec
+    if spec.HasField("selector"):
+        return "claim Selector is not supported"
+    if "storage" not in spec.resources.requests:  # an earlier release stored it
+        return "the claim requests no storage; set spec.resources.requests.storage"
+    if not set(spec.accessModes) <= _LOCAL_MODES:
+        return f"{LOCAL_PROVISIONER} creates each volume on one node; use ReadWriteOnce or ReadWriteOncePod"
+    other_class = "use a StorageClass of a CSI driver"
+    if spec.HasField("dataSource") or spec.HasField("dataSourceRef"):
+        return f"{LOCAL_PROVISIONER} creates only empty volumes; for spec.dataSource, {other_class}"
+    if spec.volumeMode == "Block":
+        return f"{LOCAL_PROVISIONER} creates only directories; for spec.volumeMode Block, {other_class}"
+    if spec.volumeAttributesClassName:
+        return f"directories have no attributes; for spec.volumeAttributesClassName, {other_class}"
+    if storage_class.parameters:
+        return (
+            f"{LOCAL_PROVISIONER} has no parameters, but the class sets {', '.join(sorted(storage_class.parameters))}"
+        )
+    return ""
 
 
 def provisioned_name(claim: PersistentVolumeClaim) -> str:

@@ -5,30 +5,33 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from controlplane.kube.labels import compile_requirement, compile_selector
+from controlplane.kube.labels import compile_selector
+from controlplane.kube.node_selection import matches_node
 from controlplane.kube.quantity import QuantityError, to_nano
 from controlplane.pb.k8s.core_v1_pb2 import (
     Node,
-    NodeSelector,
-    NodeSelectorTerm,
     PersistentVolume,
     PersistentVolumeClaim,
     PersistentVolumeClaimSpec,
     Pod,
     Volume,
 )
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 
 __all__ = [
+    "ATTRIBUTES_FINALIZER",
     "BOUND_BY_US",
     "BY_HAND",
     "CLAIM_FINALIZER",
     "CLASS_ANNOTATION",
+    "DEFAULT_CLASS_MARKS",
     "LOCAL_PROVISIONER",
     "ON_DEMAND",
     "SELECTED_NODE",
     "VOLUME_FINALIZER",
     "assign",
+    "attribute_classes",
     "claim_name",
     "claim_reference",
     "claims_of",
@@ -40,6 +43,8 @@ __all__ = [
     "is_bound",
     "is_for",
     "is_free",
+    "names_class",
+    "newest_marked",
     "requested",
     "smallest",
     "storage_in",
@@ -53,6 +58,13 @@ LOCAL_PROVISIONER: Final = "local.quarterdeck.dev"
 #: These finalizers keep a claim while pods use it, and a volume while it is bound.
 CLAIM_FINALIZER: Final = "kubernetes.io/pvc-protection"
 VOLUME_FINALIZER: Final = "kubernetes.io/pv-protection"
+#: This finalizer keeps a VolumeAttributesClass while claims or volumes name it.
+ATTRIBUTES_FINALIZER: Final = "kubernetes.io/vac-protection"
+#: The annotations that mark a StorageClass as the default. The second is deprecated.
+DEFAULT_CLASS_MARKS: Final = (
+    "storageclass.kubernetes.io/is-default-class",
+    "storageclass.beta.kubernetes.io/is-default-class",
+)
 #: The annotation that named the StorageClass of a claim or volume before the field did.
 CLASS_ANNOTATION: Final = "volume.beta.kubernetes.io/storage-class"
 
@@ -72,7 +84,6 @@ def claims_of(pod: Pod) -> list[str]:
 
 
 def default_claim(claim: PersistentVolumeClaim) -> None:
-    """Set the default volume mode: a file system, not a block device."""
     default_claim_spec(claim.spec)
 
 
@@ -85,6 +96,24 @@ def default_claim_spec(spec: PersistentVolumeClaimSpec) -> None:
 def class_of(obj: PersistentVolume | PersistentVolumeClaim) -> str:
     """The name of the StorageClass of a claim or volume. The annotation has precedence over the field."""
     return obj.metadata.annotations.get(CLASS_ANNOTATION, obj.spec.storageClassName)
+
+
+def names_class(claim: PersistentVolumeClaim) -> bool:
+    """Whether a claim specifies a class. An empty name counts: it requests a volume without a class."""
+    return claim.spec.HasField("storageClassName") or CLASS_ANNOTATION in claim.metadata.annotations
+
+
+def newest_marked(classes: Iterable[ObjectMeta], marks: Sequence[str]) -> str:
+    """The name of the newest class that one of the annotations ``marks`` makes the default, or an empty string."""
+    marked = (meta for meta in classes if any(meta.annotations.get(mark) == "true" for mark in marks))
+    return min(((-meta.creationTimestamp.seconds, meta.name) for meta in marked), default=(0, ""))[1]
+
+
+def attribute_classes(claim: PersistentVolumeClaim) -> set[str]:
+    """The VolumeAttributesClasses that a claim has, asks for, or is changing to."""
+    status = claim.status
+    target = status.modifyVolumeStatus.targetVolumeAttributesClassName
+    return {claim.spec.volumeAttributesClassName, status.currentVolumeAttributesClassName, target} - {""}
 
 
 def requested(claim: PersistentVolumeClaim) -> int:
@@ -101,8 +130,10 @@ def storage_in(amounts: Mapping[str, Any]) -> int:
 
 
 def default_storage_class(storage_class: StorageClass) -> None:
-    storage_class.reclaimPolicy = storage_class.reclaimPolicy or "Delete"
-    storage_class.volumeBindingMode = storage_class.volumeBindingMode or "Immediate"
+    if not storage_class.HasField("reclaimPolicy"):
+        storage_class.reclaimPolicy = "Delete"
+    if not storage_class.HasField("volumeBindingMode"):
+        storage_class.volumeBindingMode = "Immediate"
 
 
 #: Annotation of a claim with the node on which the scheduler wants its volume.
@@ -118,20 +149,7 @@ BOUND_BY_US: Final = "pv.kubernetes.io/bound-by-controller"
 def volume_allows(volume: PersistentVolume, node: Node) -> bool:
     """Whether the node affinity of the volume allows this node."""
     affinity = volume.spec.nodeAffinity
-    return not affinity.HasField("required") or _selects(affinity.required, node)
-
-
-def _selects(selector: NodeSelector, node: Node) -> bool:
-    return any(_matches(term, node) for term in selector.nodeSelectorTerms)
-
-
-def _matches(term: NodeSelectorTerm, node: Node) -> bool:
-    if not term.matchExpressions and not term.matchFields:
-        return False
-    fields = {"metadata.name": node.metadata.name}
-    return all(compile_requirement(one)(node.metadata.labels) for one in term.matchExpressions) and all(
-        compile_requirement(one)(fields) for one in term.matchFields
-    )
+    return not affinity.HasField("required") or matches_node(affinity.required, node)
 
 
 def topology_allows(storage_class: StorageClass, node: Node) -> bool:
@@ -164,12 +182,12 @@ def is_free(volume: PersistentVolume) -> bool:
 def fits(volume: PersistentVolume, claim: PersistentVolumeClaim) -> str:
     """Why a volume does not match a claim, in the words of Kubernetes, or an empty string if it matches. Whether the
     volume is reserved for another claim is not checked."""
-    if not volume.spec.persistentVolumeSource.ListFields():
-        return "volumes of its kind are not served"  # stored before validation refused such volumes
-    if _size(volume.spec.capacity) < _size(claim.spec.resources.requests):
+    if storage_in(volume.spec.capacity) < storage_in(claim.spec.resources.requests):
         return "requested PV is too small"
-    if volume.spec.storageClassName != claim.spec.storageClassName:
+    if class_of(volume) != class_of(claim):
         return "storageClassName does not match"
+    if volume.spec.volumeAttributesClassName != claim.spec.volumeAttributesClassName:
+        return "volumeAttributesClassName does not match"
     if (volume.spec.volumeMode or "Filesystem") != (claim.spec.volumeMode or "Filesystem"):
         return "incompatible volumeMode"
     if not set(claim.spec.accessModes) <= set(volume.spec.accessModes):
@@ -179,16 +197,9 @@ def fits(volume: PersistentVolume, claim: PersistentVolumeClaim) -> str:
     return ""
 
 
-def _size(amounts: Mapping[str, Any]) -> int:
-    try:
-        return to_nano(amounts["storage"].string) if "storage" in amounts else 0
-    except QuantityError:  # the object was stored without the API's validation
-        return 0
-
-
 def smallest(volumes: Iterable[PersistentVolume]) -> PersistentVolume | None:
     """The smallest volume, or None if there are none."""
-    return min(volumes, key=lambda one: (_size(one.spec.capacity), one.metadata.name), default=None)
+    return min(volumes, key=lambda one: (storage_in(one.spec.capacity), one.metadata.name), default=None)
 
 
 def assign(options: Sequence[Sequence[PersistentVolume]]) -> list[PersistentVolume] | None:
@@ -197,7 +208,9 @@ def assign(options: Sequence[Sequence[PersistentVolume]]) -> list[PersistentVolu
     Args:
         options: the matching volumes for each claim.
     """
-    by_size = [sorted(volumes, key=lambda one: (_size(one.spec.capacity), one.metadata.name)) for volumes in options]
+    by_size = [
+        sorted(volumes, key=lambda one: (storage_in(one.spec.capacity), one.metadata.name)) for volumes in options
+    ]
     #: Name of a volume → index of the claim that has it.
     given: dict[str, int] = {}
 

@@ -12,10 +12,17 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 from typing import Final, NoReturn
 
-from controlplane.api.registry import invalid, kind_of, kind_of_resource
-from controlplane.api.rules.core.service import has_health_check
+from controlplane.api.registry import invalid, kind_of_resource
+from controlplane.api.rules.core.service import (
+    allocates_node_ports,
+    carry_over_node_ports,
+    has_health_check,
+    has_node_ports,
+)
+from controlplane.api.rules.core.service_addresses import settle_families
 from controlplane.api.stored.objects import delete_op, kv_errors, mod_compare, put_op, read_or_skip
 from controlplane.api.stored.places import ObjectKeys
 from controlplane.api.stored.storage import decode, prefix_end
@@ -24,7 +31,7 @@ from controlplane.base.rand import Rand
 from controlplane.kube.errors import ApiError
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.etcd import rpc_pb2 as etcd
-from controlplane.pb.k8s.core_v1_pb2 import Service, ServicePort
+from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.store.kv import KVStore
 
 __all__ = ["DEFAULT_SERVICE_CIDR", "AddressPlan", "ServiceAddresses", "keys_held_by"]
@@ -36,6 +43,7 @@ _PREFIX: Final = b"/quarterdeck/ips/"
 _PORTS: Final = b"/quarterdeck/nodeports/"
 _SERVICES: Final = kind_of_resource("services")
 _HEADLESS: Final = "None"
+_PORT_TAKEN: Final = "provided port is already allocated"
 _WITH_NODE_PORTS: Final = ("NodePort", "LoadBalancer")
 
 
@@ -55,14 +63,14 @@ class AddressPlan:
         """Allocate an address that must be free. ``explicit`` is true if the service requests this specific address."""
         key = _PREFIX + address.encode()
         if explicit:
-            self._explicit[key] = service, "spec.clusterIP", address, "the provided IP is already allocated"
+            self._explicit[key] = service, "spec.clusterIPs", address, "provided IP is already allocated"
         self._take(key, service)
 
     def acquire_port(self, port: int, service: Service, *, at: str = "") -> None:
         """Allocate a node port that must be free. ``at`` is the field that requests this specific port, if one does."""
         key = _PORTS + b"%d" % port
         if at:
-            self._explicit[key] = service, at, port, "provided port is already allocated"
+            self._explicit[key] = service, at, port, _PORT_TAKEN
         self._take(key, service)
 
     def _take(self, key: bytes, service: Service) -> None:
@@ -92,9 +100,7 @@ class AddressPlan:
         """
         for key, (service, at, value, why) in self._explicit.items():
             if found.get(key):
-                faults = FieldErrors()
-                faults.invalid(at, value, why)
-                raise invalid(kind_of(service), service.metadata.name, faults)
+                _refuse(service, at, value, why)
 
 
 class ServiceAddresses:
@@ -116,39 +122,57 @@ class ServiceAddresses:
         self._kv = kv
         self._rand = rand
 
-    async def plan(self, new: Service | None, old: Service | None) -> AddressPlan:
+    async def plan(self, new: Service | None, old: Service | None, *, dry_run: bool = False) -> AddressPlan:
         """Plan which addresses and ports to allocate and release when ``old`` becomes ``new``.
 
-        This sets the address and the node ports in ``new``.
+        This sets the address, the IP families and the node ports in ``new``. As in Kubernetes, it runs before the
+        service is validated, and a dry run does not compare requested node ports with their range.
 
         Raises:
-            InvalidError: a requested address or port is outside the range.
+            InvalidError: a requested address, family or port is not available.
             ApiError: the range is full (RESOURCE_EXHAUSTED).
         """
-        plan = AddressPlan()
-        await self._plan_ports(plan, new, old)
-        had = _address(old)
-        if new is None:
-            if had:
-                plan.release(had)
-            return plan
-        spec = new.spec
-        if spec.type == "ExternalName":
-            spec.ClearField("clusterIP")
-            del spec.clusterIPs[:]
-        wanted = _address(new)
-        if wanted and wanted != had:
-            self._check(new, wanted)
-            plan.acquire(wanted, new, explicit=True)
-        elif not spec.clusterIP and spec.type != "ExternalName":
-            wanted = spec.clusterIP = await self._free()
-            plan.acquire(wanted, new, explicit=False)
-        if had and had != wanted:
-            plan.release(had)
-        del spec.clusterIPs[:]
-        if spec.clusterIP:
-            spec.clusterIPs.append(spec.clusterIP)
+        plan, ports = AddressPlan(), set[int]()
+        if new is not None:
+            faults = FieldErrors()
+            settle_families(new, old, faults)
+            if faults.causes:
+                raise invalid(_SERVICES, new.metadata.name, faults)
+            if new.spec.type != "ExternalName" and (old is None or not old.spec.clusterIP):
+                await self._take_address(plan, new)
+            if old is not None:
+                carry_over_node_ports(new, old)
+            if has_node_ports(new):
+                pool = _NodePortPool(plan, new, await self._used_ports(new, old, dry_run=dry_run), self._rand, dry_run)
+                ports = pool.assign(old)
+        if old is not None:
+            for port in sorted(_node_ports(old) - ports):
+                plan.release_port(port, old)
+            if _address(old) and (new is None or new.spec.type == "ExternalName"):
+                plan.release(_address(old))
         return plan
+
+    async def _take_address(self, plan: AddressPlan, service: Service) -> None:
+        spec = service.spec
+        if not spec.clusterIP:
+            spec.clusterIP = await self._free()
+            spec.clusterIPs[:] = [spec.clusterIP]
+            plan.acquire(spec.clusterIP, service, explicit=False)
+        elif spec.clusterIP != _HEADLESS:
+            address, network = ipaddress.ip_address(spec.clusterIP), self._network
+            if address not in network or address in (network.network_address, network.broadcast_address):
+                why = f"the provided IP is not in the valid range. The range of valid IPs is {network}"
+                _refuse(service, "spec.clusterIPs", spec.clusterIP, why)
+            plan.acquire(spec.clusterIP, service, explicit=True)
+
+    async def _used_ports(self, new: Service, old: Service | None, *, dry_run: bool) -> set[int]:
+        """The allocated node ports. A real write needs no quorum for them, because its transaction compares them."""
+        if old is not None and new.spec == old.spec and all(port.nodePort for port in new.spec.ports):
+            return set()  # nothing is allocated
+        request = etcd.RangeRequest(key=_PORTS, range_end=prefix_end(_PORTS), keys_only=True, serializable=not dry_run)
+        with kv_errors():
+            response = await self._kv.range(request)
+        return {int(text) for kv in response.kvs if (text := kv.key[len(_PORTS) :]).isdigit()}
 
     async def reserve_stored_ports(self) -> None:
         """Write the missing port keys of stored services, because the first release wrote none.
@@ -181,75 +205,6 @@ class ServiceAddresses:
                         return
                     taken.add(key)
 
-    async def _plan_ports(self, plan: AddressPlan, new: Service | None, old: Service | None) -> None:
-        had = set() if old is None else {port.nodePort for port in old.spec.ports} | {old.spec.healthCheckNodePort}
-        had.discard(0)
-        keeps = set() if new is None else await self._take_ports(plan, new, old, had)
-        for gone in sorted(had - keeps):
-            assert old is not None
-            plan.release_port(gone, old)
-
-    async def _take_ports(self, plan: AddressPlan, new: Service, old: Service | None, had: set[int]) -> set[int]:
-        """Set and allocate the node ports of ``new``. Return all node ports that it then has."""
-        if new.spec.type not in _WITH_NODE_PORTS:
-            for port in new.spec.ports:
-                port.ClearField("nodePort")
-            return set()
-        for port in new.spec.ports:
-            port.nodePort = port.nodePort or _same_port(port, old)
-        taken: set[int] = set()
-        spec = new.spec
-        unasked = spec.type == "LoadBalancer" and spec.HasField("allocateLoadBalancerNodePorts")
-        for number, port in enumerate(new.spec.ports):
-            if not port.nodePort and unasked and not spec.allocateLoadBalancerNodePorts:
-                continue
-            if not port.nodePort:
-                port.nodePort = await self._free_port({other.nodePort for other in new.spec.ports})
-                plan.acquire_port(port.nodePort, new)
-            elif port.nodePort not in had | taken:  # a TCP and a UDP port of one service may share a node port
-                at = f"spec.ports[{number}].nodePort"
-                self._check_port(new, at, port.nodePort)
-                plan.acquire_port(port.nodePort, new, at=at)
-            taken.add(port.nodePort)
-        if has_health_check(new):
-            if not spec.healthCheckNodePort:
-                spec.healthCheckNodePort = await self._free_port(taken)
-                plan.acquire_port(spec.healthCheckNodePort, new)
-            elif spec.healthCheckNodePort not in had:
-                at = "spec.healthCheckNodePort"
-                self._check_port(new, at, spec.healthCheckNodePort)
-                plan.acquire_port(spec.healthCheckNodePort, new, at=at)
-            taken.add(spec.healthCheckNodePort)
-        return taken
-
-    def _check_port(self, service: Service, at: str, port: int) -> None:
-        if port not in NODE_PORTS:
-            valid = f"{NODE_PORTS[0]}-{NODE_PORTS[-1]}"
-            why = f"provided port is not in the valid range. The range of valid ports is {valid}"
-            self._refuse(service, at, port, why)
-
-    async def _free_port(self, asked: set[int]) -> int:
-        request = etcd.RangeRequest(key=_PORTS, range_end=prefix_end(_PORTS), keys_only=True, serializable=True)
-        with kv_errors():
-            response = await self._kv.range(request)
-        used = {kv.key[len(_PORTS) :] for kv in response.kvs}
-        free = [port for port in NODE_PORTS if port not in asked and b"%d" % port not in used]
-        if not free:
-            raise ApiError(
-                Code.RESOURCE_EXHAUSTED, "failed to allocate a nodePort: range is full", reason="InternalError"
-            )
-        return free[self._rand.randint(0, len(free) - 1)]
-
-    def _refuse(self, service: Service, at: str, value: object, why: str) -> NoReturn:
-        faults = FieldErrors()
-        faults.invalid(at, value, why)
-        raise invalid(kind_of(service), service.metadata.name, faults)
-
-    def _check(self, service: Service, address: str) -> None:
-        if ipaddress.IPv4Address(address) not in self._network:
-            why = f"the provided IP is not in the service range, which is {self._network}"
-            self._refuse(service, "spec.clusterIP", address, why)
-
     async def _free(self) -> str:
         request = etcd.RangeRequest(key=_PREFIX, range_end=prefix_end(_PREFIX), keys_only=True, serializable=True)
         with kv_errors():
@@ -272,19 +227,95 @@ class ServiceAddresses:
             yield str(self._network.network_address + 1 + (start + offset) % count)
 
 
+class _NodePortPool:
+    """Assigns the node ports of one service, and adds them to a plan. ``used`` are those of all services."""
+
+    def __init__(self, plan: AddressPlan, service: Service, used: set[int], rand: Rand, dry_run: bool) -> None:
+        self._plan = plan
+        self._service = service
+        self._used = used
+        self._rand = rand
+        self._dry_run = dry_run
+        self._taken: set[int] = set()
+
+    def assign(self, old: Service | None) -> set[int]:
+        """Set and allocate the node ports of the service. Return all node ports that it then has."""
+        spec = self._service.spec
+        if old is None:
+            self._assign_first()
+        else:
+            self._assign_changed({port.nodePort for port in old.spec.ports})
+        kept = {port.nodePort for port in spec.ports}
+        if has_health_check(self._service):
+            if old is None or not old.spec.healthCheckNodePort:
+                spec.healthCheckNodePort = self._take(spec.healthCheckNodePort, "spec.healthCheckNodePort")
+            kept.add(spec.healthCheckNodePort)
+        return kept
+
+    def _assign_first(self) -> None:
+        """In a new service, only ports with the same number share a node port, such as those for TCP and UDP."""
+        ports = self._service.spec.ports
+        requested = {port.port: port.nodePort for port in reversed(ports) if port.nodePort}
+        shared: dict[int, int] = {}
+        for index, port in enumerate(ports):
+            at = f"spec.ports[{index}].nodePort"
+            if not port.nodePort and not allocates_node_ports(self._service):
+                continue
+            if port.port not in shared:
+                port.nodePort = shared[port.port] = self._take(requested.get(port.port, 0), at)
+            elif port.nodePort in (0, shared[port.port]):
+                port.nodePort = shared[port.port]
+            else:
+                self._take(port.nodePort, at)
+
+    def _assign_changed(self, had: set[int]) -> None:
+        for index, port in enumerate(self._service.spec.ports):
+            is_new = port.nodePort not in had and port.nodePort not in self._taken
+            if is_new if port.nodePort else allocates_node_ports(self._service):
+                port.nodePort = self._take(port.nodePort, f"spec.ports[{index}].nodePort")
+
+    def _take(self, port: int, path: str) -> int:
+        """Allocate the node port that the field at ``path`` requests, or any if it is 0."""
+        if not port:
+            port, path = self._any_free(), ""
+        elif port in self._taken or (self._dry_run and port in self._used):
+            _refuse(self._service, path, port, _PORT_TAKEN)
+        elif port not in NODE_PORTS and not self._dry_run:
+            valid = f"{NODE_PORTS[0]}-{NODE_PORTS[-1]}"
+            why = f"provided port is not in the valid range. The range of valid ports is {valid}"
+            _refuse(self._service, path, port, why)
+        self._taken.add(port)
+        self._plan.acquire_port(port, self._service, at=path)
+        return port
+
+    @cached_property
+    def _free(self) -> list[int]:
+        return sorted(set(NODE_PORTS) - self._used - _node_ports(self._service))
+
+    def _any_free(self) -> int:
+        if not self._free:
+            raise ApiError(
+                Code.RESOURCE_EXHAUSTED, "failed to allocate a nodePort: range is full", reason="InternalError"
+            )
+        return self._free.pop(self._rand.randint(0, len(self._free) - 1))
+
+
+def _refuse(service: Service, path: str, value: object, why: str) -> NoReturn:
+    faults = FieldErrors()
+    faults.invalid(path, value, why)
+    raise invalid(_SERVICES, service.metadata.name, faults)
+
+
 def keys_held_by(service: Service) -> dict[bytes, bytes]:
     """Return the keys and values that reserve the address and the node ports of a stored service."""
-    ports = {service.spec.healthCheckNodePort, *(port.nodePort for port in service.spec.ports)} - {0}
-    keys = [_PORTS + b"%d" % port for port in sorted(ports)]
+    keys = [_PORTS + b"%d" % port for port in sorted(_node_ports(service))]
     if address := _address(service):
         keys.append(_PREFIX + address.encode())
     return dict.fromkeys(keys, _owner(service))
 
 
-def _same_port(port: ServicePort, old: Service | None) -> int:
-    """Return the node port that this port had in ``old``, so that an apply without a node port keeps it."""
-    same = (p for p in old.spec.ports if (p.port, p.protocol) == (port.port, port.protocol)) if old is not None else ()
-    return next((p.nodePort for p in same), 0)
+def _node_ports(service: Service) -> set[int]:
+    return {service.spec.healthCheckNodePort, *(port.nodePort for port in service.spec.ports)} - {0}
 
 
 def _owner(service: Service) -> bytes:

@@ -1,28 +1,51 @@
-"""StorageClasses of claims: the default for new claims, the check of claims that grow, and the class of new
-clusters."""
+"""Admission of claims and volumes: their finalizers, the default StorageClass, the check of claims that grow, and the
+class of new clusters."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
 from controlplane.api import lifecycle
+from controlplane.api.admission.step import Write
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
+from controlplane.kube.encoding.messages import read_message
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.errors import ApiError, UnreadableError
-from controlplane.kube.quantity import QuantityError, to_nano
-from controlplane.kube.volumes import LOCAL_PROVISIONER
+from controlplane.kube.volumes import (
+    ATTRIBUTES_FINALIZER,
+    CLAIM_FINALIZER,
+    DEFAULT_CLASS_MARKS,
+    LOCAL_PROVISIONER,
+    VOLUME_FINALIZER,
+    class_of,
+    names_class,
+    newest_marked,
+    requested,
+)
 from controlplane.pb.etcd import rpc_pb2 as etcd
+from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
-__all__ = ["DEFAULT_CLASS", "ClaimClasses", "grows", "make_local_class", "make_once", "newest_default"]
+__all__ = [
+    "PROTECTION_FINALIZERS",
+    "ClaimClasses",
+    "grows",
+    "make_local_class",
+    "make_once",
+    "newest_default",
+    "protect_storage",
+]
 
-#: Annotation that marks a StorageClass as the default.
-DEFAULT_CLASS: Final = "storageclass.kubernetes.io/is-default-class"
+PROTECTION_FINALIZERS: Final = {
+    "persistentvolumeclaims": CLAIM_FINALIZER,
+    "persistentvolumes": VOLUME_FINALIZER,
+    "volumeattributesclasses.storage.k8s.io": ATTRIBUTES_FINALIZER,
+}
 #: This key exists once the class ``local`` was created, so that the class is not created again after a user deletes it.
 _MADE_KEY: Final = b"/quarterdeck/storage-class"
 
@@ -35,22 +58,16 @@ class ClaimClasses:
         self._classes = classes
 
     async def complete(self, claim: Unstructured) -> None:
-        """Set the default class in a new claim that does not specify a class.
-
-        If several classes are marked as default, the newest is used. An empty class name counts as specified: it
-        requests a volume without a class.
-        """
-        fields = fields_of(claim)
-        spec = fields.get("spec")
-        if not isinstance(spec, dict) or spec.get("storageClassName") is not None:
+        """Set the default class in a new claim that specifies none. Of several defaults, the newest counts."""
+        if names_class(_read(claim)):
             return
-        if default := await newest_default(self._store, self._classes, DEFAULT_CLASS):
-            spec["storageClassName"] = default
-            set_fields(claim, fields)
+        if default := await newest_default(self._store, self._classes, *DEFAULT_CLASS_MARKS):
+            fields = fields_of(claim)
+            set_fields(claim, {**fields, "spec": {**(fields.get("spec") or {}), "storageClassName": default}})
 
     async def check_growth(self, claim: Unstructured) -> None:
         """Check that the StorageClass of a claim allows expansion. Raises ApiError: Forbidden."""
-        name = str((fields_of(claim).get("spec") or {}).get("storageClassName") or "")
+        name = class_of(_read(claim))
         found = await self._store.get(self._classes, "", name) if name else None
         if found is None or fields_of(found.message()).get("allowVolumeExpansion") is not True:
             why = (
@@ -61,30 +78,35 @@ class ClaimClasses:
             raise ApiError(Code.PERMISSION_DENIED, text, reason="Forbidden")
 
 
-async def newest_default(store: ObjectStore, classes: Kind, mark: str) -> str:
-    """Return the name of the newest class that the annotation ``mark`` makes the default, or an empty string."""
+async def newest_default(store: ObjectStore, classes: Kind, *marks: str) -> str:
+    """Return the name of the newest class that one of the annotations ``marks`` makes the default, or an empty
+    string."""
     found = (await list_page(store.kv, classes, "", serializable=True)).objects()
-    marked = [one.metadata for one in found if one.metadata.annotations.get(mark) == "true"]
-    return min(((-meta.creationTimestamp.seconds, meta.name) for meta in marked), default=(0, ""))[1]
+    return newest_marked((one.metadata for one in found), marks)
+
+
+async def protect_storage(write: Write) -> None:
+    """Add the finalizer that keeps a new claim, volume or VolumeAttributesClass while it is in use."""
+    finalizer = PROTECTION_FINALIZERS[write.kind.qualified]
+    if finalizer not in write.new.metadata.finalizers:
+        write.new.metadata.finalizers.append(finalizer)
 
 
 def grows(kind: Kind, new: Any, old: Any) -> bool:
     """Return whether an object is a claim that requests more storage than the stored claim."""
-    return kind.qualified == "persistentvolumeclaims" and _asked(new) > _asked(old)
+    return kind.qualified == "persistentvolumeclaims" and requested(_read(new)) > requested(_read(old))
 
 
-def _asked(claim: Unstructured) -> int:
-    try:
-        return to_nano(str(fields_of(claim)["spec"]["resources"]["requests"]["storage"]))
-    except (KeyError, TypeError, QuantityError):  # the object was written to the store directly, without validation
-        return 0
+def _read(claim: Unstructured) -> PersistentVolumeClaim:
+    """Convert a claim to its message. Values that do not fit are left out; validation reports them."""
+    return read_message(claim, PersistentVolumeClaim)[0]
 
 
 async def make_local_class(store: ObjectStore, classes: Kind, *, now_s: int, rand: Rand) -> None:
     """Create the default StorageClass ``local``, once in the life of a cluster. The leader calls this."""
     made = Unstructured(api_version=classes.api_version, kind=classes.kind)
     made.metadata.name = "local"
-    made.metadata.annotations[DEFAULT_CLASS] = "true"
+    made.metadata.annotations[DEFAULT_CLASS_MARKS[0]] = "true"
     fields = {
         "provisioner": LOCAL_PROVISIONER,
         "volumeBindingMode": "WaitForFirstConsumer",

@@ -12,10 +12,9 @@ from typing import Final
 from controlplane.api.access.tokens import ServiceAccountTokens
 from controlplane.api.admission.pod_account import ROOT_CERTIFICATES
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.registry import invalid, kind_of_resource
+from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
-from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["TokenSecrets"]
@@ -34,16 +33,12 @@ class TokenSecrets:
     def __init__(self, store: ObjectStore, tokens: ServiceAccountTokens) -> None:
         self._store = store
         self._tokens = tokens
-        kinds = ServedKinds()
-        self._accounts, self._secrets = kinds.of_resource("serviceaccounts"), kinds.of_resource("secrets")
+        self._accounts = ServedKinds().of_resource("serviceaccounts")
 
     async def complete(self, secret: Unstructured, old: Unstructured | None) -> None:
         """Add the token, the namespace and the CA certificate to a Secret, if its service account exists.
 
         ``old`` is the stored Secret, or None for a new one.
-
-        Raises:
-            InvalidError: a new Secret names no service account.
         """
         if _TYPE.encode() not in secret.fields.text:
             return
@@ -52,10 +47,6 @@ class TokenSecrets:
             return
         name = meta.annotations.get(_ACCOUNT)
         if not name:
-            if old is None:
-                faults = FieldErrors()
-                faults.required(f"metadata.annotations[{_ACCOUNT}]")
-                raise invalid(self._secrets, meta.name, faults)
             return
         stored = await self._store.get(self._accounts, meta.namespace, name)
         account = None if stored is None else stored.message().metadata

@@ -8,32 +8,32 @@ from typing import Any, Final
 from controlplane.api import columns
 from controlplane.api.columns import Column, Columns, some_of
 from controlplane.api.kind import PROXY_VERBS, Kind, Subresource
-from controlplane.api.rules.core import config_map, secret
-from controlplane.api.rules.core import endpoints as endpoints_rules
-from controlplane.api.rules.core import event as event_rules
-from controlplane.api.rules.core import limit_range as limit_rules
-from controlplane.api.rules.core import namespace as namespace_rules
-from controlplane.api.rules.core import node as node_rules
-from controlplane.api.rules.core import resource_quota as quota_rules
-from controlplane.api.rules.core import service as service_rules
-from controlplane.api.rules.core import volumes as volume_rules
+from controlplane.api.rules.core import (
+    claim,
+    config_map,
+    endpoints,
+    event,
+    limit_range,
+    namespace,
+    node,
+    persistent_volume,
+    resource_quota,
+    secret,
+    service,
+    service_account,
+)
 from controlplane.api.stored_columns import AGE, CREATED, Values, count, field, text, wide
-from controlplane.kube import volumes
 from controlplane.kube.encoding.unstructured import text_at
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
-from controlplane.kube.names import check_name_label
+from controlplane.kube.names import check_name_label, check_path_segment
 from controlplane.pb.k8s import core_v1_pb2 as core
 
 __all__ = ["KINDS"]
 
 
-def _new_namespace(namespace: core.Namespace) -> None:
-    namespace.status.phase = "Active"
-
-
 _INVOLVED: Final[dict[str, Callable[[Any], str]]] = {
-    f"involvedObject.{name}": lambda event, name=name: str(getattr(event.involvedObject, name))  # type: ignore[misc]
+    f"involvedObject.{name}": lambda obj, name=name: str(getattr(obj.involvedObject, name))  # type: ignore[misc]
     for name in ("kind", "namespace", "name", "uid", "apiVersion", "resourceVersion", "fieldPath")
 }
 
@@ -63,8 +63,8 @@ def _phase(values: Values) -> str:
 
 
 def _claim(values: Values) -> str:
-    claim = at(values, "spec", "claimRef")
-    return f"{claim.get('namespace', '')}/{claim.get('name', '')}" if claim else ""
+    found = at(values, "spec", "claimRef")
+    return f"{found.get('namespace', '')}/{found.get('name', '')}" if found else ""
 
 
 def _amounts(name: str, *, limits: bool) -> Column:
@@ -81,10 +81,13 @@ def _amounts(name: str, *, limits: bool) -> Column:
 KINDS: Final = (
     Kind(
         *names_of("v1", "Namespace"),
-        returns_deleted=True, check_name=check_name_label,
-        default=namespace_rules.default_namespace,
-        validate=namespace_rules.validate_namespace,
-        on_create=_new_namespace,
+        check_name=check_name_label,
+        default=namespace.default_namespace,
+        on_create=namespace.prepare_new_namespace,
+        on_status=namespace.prepare_namespace_status,
+        validate_create=namespace.validate_new_namespace,
+        validate_status=namespace.validate_namespace_status,
+        returns_deleted=True,
         selectable={"status.phase": lambda o: o.status.phase},
         subresources=(Subresource("finalize", ("update",)),),
         readers="view",
@@ -92,9 +95,17 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("v1", "Node"),
+        default=node.default_node,
+        on_create=node.prepare_new_node,
+        on_update=node.prepare_node_update,
+        on_status=node.prepare_node_status,
+        validate=node.validate_node,
+        validate_create=node.validate_new_node,
+        validate_update=node.validate_node_update,
+        validate_status=node.validate_node_status,
+        validate_status_update=node.validate_node_status_update,
+        warnings=node.node_warnings,
         prefix="minions", old_prefix="nodes",
-        validate=node_rules.validate_node,
-        validate_status=node_rules.validate_node_status,
         status_on_create=True,
         selectable={"spec.unschedulable": lambda o: str(o.spec.unschedulable).lower()},
         subresources=(Subresource("proxy", PROXY_VERBS, kind="NodeProxyOptions"),),
@@ -109,14 +120,19 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("v1", "Service"),
+        check_name=check_name_label,
+        default=service.default_service,
+        on_create=service.prepare_new_service,
+        on_update=service.prepare_service_update,
+        on_status=service.prepare_service_status,
+        validate=service.validate_service,
+        validate_update=service.validate_service_update,
+        validate_status=service.validate_service_status,
+        warnings=service.service_warnings,
+        status_warnings=service.service_status_warnings,
         returns_deleted=True, creates_on_update=True,
         categories=("all",),
         prefix="services/specs", old_prefix="services",
-        default=service_rules.default_service,
-        carry_over=service_rules.carry_over_service,
-        validate=service_rules.validate_service,
-        validate_update=service_rules.validate_service_update,
-        ask_rules=service_rules.validate_new_addresses,
         selectable={"spec.clusterIP": lambda o: o.spec.clusterIP, "spec.type": lambda o: o.spec.type},
         subresources=(Subresource("proxy", PROXY_VERBS, kind="ServiceProxyOptions"),),
         readers="view", writers="edit",
@@ -135,14 +151,15 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("v1", "Event"),
+        check_name=check_path_segment,
+        any_finalizers=True,
+        validate=event.validate_event,
         creates_on_update=True,
-        default=event_rules.default_event,
-        validate=event_rules.validate_event,
         selectable={
             **_INVOLVED,
             "reason": lambda o: o.reason,
             "reportingComponent": lambda o: o.reportingComponent,
-            "source": lambda o: o.source.component,
+            "source": lambda o: o.source.component or o.reportingComponent,
             "type": lambda o: o.type,
         },
         readers="view", writers="edit",
@@ -157,33 +174,37 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("v1", "Endpoints"),
-        creates_on_update=True,
-        prefix="services/endpoints", old_prefix="endpoints",
         model=core.Endpoints,
-        rules_read_json=True,
-        fill=endpoints_rules.fill_endpoints,
+        fill=endpoints.fill_endpoints,
+        validate=endpoints.validate_endpoints,
+        warnings=endpoints.endpoints_warnings,
+        creates_on_update=True,
+        deprecation="v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice",
+        prefix="services/endpoints", old_prefix="endpoints",
         readers="view",
         columns=(text("Endpoints", _endpoints), AGE),
     ),
     Kind(
         *names_of("v1", "LimitRange"),
-        creates_on_update=True,
         model=core.LimitRange,
-        default=limit_rules.default_limit_range,
-        validate=limit_rules.validate_limit_range,
+        default=limit_range.default_limit_range,
+        validate=limit_range.validate_limit_range,
+        creates_on_update=True,
         readers="view",
         columns=(CREATED,),
     ),
     Kind(
         *names_of("v1", "PersistentVolume"),
+        model=core.PersistentVolume,
+        default=persistent_volume.default_volume,
+        on_create=persistent_volume.prepare_new_volume,
+        on_status=persistent_volume.prepare_volume_status,
+        set_times=persistent_volume.set_phase_time,
+        validate=persistent_volume.validate_volume,
+        validate_update=persistent_volume.validate_volume_update,
+        warnings=persistent_volume.volume_warnings,
         returns_deleted=True,
         with_status=True,
-        model=core.PersistentVolume,
-        rules_read_json=True,
-        default=volume_rules.default_volume,
-        validate=volume_rules.validate_volume,
-        validate_update=volume_rules.validate_volume_update,
-        on_create=volume_rules.new_volume,
         columns=(
             field("Capacity", "spec", "capacity", "storage"),
             text("Access Modes", lambda values: _modes(at(values, "spec", "accessModes"))),
@@ -199,13 +220,17 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("v1", "PersistentVolumeClaim"),
+        model=core.PersistentVolumeClaim,
+        default=claim.default_claim,
+        on_create=claim.prepare_new_claim,
+        on_update=claim.prepare_claim_update,
+        on_status=claim.prepare_claim_status,
+        validate=claim.validate_claim,
+        validate_update=claim.validate_claim_update,
+        validate_status=claim.validate_claim_status,
+        warnings=claim.claim_warnings,
         returns_deleted=True,
         with_status=True,
-        model=core.PersistentVolumeClaim,
-        default=volumes.default_claim,
-        validate=volume_rules.validate_claim,
-        validate_update=volume_rules.validate_claim_update,
-        on_create=volume_rules.new_claim,
         readers="view", writers="edit",
         columns=(
             text("Status", _phase),
@@ -220,27 +245,35 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("v1", "ResourceQuota"),
+        model=core.ResourceQuota,
+        default=resource_quota.default_resource_quota,
+        on_status=resource_quota.prepare_resource_quota_status,
+        validate=resource_quota.validate_resource_quota,
+        validate_update=resource_quota.validate_resource_quota_update,
+        validate_status=resource_quota.validate_resource_quota_status,
         returns_deleted=True,
         with_status=True,
-        model=core.ResourceQuota,
-        validate=quota_rules.validate_resource_quota,
-        validate_update=quota_rules.validate_resource_quota_update,
         readers="view",
         columns=(_amounts("Request", limits=False), _amounts("Limit", limits=True), AGE),
     ),
     Kind(
         *names_of("v1", "Secret"),
+        model=core.Secret,
         fill=secret.fill_secret,
-        default=secret.complete,
-        carry_over=secret.carry_over,
-        validate=secret.validate,
-        validate_update=secret.validate_update,
+        default=secret.default_secret,
+        validate=secret.validate_secret,
+        validate_update=secret.validate_secret_update,
+        warnings=secret.secret_warnings,
         selectable={"type": text_at("type", absent="Opaque")},
         readers="edit", writers="edit",
         columns=(field("Type", "type", absent="Opaque"), count("Data", "data", type="string"), AGE),
     ),
     Kind(
         *names_of("v1", "ServiceAccount"),
+        model=core.ServiceAccount,
+        on_create=service_account.prepare_service_account,
+        on_update=service_account.prepare_service_account,
+        warnings=service_account.service_account_warnings,
         returns_deleted=True,
         subresources=(Subresource("token", ("create",), "authentication.k8s.io/v1", "TokenRequest"),),
         readers="view", writers="edit",

@@ -7,7 +7,7 @@ from typing import Final
 from controlplane.api import columns
 from controlplane.api.columns import Columns
 from controlplane.api.kind import Kind
-from controlplane.api.rules import discovery as discovery_rules
+from controlplane.api.rules import discovery as rules
 from controlplane.kube.kinds import names_of
 
 __all__ = ["KINDS"]
@@ -15,10 +15,13 @@ __all__ = ["KINDS"]
 KINDS: Final = (
     Kind(
         *names_of("discovery.k8s.io/v1", "EndpointSlice"),
+        default=rules.default_endpoint_slice,
+        on_create=rules.prepare_new_endpoint_slice,
+        on_update=rules.prepare_endpoint_slice_update,
+        validate=rules.validate_endpoint_slice,
+        validate_update=rules.validate_endpoint_slice_update,
+        warnings=rules.endpoint_slice_warnings,
         desired=("endpoints", "ports", "metadata.labels"),
-        default=discovery_rules.default_endpoint_slice,
-        validate=discovery_rules.validate_endpoint_slice,
-        validate_update=discovery_rules.validate_endpoint_slice_update,
         readers="view",
         table=Columns(("Name", "AddressType", "Ports", "Endpoints", "Age"), columns.endpoint_slice_row),
     ),

@@ -7,6 +7,7 @@ from typing import Final
 from controlplane.api import events_v1
 from controlplane.api.groups import core
 from controlplane.api.kind import Kind
+from controlplane.api.rules import events as rules
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.events_v1_pb2 import Event
 
@@ -15,11 +16,13 @@ __all__ = ["KINDS"]
 KINDS: Final = (
     Kind(
         *names_of("events.k8s.io/v1", "Event"),
+        model=Event,
+        any_finalizers=True,
+        validate=rules.validate_event,
+        validate_create=rules.validate_new_event,
+        validate_update=rules.validate_event_update,
         creates_on_update=True,
         readers="view",
-        model=Event,
-        validate=events_v1.validate_event,
-        validate_update=events_v1.validate_event_update,
         selectable=events_v1.SELECTABLE,
         stored_version="v1",
         stored_kind=next(kind for kind in core.KINDS if kind.kind == "Event"),

@@ -6,13 +6,12 @@ from typing import Final
 
 from controlplane.api.columns import some_of
 from controlplane.api.kind import Kind
-from controlplane.api.rules import networking as network_policy_rules
-from controlplane.api.rules import networking as networking_rules
+from controlplane.api.rules import networking as rules
+from controlplane.api.rules.stored_defaults import fill_spec
 from controlplane.api.stored_columns import AGE, Values, field, listed, selector, text
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
-from controlplane.kube.names import check_path_segment
-from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressClass
+from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressClass, IPAddress, NetworkPolicy, ServiceCIDR
 
 __all__ = ["KINDS"]
 
@@ -41,15 +40,23 @@ def _parent(values: Values) -> str:
 KINDS: Final = (
     Kind(
         *names_of("networking.k8s.io/v1", "IPAddress"),
-        check_name=check_path_segment,
+        model=IPAddress,
+        check_name=rules.check_address_name,
+        validate=rules.validate_ip_address,
+        validate_update=rules.validate_ip_address_update,
         acted_on=False,
         columns=(text("ParentRef", _parent),),
     ),
     Kind(
         *names_of("networking.k8s.io/v1", "Ingress"),
+        model=Ingress,
+        validate=rules.validate_ingress,
+        validate_create=rules.validate_new_ingress,
+        validate_status=rules.validate_ingress_status,
+        warnings=rules.ingress_warnings,
+        status_warnings=rules.ingress_status_warnings,
         desired=("spec",),
         with_status=True, prefix="ingress",
-        model=Ingress, rules_read_json=True,
         readers="view", writers="edit",
         columns=(
             field("Class", "spec", "ingressClassName", absent="<none>"),
@@ -61,22 +68,31 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("networking.k8s.io/v1", "IngressClass"),
+        model=IngressClass,
+        default=rules.default_ingress_class,
+        fill=fill_spec(IngressClass, rules.default_ingress_class),
+        validate=rules.validate_ingress_class,
+        validate_update=rules.validate_ingress_class_update,
         desired=("spec",),
-        fill=networking_rules.fill_ingress_class,
-        model=IngressClass, rules_read_json=True,
         columns=(field("Controller", "spec", "controller"), text("Parameters", _parameters), AGE),
     ),
     Kind(
         *names_of("networking.k8s.io/v1", "NetworkPolicy"),
+        model=NetworkPolicy,
+        default=rules.default_network_policy,
+        fill=fill_spec(NetworkPolicy, rules.default_network_policy),
+        validate=rules.validate_network_policy,
+        warnings=rules.network_policy_warnings,
         desired=("spec",),
-        fill=networking_rules.fill_network_policy,
-        validate=network_policy_rules.validate_network_policy,
         acted_on=False,
         readers="view", writers="edit",
         columns=(text("Pod-Selector", selector("spec", "podSelector")), AGE),
     ),
     Kind(
         *names_of("networking.k8s.io/v1", "ServiceCIDR"),
+        model=ServiceCIDR,
+        validate=rules.validate_service_cidr,
+        validate_update=rules.validate_service_cidr_update,
         with_status=True,
         status_metadata=(),
         acted_on=False,

@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.kind import Kind
-from controlplane.api.rules import storage as storage_rules
+from controlplane.api.rules import storage as rules
+from controlplane.api.rules.stored_defaults import fill_spec
 from controlplane.api.stored_columns import AGE, CREATED, Values, count, field, listed, text
 from controlplane.kube import volumes
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
-from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
+from controlplane.pb.k8s import storage_v1_pb2 as storage
 
 __all__ = ["KINDS"]
 
@@ -23,9 +24,15 @@ def _audiences(values: Values) -> str:
 KINDS: Final = (
     Kind(
         *names_of("storage.k8s.io/v1", "CSIDriver"),
+        model=storage.CSIDriver,
+        desired=("spec",),
+        default=rules.default_csi_driver,
+        fill=fill_spec(storage.CSIDriver, rules.default_csi_driver),
+        on_create=rules.prepare_new_csi_driver,
+        validate=rules.validate_csi_driver,
+        validate_update=rules.validate_csi_driver_update,
         returns_deleted=True,
         versioned_updates=True,
-        fill=storage_rules.fill_csi_driver,
         acted_on=False,
         columns=(
             field("AttachRequired", "spec", "attachRequired", absent=True, type="boolean"),
@@ -39,6 +46,11 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("storage.k8s.io/v1", "CSINode"),
+        model=storage.CSINode,
+        on_create=rules.prepare_csi_node,
+        on_update=rules.prepare_csi_node,
+        validate=rules.validate_csi_node,
+        validate_update=rules.validate_csi_node_update,
         returns_deleted=True,
         versioned_updates=True,
         acted_on=False,
@@ -46,17 +58,22 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("storage.k8s.io/v1", "CSIStorageCapacity"),
+        model=storage.CSIStorageCapacity,
+        validate=rules.validate_capacity,
+        validate_update=rules.validate_capacity_update,
+        warnings=rules.capacity_warnings,
         versioned_updates=True,
         acted_on=False,
         columns=(CREATED,),
     ),
     Kind(
         *names_of("storage.k8s.io/v1", "StorageClass"),
-        returns_deleted=True,
-        model=StorageClass,
+        model=storage.StorageClass,
         default=volumes.default_storage_class,
-        validate=storage_rules.validate_storage_class,
-        validate_update=storage_rules.validate_storage_class_update,
+        validate=rules.validate_storage_class,
+        validate_update=rules.validate_storage_class_update,
+        warnings=rules.storage_class_warnings,
+        returns_deleted=True,
         columns=(
             field("Provisioner", "provisioner"),
             field("ReclaimPolicy", "reclaimPolicy", absent="Delete"),
@@ -67,6 +84,11 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("storage.k8s.io/v1", "VolumeAttachment"),
+        model=storage.VolumeAttachment,
+        default=rules.default_attachment,
+        validate=rules.validate_attachment,
+        validate_update=rules.validate_attachment_update,
+        validate_status=rules.validate_attachment_status,
         returns_deleted=True,
         with_status=True, versioned_updates=True,
         status_metadata=(),
@@ -81,6 +103,9 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("storage.k8s.io/v1", "VolumeAttributesClass"),
+        model=storage.VolumeAttributesClass,
+        validate=rules.validate_attributes_class,
+        validate_update=rules.validate_attributes_class_update,
         returns_deleted=True,
         acted_on=False,
         columns=(field("DriverName", "driverName"), AGE),

@@ -34,14 +34,6 @@ metadata: {name: outside}
 spec: {type: ExternalName, externalName: db.example.com}
 ---
 apiVersion: v1
-kind: Endpoints
-metadata: {name: manual}
-subsets:
-- addresses: [{ip: 192.0.2.30, hostname: db-0, nodeName: node-1}]
-  notReadyAddresses: [{ip: 192.0.2.31}]
-  ports: [{name: sql, port: 5432, protocol: TCP, appProtocol: postgresql}]
----
-apiVersion: v1
 kind: ConfigMap
 metadata:
   name: settings
@@ -87,76 +79,6 @@ type: kubernetes.io/basic-auth
 stringData: {username: sample}
 ---
 apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {name: data}
-spec:
-  accessModes: [ReadWriteOnce, ReadOnlyMany]
-  volumeMode: Filesystem
-  storageClassName: fast
-  volumeName: disk-1
-  selector: {matchLabels: {disk: ssd}}
-  resources: {requests: {storage: 2Gi}, limits: {storage: 4Gi}}
-status: {phase: Bound, accessModes: [ReadWriteOnce], capacity: {storage: 2Gi}}
----
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {name: copy}
-spec:
-  accessModes: [ReadWriteOncePod]
-  storageClassName: fast
-  dataSource: {apiGroup: snapshot.storage.k8s.io, kind: VolumeSnapshot, name: yesterday}
-  resources: {requests: {storage: 2Gi}}
----
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {name: block}
-spec: {accessModes: [ReadWriteOnce], storageClassName: fast, volumeMode: Block, resources: {requests: {storage: 2Gi}}}
----
-apiVersion: v1
-kind: PersistentVolume
-metadata: {name: api-diff-local}
-spec:
-  capacity: {storage: 10Gi}
-  accessModes: [ReadWriteOnce]
-  persistentVolumeReclaimPolicy: Retain
-  storageClassName: local
-  volumeMode: Filesystem
-  local: {path: /mnt/disk}
-  claimRef: {namespace: shop, name: data}
-  nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [node-1]}]}]}}
-status: {phase: Bound}
----
-apiVersion: v1
-kind: PersistentVolume
-metadata: {name: api-diff-nfs}
-spec: {capacity: {storage: 1Ti}, accessModes: [ReadWriteMany], nfs: {server: nfs.example.com, path: /exports}}
----
-apiVersion: v1
-kind: PersistentVolume
-metadata: {name: api-diff-host}
-spec: {capacity: {storage: 1Gi}, accessModes: [ReadWriteOnce], hostPath: {path: /mnt/data, type: DirectoryOrCreate}}
----
-apiVersion: v1
-kind: Namespace
-metadata: {name: api-diff-sample, labels: {pod-security.kubernetes.io/enforce: baseline, pod-security.kubernetes.io/enforce-version: v1.30}}
-spec: {finalizers: [kubernetes]}
-status: {phase: Active}
----
-apiVersion: v1
-kind: Node
-metadata: {name: api-diff, labels: {zone: a}}
-spec:
-  podCIDR: 198.51.100.0/24
-  podCIDRs: [198.51.100.0/24]
-  providerID: example://one
-  unschedulable: true
-  taints: [{key: dedicated, value: web, effect: NoSchedule}]
-status:
-  capacity: {cpu: "4", memory: 8Gi, pods: "110"}
-  allocatable: {cpu: 3500m, memory: 7Gi, pods: "110"}
-  addresses: [{type: InternalIP, address: 192.0.2.9}]
----
-apiVersion: v1
 kind: ResourceQuota
 metadata: {name: totals}
 spec: {hard: {requests.cpu: "400", limits.memory: 800Gi, count/widgets.other.example.com: "10"}, scopes: [PriorityClass]}
@@ -172,19 +94,159 @@ spec:
   - {type: PersistentVolumeClaim, min: {storage: 1Gi}}
 ---
 apiVersion: v1
+kind: Service
+metadata: {name: balanced, annotations: {service.kubernetes.io/topology-mode: Auto}}
+spec:
+  type: LoadBalancer
+  loadBalancerClass: example.com/balancer
+  loadBalancerIP: 192.0.2.22
+  loadBalancerSourceRanges: [198.51.100.0/24]
+  allocateLoadBalancerNodePorts: true
+  externalTrafficPolicy: Local
+  healthCheckNodePort: 30091
+  trafficDistribution: PreferSameZone
+  selector: {app: web}
+  ports: [{name: tcp, port: 53, protocol: TCP, nodePort: 30090}, {name: udp, port: 53, protocol: UDP}]
+status:
+  loadBalancer:
+    ingress:
+    - {ip: 192.0.2.22, ipMode: Proxy, ports: [{port: 53, protocol: TCP, error: example.com/Taken}]}
+    - {hostname: lb.example.com}
+  conditions:
+  - {type: Ready, status: "True", reason: Assigned, message: assigned, observedGeneration: 1, lastTransitionTime: "2025-01-01T00:00:00Z"}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: direct
+  annotations: {service.beta.kubernetes.io/load-balancer-source-ranges: 198.51.100.0/24, service.kubernetes.io/topology-aware-hints: Auto}
+spec: {type: LoadBalancer, loadBalancerClass: example.com/balancer, allocateLoadBalancerNodePorts: false, ports: [{port: 443}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: manual}
+spec: {clusterIP: None, clusterIPs: [None], ipFamilyPolicy: PreferDualStack, ipFamilies: [IPv6, IPv4]}
+---
+apiVersion: v1
+kind: Endpoints
+metadata: {name: manual}
+subsets:
+- addresses:
+  - ip: 192.0.2.30
+    hostname: db-0
+    nodeName: node-1
+    targetRef: &pod {apiVersion: v1, kind: Pod, namespace: shop, name: db-0, uid: 0b3c6c1e-54d1-4c0e-8f43-2f6a3f1b7a10, resourceVersion: "7", fieldPath: spec}
+  notReadyAddresses: [{ip: 192.0.2.31, hostname: db-1, nodeName: node-2, targetRef: *pod}]
+  ports: [{name: sql, port: 5432, protocol: TCP, appProtocol: postgresql}]
+---
+apiVersion: v1
+kind: Secret
+metadata: {name: ssh}
+type: kubernetes.io/ssh-auth
+data: {ssh-privatekey: c2FtcGxl}
+---
+apiVersion: v1
+kind: Secret
+metadata: {name: token, annotations: {kubernetes.io/service-account.name: absent}}
+type: kubernetes.io/service-account-token
+---
+apiVersion: v1
+kind: Namespace
+metadata: {name: api-diff-sample, labels: {pod-security.kubernetes.io/enforce: baseline, pod-security.kubernetes.io/enforce-version: v1.30}}
+spec: {finalizers: [kubernetes, example.com/keep]}
+status:
+  phase: Active
+  conditions: [{type: NamespaceContentRemaining, status: "False", reason: ContentRemoved, message: removed, lastTransitionTime: "2025-01-01T00:00:00Z"}]
+---
+apiVersion: v1
+kind: Node
+metadata: {name: api-diff, labels: {zone: a}}
+spec:
+  podCIDR: 198.51.100.0/24
+  podCIDRs: [198.51.100.0/24, "2001:db8::/64"]
+  providerID: example://one
+  unschedulable: true
+  taints: [{key: dedicated, value: web, effect: NoSchedule, timeAdded: "2025-01-01T00:00:00Z"}]
+status:
+  capacity: {cpu: "4", memory: 8Gi, pods: "110", example.com/gpu: "2"}
+  allocatable: {cpu: 3500m, memory: 7Gi, pods: "110"}
+  phase: Running
+  conditions:
+  - {type: Ready, status: "True", reason: KubeletReady, message: ready, lastHeartbeatTime: "2025-01-01T00:00:00Z", lastTransitionTime: "2025-01-01T00:00:00Z"}
+  addresses: [{type: InternalIP, address: 192.0.2.9}]
+  daemonEndpoints: {kubeletEndpoint: {Port: 10250}}
+  nodeInfo:
+    {machineID: m, systemUUID: s, bootID: b, kernelVersion: "6.1", osImage: Debian, containerRuntimeVersion: "containerd://2",
+     kubeletVersion: v1.34.3, kubeProxyVersion: v1.34.3, operatingSystem: linux, architecture: amd64, swap: {capacity: 1024}}
+  images: [{names: [web], sizeBytes: 1000}]
+  volumesInUse: [disk-1]
+  volumesAttached: [{name: disk-1, devicePath: /dev/sdb}]
+  runtimeHandlers: [{name: runc, features: {recursiveReadOnlyMounts: true, userNamespaces: true}}]
+  features: {supplementalGroupsPolicy: true}
+---
+apiVersion: v1
+kind: Node
+metadata:
+  name: api-diff-legacy
+  annotations:
+    scheduler.alpha.kubernetes.io/taints: '[{"key": "a", "effect": "NoSchedule"}]'
+    scheduler.alpha.kubernetes.io/preferAvoidPods: '{"preferAvoidPods": [{"podSignature": {"podController": {"controller": true}}}]}'
+spec:
+  externalID: one
+  configSource: {configMap: &config {namespace: shop, name: kubelet, kubeletConfigKey: config, uid: one, resourceVersion: "7"}}
+status:
+  config: {assigned: {configMap: *config}, active: {configMap: *config}, lastKnownGood: {configMap: *config}, error: none}
+---
+apiVersion: v1
+kind: Node
+metadata: {name: api-diff-newer}
+newer: {why: these fields are newer than 1.34, dropped: [spec.podPreemptionPolicy]}
+spec: {podPreemptionPolicy: {disableResizePreemption: [example.com/autoscaler]}}
+status: {declaredFeatures: [FeatureA, FeatureB/part], nodeInfo: {runningInUserNamespace: true}}
+---
+apiVersion: v1
+kind: ResourceQuota
+metadata: {name: by-class}
+spec:
+  hard: {requests.storage: 100Gi, persistentvolumeclaims: "5", fast.storageclass.storage.k8s.io/requests.storage: 10Gi}
+  scopeSelector: {matchExpressions: [{scopeName: VolumeAttributesClass, operator: In, values: [gold]}]}
+---
+apiVersion: v1
+kind: ResourceQuota
+metadata: {name: short-lived}
+spec:
+  hard: {pods: "10", cpu: "4", requests.example.com/gpu: "2"}
+  scopes: [Terminating, NotBestEffort]
+  scopeSelector: {matchExpressions: [{scopeName: CrossNamespacePodAffinity, operator: Exists}]}
+---
+apiVersion: v1
 kind: Event
 metadata: {name: web.1}
-involvedObject: {apiVersion: v1, kind: Pod, name: web, namespace: api-diff}
+involvedObject: &pod {apiVersion: v1, kind: Pod, name: web, namespace: api-diff, uid: one, resourceVersion: "7", fieldPath: spec}
+related: *pod
 type: Normal
 reason: Started
 message: started
 count: 1
-source: {component: tests}
+source: {component: tests, host: node-1}
 firstTimestamp: "2025-01-01T00:00:00Z"
+lastTimestamp: "2025-01-01T00:01:00Z"
+---
+apiVersion: v1
+kind: Event
+metadata: {name: web.3}
+involvedObject: {kind: Pod, name: web, namespace: api-diff}
+eventTime: "2025-01-01T00:00:00.000000Z"
+reason: Failed
+message: failed
+action: Pull
+reportingComponent: example.com/tests
+reportingInstance: one
+series: {count: 2, lastObservedTime: "2025-01-01T00:01:00.000000Z"}
 ---
 apiVersion: v1
 kind: ServiceAccount
-metadata: {name: robot}
+metadata: {name: robot, annotations: {kubernetes.io/enforce-mountable-secrets: "true"}}
 automountServiceAccountToken: false
 imagePullSecrets: [{name: registry}]
-secrets: [{name: tokens}]
+secrets: [{name: tokens, apiVersion: v1, kind: Secret, namespace: shop, uid: one, resourceVersion: "7", fieldPath: data}]

@@ -16,6 +16,7 @@ from controlplane.pb.etcd.rpc_pb2 import PutRequest
 from controlplane.pb.k8s.apps_v1_pb2 import StatefulSet
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
+from controlplane.pb.k8s.storage_v1_pb2 import VolumeAttributesClass
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
@@ -290,7 +291,10 @@ async def test_pods_go_where_their_volumes_are_and_say_why_they_cannot() -> None
         await f.live(1)
         assert {name for name, one in (await f.pods()).items() if one.spec.nodeName} == {"a"}
         assert set(said(f, "FailedScheduling")) >= {
-            "0/3 nodes are available: 3 node(s) didn't match Pod's node affinity/selector.",
+            (
+                "0/3 nodes are available: 1 node(s) didn't match PersistentVolume's node affinity, "
+                "2 node(s) didn't match Pod's node affinity/selector."
+            ),
             '0/3 nodes are available: persistentvolumeclaim "other" not found.',
             "0/3 nodes are available: pod has unbound immediate PersistentVolumeClaims.",
         }
@@ -766,3 +770,49 @@ async def test_an_ephemeral_volume_is_never_that_of_an_earlier_pod() -> None:
         assert (await f.pods())["a"].status.phase == "Running"
         (after,) = f.disks.there
         assert after != before
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("dataSource", {"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "yesterday"}),
+        ("dataSourceRef", {"apiGroup": "example.com", "kind": "Archive", "name": "yesterday"}),
+        ("volumeMode", "Block"),
+        ("volumeAttributesClassName", "gold"),
+    ],
+)
+async def test_a_claim_that_an_empty_directory_cannot_serve_stays_pending_with_an_event(field: str, value: Any) -> None:
+    async with fleet() as f:
+        await put(f, storage_class("now"))
+        await put(f, CLAIM, storageClassName="now", **{field: value})
+        await f.live(1)
+        assert (await phases(f), await volumes(f), f.disks.there) == ({"data": "Pending"}, {}, {})
+        assert f"spec.{field.removesuffix('Ref')}" in said(f, "ProvisioningFailed")[0]
+
+
+async def test_an_nfs_volume_is_bound_and_is_never_recycled() -> None:
+    async with fleet() as f:
+        nfs = {"server": "files.invalid", "path": "/media"}
+        await put(f, volume(hostPath=None, nfs=nfs, persistentVolumeReclaimPolicy="Recycle"))
+        await put(f, CLAIM, "block", storageClassName="", volumeMode="Block")
+        await put(f, CLAIM, storageClassName="")
+        await f.live(1)
+        assert await phases(f) == {"block": "Pending", "data": "Bound"}
+        await delete(f, PersistentVolumeClaim, "data")
+        await f.live(1)
+        assert (await volumes(f))["pv"].status.phase == "Failed"
+        assert said(f, "VolumeFailedRecycle")
+
+
+async def test_a_deleted_attributes_class_stays_while_a_claim_names_it() -> None:
+    async with fleet() as f:
+        row: Any = info_of(VolumeAttributesClass).as_type
+        head = {"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttributesClass", "metadata": {"name": "gold"}}
+        await put(f, {**head, "driverName": "disk.example.com", "parameters": {"iops": "3000"}})
+        await put(f, CLAIM, volumeAttributesClassName="gold")
+        await f.client.delete(row, "gold")
+        await f.live(1)
+        assert len((await f.client.list(row)).items) == 1
+        await delete(f, PersistentVolumeClaim, "data")
+        await f.pass_time(12)
+        assert not (await f.client.list(row)).items

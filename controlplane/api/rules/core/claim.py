@@ -10,7 +10,7 @@ from controlplane.api.rules.meta import validate_label_selector
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_label, check_name_subdomain
-from controlplane.kube.volumes import CLAIM_FINALIZER, CLASS_ANNOTATION, default_claim_spec, requested, storage_in
+from controlplane.kube.volumes import CLASS_ANNOTATION, default_claim_spec, requested, storage_in
 from controlplane.pb.k8s.core_v1_pb2 import (
     PersistentVolumeClaim,
     PersistentVolumeClaimSpec,
@@ -53,8 +53,6 @@ def default_claim(claim: PersistentVolumeClaim) -> None:
 
 
 def prepare_new_claim(claim: PersistentVolumeClaim) -> None:
-    if CLAIM_FINALIZER not in claim.metadata.finalizers:
-        claim.metadata.finalizers.append(CLAIM_FINALIZER)
     claim.status.phase = "Pending"
     _align_data_sources(claim.spec, PersistentVolumeClaimSpec())
 

@@ -4,9 +4,12 @@ reads no clock."""
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from fractions import Fraction
 from typing import Any, Final
 
+from controlplane.api.rules.core.quantities import check_container_resource, check_resource, may_overcommit, round_up
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.names import check_label_key
 from controlplane.kube.pod_amounts import Amounts, amounts, of_pod, written
 from controlplane.pb.k8s.core_v1_pb2 import LimitRange, LimitRangeItem, Pod
 from controlplane.pb.k8s.resource_pb2 import Quantity
@@ -14,16 +17,29 @@ from controlplane.pb.k8s.resource_pb2 import Quantity
 __all__ = ["complete_pod", "default_limit_range", "problems", "validate_limit_range"]
 
 _NOTE: Final = "kubernetes.io/limit-ranger"
+_LISTS: Final = ("max", "min", "default", "defaultRequest", "maxLimitRequestRatio")
+#: Two fields of which the first may not exceed the second, and the one of them that gets the error.
+_ORDER: Final = (
+    ("min", "max", "min"),
+    ("min", "defaultRequest", "defaultRequest"),
+    ("min", "default", "default"),
+    ("defaultRequest", "default", "defaultRequest"),
+    ("defaultRequest", "max", "defaultRequest"),
+    ("default", "max", "default"),
+)
 
 
 def default_limit_range(limits: LimitRange) -> None:
     """Fill in the defaults for containers. The default limit is the maximum. The default request is the default limit,
-    or else the minimum."""
+    or else the minimum. A LimitRange without a name is named by a UUID."""
+    limits.metadata.name = limits.metadata.name or limits.metadata.uid
     for item in limits.spec.limits:
         if item.type == "Container":
             for source, target in ((item.max, item.default), (item.default, item.defaultRequest)):
                 _fill(target, source)
             _fill(item.defaultRequest, item.min)
+        for field in _LISTS:
+            round_up(getattr(item, field))
 
 
 def _fill(target: Any, source: Mapping[str, Quantity]) -> list[str]:
@@ -34,28 +50,47 @@ def _fill(target: Any, source: Mapping[str, Quantity]) -> list[str]:
 
 
 def validate_limit_range(limits: LimitRange, faults: FieldErrors) -> None:
-    """Check that the minimum, the defaults and the maximum are in ascending order."""
+    types: set[str] = set()
     for index, item in enumerate(limits.spec.limits):
         at = f"spec.limits[{index}]"
-        if not item.type:
-            faults.required(f"{at}.type")
-        if item.type == "Pod":
-            for field in ("default", "defaultRequest"):
-                if getattr(item, field):
-                    faults.forbidden(f"{at}.{field}", "may not be specified when `type` is 'Pod'")
-        ordered = ("min", "defaultRequest", "default", "max")
-        said = {field: amounts(getattr(item, field)) for field in ordered}
-        for place, low in enumerate(ordered):
-            for high in ordered[place + 1 :]:
-                for name in said[low].keys() & said[high].keys():
-                    if said[low][name] > said[high][name]:
-                        shown = getattr(item, low)[name].string
-                        why = f"{low} value {shown} is greater than {high} value {getattr(item, high)[name].string}"
-                        faults.invalid(f"{at}.{low}[{name}]", shown, why)
-        for name, ratio in amounts(item.maxLimitRequestRatio).items():
-            if ratio < 10**9:
-                shown = item.maxLimitRequestRatio[name].string
-                faults.invalid(f"{at}.maxLimitRequestRatio[{name}]", shown, f"ratio {shown} is less than 1")
+        is_known = "/" in item.type or item.type in ("Container", "PersistentVolumeClaim", "Pod")
+        problem = check_label_key(item.type) if is_known else "must be a standard limit type or fully qualified"
+        faults.check(f"{at}.type", item.type, problem)
+        faults.unique(f"{at}.type", item.type, types)
+        if item.type == "PersistentVolumeClaim":
+            has_bound = "storage" in item.min or "storage" in item.max
+            faults.present(f"{at}.limits", has_bound, "either min or max must have a value for storage")
+        check = check_container_resource if item.type in ("Container", "Pod") else check_resource
+        found = {field: amounts(getattr(item, field)) for field in _LISTS}
+        for field in ("default", "defaultRequest"):
+            if item.type == "Pod" and found[field]:
+                faults.forbidden(f"{at}.{field}", "may not be specified when `type` is 'Pod'")
+                found[field] = {}
+        for field, listed in found.items():
+            for name in listed:
+                faults.check(f"{at}.{field}[{name}]", name, check(name))
+        _validate_order(item, found, at, faults)
+
+
+def _validate_order(item: LimitRangeItem, found: Mapping[str, Amounts], path: str, faults: FieldErrors) -> None:
+    """Check that the minimum, the defaults, the maximum and the ratio of each resource agree."""
+    for low, high, blamed in _ORDER:
+        for name, amount in found[low].items():
+            if amount > found[high].get(name, amount):
+                shown = {field: getattr(item, field)[name].string for field in (low, high)}
+                why = f"{low} value {shown[low]} is greater than {high} value {shown[high]}"
+                faults.invalid(f"{path}.{blamed}[{name}]", shown[blamed], why)
+    for name, amount in found["defaultRequest"].items():
+        if not may_overcommit(name) and amount != found["default"].get(name, amount):
+            why = f"must equal the default limit, because {name} cannot be overcommitted"
+            faults.invalid(f"{path}.defaultRequest[{name}]", item.defaultRequest[name].string, why)
+    for name, ratio in found["maxLimitRequestRatio"].items():
+        at, text = f"{path}.maxLimitRequestRatio[{name}]", item.maxLimitRequestRatio[name].string
+        least, most = found["min"].get(name), found["max"].get(name)
+        if ratio < 10**9:
+            faults.invalid(at, text, f"ratio {text} is less than 1")
+        elif least is not None and most is not None and (ratio > Fraction(most, least) * 10**9 if least else most < 0):
+            faults.invalid(at, text, f"ratio {text} is greater than max/min")
 
 
 def complete_pod(pod: Pod, ranges: Iterable[LimitRange]) -> None:

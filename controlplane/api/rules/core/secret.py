@@ -1,91 +1,81 @@
-"""Defaults and validation of Secrets. This module does no I/O and reads no clock."""
+"""Rules for Secrets. No message quotes their data."""
 
 from __future__ import annotations
 
-import base64
 import json
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Any, Final, NoReturn
 
-from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.api.rules.core.config_map import validate_frozen_data
+from controlplane.api.rules.meta import immutable
+from controlplane.base.limits import MIB
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_config_key
-from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.pb.k8s.core_v1_pb2 import Secret
 
-__all__ = ["carry_over", "complete", "fill_secret", "validate", "validate_update", "without_blanks"]
+__all__ = ["default_secret", "fill_secret", "secret_warnings", "validate_secret", "validate_secret_update"]
 
-
-#: The keys that the data of a Secret must have, by its type.
-_KEYS: Final = {
-    "kubernetes.io/dockercfg": (".dockercfg",),
-    "kubernetes.io/dockerconfigjson": (".dockerconfigjson",),
-    "kubernetes.io/ssh-auth": ("ssh-privatekey",),
-    "kubernetes.io/tls": ("tls.crt", "tls.key"),
-}
-#: Keys whose values may not be empty.
-_FILLED: Final = (".dockercfg", ".dockerconfigjson", "ssh-privatekey")
-
-
-def complete(secret: Unstructured) -> None:
-    """Set the default type, and move the write-only ``stringData`` into ``data``, where it replaces existing values."""
-    values = fields_of(secret)
-    text, data = values.get("stringData"), values.get("data") or {}
-    values["type"] = values.get("type") or "Opaque"
-    if isinstance(text, dict) and isinstance(data, dict) and all(isinstance(one, str) for one in text.values()):
-        del values["stringData"]
-        encoded = {key: base64.b64encode(one.encode()).decode() for key, one in text.items()}
-        if encoded:
-            values["data"] = {**data, **encoded}
-    set_fields(secret, values)
-
-
-def carry_over(new: Unstructured, old: Unstructured) -> None:
-    """Keep the stored type if the update has none."""
-    set_fields(new, {"type": fields_of(old).get("type"), **fields_of(new)})
-
-
-def without_blanks(data: Any) -> Any:
-    """Remove whitespace from base64 data. Earlier releases stored it, but clients in Go cannot decode it."""
-    if not isinstance(data, dict):
-        return data
-    return {key: "".join(text.split()) if isinstance(text, str) else text for key, text in data.items()}
-
-
-def validate(secret: Unstructured, faults: FieldErrors) -> None:
-    """Validate the keys, and the data that the type requires. The schema has already been checked."""
-    values = fields_of(secret)
-    data, form = values.get("data") or {}, str(values.get("type"))
-    for key in data:
-        faults.check(f"data[{key}]", key, check_config_key(key))
-    for key in _KEYS.get(form, ()):
-        if key not in data or (key in _FILLED and not data[key]):
-            faults.required(f"data[{key}]")
-        elif key.startswith(".docker") and (why := _problem_of_json(data[key])):
-            faults.invalid(f"data[{key}]", "<secret contents redacted>", why)
-    if form == "kubernetes.io/basic-auth" and not {"username", "password"} & data.keys():
-        faults.required("data[username]")
-        faults.required("data[password]")
-
-
-def _problem_of_json(text: str) -> str:
-    try:
-        return "" if isinstance(json.loads(base64.b64decode(text)), dict) else "must be a JSON object"
-    except (ValueError, RecursionError):
-        return "is not valid JSON"
-
-
-def validate_update(new: Unstructured, old: Unstructured, faults: FieldErrors) -> None:
-    """The type is immutable. If ``immutable`` is set, so are the data and ``immutable`` itself."""
-    now, before = fields_of(new), fields_of(old)
-    if now.get("type") != (before.get("type") or "Opaque"):
-        faults.invalid("type", now.get("type"), "field is immutable")
-    if not before.get("immutable"):
-        return
-    if not now.get("immutable"):
-        faults.forbidden("immutable", "field is immutable when `immutable` is set")
-    if without_blanks(now.get("data") or {}) != without_blanks(before.get("data") or {}):
-        faults.forbidden("data", "field is immutable when `immutable` is set")
+_TLS: Final = "kubernetes.io/tls"
+_ACCOUNT: Final = "kubernetes.io/service-account.name"
 
 
 def fill_secret(values: dict[str, Any]) -> None:
-    if "data" in values:
-        values["data"] = without_blanks(values["data"])
+    """Remove whitespace from base64 data. Earlier releases stored it, but clients in Go cannot decode it."""
+    if isinstance(data := values.get("data"), dict):
+        values["data"] = {key: "".join(text.split()) if isinstance(text, str) else text for key, text in data.items()}
+
+
+def default_secret(secret: Secret) -> None:
+    """Set the default type, and move the write-only ``stringData`` into ``data``, where it replaces existing values."""
+    secret.type = secret.type or "Opaque"
+    for key, text in secret.stringData.items():
+        secret.data[key] = text.encode()
+    secret.ClearField("stringData")
+
+
+def validate_secret(secret: Secret, faults: FieldErrors) -> None:
+    data = secret.data
+    for key in data:
+        faults.check(f"data[{key}]", key, check_config_key(key))
+    if sum(map(len, data.values())) > MIB:
+        faults.too_long("data", MIB)
+    match secret.type:
+        case "kubernetes.io/service-account-token":
+            faults.present(f"metadata.annotations[{_ACCOUNT}]", secret.metadata.annotations.get(_ACCOUNT))
+        case "kubernetes.io/dockercfg" | "kubernetes.io/dockerconfigjson":
+            key = f".{secret.type.partition('/')[2]}"
+            if faults.present(f"data[{key}]", key in data):
+                faults.check(f"data[{key}]", "<secret contents redacted>", _check_json_object(data[key]))
+        case "kubernetes.io/basic-auth" if "username" not in data and "password" not in data:
+            faults.required("data[username]")
+            faults.required("data[password]")
+        case "kubernetes.io/ssh-auth":
+            faults.present("data[ssh-privatekey]", data.get("ssh-privatekey"))
+        case "kubernetes.io/tls":
+            for key in ("tls.crt", "tls.key"):
+                faults.present(f"data[{key}]", key in data)
+
+
+def _check_json_object(text: bytes) -> str | None:
+    try:
+        value = json.loads(text.decode(errors="replace"), parse_constant=_refuse_constant)
+    except (ValueError, RecursionError):
+        return "is not valid JSON"
+    return None if value is None or isinstance(value, dict) else "must be a JSON object"
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(name)
+
+
+def validate_secret_update(new: Secret, old: Secret, faults: FieldErrors) -> None:
+    immutable("type", new.type, old.type, faults)
+    validate_frozen_data(new, old, ("data",), faults)
+
+
+def secret_warnings(secret: Secret, _old: Secret | None) -> Iterator[str]:
+    if secret.type == _TLS:
+        from controlplane.api.rules.core.key_pairs import check_key_pair
+
+        if problem := check_key_pair(secret.data.get("tls.crt", b""), secret.data.get("tls.key", b"")):
+            yield problem
