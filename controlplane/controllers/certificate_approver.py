@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from controlplane.api.rules.rbac import Attributes
 from controlplane.api.rules.users import UserInfo
+from controlplane.api.signing_requests import APPROVAL
 from controlplane.base.identity import NODE_PREFIX
 from controlplane.base.pki import SigningRequest
 from controlplane.controllers.base import Controller, Environment
@@ -67,7 +68,7 @@ class CertificateApprover(Controller):
             "metadata": {"resourceVersion": request.metadata.resourceVersion},
             "status": {"conditions": [approved]},
         }
-        await self.env.client.patch(REQUESTS.as_type, key, patch, subresource="status")
+        await self.env.client.patch(REQUESTS.as_type, key, patch, subresource=APPROVAL)
         return None
 
     async def _is_permitted(self, spec: dict[str, Any], node: str) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from controlplane.api.access.gate import Access, forbidden
@@ -105,7 +105,7 @@ async def _access(question: _Question, review: AccessReview) -> None:
     faults = FieldErrors()
     validate_access_review(review, faults)
     if faults.causes:
-        raise invalid(question.target.kind, "", faults)
+        raise invalid(replace(question.target.kind, kind=""), "", faults)  # Kubernetes names only the group
     user, url, resource = question.caller, review.spec.nonResourceAttributes, review.spec.resourceAttributes
     if not isinstance(review, authorization.SelfSubjectAccessReview):
         user = UserInfo(review.spec.user, tuple(review.spec.groups))

@@ -204,8 +204,15 @@ def _kind(
         columns=tuple(map(_column, version.get("additionalPrinterColumns") or ())) or None,
         schema=lambda: schema,
         default=default,
+        on_status=_drop_absent_status,
         ask_rules=ObjectRules(schema, scale, rules, has_status, b'"x-kubernetes-embedded-resource"' in text).validate,
     )
+
+
+def _drop_absent_status(new: Unstructured, _old: Unstructured) -> None:
+    """Remove the status if a write of the status has none."""
+    if not new.status.text:
+        new.ClearField("status")
 
 
 def _scale(said: Mapping[str, str] | None) -> ScalePaths | None:

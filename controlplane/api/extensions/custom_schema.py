@@ -256,7 +256,8 @@ def _default(node: Node, path: str, in_head: tuple[str, ...], steps: Steps) -> F
         if unknown_fields(schema, default, steps):
             faults.invalid(path, default, "must not have unknown fields")
         validate_embedded(schema, default, path, faults)
-    faults.causes += violations(schema, default, path, steps)
+    for cause in violations(schema, default, path, steps):  # Kubernetes writes a dot before the first index
+        faults.causes.append(replace(cause, field=cause.field.replace(f"{path}[", f"{path}.[", 1)))
     if not faults.causes and any(_RULES in inner for inner in schemas_in(node)):
         # imported here because it is slow to load and most definitions have no rules
         from controlplane.api.extensions.custom_rules import judge_default

@@ -37,6 +37,7 @@ KINDS: Final = (
         *names_of("certificates.k8s.io/v1", "CertificateSigningRequest"),
         model=CertificateSigningRequest,
         carry_over=rules.keep_spec,
+        on_status=rules.keep_decision,
         set_times=rules.set_condition_times,
         validate_create=rules.validate_request,
         validate_status=rules.validate_request_status,

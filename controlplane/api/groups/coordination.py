@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Final
 
+from controlplane.api.json_kinds import stored_as_json
 from controlplane.api.kind import Kind
 from controlplane.api.rules import coordination as rules
 from controlplane.api.stored_columns import AGE, field
@@ -12,16 +14,19 @@ from controlplane.pb.k8s.coordination_v1_pb2 import Lease
 
 __all__ = ["KINDS"]
 
-KINDS: Final = (
+_LEASE: Final = stored_as_json(
     Kind(
         *names_of("coordination.k8s.io/v1", "Lease"),
         model=Lease,
         any_finalizers=True,
-        default=rules.default,
         validate=rules.validate,
         creates_on_update=True,
         versioned_updates=True,
         readers="edit", writers="edit",
         columns=(field("Holder", "spec", "holderIdentity"), AGE),
-    ),
+    )
 )  # fmt: skip
+
+KINDS: Final = (
+    dataclasses.replace(_LEASE, on_create=rules.drop_disabled_fields, on_update=rules.drop_disabled_fields),
+)

@@ -18,7 +18,7 @@ KINDS: Final = (
         desired=("value",),
         model=PriorityClass,
         default=priority_rules.default_priority_class,
-        validate=priority_rules.validate_priority_class,
+        validate_create=priority_rules.validate_priority_class,
         validate_update=priority_rules.validate_priority_class_update,
         columns=(
             field("Value", "value", absent=0, type="integer"),

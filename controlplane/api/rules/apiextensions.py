@@ -17,9 +17,9 @@ from typing import Any, Final
 from controlplane.api.extensions.custom_schema import check_custom_schema, schema_warnings
 from controlplane.api.extensions.definition_form import FormError, in_stored_form
 from controlplane.api.rules.webhook_clients import validate_review_versions, validate_service, validate_url
-from controlplane.api.stored_columns import at
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import bad_request
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_service, check_name_subdomain
@@ -85,9 +85,7 @@ def _values(definition: Unstructured) -> dict[str, Any]:
 
 
 def new_definition(definition: Unstructured) -> None:
-    """Set the initial status of a definition, and the finalizer that keeps it until all its objects are deleted."""
-    if FINALIZER not in definition.metadata.finalizers:
-        definition.metadata.finalizers.append(FINALIZER)
+    """Set the initial status of a definition."""
     _accept(definition)
 
 
@@ -369,8 +367,10 @@ def _stored_versions(stored: list[str], versions: Sequence[Json], faults: FieldE
     path, names, known = "status.storedVersions", {version["name"] for version in versions}, set(stored)
     if not stored:
         faults.invalid(path, stored, "must have at least one stored version")
-    elif lacking := next((one["name"] for one in versions if one["storage"] and one["name"] not in known), None):
-        faults.invalid(path, stored, f"must have the storage version {lacking}")
+    for version in versions if stored else ():
+        if version["storage"] and version["name"] not in known:
+            faults.invalid(path, stored, f"must have the storage version {version['name']}")
+        known.discard(version["name"])
     for number, name in enumerate(stored):
         if name not in names:
             advice = f"to remove it, first write all objects again and remove it from {path}"

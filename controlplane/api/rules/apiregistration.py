@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from controlplane.api.stored_columns import at
+from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_service, check_name_subdomain
 from controlplane.pb.k8s.apiregistration_v1_pb2 import APIService, APIServiceSpec

@@ -18,6 +18,7 @@ from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest, C
 __all__ = [
     "OUTCOMES",
     "default_pod_request",
+    "keep_decision",
     "keep_spec",
     "set_condition_times",
     "validate_decision",
@@ -64,6 +65,20 @@ def _signer(name: str, faults: FieldErrors) -> None:
 def keep_spec(new: CertificateSigningRequest, old: CertificateSigningRequest) -> None:
     """Keep the spec of a request: an update changes its metadata only."""
     new.spec.CopyFrom(old.spec)
+
+
+def keep_decision(new: CertificateSigningRequest, old: CertificateSigningRequest) -> None:
+    """Keep the stored approval or denial in a write of the status. Only the subresource ``approval`` changes them."""
+    for decision in ("Approved", "Denied"):
+        stored = [one for one in old.status.conditions if one.type == decision]
+        sent = [one for one in new.status.conditions if one.type == decision]
+        if len(sent) == len(stored):
+            for one, before in zip(sent, stored, strict=True):
+                one.CopyFrom(before)
+        else:
+            kept = [one for one in new.status.conditions if one.type != decision]
+            new.status.ClearField("conditions")
+            new.status.conditions.extend([*kept, *stored])
 
 
 def set_condition_times(new: CertificateSigningRequest, old: CertificateSigningRequest, now_s: int) -> None:

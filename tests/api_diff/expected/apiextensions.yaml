@@ -5,6 +5,10 @@
   mode: ^(?!update of status)
   name: other value
   path: ^status\.(acceptedNames\.|conditions$)
+- deliberate: No field manager owns the first status of a CustomResourceDefinition, because its creation sets it.
+  kind: ^CustomResourceDefinition$
+  name: owner missing
+  kubernetes: ^kube-apiserver/Update/status
 - deliberate: >-
     A minimum or maximum of 2^63 or more in the schema of a custom kind means what it says. In Kubernetes it overflows.
   kind: ^CustomResourceDefinition$

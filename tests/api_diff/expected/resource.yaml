@@ -23,3 +23,11 @@
   kind: ^ResourceSlice$
   name: warning extra
   quarterdeck: driver names should be lowercase
+- version: a change of the spec of a claim is refused only as immutable, without further errors
+  kind: ^ResourceClaim
+  name: cause missing
+  quarterdeck: 'is invalid: spec: Invalid value: "\(changed\)": field is immutable$'
+- version: a ResourceSlice without devices has no field for them
+  kind: ^ResourceSlice$
+  name: empty or absent|owner missing
+  path: ^spec\.devices$
