@@ -240,7 +240,8 @@ def validate_csi_node_update(new: CSINode, old: CSINode, faults: FieldErrors) ->
 def validate_capacity(capacity: CSIStorageCapacity, faults: FieldErrors) -> None:
     validate_label_selector(capacity.nodeTopology, "nodeTopology", faults)
     faults.check("storageClassName", capacity.storageClassName, check_name_subdomain(capacity.storageClassName))
-    validate_amount("storage", capacity.capacity, "capacity", faults)
+    if capacity.HasField("capacity"):
+        validate_amount("storage", capacity.capacity, "capacity", faults)
 
 
 def validate_capacity_update(new: CSIStorageCapacity, old: CSIStorageCapacity, faults: FieldErrors) -> None:

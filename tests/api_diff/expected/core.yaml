@@ -1,7 +1,31 @@
 - {version: externalIPs are deprecated, kind: Service, name: warning extra, quarterdeck: externalIPs is deprec}
 - {version: PreferClose is deprecated, kind: Service, name: warning extra, quarterdeck: PreferClose}
-- {version: names of Services may begin with a digit, kind: Service, name: too lax, kubernetes: '"1st": a DNS-1035'}
+- version: names of Services may begin with a digit
+  kind: ^(Service|Ingress)$
+  name: too lax|cause missing
+  kubernetes: '"[0-9][-a-z0-9]*": a DNS-1035'
+- version: a change of a node's providerID is Invalid, not Forbidden
+  kind: ^Node$
+  name: other type
+  path: ^spec\.providerID$
 - deliberate: A new cluster has a default StorageClass, `local`.
   path: storageClassName
   kubernetes: absent
   quarterdeck: ^"local"$
+- deliberate: >-
+    Endpoints and EndpointSlices may have the addresses of the pods and nodes of local clusters, 127.128.0.0/9 and
+    127.17.0.0/16. Kubernetes refuses all loopback addresses.
+  kind: ^Endpoint(s|Slice)$
+  name: too lax|cause missing
+  kubernetes: '"127\.(17|12[89]|1[3-9]\d|2\d\d)\.\d+\.\d+": may not be in the loopback range'
+- deliberate: A malformed range among a node's `podCIDRs` is reported as invalid, without a second cause `InternalError`.
+  kind: ^Node$
+  name: other type
+  path: ^spec\.podCIDRs$
+  kubernetes: InternalError
+- deliberate: >-
+    An update that makes a Service headless and dual-stack is refused without the causes about a second address, which
+    Kubernetes allocates before it refuses.
+  kind: ^Service$
+  name: cause missing
+  kubernetes: '\["None","10\.[\d.]+"\]: may not change once set'

@@ -2,3 +2,7 @@
   path: ingressClassName
   kubernetes: absent
   quarterdeck: ^"quarterdeck"$
+- version: a new ServiceCIDR has no status, and its updates keep the status
+  kind: ^ServiceCIDR$
+  name: other value
+  path: ^status\.conditions

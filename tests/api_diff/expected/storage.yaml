@@ -1,1 +1,15 @@
 - {version: CSIDrivers have a new field, kind: CSIDriver, path: preventPodSchedulingIfMissing}
+- version: a change of an immutable field of a StorageClass is Invalid, not Forbidden
+  kind: ^StorageClass$
+  name: other type
+  path: ^(parameters|provisioner|reclaimPolicy)$
+  kubernetes: ^FieldValueForbidden
+- version: an empty name of a CSI driver is only reported as missing
+  name: other type
+  path: (attacher|driver|drivers\[\]\.name)$
+  quarterdeck: FieldValueRequired$
+- version: the number of volumes that a CSINode can attach may change
+  kind: ^CSINode$
+  name: too lax|cause missing
+  path: ^spec\.drivers$
+  case: allocatable

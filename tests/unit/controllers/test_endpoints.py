@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from controlplane.client.interface import NotFoundError
-from controlplane.kube.encoding.messages import as_message
+from controlplane.kube.encoding.messages import as_message, as_unstructured
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Endpoints, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -112,6 +112,8 @@ async def test_endpoints_that_are_a_lock_or_have_no_service_are_not_mirrored() -
 async def test_an_address_that_is_none_is_told() -> None:
     async with fleet(0) as f:
         await apply(f, "Service", "db", spec={"ports": [{"port": 5432}]})
-        await apply(f, "Endpoints", "db", subsets=[{"addresses": [{"ip": "db.example.com"}], "ports": [{"port": 1}]}])
+        stored = Endpoints(metadata={"name": "db", "namespace": "default"})
+        stored.subsets.add(addresses=[{"ip": "db.example.com"}], ports=[{"port": 1}])
+        await f.store_unchecked(as_unstructured(stored, "v1"))
         await f.live(0.5)
         assert "FailedToUpdateEndpointSlices" in f.events.reasons()

@@ -100,11 +100,14 @@ async def test_a_container_must_say_what_is_counted(site: Replica) -> None:
     assert await used(site) == {"limits.cpu": "300m"}
 
 
-async def test_a_quota_that_nobody_has_counted_yet_lets_nothing_pass(site: Replica) -> None:
+async def test_a_quota_applies_once_its_controller_has_counted_it(site: Replica) -> None:
     await site.manager.stop_leading()
     await site.client.apply(quota({"pods": "1"}))
+    await site.client.create(pod())
+    row: Any = info_of(ResourceQuota).as_type
+    await site.client.patch(row, "all", {"status": {"hard": {"pods": "1"}}}, namespace="default", subresource="status")
     with pytest.raises(ApiError, match="status unknown for quota: all, resources: pods"):
-        await site.client.create(pod())
+        await site.client.create(pod("two"))
 
 
 async def test_a_quota_with_a_scope_counts_only_pods_of_it(site: Replica) -> None:
@@ -176,7 +179,7 @@ async def test_a_pod_beyond_the_limits_is_refused(site: Replica, item: Any, aske
 async def test_ones_that_make_no_sense_are_refused(site: Replica) -> None:
     with pytest.raises(InvalidError, match="must be greater than or equal to 0"):
         await site.client.apply(quota({"pods": "-1"}))
-    with pytest.raises(InvalidError, match="Unsupported value"):
+    with pytest.raises(InvalidError, match="unsupported scope"):
         await site.client.apply(quota({"pods": "1"}, scopes=["Some"]))
     with pytest.raises(InvalidError, match="min value 2 is greater than max value 1"):
         await site.client.apply(limits(min={"cpu": "2"}, max={"cpu": "1"}))

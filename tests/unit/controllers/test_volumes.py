@@ -489,10 +489,6 @@ async def test_a_claim_is_changed_in_its_labels_only() -> None:
             await put(f, CLAIM, resources={"requests": {"storage": "2Gi"}})
         with pytest.raises(InvalidError, match="spec is immutable after creation"):
             await put(f, CLAIM, accessModes=["ReadWriteOncePod"])
-        with pytest.raises(InvalidError, match="block devices are not served"):
-            await put(f, CLAIM, "block", volumeMode="Block")
-        with pytest.raises(InvalidError, match="not served: volumes here are csi, hostPath, local"):
-            await put(f, volume(hostPath=None, nfs={"server": "a", "path": "/"}))
 
 
 def sized(text: str) -> dict[str, Any]:

@@ -24,8 +24,8 @@ __all__ = [
 ]
 
 PROTOCOLS: Final = ("SCTP", "TCP", "UDP")
-#: The addresses that pods have in a cluster without a pod network.
-_LOOPBACK_PODS: Final = ip_network("127.128.0.0/9")
+#: The addresses of the pods and of the nodes of local clusters.
+_LOCAL_CLUSTERS: Final = (ip_network("127.128.0.0/9"), ip_network("127.17.0.0/16"))
 _LINK_LOCAL_MULTICAST: Final = ip_network("224.0.0.0/24")
 _DOTTED_QUAD: Final = re.compile(r"([0-9]+\.){3}[0-9]+")
 
@@ -50,10 +50,12 @@ def check_ordinary_ip(text: str) -> str | None:
 def validate_endpoint_ip(text: str, path: str, faults: FieldErrors) -> None:
     """Refuse the address of an endpoint as :func:`check_ordinary_ip` does, with two exceptions for local clusters.
 
-    Every client may name their pods. The control plane may also name their nodes and replicas.
+    Every client may name their pods and nodes. The control plane may name any loopback address, such as a replica's.
     """
     address = parse_ip(text)
-    if address is not None and not (address.is_loopback if faults.by_control_plane else address in _LOOPBACK_PODS):
+    if address is None or (faults.by_control_plane and address.is_loopback):
+        return
+    if not any(address in network for network in _LOCAL_CLUSTERS):
         faults.check(path, text, check_ordinary_ip(text))
 
 

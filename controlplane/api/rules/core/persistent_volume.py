@@ -209,9 +209,10 @@ def _keeps_affinity(new: VolumeNodeAffinity, old: VolumeNodeAffinity) -> bool:
     renamed = VolumeNodeAffinity()
     renamed.CopyFrom(old)
     for term, wanted_term in zip(renamed.required.nodeSelectorTerms, new.required.nodeSelectorTerms, strict=False):
-        for requirement, wanted in zip(term.matchExpressions, wanted_term.matchExpressions, strict=False):
-            if _STABLE_LABELS.get(requirement.key) == wanted.key:
-                requirement.key = wanted.key
+        for field in ("matchExpressions", "matchFields"):
+            for requirement, wanted in zip(getattr(term, field), getattr(wanted_term, field), strict=False):
+                if _STABLE_LABELS.get(requirement.key, "") == wanted.key:  # an empty key has an error of its own
+                    requirement.key = wanted.key
     return same(new, renamed)
 
 

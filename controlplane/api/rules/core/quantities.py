@@ -75,7 +75,7 @@ def check_container_resource(name: str) -> str | None:
 def validate_amount(name: str, quantity: Quantity, path: str, faults: FieldErrors) -> None:
     """Refuse a negative amount of the resource ``name``, and a fraction of an object or of a device."""
     try:
-        nano = to_nano(quantity.string or "0")
+        nano = to_nano(quantity.string)
     except QuantityError as error:  # only protobuf can carry a malformed quantity
         faults.invalid(path, quantity.string, str(error))
         return

@@ -40,9 +40,9 @@ def settle_families(new: Service, old: Service | None, faults: FieldErrors) -> N
         spec.ipFamilyPolicy = default if old is None else old.spec.ipFamilyPolicy or default
     if old is not None and spec.ipFamilyPolicy == "SingleStack" and spec.ipFamilies == old.spec.ipFamilies:
         del spec.ipFamilies[1:]
-    _validate(spec, faults)
+    _validate(spec, [] if old is None else old.spec.clusterIPs[:], faults)
     if old is not None:
-        forgive_stored(faults, lambda before: _validate(old.spec, before))
+        forgive_stored(faults, lambda before: _validate(old.spec, old.spec.clusterIPs[:], before))
         loses_family = 0 < len(spec.ipFamilies) < len(old.spec.ipFamilies)
         if loses_family and spec.ipFamilyPolicy != "SingleStack" and not faults.causes:
             why = "must be 'SingleStack' to release the secondary IP family"
@@ -66,14 +66,15 @@ def _has_any_family(spec: ServiceSpec) -> bool:
     return spec.clusterIP == "None" and not spec.selector
 
 
-def _validate(spec: ServiceSpec, faults: FieldErrors) -> None:
+def _validate(spec: ServiceSpec, stored_ips: list[str], faults: FieldErrors) -> None:
     """Each step relies on the earlier ones, so only the errors of the first one that fails are reported."""
-    for step in (_validate_syntax, _validate_stacks, _validate_for_cluster):
+    _validate_syntax(spec, stored_ips, faults)
+    for step in (_validate_stacks, _validate_for_cluster):
         if not faults.causes:
             step(spec, faults)
 
 
-def _validate_syntax(spec: ServiceSpec, faults: FieldErrors) -> None:
+def _validate_syntax(spec: ServiceSpec, stored_ips: list[str], faults: FieldErrors) -> None:
     listed = spec.clusterIPs[:]
     if listed[:1] != ([spec.clusterIP] if spec.clusterIP else []):
         faults.invalid("spec.clusterIPs", ", ".join(listed), "the first value must match `clusterIP`")
@@ -84,7 +85,9 @@ def _validate_syntax(spec: ServiceSpec, faults: FieldErrors) -> None:
     faults.one_of("spec.ipFamilyPolicy", spec.ipFamilyPolicy, _POLICIES)
     if listed == ["None"]:
         return
-    problems = [None if (index, text) == (0, "None") else check_ip(text) for index, text in enumerate(listed)]
+    problems = [
+        None if text in stored_ips or (i, text) == (0, "None") else check_ip(text) for i, text in enumerate(listed)
+    ]
     for index, problem in enumerate(problems):
         faults.check(f"spec.clusterIPs[{index}]", listed[index], problem)
     if listed[:1] == ["None"]:

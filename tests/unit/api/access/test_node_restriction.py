@@ -80,7 +80,7 @@ async def test_a_nodes_quantities_are_quantities(text: str) -> None:
     await cluster.create(said)
     said.status.allocatable["cpu"].string = text
     for call in (cluster.create, cluster.update_status):
-        with pytest.raises(InvalidError, match=r"status.allocatable\[cpu\]: Invalid value"):
+        with pytest.raises(InvalidError, match=r"status.allocatable.cpu: Invalid value"):
             await call(said)
     # If such a node is stored nevertheless, it can still be marked as dead.
     await cluster.put_raw(b"/registry/nodes/n1", storage.encode(kind_of_resource("nodes"), said)[0])

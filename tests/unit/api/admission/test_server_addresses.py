@@ -54,9 +54,9 @@ async def test_a_full_range_is_an_error_and_a_deleted_services_address_is_free_a
 
 async def test_an_address_asked_for_is_given_once(cluster: Cluster) -> None:
     assert (await cluster.create(service("a", cluster_ip="127.96.0.5"))).spec.clusterIP == "127.96.0.5"
-    with pytest.raises(InvalidError, match=r"spec.clusterIP: .*the provided IP is already allocated"):
+    with pytest.raises(InvalidError, match=r"spec.clusterIPs: .*provided IP is already allocated"):
         await cluster.create(service("b", cluster_ip="127.96.0.5"))
-    with pytest.raises(InvalidError, match=r"not in the service range, which is 127.96.0.0/29"):
+    with pytest.raises(InvalidError, match=r"The range of valid IPs is 127.96.0.0/29"):
         await cluster.create(service("b", cluster_ip="10.0.0.1"))
     with pytest.raises(InvalidError, match=r"must be a valid IPv4 address"):
         await cluster.create(service("b", cluster_ip="localhost"))
@@ -78,7 +78,7 @@ async def test_an_update_keeps_the_address_and_cannot_change_it(cluster: Cluster
     assert (updated.spec.clusterIP, updated.spec.ports[0].port) == ("127.96.0.5", 81)
     made.metadata.resourceVersion = ""
     made.spec.clusterIP = "127.96.0.6"
-    with pytest.raises(InvalidError, match=r"spec.clusterIP: .*field is immutable"):
+    with pytest.raises(InvalidError, match=r"spec.clusterIPs\[0\]: .*may not change once set"):
         await cluster.update(made)
 
 
