@@ -41,16 +41,15 @@ class Difference:
 
 #: Paths whose values each server chooses for itself. Only their presence is compared.
 CHOSEN: Final = re.compile(
-    r"(items\[\]\.)?(metadata\.(uid|creationTimestamp|deletionTimestamp)|details\.uid|.*controller-uid"
+    r"metadata\.(uid|creationTimestamp|deletionTimestamp)|details\.uid|.*controller-uid"
     r"|spec\.(clusterIP|clusterIPs\[\]|healthCheckNodePort|ports\[\]\.nodePort|boundObjectRef\.uid)"
-    r"|status\.(lastPhaseTransitionTime|conditions\[\]\.last\w+Time|token|expirationTimestamp|disruptedPods\..*))"
+    r"|status\.(lastPhaseTransitionTime|conditions\[\]\.last\w+Time|token|expirationTimestamp|disruptedPods\..*)"
 )
 #: Paths that are not compared as a part of the object.
-SKIPPED: Final = re.compile(r"(items\[\]\.)?metadata\.(resourceVersion|managedFields|generation)")
+SKIPPED: Final = re.compile(r"metadata\.(resourceVersion|managedFields|generation)")
 #: The fields that describe the test's user, who is not the same on both servers.
 _PERSONAL: Final = {
     "CertificateSigningRequest": r"spec\.(username|uid|groups|extra)",
-    "CertificateSigningRequestList": r"items\[\]\.spec\.(username|uid|groups|extra)",
     "SelfSubjectReview": r"status\.userInfo\.(uid|groups|extra)",
     "SelfSubjectRulesReview": r"status\.(resourceRules|nonResourceRules)",
 }
@@ -58,11 +57,16 @@ _PERSONAL: Final = {
 _WORDING: Final = re.compile(r"status\.(error|evaluationError|reason)")
 
 
+def _path(place: Place) -> str:
+    """Name a place in an object. The items of a list have the same paths as single objects."""
+    return general(shown(place)).removeprefix("items[].")
+
+
 def unequal(left: Any, right: Any, place: Place = ()) -> Iterator[tuple[Place, Any, Any]]:
     """Yield the outermost places at which two objects differ, with both values."""
     if left == right:
         return
-    path = general(shown(place))
+    path = _path(place)
     if SKIPPED.fullmatch(path):
         return
     if isinstance(left, dict) and isinstance(right, dict):
@@ -90,10 +94,11 @@ def compare_objects(theirs: Object, ours: Object) -> Iterator[Difference]:
     if kind != ours.get("kind", ""):  # all other fields would differ too
         yield Difference(Aspect.OBJECT, "other kind", "kind", brief(kind), brief(ours.get("kind", ABSENT)))
         return
+    personal = _PERSONAL.get(kind.removesuffix("List"))
     for place, left, right in unequal(theirs, ours):
-        path = general(shown(place))
+        path = _path(place)
         is_reworded = kind.endswith("Review") and _WORDING.fullmatch(path) and ABSENT not in (left, right)
-        if is_reworded or (kind in _PERSONAL and re.match(_PERSONAL[kind], path)):
+        if is_reworded or (personal and re.match(personal, path)):
             continue
         # An absent field and an empty one mean the same to most typed clients, but not to JSON patches or CEL.
         # Keys of labels and selectors count even without a value.

@@ -110,7 +110,8 @@ def own_servers(log: Path | None = None) -> Iterator[Pair]:
                 f"--tls-cert-file={member.cert}", f"--tls-private-key-file={member.key}",
                 f"--token-auth-file={folder / 'tokens.csv'}", "--authorization-mode=RBAC", "--allow-privileged",
                 f"--service-account-key-file={member.key}", f"--service-account-signing-key-file={member.key}",
-                "--service-account-issuer=https://kubernetes.default.svc",
+                "--service-account-issuer=https://kubernetes.default.svc.cluster.local",
+                "--service-account-max-token-expiration=8760h",
                 f"--service-cluster-ip-range={_SERVICE_CIDR}",
             ),
             "Quarterdeck": (

@@ -27,6 +27,7 @@ def run_newer(run: Run) -> None:
             faults = [f"{answer} {list(answer.warnings)}"]
         else:
             faults = [] if sample.refused else list(wrong_values(obj, answer.body, sample.newer.get("dropped", ())))
+        run.results.newer += 1
         for fault in faults:
             run.results.add_fault(case_of("newer", sample, UNCHANGED, obj), f"newer {sample.label}", quarterdeck=fault)
 

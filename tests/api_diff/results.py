@@ -48,14 +48,17 @@ class Results:
         self.figures: dict[tuple[str, Aspect], Counter[str]] = defaultdict(Counter)
         self.groups: dict[tuple[Aspect, str, str, str, str], Group] = defaultdict(Group)
         self.expected: Counter[str] = Counter()
+        self._reported: set[tuple[str, str, str]] = set()
         self.cases = 0
+        #: The number of samples that only Quarterdeck got.
+        self.newer = 0
         #: The number of Quarterdeck's answers with status 500.
         self.server_errors = 0
 
     def add(self, case: Case, answers: Answers, usual: Sequence[Difference] = ()) -> list[Difference]:
         """Compare the answers to a case, and count the outcome. Returns the new differences, also expected ones.
 
-        `usual` are the differences of the unchanged sample. They count in the figures, but are not reported again.
+        `usual` are the differences of the unchanged sample. They count in the figures, but are reported only once.
         """
         self.cases += 1
         if self.cases % _CASES_PER_SIGN == 0:
@@ -72,7 +75,7 @@ class Results:
         for key, one in {(one.name, one.path): one for one in found}.items():
             expected = _expected(case, one)
             outcomes[one.aspect].add(expected.outcome if expected else "different")
-            if key not in known:
+            if key not in known or not (expected or (case.kind, *key) in self._reported):
                 self._file(case, one, expected)
         for aspect in aspects:
             worst = next((word for word in ("different", "deliberate", "version") if word in outcomes[aspect]), "same")
@@ -87,6 +90,7 @@ class Results:
         if expected:
             self.expected[f"{expected.outcome}: {expected.why}"] += 1
         else:
+            self._reported.add((case.kind, found.name, found.path))
             self.groups[found.aspect, found.name, case.kind, found.path, case.mode].examples.append((case, found))
 
     def print(self, top: int, aspects: Sequence[Aspect] = tuple(Aspect)) -> None:
@@ -95,6 +99,7 @@ class Results:
         for mode in dict.fromkeys(mode for mode, _ in self.figures):
             rows = (self.figures[mode, aspect] for aspect in Aspect)
             print(f"{mode:22}" + "".join(f"{row['different']}/{row.total()}".rjust(16) for row in rows))
+        print(f"samples that are newer than the reference: {self.newer}")
         print(f"answers with status 500: {self.server_errors}")
         print("\nexpected differences")
         for why, count in sorted(self.expected.items()):
