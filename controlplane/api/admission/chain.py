@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from controlplane.api.access.gate import Access
 from controlplane.api.admission import device_access, simple_steps
-from controlplane.api.admission.claims import ClaimClasses, grows
+from controlplane.api.admission.claims import PROTECTION_FINALIZERS, ClaimClasses, grows, protect_storage
 from controlplane.api.admission.definition_names import check_kind_is_free
 from controlplane.api.admission.earlier_rules import EarlierRules
 from controlplane.api.admission.ingress_classes import IngressClasses
@@ -101,7 +101,7 @@ class AdmissionChain:
             Step("DefaultStorageClass", mutate={f"CREATE {_CLAIMS}": lambda w: self.claim_classes.complete(w.new)}),
             Step(
                 "StorageObjectInUseProtection",
-                mutate=dict.fromkeys((f"CREATE {_CLAIMS}", "CREATE persistentvolumes"), simple_steps.protect_storage),
+                mutate={f"CREATE {resource}": protect_storage for resource in PROTECTION_FINALIZERS},
             ),
             Step("PersistentVolumeClaimResize", validate={f"UPDATE {_CLAIMS}": self._check_growth}),
             Step("RuntimeClass", mutate={"CREATE pods": runtimes.complete}),
@@ -158,7 +158,7 @@ class AdmissionChain:
         )
         if not is_charged or not self._has_quotas:
             return QuotaCharge()
-        return await self.limits.charge(write.kind, write.new, write.old)
+        return await self.limits.charge(write.kind, write.new, write.old, write.subresource)
 
     def _actions_of(self, write: Write) -> tuple[tuple[Action, ...], tuple[Action, ...]]:
         key = write.operation, write.kind.qualified, write.subresource

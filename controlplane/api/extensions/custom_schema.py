@@ -5,7 +5,7 @@ restrict values further. Source: "Specifying a structural schema" in the Kuberne
 CustomResourceDefinitions.
 
 Kubernetes checks the structure, then the defaults, then the rules, and each of them only if the earlier checks pass. It
-always checks the single keywords. All schemas here have their stored form (``definition_form``).
+always checks the single keywords. All schemas here have the form of answers, without empty keywords.
 """
 
 from __future__ import annotations

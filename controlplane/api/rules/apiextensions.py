@@ -1,4 +1,6 @@
-"""Defaults, status and validation of CustomResourceDefinitions. They have no protobuf message, so the rules read JSON.
+"""Defaults, status and validation of CustomResourceDefinitions.
+
+The rules read a definition as JSON in the form of answers, because its schemas are applied in that form.
 
 A definition is served as soon as it is stored, so its status contains ``Established`` from the start.
 
@@ -10,19 +12,23 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, Final
 
 from controlplane.api.extensions.custom_schema import check_custom_schema, schema_warnings
-from controlplane.api.extensions.definition_form import FormError, in_stored_form
 from controlplane.api.rules.webhook_clients import validate_review_versions, validate_service, validate_url
-from controlplane.kube.encoding.jsonpb import time_text
-from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.base.cooperative import let_others_run
+from controlplane.kube.encoding.answers import answer_json
+from controlplane.kube.encoding.jsonpb import MessageReader, time_text, to_json
+from controlplane.kube.encoding.unstructured import set_fields
 from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import bad_request
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_service, check_name_subdomain
+from controlplane.pb.k8s.apiextensions_v1_pb2 import CustomResourceDefinition
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = [
@@ -68,20 +74,33 @@ def fill(values: dict[str, Any]) -> None:
 
 
 def default(definition: Unstructured) -> None:
-    """Give a definition its stored form and its defaults. Raises ApiError if a value has the wrong type."""
-    set_fields(definition, _values(definition))
+    """Give the spec the form of answers, and its defaults. Raises ApiError if a value has the wrong type."""
+    status = {"status": _status(definition)} if definition.HasField("status") else {}
+    set_fields(definition, {"spec": _spec(definition.fields.text), **status})
 
 
-def _values(definition: Unstructured) -> dict[str, Any]:
-    try:
-        values = in_stored_form(fields_of(definition))
-        base64.b64decode(at(values, "spec", "conversion", "webhook", "clientConfig", "caBundle") or "", validate=True)
-    except FormError as error:
-        raise bad_request(f"the CustomResourceDefinition cannot be read: {'.'.join(error.fields)} {error}") from error
-    except ValueError as error:
-        raise bad_request(f"the CustomResourceDefinition cannot be read: caBundle must be base64: {error}") from error
-    fill(values)
-    return values
+@lru_cache(2)  # each rule of a write reads the new and the stored spec, which can be large
+def _spec(text: bytes) -> Json:
+    spec = answer_json(_read(json.loads(text or b"{}")).spec)
+    spec["versions"] = spec["versions"] or []
+    if at(spec, "conversion", "webhook") == {"conversionReviewVersions": None}:
+        del spec["conversion"]["webhook"]
+    fill({"spec": spec})
+    let_others_run()
+    return spec
+
+
+def _status(definition: Unstructured) -> dict[str, Any]:
+    return to_json(_read({"status": json.loads(definition.status.text or b"{}")}).status)
+
+
+def _read(values: Json) -> CustomResourceDefinition:
+    message, reader = CustomResourceDefinition(), MessageReader(unknown=[])
+    reader.read(values, message)
+    let_others_run()
+    if reader.faults:
+        raise bad_request(f"the definition cannot be read: {reader.faults[0].field}: {reader.faults[0].message}")
+    return message
 
 
 def new_definition(definition: Unstructured) -> None:
@@ -100,9 +119,8 @@ def on_update(new: Unstructured, old: Unstructured) -> None:
 
 def on_status(new: Unstructured, _old: Unstructured) -> None:
     """Give a status its stored form. Without ``storedVersions``, it gets the storage version."""
-    values = _values(new)
-    status = values.get("status", {})
-    status.setdefault("storedVersions", _storage_versions(values["spec"]))
+    status = _status(new)
+    status.setdefault("storedVersions", _storage_versions(_spec(new.fields.text)))
     _set_status(new, status)
 
 
@@ -110,7 +128,7 @@ def begin_deletion(definition: Unstructured, now_s: int) -> None:
     """Add the finalizer that keeps a definition until all its objects are deleted, and the condition that says so."""
     if FINALIZER not in definition.metadata.finalizers:
         definition.metadata.finalizers.append(FINALIZER)
-    status = fields_of(definition).get("status", {})
+    status = json.loads(definition.status.text or b"{}")
     others = [one for one in status.get("conditions") or () if one.get("type") != "Terminating"]
     message = "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon"
     terminating = _condition("Terminating", "InstanceDeletionPending", message, now_s)
@@ -129,8 +147,7 @@ def _storage_versions(spec: Json) -> list[str]:
 
 
 def _accept(definition: Unstructured) -> None:
-    values = _values(definition)
-    spec, status = values["spec"], values.get("status", {})
+    spec, status = _spec(definition.fields.text), _status(definition)
     since_s = definition.metadata.creationTimestamp.seconds
     status["acceptedNames"] = spec["names"]
     status["storedVersions"] = list(dict.fromkeys([*status.get("storedVersions", ()), *_storage_versions(spec)]))
@@ -151,7 +168,7 @@ def _condition(type: str, reason: str, message: str, since_s: int) -> dict[str, 
 
 def validate(definition: Unstructured, faults: FieldErrors) -> None:
     """Validate the spec of a definition."""
-    spec = _values(definition)["spec"]
+    spec = _spec(definition.fields.text)
     group, names, versions = spec["group"], spec["names"], spec["versions"]
     if not group:
         faults.required("spec.group")
@@ -301,7 +318,7 @@ def _conversion(spec: Json, faults: FieldErrors) -> None:
     if strategy != "None" and spec.get("preserveUnknownFields"):
         faults.invalid("spec.conversion.strategy", strategy, "must be None if spec.preserveUnknownFields is true")
     client, path = webhook.get("clientConfig"), "spec.conversion.webhookClientConfig"
-    versions, versions_path = webhook.get("conversionReviewVersions", []), "spec.conversion.conversionReviewVersions"
+    versions, versions_path = webhook.get("conversionReviewVersions") or [], "spec.conversion.conversionReviewVersions"
     if strategy != "Webhook":
         for place, is_set in ((path, client is not None), (versions_path, versions)):
             if is_set:
@@ -326,9 +343,8 @@ def _conversion(spec: Json, faults: FieldErrors) -> None:
 
 def validate_change(new: Unstructured, old: Unstructured | None, faults: FieldErrors) -> None:
     """Validate the name and the status of a definition, and its change from the stored one. Add the warnings."""
-    values = _values(new)
-    spec, status = values["spec"], values.get("status", {})
-    before = None if old is None else _values(old)["spec"]
+    spec, status = _spec(new.fields.text), _status(new)
+    before = None if old is None else _spec(old.fields.text)
     if _PROTECTED_GROUP.fullmatch(spec["group"]) and (old is None or _approval(new) != _approval(old)):
         path, why = f"metadata.annotations[{_APPROVAL}]", "protected groups must have this annotation"
         if _approval(new) == "missing":

@@ -14,13 +14,13 @@ from controlplane.api.cel.program import Program
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.extensions.custom_rules import rules_of
 from controlplane.api.extensions.custom_schema import check_custom_schema
-from controlplane.api.extensions.definition_form import FormError, in_stored_form
-from controlplane.api.patches.codec import fields_from_dict
+from controlplane.api.patches.codec import read_object
 from controlplane.api.registry import Kind
 from controlplane.kube.encoding.jsonpb import FAULTS_MAX
 from controlplane.kube.encoding.unstructured import set_fields
-from controlplane.kube.errors import InvalidError
+from controlplane.kube.errors import ApiError, InvalidError
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from tests.unit.api.extensions.definitions import defaulted_definition
 from tests.unit.api.extensions.test_custom_resources import definition, version
 from tests.unit.api.support import Cluster, within
 
@@ -92,7 +92,7 @@ KIND = ships(SCHEMA)
 
 def ship(name: str = "a", status: Json | None = None, **spec: Any) -> Unstructured:
     values: Json = {"metadata": {"name": name}, "spec": {"needed": "x", "low": 1, "high": 2, **spec}}
-    found: Unstructured = fields_from_dict(KIND, values if status is None else {**values, "status": status})[0]
+    found: Unstructured = read_object(KIND, values if status is None else {**values, "status": status})
     return found
 
 
@@ -194,7 +194,7 @@ async def test_a_cluster_refuses_what_rules_forbid() -> None:
 def test_rules_over_a_huge_list_are_stopped_soon_and_say_so() -> None:
     many = ruled({"type": "array", "items": NUMBER}, "self.all(a, self.exists_one(b, a == b))")
     kind = ships({"type": "object", "properties": {"spec": {"type": "object", "properties": {"many": many}}}})
-    obj = fields_from_dict(kind, {"metadata": {"name": "a"}, "spec": {"many": list(range(5_000))}})[0]
+    obj = read_object(kind, {"metadata": {"name": "a"}, "spec": {"many": list(range(5_000))}})
     with within(2):
         (fault, *_) = faults(obj, kind=kind)
     assert fault.startswith(
@@ -283,8 +283,8 @@ def test_rules_of_alternatives_are_refused() -> None:
 )
 def test_a_rule_above_what_is_no_schema_does_not_hide_what_is_wrong_with_that(below: Any) -> None:
     node = {"type": "object", "properties": {"a": below}, "x-kubernetes-validations": [rule("has(self.a)")]}
-    with pytest.raises(FormError, match="must be a"):
-        in_stored_form({"spec": {"versions": [{"schema": {"openAPIV3Schema": node}}]}})
+    with pytest.raises(ApiError, match=r"cannot be read: .*properties\.a"):
+        defaulted_definition(node)
 
 
 def test_rules_that_take_long_to_read_are_refused_soon() -> None:
@@ -294,7 +294,7 @@ def test_rules_that_take_long_to_read_are_refused_soon() -> None:
 
 def test_a_stored_rule_that_is_not_known_here_says_so_at_each_write() -> None:
     kind = ships(ruled({"type": "object", "properties": {}}, "self.metadata.name.soundsNice()"))
-    obj = fields_from_dict(kind, {"metadata": {"name": "a"}})[0]
+    obj = read_object(kind, {"metadata": {"name": "a"}})
     assert "undeclared reference to 'soundsNice'" in faults(obj, kind=kind)[0]
 
 
@@ -305,7 +305,7 @@ def test_rules_of_many_items_are_told_apart_in_time() -> None:
 
     def made(value: int) -> Unstructured:
         values = {"metadata": {"name": "a"}, "spec": {"many": [{"v": value}] * 8_000}}
-        found: Unstructured = fields_from_dict(kind, values)[0]
+        found: Unstructured = read_object(kind, values)
         return found
 
     with within(5):

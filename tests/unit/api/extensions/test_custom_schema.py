@@ -8,11 +8,12 @@ import pytest
 
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.extensions.custom_schema import check_custom_schema
-from controlplane.api.extensions.definition_form import FormError, in_stored_form
 from controlplane.kube.encoding.schema import Schema, published
 from controlplane.kube.encoding.structural import check
 from controlplane.kube.encoding.unstructured import set_fields
+from controlplane.kube.errors import ApiError
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from tests.unit.api.extensions.definitions import defaulted_definition
 from tests.unit.api.extensions.test_custom_resources import definition, version
 
 Json = dict[str, Any]
@@ -104,10 +105,10 @@ def test_a_schema_of_patterns_that_are_too_large_is_refused_soon() -> None:
 
 def test_a_schema_that_is_too_deep_is_refused() -> None:
     deep = TEXT
-    for _ in range(900):
+    for _ in range(200):
         deep = {"type": "array", "items": deep}
-    with pytest.raises(FormError, match="nested deeper"):
-        in_stored_form({"spec": {"versions": [{"schema": {"openAPIV3Schema": deep}}]}})
+    with pytest.raises(ApiError, match="nested deeper"):
+        defaulted_definition(deep)
 
 
 def resolved(schema: Any, depth: int = 0) -> Json:
