@@ -70,12 +70,9 @@ class Scales:
 
     async def write(self, scale: Scale, replicas: int) -> None:
         """Set the number of replicas. Raises ApiError."""
-        assert scale.kind.scale is not None
-        patch: Any = replicas
-        for name in reversed(scale.kind.scale.replicas):
-            patch = {name: patch}
         meta, row = scale.metadata, KindInfo.of(scale.kind).as_type
-        await self._env.client.patch(row, meta.name, {"metadata": {"uid": meta.uid}, **patch}, namespace=meta.namespace)
+        patch = {"metadata": {"uid": meta.uid}, "spec": {"replicas": replicas}}
+        await self._env.client.patch(row, meta.name, patch, namespace=meta.namespace, subresource="scale")
 
     def _kind(self, api_version: str, name: str) -> Kind:
         """A version of the kind that has a scale. The version of the reference is preferred."""

@@ -47,7 +47,7 @@ def new_pod(stateful_set: StatefulSet, template: PodTemplateSpec, revision: str,
     pod.metadata.labels["apps.kubernetes.io/pod-index"] = str(ordinal)
     pod.spec.hostname = name
     pod.spec.subdomain = stateful_set.spec.serviceName
-    add_claims(pod.spec, stateful_set.spec, name)
+    add_claims(pod.spec, stateful_set.spec, f"-{name}")
     return pod
 
 

@@ -5,6 +5,7 @@ HorizontalPodAutoscalers are stored in version v2. Before Kubernetes 1.33, ``kub
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from controlplane.api import autoscaling_v1
@@ -13,10 +14,11 @@ from controlplane.api.kind import Kind
 from controlplane.api.rules import autoscaling as rules
 from controlplane.api.stored_columns import AGE, Values, field, text
 from controlplane.kube.encoding.messages import read_message
-from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.encoding.schema import published
 from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.kinds import names_of
+from controlplane.pb.k8s.autoscaling_v1_pb2 import HorizontalPodAutoscaler as AutoscalerV1
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
@@ -63,7 +65,6 @@ _V2: Final = stored_as_json(
         desired=("spec",),
         with_status=True, categories=("all",),
         model=HorizontalPodAutoscaler,
-        fill=rules.fill_policies,
         default=rules.default_pod_autoscaler,
         validate=rules.validate_pod_autoscaler,
         validate_status=rules.validate_pod_autoscaler_status,
@@ -74,7 +75,7 @@ _V2: Final = stored_as_json(
 
 
 def _default_v1(obj: Unstructured) -> None:
-    if all(isinstance(part, dict) for part in fields_of(obj).values()):  # otherwise validation refuses the object
+    if not read_message(obj, AutoscalerV1)[1]:  # otherwise validation refuses the object
         stored = autoscaling_v1.to_v2(obj)
         _V2.default(stored)
         if not read_message(stored, HorizontalPodAutoscaler)[1]:
@@ -88,9 +89,11 @@ def _prepare_status_v1(new: Unstructured, old: Unstructured) -> None:
 
 def _validate_v1(obj: Unstructured, faults: FieldErrors) -> None:
     """Apply the rules of version v2. As in Kubernetes, errors name the fields of that version."""
-    stored = autoscaling_v1.to_v2(obj)
-    _V2.validate(stored, faults)
-    _V2.validate_status(stored, faults)
+    faults.causes += read_message(obj, AutoscalerV1)[1]
+    if not faults.causes:
+        stored = autoscaling_v1.to_v2(obj)
+        _V2.validate(stored, faults)
+        _V2.validate_status(stored, faults)
 
 
 KINDS: Final = (
@@ -105,6 +108,8 @@ KINDS: Final = (
         on_update=autoscaling_v1.count_spec_change,
         on_status=_prepare_status_v1,
         validate=_validate_v1,
+        validate_status=_validate_v1,
+        schema=partial(published, "autoscaling/v1", "HorizontalPodAutoscaler"),
         stored_version=_V2.api_version,
         to_stored=autoscaling_v1.to_v2,
         from_stored=autoscaling_v1.from_v2,

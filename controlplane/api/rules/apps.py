@@ -6,10 +6,11 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-from controlplane.api.rules.core.claim import claim_spec_warnings, validate_claim_spec
+from controlplane.api.rules.core.claim import claim_spec_warnings, default_claim, validate_claim_spec
 from controlplane.api.rules.core.pod import validate_replica_template
 from controlplane.api.rules.core.pod_defaults import default_pod_template, keep_undefaulted
 from controlplane.api.rules.core.pod_warnings import template_warnings
+from controlplane.api.rules.core.quantities import round_up
 from controlplane.api.rules.meta import immutable
 from controlplane.api.rules.workloads import (
     name_warnings,
@@ -22,7 +23,6 @@ from controlplane.kube.encoding.values import items_at
 from controlplane.kube.errors import bad_request
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_label
-from controlplane.kube.volumes import default_claim_spec
 from controlplane.pb.k8s.apps_v1_pb2 import (
     ControllerRevision,
     DaemonSet,
@@ -50,6 +50,7 @@ __all__ = [
     "keep_template_generation",
     "prepare_daemon_set_update",
     "prepare_new_daemon_set",
+    "prepare_stateful_set_update",
     "replica_set_warnings",
     "stateful_set_warnings",
     "template_generation",
@@ -297,8 +298,10 @@ def default_stateful_set(stateful_set: StatefulSet) -> None:
     spec, strategy = stateful_set.spec, stateful_set.spec.updateStrategy
     default_replicated(stateful_set)
     for template in spec.volumeClaimTemplates:
-        default_claim_spec(template.spec)
+        default_claim(template)
         template.status.phase = template.status.phase or "Pending"
+        round_up(template.status.capacity)
+        round_up(template.status.allocatedResources)
     spec.podManagementPolicy = spec.podManagementPolicy or "OrderedReady"
     if not strategy.type:
         strategy.type = "RollingUpdate"
@@ -329,13 +332,18 @@ def carry_over_stateful_set(new: StatefulSet, old: StatefulSet) -> None:
             template.ClearField("status")
 
 
-def add_claims(pod: PodSpec, spec: StatefulSetSpec, pod_name: str) -> None:
-    """Add the volumes of the claim templates to the spec of the pod ``pod_name``. They come first, and replace volumes
-    with the same names."""
+def prepare_stateful_set_update(new: StatefulSet, old: StatefulSet) -> None:
+    """Leave out the defaults that an earlier release did not store, so that they begin no new generation."""
+    keep_undefaulted(new, old, default_stateful_set)
+
+
+def add_claims(pod: PodSpec, spec: StatefulSetSpec, suffix: str) -> None:
+    """Add the volumes of the claim templates to the spec of a pod. They come first, and replace volumes with the same
+    names. The name of each claim is that of its template, followed by ``suffix``."""
     volumes: dict[str, Volume] = {}
     for template in spec.volumeClaimTemplates:
         volume = volumes[template.metadata.name] = Volume(name=template.metadata.name)
-        volume.volumeSource.persistentVolumeClaim.claimName = f"{volume.name}-{pod_name}"
+        volume.volumeSource.persistentVolumeClaim.claimName = volume.name + suffix
     others = [volume for volume in pod.volumes if volume.name not in volumes]
     del pod.volumes[:]
     pod.volumes.extend([*volumes.values(), *others])
@@ -348,7 +356,7 @@ def validate_stateful_set(stateful_set: StatefulSet, faults: FieldErrors) -> Non
     template.CopyFrom(spec.template)
     template.spec.ClearField("hostname")
     template.spec.ClearField("subdomain")
-    add_claims(template.spec, spec, "0")
+    add_claims(template.spec, spec, "")
     _validate_selected_pods(spec, template, faults)
     if spec.podManagementPolicy not in ("OrderedReady", "Parallel"):
         faults.invalid("spec.podManagementPolicy", spec.podManagementPolicy, "must be 'OrderedReady' or 'Parallel'")
@@ -380,8 +388,10 @@ def validate_new_stateful_set(stateful_set: StatefulSet, faults: FieldErrors) ->
 
 
 def validate_stateful_set_update(new: StatefulSet, old: StatefulSet, faults: FieldErrors) -> None:
+    complete = StatefulSet(spec=new.spec)
+    default_stateful_set(complete)
     for name in ("selector", "volumeClaimTemplates", "serviceName", "podManagementPolicy"):
-        immutable(f"spec.{name}", getattr(new.spec, name), getattr(old.spec, name), faults)
+        immutable(f"spec.{name}", getattr(complete.spec, name), getattr(old.spec, name), faults)
 
 
 def stateful_set_warnings(new: StatefulSet, old: StatefulSet | None) -> Iterator[str]:

@@ -8,7 +8,6 @@ from typing import Any, Final
 from controlplane.api.autoscaling_v1 import SPEC_ANNOTATIONS, STATUS_ANNOTATIONS
 from controlplane.api.rules.core.quantities import check_container_resource
 from controlplane.api.rules.workloads import validate_not_negative
-from controlplane.kube.encoding.values import at as value_at
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_label, check_path_segment
 from controlplane.kube.quantity import QuantityError, to_nano
@@ -26,26 +25,13 @@ from controlplane.pb.k8s.autoscaling_v2_pb2 import (
 )
 from controlplane.pb.k8s.resource_pb2 import Quantity
 
-__all__ = ["default_pod_autoscaler", "fill_policies", "validate_pod_autoscaler", "validate_pod_autoscaler_status"]
+__all__ = ["default_pod_autoscaler", "validate_pod_autoscaler", "validate_pod_autoscaler_status"]
 
 _CPU_PERCENT: Final = 80
 #: Default scaling policies: how much the number of pods may change within 15 s in each direction.
 _POLICIES: Final = {"scaleUp": {"Pods": 4, "Percent": 100}, "scaleDown": {"Percent": 100}}
 _WINDOW_S_MAX: Final = 3600
 _PERIOD_S_MAX: Final = 1800
-
-
-def fill_policies(values: dict[str, Any]) -> None:
-    """Fill in the absent policies of a ``behavior``. This works on JSON, because an empty list is an error, and a
-    message cannot tell it from an absent one."""
-    behavior = value_at(values, "spec", "behavior")
-    for direction, policies in _POLICIES.items() if isinstance(behavior, dict) else ():
-        if behavior.get(direction) is None:
-            behavior[direction] = {}
-        if isinstance(rules := behavior[direction], dict) and rules.get("policies") is None:
-            rules["policies"] = [
-                {"type": kind, "value": value, "periodSeconds": 15} for kind, value in policies.items()
-            ]
 
 
 def default_pod_autoscaler(autoscaler: HorizontalPodAutoscaler) -> None:
@@ -63,9 +49,13 @@ def default_pod_autoscaler(autoscaler: HorizontalPodAutoscaler) -> None:
     if spec.HasField("behavior"):
         if not spec.behavior.scaleUp.HasField("stabilizationWindowSeconds"):
             spec.behavior.scaleUp.stabilizationWindowSeconds = 0
-        for rules in (spec.behavior.scaleUp, spec.behavior.scaleDown):
+        for direction, policies in _POLICIES.items():
+            rules = getattr(spec.behavior, direction)
             if not rules.HasField("selectPolicy"):
                 rules.selectPolicy = "Max"
+            if not rules.policies:
+                for kind, value in policies.items():
+                    rules.policies.add(type=kind, value=value, periodSeconds=15)
 
 
 def validate_pod_autoscaler(autoscaler: HorizontalPodAutoscaler, faults: FieldErrors) -> None:
@@ -179,7 +169,6 @@ def _validate_quantity(quantity: Quantity, least_nanos: int, path: str, faults: 
 def _validate_scaling_rules(rules: HPAScalingRules, path: str, faults: FieldErrors) -> None:
     faults.between(f"{path}.stabilizationWindowSeconds", rules.stabilizationWindowSeconds, 0, _WINDOW_S_MAX)
     faults.one_of(f"{path}.selectPolicy", rules.selectPolicy, ("Disabled", "Max", "Min"))
-    faults.present(f"{path}.policies", rules.policies, "must specify at least one Policy")
     for index, policy in enumerate(rules.policies):
         at = f"{path}.policies[{index}]"
         faults.one_of(f"{at}.type", policy.type, ("Percent", "Pods"))

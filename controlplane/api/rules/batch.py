@@ -26,7 +26,7 @@ from controlplane.kube.encoding.presence import same
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.job_indexes import IndexSet, problem_of_indexes
 from controlplane.kube.labels import compile_selector
-from controlplane.kube.names import check_label_key, check_name_label, check_name_subdomain
+from controlplane.kube.names import check_label_key, check_label_value, check_name_label, check_name_subdomain
 from controlplane.kube.objects import containers_of
 from controlplane.pb.k8s.batch_v1_pb2 import (
     CronJob,
@@ -127,7 +127,8 @@ def prepare_job(job: Job, old: Job | None = None) -> None:
     if old is not None or job.spec.manualSelector:
         return
     labels = job.spec.template.metadata.labels
-    inherits_labels = job.metadata.labels == labels
+    # If the Job has no labels, a name that is no valid label value is an error only in the template.
+    inherits_labels = job.metadata.labels == labels and (bool(labels) or not check_label_value(job.metadata.name))
     for key, value in _generated_labels(job).items():
         labels.setdefault(key, value)
     job.spec.selector.matchLabels.setdefault(CONTROLLER_UID, job.metadata.uid)

@@ -11,3 +11,13 @@
   name: other path|cause missing|cause extra
   kubernetes: "spec: Forbidden: updates to statefulset spec"
   quarterdeck: 'spec\.(selector|volumeClaimTemplates|serviceName|podManagementPolicy): Invalid value: .*: field is immutable'
+- version: each immutable field of a StatefulSet has its own error
+  kind: ^StatefulSet$
+  mode: update|addition|patch|sequence
+  name: other type
+  path: ^spec\.selector$
+  quarterdeck: FieldValueInvalid, FieldValueRequired
+- version: containers have a restartPolicy
+  kind: ^DaemonSet$
+  case: \.containers\[\d\]\.restartPolicy
+  path: deprecated\.daemonset\.template\.generation

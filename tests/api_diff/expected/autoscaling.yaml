@@ -1,2 +1,15 @@
 - {version: autoscalers may scale to zero, kind: Autoscaler, name: too lax, kubernetes: "minReplicas: Invalid value: 0"}
 - {version: autoscalers have a generation, kind: Autoscaler, name: generation, kubernetes: absent}
+- version: an absent maxReplicas is reported as required
+  kind: Autoscaler
+  name: other type
+  path: ^spec\.maxReplicas$
+  quarterdeck: FieldValueInvalid, FieldValueRequired
+- deliberate: An autoscaler with an empty list of scaling policies gets the default policies, as with no list.
+  kind: Autoscaler
+  name: too lax|cause missing
+  kubernetes: "policies: Required value: must specify at least one Policy"
+- deliberate: No manager owns the annotation in which version v1 of an autoscaler shows its current metrics.
+  kind: Autoscaler
+  name: owner missing
+  kubernetes: autoscaling/v1 owns metadata/annotations/(\.|autoscaling\.alpha\.kubernetes\.io/current-metrics)$

@@ -8,3 +8,24 @@
   name: other path
   kubernetes: 'spec\.template: Invalid value'
   quarterdeck: 'spec\.template\.spec: Invalid value: "\(changed\)": field is immutable'
+- deliberate: >-
+    A new Job whose labels equal those of its pod template gets the generated labels too, like a Job without labels.
+  kind: ^Job$
+  name: other value
+  path: ^metadata\.labels\.(batch\.kubernetes\.io/)?(job-name|controller-uid)$
+  kubernetes: ^absent$
+- deliberate: >-
+    A new Job whose labels equal those of its pod template gets the generated labels too, like a Job without labels.
+  kind: ^Job$
+  case: labelled
+  name: owner missing
+  path: ^metadata\.labels\.
+- version: a changed startTime of a Job is invalid, not required
+  kind: ^Job$
+  name: other type
+  path: ^status\.startTime$
+  kubernetes: FieldValueRequired
+- deliberate: Times of a Job that differ only by a fraction of a second are equal, because fractions are never stored.
+  kind: ^Job$
+  name: too lax
+  case: 'Time = "[^"]*\.5Z"'

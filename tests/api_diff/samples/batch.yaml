@@ -22,6 +22,12 @@ status:
 ---
 apiVersion: batch/v1
 kind: Job
+metadata: {name: labelled, labels: {app: batch}}
+spec:
+  template: {metadata: {labels: {app: batch}}, spec: {restartPolicy: Never, containers: [{name: work, image: work}]}}
+---
+apiVersion: batch/v1
+kind: Job
 metadata: {name: manual}
 spec:
   manualSelector: true

@@ -42,7 +42,9 @@ async def test_every_object_can_be_listed_replaced_and_patched(snapshot: Path) -
                 status, replaced = await site.ask("PUT", f"{path}?fieldValidation=Strict", item)
                 assert status == 200, replaced["message"]
                 if kind.group == "apps":
-                    assert replaced["metadata"].get("generation") == meta.get("generation"), f"{path} would roll out"
+                    assert replaced.get("spec", {}).get("template") == item.get("spec", {}).get("template"), path
+                if kind.group == "apps" and kind.kind != "Deployment":  # whose generation counts annotations too
+                    assert replaced["metadata"].get("generation") == meta.get("generation"), path
                 patch = {"metadata": {"labels": {"patched": "yes"}}}
                 status, patched = await site.ask("PATCH", path, patch, "application/merge-patch+json")
                 assert (status, patched["metadata"].get("labels", {}).get("patched")) == (200, "yes"), patched
