@@ -1,5 +1,5 @@
 - {version: autoscalers may scale to zero, kind: Autoscaler, name: too lax, kubernetes: "minReplicas: Invalid value: 0"}
-- {version: autoscalers have a generation, kind: Autoscaler, name: generation, kubernetes: absent}
+- {version: autoscalers have a generation, kind: Autoscaler, name: generation}
 - version: an absent maxReplicas is reported as required
   kind: Autoscaler
   name: other type
@@ -13,3 +13,8 @@
   kind: Autoscaler
   name: owner missing
   kubernetes: autoscaling/v1 owns metadata/annotations/(\.|autoscaling\.alpha\.kubernetes\.io/current-metrics)$
+- deliberate: An update that only writes an amount differently, such as 1e3 for 1k, keeps the stored form.
+  kind: Autoscaler
+  name: other value
+  kubernetes: ^"1e3"$
+  quarterdeck: ^"1k"$
