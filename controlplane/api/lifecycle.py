@@ -220,7 +220,9 @@ def merge_subresource(kind: Kind, subresource: str, new: Any, old: Any, warn: Wa
     :data:`POD_PARTS`. Raises ApiError and its subclasses."""
     if subresource in POD_PARTS:
         return POD_PARTS[subresource](kind, new, old)
-    return merge_status(for_approval(kind) if subresource == APPROVAL else kind, new, old, warn)
+    if subresource == APPROVAL:
+        kind, new.metadata.resourceVersion = for_approval(kind), new.metadata.resourceVersion or ANY_VERSION
+    return merge_status(kind, new, old, warn)
 
 
 def _take_metadata(kind: Kind, merged: Any, new: Any, old: Any) -> None:

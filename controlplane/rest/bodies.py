@@ -10,7 +10,7 @@ from aiohttp import web
 from google.protobuf.message import Message
 
 from controlplane.api.patches.codec import load_json, message_class, read_object
-from controlplane.api.registry import Kind, invalid
+from controlplane.api.registry import Kind, built_in, invalid
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
@@ -63,22 +63,23 @@ async def sent(request: web.Request, target: RequestTarget) -> api_pb2.Object:
         ApiError: the object cannot be read, or does not match the path.
     """
     kind, warnings = target.kind, request[REQUEST].warnings
-    is_custom = message_class(kind) is None
-    content_type = _content_type(request, (JSON, YAML) if is_custom else _FORMATS)
+    has_message = message_class(kind) is not None
+    content_type = _content_type(request, _FORMATS if has_message else (JSON, YAML))
     body = await read(request)
     if not body:
         raise bad_request(f"the body is empty: send a {kind.kind}")
-    said = await _value_of(body, content_type, warnings, keep_floats=not is_custom)
-    return await call_cooperatively(len(body), _object_of, {} if said is None else said, request, target, is_custom)
+    said = await _value_of(body, content_type, warnings, keep_floats=has_message)
+    return await call_cooperatively(len(body), _object_of, {} if said is None else said, request, target)
 
 
-def _object_of(said: Any, request: web.Request, target: RequestTarget, is_custom: bool) -> api_pb2.Object:
+def _object_of(said: Any, request: web.Request, target: RequestTarget) -> api_pb2.Object:
     kind, warnings = target.kind, request[REQUEST].warnings
     if not isinstance(said, dict):
         raise bad_request(f"the body is not a valid {kind.kind}: it must be an object")
     given_meta = said.get("metadata")
     if isinstance(given_meta, dict) and isinstance(given_meta.get("name"), str):
         request[NAMED] = given_meta["name"]
+    is_custom = built_in(kind.api_version, kind.kind) is None
     for field, wanted in (("apiVersion", kind.api_version), ("kind", kind.kind)):
         given = said.get(field)
         if is_custom and field == "kind" and given and isinstance(given, str) and given != wanted:

@@ -101,7 +101,7 @@ def _included(request: web.Request) -> str:
 
 def is_converted(request: web.Request) -> bool:
     """Whether :func:`in_wanted_format` converts an answer in JSON to this request."""
-    return request.get(_WANTED, JSON) != JSON
+    return bool(request.get(_WANTED, JSON) != JSON)
 
 
 async def in_wanted_format(request: web.Request, response: web.StreamResponse) -> None:

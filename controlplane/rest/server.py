@@ -821,7 +821,8 @@ _SUBRESOURCES: Final[dict[tuple[str, str], _Serve]] = {
 
 def _method_of(http_method: str, verb: str, target: RequestTarget) -> _Serve:
     """Choose the method that serves a request. Raises ApiError if there is none."""
-    kind, found = target.kind, None
+    kind = target.kind
+    found: _Serve | None = None
     if verb == "watch":
         found = KubernetesApi._watch if http_method == "GET" and kind is not special_writes.BINDING else None
     elif target.subresource:

@@ -325,6 +325,6 @@ def _closed(head: Mapping[str, Any], name: str, texts: Sequence[bytes], *, skipp
         return start + b"]}"
     # Joined only once, because each copy of a long list needs new memory.
     parts: list[bytes | memoryview] = [memoryview(text)[skipped:] for text in texts]
-    parts[0] = b"%b{%b" % (start, parts[0])
-    parts[-1] = b"%b]}" % parts[-1]
+    parts[0] = start + b"{" + parts[0]
+    parts[-1] = bytes(parts[-1]) + b"]}"
     return b",{".join(parts)

@@ -216,7 +216,7 @@ class Stream:
             partial = self._partial = bytearray()
         partial += data
         self._hold(end)
-        while len(partial) >= PREFIX_BYTES and not self.closed:
+        while len(partial) >= PREFIX_BYTES:
             flag, length = _PREFIX.unpack_from(partial)
             limit = self.connection.recv_bytes_max
             if flag and (flag != 1 or self.request.encoding != GZIP):

@@ -19,12 +19,14 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.rand import SystemRand
+from controlplane.kube.encoding.envelope import unpacked
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1 import api_pb2, api_pb2_grpc
 from controlplane.rest import audit_log
 from controlplane.rest.audit import AuditInterceptor, AuditRecorder
 from controlplane.rest.audit_log import AuditLogFile
 from controlplane.rest.audit_policy import AuditPolicy
+from controlplane.rest.bodies import PROTOBUF
 from controlplane.transport.server import ServerOptions, listen, new_server
 from tests.unit.api.support import config_map, pod
 from tests.unit.rest.test_server import MAPS, Site
@@ -83,7 +85,8 @@ def without_times(event: dict[str, Any]) -> dict[str, Any]:
 
 async def test_the_answer_is_recorded_if_the_client_prefers_protobuf(site: Recorded) -> None:
     manifest = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}}
-    _, made = await site.ask("POST", MAPS, manifest, accept="application/vnd.kubernetes.protobuf,application/json")
+    async with site.http.post(site.url(MAPS), json=manifest, headers={"Accept": PROTOBUF}) as answer:
+        made = unpacked(await answer.read())
     assert [event["responseObject"] for event in site.events()] == [made]
 
 

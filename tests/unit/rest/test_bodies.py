@@ -15,9 +15,10 @@ from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest, C
 from controlplane.pb.k8s.meta_v1_pb2 import DeleteOptions
 from controlplane.pb.k8s.runtime_pb2 import RawExtension
 from controlplane.pb.k8s.storage_v1_pb2 import CSINode, CSINodeDriver, CSINodeSpec
-from controlplane.rest.bodies import PROTOBUF
+from controlplane.rest.bodies import JSON, PROTOBUF
 from tests.unit.api.encoding.test_envelope import RECORDED, envelope
 from tests.unit.rest.test_server import MAPS, Site, config_map
+from tests.unit.rest.test_special_writes import PEM
 
 
 @pytest.fixture
@@ -41,7 +42,7 @@ async def test_whatever_kubectl_makes_is_taken(site: Site) -> None:
         (
             "/apis/storage.k8s.io/v1/csinodes",
             CSINode(spec=CSINodeSpec(drivers=[CSINodeDriver(name="d", nodeID="n")])),
-            {"drivers": [{"name": "d", "nodeID": "n"}]},
+            {"drivers": [{"name": "d", "nodeID": "n", "topologyKeys": None}]},
         ),
         (
             "/apis/apps/v1/namespaces/default/controllerrevisions",
@@ -51,9 +52,9 @@ async def test_whatever_kubectl_makes_is_taken(site: Site) -> None:
         (
             "/apis/certificates.k8s.io/v1/certificatesigningrequests",
             CertificateSigningRequest(
-                spec=CertificateSigningRequestSpec(request=b"hi", signerName="a.example.com/s", usages=["client auth"])
+                spec=CertificateSigningRequestSpec(request=PEM, signerName="a.example.com/s", usages=["client auth"])
             ),
-            {"request": "aGk=", "signerName": "a.example.com/s", "usages": ["client auth"]},
+            {"request": base64.b64encode(PEM).decode(), "signerName": "a.example.com/s", "usages": ["client auth"]},
         ),
     ],
 )
@@ -89,14 +90,16 @@ async def test_an_object_may_be_sent_as_yaml(site: Site) -> None:
     assert (await site.ask("GET", f"{MAPS}/x"))[0] == 200
 
 
-@pytest.mark.parametrize(("body", "why"), [(b"a: b: c", "not valid YAML"), (b"a: 1\n---\na: 2", "2 YAML documents")])
+@pytest.mark.parametrize(("body", "why"), [(b"a: b: c", "not valid YAML"), (b"- 1", "must be an object")])
 async def test_yaml_that_is_no_object_is_refused(site: Site, body: bytes, why: str) -> None:
     status, refused = await site.ask("POST", MAPS, body, "application/yaml")
     assert (status, refused["reason"], why in refused["message"]) == (400, "BadRequest", True)
 
 
 async def test_a_body_that_is_too_long_is_refused_with_a_status(site: Site) -> None:
-    async with site.http.post(site.url(MAPS), data=io.BytesIO(b" " * ((1 << 22) + 1))) as answer:
+    async with site.http.post(
+        site.url(MAPS), data=io.BytesIO(b" " * ((1 << 22) + 1)), headers={"Content-Type": JSON}
+    ) as answer:
         assert (answer.status, (await answer.json())["reason"]) == (413, "RequestEntityTooLarge")
 
 

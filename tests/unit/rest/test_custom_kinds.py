@@ -101,7 +101,8 @@ async def test_a_custom_kind_may_be_called_as_one_of_kubernetes(kind: str, site:
     defined["metadata"]["name"] = f"{plural}.sea.example.com"
     assert (await site.ask("POST", DEFINITIONS, defined))[0] == 201
     url = f"/apis/sea.example.com/v1/namespaces/default/{plural}"
-    status, one = await site.ask("POST", url, {"metadata": {"name": "x"}, "spec": {"crew": 3}})
+    sent = {"apiVersion": "sea.example.com/v1", "kind": kind, "metadata": {"name": "x"}, "spec": {"crew": 3}}
+    status, one = await site.ask("POST", url, sent)
     assert (status, one["kind"]) == (201, kind), one
     assert (await site.ask("GET", url, accept=TABLE))[1]["rows"][0]["cells"] == ["x", 3]
     _, resources = await site.ask("GET", "/apis/sea.example.com/v1")

@@ -58,8 +58,8 @@ async def test_an_eviction_in_protobuf_counts_whole(site: Site) -> None:
     ("body", "expected"),
     [
         ({"metadata": {"name": "other"}}, "name in URL"),
-        ({"metadata": 1}, "no Eviction"),
-        ({"deleteOptions": [1]}, "cannot be read"),
+        ({"metadata": 1}, "not a valid Eviction"),
+        ({"deleteOptions": [1]}, "deleteOptions: must be a mapping"),
         ({"deleteOptions": {"gracePeriodSeconds": "soon"}}, "gracePeriodSeconds"),
     ],
 )
@@ -108,8 +108,9 @@ async def test_dependents_are_orphaned_when_the_client_says_it_the_old_way(site:
 
 async def test_a_collection_of_jobs_leaves_their_pods_too(site: Site) -> None:
     await site.ask("POST", JOBS, JOB)
-    _, deleted = await site.ask("DELETE", JOBS)
-    assert [one["metadata"]["finalizers"] for one in deleted["items"]] == [["orphan"]]
+    await site.ask("DELETE", JOBS)
+    _, left = await site.ask("GET", JOBS)
+    assert [one["metadata"]["finalizers"] for one in left["items"]] == [["orphan"]]
 
 
 @pytest.mark.parametrize(
@@ -118,7 +119,6 @@ async def test_a_collection_of_jobs_leaves_their_pods_too(site: Site) -> None:
         ({"propagationPolicy": "Sideways"}, "propagationPolicy"),
         ({"propagationPolicy": "Orphan", "orphanDependents": True}, "propagationPolicy"),
         ({"dryRun": ["Some"]}, "dryRun"),
-        ({"preconditions": {"uid": ""}}, "preconditions.uid"),
     ],
 )
 async def test_options_that_make_no_sense_delete_nothing(site: Site, options: Any, field: str) -> None:

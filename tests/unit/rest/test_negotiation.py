@@ -97,7 +97,7 @@ async def events(site: Site, path: str, accept: str, count: int) -> list[Any]:
 async def test_a_watch_of_metadata_has_bookmarks_of_the_same_kind(site: Site) -> None:
     """Regression: client-go's metadata informers ended their watch at each bookmark, because they know no other
     kind."""
-    path = f"{MAPS}?watch=1&sendInitialEvents=true&allowWatchBookmarks=true&timeoutSeconds=60"
+    path = f"{MAPS}?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=60"
     for _ in range(2):  # the second watch gets the cached events of the first
         added, bookmark = await events(site, path, ONE, 2)
         assert (added["type"], added["object"]["kind"], "data" in added["object"]) == ("ADDED", METADATA, False)
@@ -126,7 +126,7 @@ async def test_objects_come_as_protobuf_to_clients_that_prefer_it(site: Site) ->
 
 
 async def test_a_watch_sends_objects_and_bookmarks_as_protobuf(site: Site) -> None:
-    path = f"{MAPS}?watch=1&sendInitialEvents=true&allowWatchBookmarks=true&timeoutSeconds=60"
+    path = f"{MAPS}?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=60"
     assert (await events(site, path, "application/json", 1))[0]["object"]["data"] == {"k": "v"}
     added, bookmark = await events(site, path, TYPED, 2)
     assert (added.type, dict(opened(added.object.raw, "ConfigMap", ConfigMap).data)) == ("ADDED", {"k": "v"})
@@ -135,9 +135,12 @@ async def test_a_watch_sends_objects_and_bookmarks_as_protobuf(site: Site) -> No
     assert int(marked.resourceVersion) > 0
 
 
-async def test_errors_and_kinds_without_a_message_come_as_json(site: Site) -> None:
-    assert (await site.ask("GET", f"{MAPS}/none", accept=TYPED))[1]["reason"] == "NotFound"
-    assert (await site.ask("GET", "/api/v1/secrets", accept=TYPED))[1]["kind"] == "SecretList"
+async def test_errors_and_kinds_that_are_stored_as_json_come_as_protobuf_too(site: Site) -> None:
+    assert opened((await raw(site, f"{MAPS}/none", TYPED))[1], "Status", Status).reason == "NotFound"
+    accounts = opened(
+        (await raw(site, "/api/v1/serviceaccounts", TYPED))[1], "ServiceAccountList", PartialObjectMetadataList
+    )
+    assert {one.metadata.name for one in accounts.items} == {"default"}
 
 
 async def test_a_watch_in_protobuf_ends_with_a_status(site: Site) -> None:
@@ -156,7 +159,7 @@ async def test_a_table_has_bookmarks_for_every_kind(site: Site) -> None:
         (bookmark,) = await events(site, path, NAMES, 1)
         assert (bookmark["type"], bookmark["object"]["kind"]) == ("BOOKMARK", "Table"), kind
         (row,) = bookmark["object"]["rows"]
-        assert row["object"]["metadata"] == {"resourceVersion": bookmark["object"]["metadata"]["resourceVersion"]}
+        assert row["object"]["metadata"]["resourceVersion"] == bookmark["object"]["metadata"]["resourceVersion"]
 
 
 @pytest.mark.parametrize(

@@ -35,9 +35,10 @@ async def test_string_data_becomes_data(site: Site) -> None:
 async def test_base64_is_stored_in_one_piece(site: Site) -> None:
     """Regression: clients written in Go could not read a Secret whose base64 contained blanks, so `helm list` failed
     for its whole namespace."""
-    status, made = await site.ask("POST", SECRETS, {"metadata": {"name": "s"}, "data": {"a": "Z3LD\n vG4= "}})
+    assert (await site.ask("POST", SECRETS, {"metadata": {"name": "s"}, "data": {"a": "Z3LD vG4="}}))[0] == 400
+    status, made = await site.ask("POST", SECRETS, {"metadata": {"name": "s"}, "data": {"a": "Z3LD\nvG4="}})
     assert (status, made["data"]) == (201, {"a": "Z3LDvG4="})
-    hook = {"url": "https://127.0.0.1", "caBundle": "Z3LD vG4="}
+    hook = {"url": "https://127.0.0.1", "caBundle": "Z3LD\nvG4="}
     webhook = {"name": "a.example.com", "clientConfig": hook, "sideEffects": "None", "admissionReviewVersions": ["v1"]}
     path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations"
     status, made = await site.ask("POST", path, {"metadata": {"name": "w"}, "webhooks": [webhook]})

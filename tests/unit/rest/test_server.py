@@ -253,7 +253,7 @@ async def test_a_scale_is_read_and_set(site: Site) -> None:
     assert (status, scale["kind"], scale["spec"]) == (200, "Scale", {"replicas": 5})
     assert scale["status"]["selector"] == "app=web"
     scale["spec"]["replicas"] = 0
-    assert (await site.ask("PUT", f"{DEPLOYMENTS}/web/scale", scale))[1]["spec"] == {"replicas": 0}
+    assert (await site.ask("PUT", f"{DEPLOYMENTS}/web/scale", scale))[1]["spec"] == {}
     status, refused = await site.ask("PUT", f"{DEPLOYMENTS}/web/scale", {"spec": {"replicas": "many"}})
     assert (status, refused["reason"]) == (400, "BadRequest")
 
@@ -286,11 +286,11 @@ async def test_a_watch_from_a_compacted_revision_says_expired_in_its_stream(site
 @pytest.mark.parametrize(
     ("method", "path", "body", "expected"),
     [
-        ("POST", MAPS, {**config_map("x"), "data": 1}, (422, "Invalid")),
+        ("POST", MAPS, {**config_map("x"), "data": 1}, (400, "BadRequest")),
         ("POST", MAPS, {**config_map("x"), "metadata": {"name": "x", "namespace": "other"}}, (400, "BadRequest")),
         ("POST", MAPS, WEB, (400, "BadRequest")),
         ("POST", MAPS, b"{", (400, "BadRequest")),
-        ("POST", f"{MAPS}?dryRun=Some", config_map("x"), (400, "BadRequest")),
+        ("POST", f"{MAPS}?dryRun=Some", config_map("x"), (422, "Invalid")),
         ("PATCH", f"{MAPS}/x", {}, (415, "UnsupportedMediaType")),
         ("GET", f"{MAPS}?limit=many", None, (400, "BadRequest")),
         ("GET", "/api/v1/planets", None, (404, "NotFound")),

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import base64
 from typing import Any
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from controlplane.kube.encoding.jsonpb import time_text
 from tests.unit.api.support import pod
@@ -12,6 +17,11 @@ from tests.unit.rest.test_server import Site
 
 PODS = "/api/v1/namespaces/default/pods"
 REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
+PEM = (
+    x509.CertificateSigningRequestBuilder(x509.Name.from_rfc4514_string("CN=mary"))
+    .sign(ec.generate_private_key(ec.SECP256R1()), hashes.SHA256())
+    .public_bytes(Encoding.PEM)
+)
 
 
 @pytest.fixture
@@ -29,7 +39,7 @@ async def bind(site: Site, node: str, **metadata: Any) -> tuple[int, Any]:
 async def test_a_custom_scheduler_binds_a_pod_once(site):
     assert (await bind(site, "n"))[0] == 404
     await site.cluster.create(pod("p"))
-    assert (await bind(site, "n", uid="another"))[0] == 404
+    assert (await bind(site, "n", uid="another"))[0] == 409
     assert (await bind(site, "n"))[0] == 201
     assert (await site.cluster.get("pods", "p")).spec.nodeName == "n"
     status, refused = await bind(site, "other")
@@ -56,7 +66,7 @@ async def test_a_binding_that_names_no_node_is_refused(site, change):
 
 
 async def test_an_approval_changes_the_conditions_alone(site):
-    spec = {"signerName": "example.com/s", "request": "aGk=", "usages": ["client auth"]}
+    spec = {"signerName": "example.com/s", "request": base64.b64encode(PEM).decode(), "usages": ["client auth"]}
     made = {"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": {"name": "mary"}}
     _, request = await site.ask("POST", REQUESTS, {**made, "spec": spec})
     condition = {"type": "Approved", "status": "True", "reason": "KubectlApprove"}
@@ -68,7 +78,7 @@ async def test_an_approval_changes_the_conditions_alone(site):
 
 
 async def test_an_approval_sets_the_times_that_a_condition_lacks(site):
-    spec = {"signerName": "example.com/s", "request": "aGk=", "usages": ["client auth"]}
+    spec = {"signerName": "example.com/s", "request": base64.b64encode(PEM).decode(), "usages": ["client auth"]}
     made = {"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": {"name": "mary"}}
     await site.ask("POST", REQUESTS, {**made, "spec": spec})
     given = {"type": "Approved", "status": "True", "lastUpdateTime": "2020-01-01T00:00:00Z", "lastTransitionTime": None}
@@ -98,7 +108,7 @@ async def test_a_namespace_that_waits_for_its_finalizers_is_let_go(site):
 
 @pytest.mark.parametrize("method", ["PUT", "PATCH"])
 async def test_an_approval_may_annotate_the_request(site, method):
-    spec = {"signerName": "example.com/s", "request": "aGk=", "usages": ["client auth"]}
+    spec = {"signerName": "example.com/s", "request": base64.b64encode(PEM).decode(), "usages": ["client auth"]}
     await site.ask("POST", REQUESTS, {"metadata": {"name": "mary"}, "spec": spec})
     meta, status = (
         {"name": "mary", "annotations": {"by": "me"}},

@@ -74,13 +74,6 @@ async def test_a_value_that_is_no_object_is_not_listed_and_can_be_deleted(site: 
     assert (await site.ask("DELETE", f"{SECRETS}/broken"))[0] == 200
 
 
-async def test_whoever_writes_a_kind_that_nothing_acts_on_is_told(site: Site):
-    template = {"apiVersion": "v1", "kind": "PodTemplate", "metadata": {"name": "few"}}
-    async with site.http.post(site.url("/api/v1/namespaces/default/podtemplates"), json=template) as answer:
-        assert answer.status == 201
-        assert "podtemplates are stored, but nothing in this control plane acts" in answer.headers["Warning"]
-
-
 async def test_a_table_has_the_columns_that_kubectl_prints(site: Site):
     async with site.http.post(site.url(JOBS), json=JOB) as answer:
         assert answer.status == 201

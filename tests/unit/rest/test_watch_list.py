@@ -23,4 +23,5 @@ async def test_a_streamed_list_says_when_it_is_complete() -> None:
             assert int(complete["object"]["metadata"]["resourceVersion"]) >= int(made.metadata.resourceVersion)
         async with site.http.get(site.url(f"{MAPS}?watch=1&allowWatchBookmarks=true")) as answer:
             _, bookmark = [json.loads(await answer.content.readline()) for _ in range(2)]
-        assert "annotations" not in bookmark["object"]["metadata"]
+        # Without a version, the initial events are the default.
+        assert bookmark["object"]["metadata"]["annotations"] == {"k8s.io/initial-events-end": "true"}

@@ -9,7 +9,7 @@ import pytest
 
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import fields_from_dict
+from controlplane.api.patches.codec import read_object
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.encoding.structural import check
 from controlplane.kube.encoding.unstructured import fields_of
@@ -119,9 +119,9 @@ def test_a_stricter_rule_of_a_built_in_kind_lets_stored_objects_be_changed() -> 
 
     def policy(**spec: Any) -> Any:
         values = {"metadata": {"name": "a", "namespace": "default"}, "spec": {"podSelector": {}, **spec}}
-        return fields_from_dict(policies, {"apiVersion": policies.api_version, "kind": policies.kind, **values})[0]
+        return read_object(policies, {"apiVersion": policies.api_version, "kind": policies.kind, **values})
 
-    wrong = {"ingress": [{"ports": [{"port": True}]}]}
+    wrong = {"ingress": [{"ports": [{"port": 70000}]}]}
     with pytest.raises(InvalidError):
         policies.check(policy(**wrong))
     policies.check_update(policy(**wrong, policyTypes=["Ingress"]), policy(**wrong))

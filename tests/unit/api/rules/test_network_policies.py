@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import fields_from_dict
+from controlplane.api.patches.codec import read_object
 from controlplane.kube.errors import InvalidError
 
 POLICIES = ServedKinds().of_resource("networkpolicies")
@@ -16,7 +16,7 @@ POLICIES = ServedKinds().of_resource("networkpolicies")
 
 def policy(**spec: Any) -> Any:
     values = {"metadata": {"name": "a", "namespace": "default"}, "spec": spec}
-    return fields_from_dict(POLICIES, {"apiVersion": POLICIES.api_version, "kind": POLICIES.kind, **values})[0]
+    return read_object(POLICIES, {"apiVersion": POLICIES.api_version, "kind": POLICIES.kind, **values})
 
 
 def selecting(operator: str) -> dict[str, Any]:
