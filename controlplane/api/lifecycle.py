@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from controlplane.api.ephemeral_containers import EPHEMERAL_CONTAINERS, with_ephemeral_containers
 from controlplane.api.kind import EVERYTHING, Kind, Warn, invalid
+from controlplane.api.namespace_finalizers import FINALIZE, with_finalizers
 from controlplane.api.ownership.entries import read_entries
 from controlplane.api.ownership.upgrade import new_uid
 from controlplane.api.pod_resize import RESIZE, with_new_size
@@ -216,10 +217,13 @@ def merge_status(kind: Kind, new: Any, old: Any, warn: Warn) -> Any:
 
 
 def merge_subresource(kind: Kind, subresource: str, new: Any, old: Any, warn: Warn) -> Any:
-    """Compute the next state of ``old`` when a client writes ``new`` to the status, the approval or one of
-    :data:`POD_PARTS`. Raises ApiError and its subclasses."""
+    """Compute the next state of ``old`` when a client writes ``new`` to a subresource other than ``scale``.
+    Raises ApiError and its subclasses."""
+    _check_uid(kind, new, old)
     if subresource in POD_PARTS:
         return POD_PARTS[subresource](kind, new, old)
+    if subresource == FINALIZE:
+        return with_finalizers(kind, new, old)
     if subresource == APPROVAL:
         kind, new.metadata.resourceVersion = for_approval(kind), new.metadata.resourceVersion or ANY_VERSION
     return merge_status(kind, new, old, warn)
@@ -250,7 +254,7 @@ def keep_admitted(kind: Kind, made: Any, shown: Any, old: Any, subresource: str,
         _check_text(kind, made)
         _keep_identity(made, shown)
         _begin(kind, made)
-    elif subresource in ("status", APPROVAL, *POD_PARTS):
+    elif subresource in ("status", APPROVAL, FINALIZE, *POD_PARTS):
         made = merge_subresource(kind, subresource, made, old, warn)
     else:
         merge_update(kind, made, old)

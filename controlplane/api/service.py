@@ -52,6 +52,7 @@ LOG_INDEX_KEY: Final = "qd-log-index"
 _MESSAGE_CHARS_MAX: Final = 1_000
 _CAUSES_CHARS_MAX: Final = 1_500
 
+_SUBRESOURCES: Final = ("", "status", "scale", "approval", "finalize", "binding", "eviction", "token", *POD_PARTS)
 _PODS: Final = kind_of_resource("pods")
 
 _audit = logging.getLogger("quarterdeck.audit")
@@ -372,9 +373,7 @@ def _operation(name: str, call: _Call, kind: Kind | None, message: Any) -> Attri
 def _subresource(call: _Call, message: Any) -> str:
     """Return the subresource of a call for metrics. Clients can send any name, so unknown names share one label."""
     part: str = call.subresource or getattr(message, "subresource", "")
-    return (
-        part if part in ("", "status", "scale", "approval", "binding", "eviction", "token", *POD_PARTS) else "unknown"
-    )
+    return part if part in _SUBRESOURCES else "unknown"
 
 
 @contextmanager

@@ -87,6 +87,7 @@ async def test_the_answer_is_recorded_if_the_client_prefers_protobuf(site: Recor
     manifest = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}}
     async with site.http.post(site.url(MAPS), json=manifest, headers={"Accept": PROTOBUF}) as answer:
         made = unpacked(await answer.read())
+    made["metadata"].pop("managedFields", None)
     assert [event["responseObject"] for event in site.events()] == [made]
 
 
@@ -96,6 +97,7 @@ async def test_a_write_is_recorded_with_what_was_sent_and_answered(site: Recorde
     async with site.http.post(site.url(f"{MAPS}?dryRun=All"), json=manifest, headers=headers) as answer:
         assert answer.headers["Audit-Id"] == "mine"
         made = await answer.json()
+    del made["metadata"]["managedFields"]  # the policy omits them
     (event,) = site.events()
     assert event["auditID"] == "mine"
     assert without_times(event) == {

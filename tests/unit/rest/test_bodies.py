@@ -33,6 +33,9 @@ async def test_whatever_kubectl_makes_is_taken(site: Site) -> None:
         if (row["json"]["apiVersion"], row["json"]["kind"]) in served:
             body = base64.b64decode(row["body"])
             status, made = await site.ask("POST", f"{row['path']}?dryRun=All", body, PROTOBUF)
+            if "--scopes=BestEffort" in row["command"]:  # Kubernetes refuses this scope with cpu and memory too
+                assert (status, made["details"]["kind"]) == (422, "ResourceQuota")
+                continue
             assert (status, made["kind"]) == (201, row["json"]["kind"]), (row["command"], made)
 
 

@@ -25,6 +25,7 @@ MANY = f"application/json;as={METADATA}List;g=meta.k8s.io;v=v1"
 GO = f"{PROTOBUF};as={METADATA};g=meta.k8s.io;v=v1,{ONE},application/json"
 #: The Accept header of client-go's typed clients.
 TYPED = f"{PROTOBUF},application/json"
+STREAMED = "watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true"
 NAMES = "application/json;as=Table;g=meta.k8s.io;v=v1"
 
 
@@ -97,7 +98,7 @@ async def events(site: Site, path: str, accept: str, count: int) -> list[Any]:
 async def test_a_watch_of_metadata_has_bookmarks_of_the_same_kind(site: Site) -> None:
     """Regression: client-go's metadata informers ended their watch at each bookmark, because they know no other
     kind."""
-    path = f"{MAPS}?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=60"
+    path = f"{MAPS}?{STREAMED}&timeoutSeconds=60"
     for _ in range(2):  # the second watch gets the cached events of the first
         added, bookmark = await events(site, path, ONE, 2)
         assert (added["type"], added["object"]["kind"], "data" in added["object"]) == ("ADDED", METADATA, False)
@@ -126,7 +127,7 @@ async def test_objects_come_as_protobuf_to_clients_that_prefer_it(site: Site) ->
 
 
 async def test_a_watch_sends_objects_and_bookmarks_as_protobuf(site: Site) -> None:
-    path = f"{MAPS}?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=60"
+    path = f"{MAPS}?{STREAMED}&timeoutSeconds=60"
     assert (await events(site, path, "application/json", 1))[0]["object"]["data"] == {"k": "v"}
     added, bookmark = await events(site, path, TYPED, 2)
     assert (added.type, dict(opened(added.object.raw, "ConfigMap", ConfigMap).data)) == ("ADDED", {"k": "v"})

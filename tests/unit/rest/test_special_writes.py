@@ -98,7 +98,7 @@ async def test_an_approval_sets_the_times_that_a_condition_lacks(site):
 async def test_a_namespace_that_waits_for_its_finalizers_is_let_go(site):
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "s"}}
     _, made = await site.ask("POST", "/api/v1/namespaces", {**namespace, "spec": {"finalizers": ["example.com/gone"]}})
-    assert made["spec"]["finalizers"] == ["example.com/gone"]
+    assert made["spec"]["finalizers"] == ["example.com/gone", "kubernetes"]
     await site.ask("DELETE", "/api/v1/namespaces/s")
     _, waiting = await site.ask("GET", "/api/v1/namespaces/s")
     waiting["spec"]["finalizers"] = []
