@@ -18,6 +18,8 @@ from controlplane.api.access.node_authorizer import node_of
 from controlplane.api.access.token_keys import LIFE_S_MAX
 from controlplane.api.access.tokens import ISSUER, LIFE_S, LIFE_S_MIN
 from controlplane.api.kind import invalid
+from controlplane.api.ownership.managers import manager_of
+from controlplane.api.ownership.recording import Writer, record_create
 from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
 from controlplane.api.rules.authorization import AccessReview, unreadable_selectors, validate_access_review
@@ -27,6 +29,7 @@ from controlplane.base.errors import Code
 from controlplane.base.identity import ADMINS
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.jsonpb import MessageReader, time_text, to_json
+from controlplane.kube.encoding.unstructured import set_fields
 from controlplane.kube.errors import ApiError, bad_request
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s import authentication_v1_pb2 as authentication
@@ -57,8 +60,10 @@ class _Question:
         return self.request.caller.user
 
 
-async def answer(access: Access, request: Request, target: RequestTarget, sent: Any) -> dict[str, Any]:
-    """Answer a review. Returns the review with its status.
+async def answer(
+    access: Access, request: Request, target: RequestTarget, sent: Any, manager: str = ""
+) -> dict[str, Any]:
+    """Answer a review. Returns the review with its status. ``manager`` is the field manager that the request names.
 
     Raises:
         ApiError: the review cannot be read or is invalid, or the caller is not authenticated or may not create it.
@@ -72,6 +77,8 @@ async def answer(access: Access, request: Request, target: RequestTarget, sent: 
         if not await access.why(caller, attributes):
             raise forbidden(caller, attributes)
     review = _read(sent, target, request)
+    writer = Writer(manager or manager_of(request.headers), access.tokens.now_s(), "token" if target.name else "")
+    _record_owner(kind, review, writer)
     await _ANSWERS[kind.resource](_Question(access, request, target), review)
     return {"kind": kind.kind, "apiVersion": kind.api_version, **answer_json(review)}
 
@@ -98,7 +105,19 @@ def _read(sent: Any, target: RequestTarget, request: Request) -> Any:
     for name in ("uid", "selfLink", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"):
         meta.ClearField(name)
     review.ClearField("status")
+    if isinstance(review, authentication.TokenRequest):
+        review.spec.ClearField("attestations")  # its feature gate is off
+        if not review.spec.HasField("expirationSeconds"):
+            review.spec.expirationSeconds = LIFE_S
     return review
+
+
+def _record_owner(kind: Kind, review: Any, writer: Writer) -> None:
+    """Set the ``managedFields`` that Kubernetes shows in the answer, although nothing is stored."""
+    obj = api_pb2.Unstructured(api_version=kind.api_version, kind=kind.kind, metadata=review.metadata)
+    set_fields(obj, to_json(review))
+    record_create(kind, obj, writer)
+    review.metadata.CopyFrom(obj.metadata)
 
 
 async def _access(question: _Question, review: AccessReview) -> None:
@@ -142,11 +161,8 @@ async def _oneself(question: _Question, review: authentication.SelfSubjectReview
 
 async def _token(question: _Question, review: authentication.TokenRequest) -> None:
     access, target, meta, spec = question.access, question.target, review.metadata, review.spec
-    spec.ClearField("attestations")  # its feature gate is off
     if not spec.audiences:
         spec.audiences.append(ISSUER)
-    if not spec.HasField("expirationSeconds"):
-        spec.expirationSeconds = LIFE_S
     faults = FieldErrors()
     if meta.name not in ("", target.name):
         faults.invalid("metadata.name", meta.name, "must match the service account name if specified")

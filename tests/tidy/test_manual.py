@@ -14,7 +14,6 @@ from controlplane.api.admission import policies, reviews, webhook_calls
 from controlplane.api.cel import program, syntax
 from controlplane.api.extensions import admission_match, custom_schema
 from controlplane.api.kinds import BUILT_IN
-from controlplane.api.patches import server_side_apply
 from controlplane.api.stored import conversion, encryption_at_rest
 from controlplane.base import limits
 from controlplane.base.limits import MIB
@@ -87,7 +86,6 @@ LIMITS: dict[str, dict[str, tuple[float, ...]]] = {
             rest_forward._CONNECTIONS_MAX,
             node_forward._CONNECTIONS_MAX,
         ),
-        "fields in a server-side apply": (server_side_apply.FIELDS_MAX,),
         "schema validation": (structural.STEPS_MAX / STEPS_A_SECOND, custom_schema._STEPS_MAX / STEPS_A_SECOND),
     },
     "etcd-api": {

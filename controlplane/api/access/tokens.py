@@ -23,6 +23,7 @@ from controlplane.base.errors import Code
 from controlplane.base.rand import Rand, new_uuid
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ApiError, ConflictError, ErrorSubject, bad_request
+from controlplane.kube.names import check_path_segment
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
 __all__ = ["ISSUER", "LIFE_S", "LIFE_S_MIN", "ServiceAccountTokens", "has_own_issuer", "unauthorized"]
@@ -35,7 +36,6 @@ _LASTING_S: Final = 100 * 365 * 86_400
 #: The default and the minimum lifetime of other tokens.
 LIFE_S: Final = 3_600
 LIFE_S_MIN: Final = 600
-_AUDIENCES_MAX: Final = 16
 #: Maximum clock skew: the clock of the replica that issued a token may be this far ahead of ours.
 _SKEW_S: Final = 60
 
@@ -78,8 +78,6 @@ class ServiceAccountTokens:
         """
         account = (await self._store.require(self._accounts, namespace, name)).message()
         audiences, life_s = spec.get("audiences") or [ISSUER], spec.get("expirationSeconds") or LIFE_S
-        if len(audiences) > _AUDIENCES_MAX:
-            raise bad_request(f"spec.audiences: Too many: must have at most {_AUDIENCES_MAX} items")
         if not LIFE_S_MIN <= life_s <= LIFE_S_MAX:
             text = f"must be between {LIFE_S_MIN} and {LIFE_S_MAX} seconds"
             raise bad_request(f"spec.expirationSeconds: Invalid value: {life_s}: {text}")
@@ -112,7 +110,7 @@ class ServiceAccountTokens:
         """Return the claim that names the object of a ``boundObjectRef``."""
         claim, name = bound.get("kind", "").lower(), bound.get("name", "")
         kind, group = self._holders.get(claim), bound.get("apiVersion", "").rpartition("/")[0]
-        if kind is None or kind.kind != bound["kind"] or group or not name:
+        if kind is None or kind.kind != bound["kind"] or group or check_path_segment(name):
             raise bad_request("spec.boundObjectRef: Unsupported value: must name a Pod, a Node or a Secret")
         holder = (await self._store.require(kind, namespace if kind.namespaced else "", name)).message()
         if claim == "pod" and (holder.spec.serviceAccountName or "default") != account:
@@ -134,7 +132,8 @@ class ServiceAccountTokens:
         # Do not trust any claim before the signature is verified.
         if key is None or not key.verifies(signed.encode(), _decoded(signature)):
             raise unauthorized()
-        asked_for = [one for one in audiences if one in claims["aud"]]
+        valid_for = set(claims["aud"])
+        asked_for = [one for one in audiences if one in valid_for]
         now_s = self._clock.wall_ms() / 1000
         if not claims["nbf"] - _SKEW_S <= now_s < claims["exp"] or not asked_for:
             raise unauthorized()

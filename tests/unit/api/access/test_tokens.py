@@ -193,7 +193,6 @@ async def test_what_cannot_be_issued_is_refused_with_a_reason(gate: Gate, tokens
     await gate.cluster.create(pod("p"))
     for spec, why in (
         ({"expirationSeconds": 5}, "must be between 600 and"),
-        ({"audiences": ["x"] * 17}, "at most 16"),
         ({"boundObjectRef": {"kind": "Service", "name": "x"}}, "must name a Pod, a Node or a Secret"),
         ({"boundObjectRef": {"kind": "Pod", "name": "p"}}, "service account is not 'robot'"),
     ):
