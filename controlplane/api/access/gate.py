@@ -37,7 +37,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.identity import ADMINS, Identity, IdentityKind
 from controlplane.kube.encoding.unstructured import fields_of
-from controlplane.kube.errors import ApiError, UnavailableError, bad_request
+from controlplane.kube.errors import ApiError, ErrorSubject, NotFoundError, UnavailableError, bad_request
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.authorization import note_denied
 
@@ -335,13 +335,11 @@ class Access:
             attributes = attributes_of(kind, "create", new.metadata.namespace, "")
             if not await self.why(caller.user, attributes):
                 raise forbidden(caller.user, attributes)
-        if kind.group == GROUP and not (old is not None and _grants(old) == _grants(new)):
-            problem = self._escalates(caller.user, kind, new)
-            if problem:
-                await self._permissions.refresh(anew=True)
-                problem = self._escalates(caller.user, kind, new)
-            if problem:
-                raise _refused(kind.qualified, new.metadata.name, problem)
+        grants_more = kind.group == GROUP and (old is None or _grants(old) != _grants(new))
+        if grants_more and self._escalation(caller.user, kind, new) is not None:
+            await self._permissions.refresh(anew=True)
+            if (error := self._escalation(caller.user, kind, new)) is not None:
+                raise error
 
     def restrict_node(self, request: Request, kind: Kind, new: Any, old: Any) -> None:
         """Raise ApiError (Forbidden) if a kubelet's write exceeds its node. See :meth:`admit` for the arguments."""
@@ -358,8 +356,9 @@ class Access:
                 problem = f'user not permitted to {verb} for signerName "{signer.name}"'
                 raise _refused(kind.qualified, new.metadata.name, problem)
 
-    def _escalates(self, user: UserInfo, kind: Kind, obj: Any) -> str:
-        """Return an error text if a role or binding grants permissions that the user does not have."""
+    def _escalation(self, user: UserInfo, kind: Kind, obj: Any) -> ApiError | None:
+        """Return an error if a role or binding grants permissions that the user does not have, or names a missing
+        role."""
         policy, meta = self._permissions.policy, obj.metadata
         fields = fields_of(obj)
         if kind.resource.endswith("roles"):
@@ -372,22 +371,24 @@ class Access:
             may = Attributes("bind", GROUP, resource, "", meta.namespace, binding.role)
             rules = policy.rules_of_role(*binding.role_key)
             if rules is None and not policy.why(user, may):
-                return f'{resource}.{GROUP} "{binding.role}" not found'
+                text, subject = (
+                    f'{resource}.{GROUP} "{binding.role}" not found',
+                    ErrorSubject(resource, binding.role, GROUP),
+                )
+                return NotFoundError(Code.NOT_FOUND, text, reason="NotFound", subject=subject)
         if policy.why(user, may):
-            return ""
+            return None
         try:
             lacking = policy.lacking(user, meta.namespace, rules or ())
         except ValueError as error:
-            return str(error)
+            return _refused(kind.qualified, meta.name, str(error))
         if not lacking:
-            return ""
+            return None
         groups = " ".join(f'"{group}"' for group in user.groups)
         shown = "\n".join(_shown(rule) for rule in lacking[:_SHOWN_MAX])
         more = f"\n... and {len(lacking) - _SHOWN_MAX} more" if len(lacking) > _SHOWN_MAX else ""
-        return (
-            f'user "{user.name}" (groups=[{groups}]) is attempting to grant RBAC permissions not currently held:\n'
-            f"{shown}{more}"
-        )
+        text = f'user "{user.name}" (groups=[{groups}]) is attempting to grant RBAC permissions not currently held:'
+        return _refused(kind.qualified, meta.name, f"{text}\n{shown}{more}")
 
     # -- attributes of requests --------------------------------------------------------------------------------------
 
