@@ -428,6 +428,8 @@ def _put_link(link: Path, place: Path) -> None:
 
 def _check_host_path(source: HostPathVolumeSource) -> None:
     path = Path(source.path)
+    if not path.is_absolute():  # it would depend on the agent's working directory
+        raise ContainerConfigError(f"hostPath {source.path!r}: want an absolute path")
     if source.type == "DirectoryOrCreate":
         path.mkdir(parents=True, exist_ok=True)
     elif source.type == "FileOrCreate" and not path.exists():

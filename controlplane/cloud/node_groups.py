@@ -22,7 +22,7 @@ from controlplane.kube.node_kinds import runs_our_agent
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import node_is_ready, pod_is_finished
 from controlplane.kube.pod_amounts import amounts, of_pod
-from controlplane.kube.volumes import LOCAL_PROVISIONER, claims_of, volume_allows
+from controlplane.kube.volumes import LOCAL_PROVISIONER, claims_of, class_of, volume_allows
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
 
 __all__ = [
@@ -89,7 +89,7 @@ def needs_kubelet(pod: Pod, storage: StorageObjects) -> bool:
             continue
         volume, storage_class = (
             storage.volumes.get(claim.spec.volumeName),
-            storage.classes.get(claim.spec.storageClassName),
+            storage.classes.get(class_of(claim)),
         )
         if unsupported_in_claim(claim, storage_class) if volume is None else unsupported_in_volume(volume):
             return True

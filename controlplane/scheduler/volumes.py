@@ -36,6 +36,7 @@ from controlplane.kube.volumes import (
     claim_name,
     claim_reference,
     claims_of,
+    class_of,
     is_bound,
     volume_allows,
 )
@@ -180,7 +181,7 @@ class PodClaims:
             if volume is None:
                 raise _RefusedError(f'persistentvolume "{claim.spec.volumeName}" not found')
             return _of_volume(volume), unsupported_in_volume(volume)
-        storage_class = self._stored.classes.get(claim.spec.storageClassName)
+        storage_class = self._stored.classes.get(class_of(claim))
         if storage_class is None or storage_class.volumeBindingMode != ON_DEMAND:
             raise _RefusedError("pod has unbound immediate PersistentVolumeClaims")
         volumes = self._stored.available(claim) if storage_class.provisioner == BY_HAND else []
@@ -213,7 +214,7 @@ class PodClaims:
         return found if len(found) > 1 else []
 
     def _is_by_hand(self, claim: PersistentVolumeClaim) -> bool:
-        found = self._stored.classes.get(claim.spec.storageClassName)
+        found = self._stored.classes.get(class_of(claim))
         return found is not None and (found.provisioner, found.volumeBindingMode) == (BY_HAND, ON_DEMAND)
 
     def _with_volumes_for(self, claims: Sequence[PersistentVolumeClaim]) -> NodeSelectorTerm:
@@ -287,7 +288,7 @@ class PodClaims:
     async def _select(self, claim: PersistentVolumeClaim, node_name: str) -> None:
         """Request a volume on the node. An agent can create it only while its node serves, so until then the pod
         waits."""
-        storage_class = self._stored.classes.get(claim.spec.storageClassName)
+        storage_class = self._stored.classes.get(class_of(claim))
         by_agent = storage_class is not None and storage_class.provisioner == LOCAL_PROVISIONER
         if by_agent and self._table.is_down(node_name):
             return

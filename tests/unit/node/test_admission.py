@@ -128,6 +128,12 @@ async def test_an_empty_projected_source_adds_no_file(agent):
     assert (agent.outcomes(), agent.warnings) == (["Running"], [])
 
 
+async def test_a_relative_host_path_is_not_created(agent, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    await agent.gets(pod_with(volumes=[{"name": "v", "volumeSource": {"hostPath": {"path": "relative"}}}]))
+    assert (agent.outcomes(), (tmp_path / "relative").exists()) == (["Pending"], False)
+
+
 def test_the_longest_grace_period_fits_a_duration_of_go():
     assert grace_s_of(pod_with(terminationGracePeriodSeconds=2**63 - 1)) * 10**9 < 2**63
 
