@@ -131,8 +131,14 @@ def compare_owners(theirs: Object, ours: Object) -> Iterator[Difference]:
     if _entries(theirs) == _entries(ours):
         return
     left, right = owned(theirs), owned(ours)
-    if left and not right:
-        yield Difference(Aspect.OWNERS, "owners not recorded", "", brief(sorted(left)), brief(sorted(right)))
+    if not left or not right:
+        yield Difference(
+            Aspect.OWNERS,
+            "owners not recorded" if left else "owners recorded",
+            "",
+            brief(sorted(left)),
+            brief(sorted(right)),
+        )
         return
     for owner in sorted(left.keys() | right.keys()):
         for path in sorted(left.get(owner, set()) ^ right.get(owner, set())):

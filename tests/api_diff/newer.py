@@ -17,7 +17,8 @@ def run_newer(run: Run) -> None:
             continue
         obj, url = sample.obj, run.pair.url(sample.obj)
         answer = created = server.send("POST", run.pair.collection(obj), obj)
-        if is_understood(created) and "status" in obj and not sample.is_review:
+        dropped = sample.newer.get("dropped", ())
+        if is_understood(created) and "status" in obj and "status" not in dropped and not sample.is_review:
             answer = server.send("PUT", f"{url}/status", {**server.send("GET", url).body, "status": obj["status"]})
         if created.accepted:
             server.remove(url)
@@ -26,7 +27,7 @@ def run_newer(run: Run) -> None:
         if is_understood(answer) == bool(sample.refused):
             faults = [f"{answer} {list(answer.warnings)}"]
         else:
-            faults = [] if sample.refused else list(wrong_values(obj, answer.body, sample.newer.get("dropped", ())))
+            faults = [] if sample.refused else list(wrong_values(obj, answer.body, dropped))
         run.results.newer += 1
         for fault in faults:
             run.results.add_fault(case_of("newer", sample, UNCHANGED, obj), f"newer {sample.label}", quarterdeck=fault)

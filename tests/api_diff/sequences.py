@@ -48,7 +48,10 @@ class Step:
         if self.method == "POST":
             url = url.rpartition("/")[0]
         elif self.method == "PUT":
-            body = merged(server.send("GET", url).body, body)
+            read = server.send("GET", url)
+            if not read.accepted:
+                return read
+            body = merged(read.body, body)
         return server.send(self.method, url, body, self.media, **query)
 
 

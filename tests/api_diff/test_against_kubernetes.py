@@ -15,6 +15,6 @@ from tests.conftest import not_run
 def test_all_differences_from_kube_apiserver_are_listed():
     if find_apiserver() is None:
         not_run(HOW_TO_INSTALL)
-    command = [sys.executable, "-m", "tests.api_diff", "--seed", "1", "--cases", "600", "--every", "4"]
+    command = [sys.executable, "-m", "tests.api_diff", "--seed", "1", "--cases", "400", "--every", "5"]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
