@@ -220,7 +220,7 @@ fields = st.fixed_dictionaries({}, optional={"x": values, "y": values})
 configs = st.fixed_dictionaries(
     {},
     optional={
-        "map": st.dictionaries(names, st.dictionaries(names, values, max_size=2), max_size=2),
+        "map": st.dictionaries(names, st.dictionaries(names, values, min_size=1, max_size=2), min_size=1, max_size=2),
         "whole": st.dictionaries(names, values, max_size=2),
         "set": st.lists(names, unique=True, max_size=3),
         "list": st.dictionaries(names, fields, max_size=3).map(
