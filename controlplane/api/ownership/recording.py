@@ -128,7 +128,12 @@ def _changed_parts(
     if changed and _METADATA not in reset:
         for parts, source in ((before, old.metadata), (after, meta)):
             parts["metadata"] = type(source)(**{name: getattr(source, name) for name in changed})
-    return _values_of(kind, before), _values_of(kind, after)
+    values = _values_of(kind, after)
+    if is_status and sent.status != new.status:  # the writer also owns the fields that the server has dropped
+        before["status"] = old.status
+        given, kept = (_values_of(kind, {"status": obj.status}).get("status", {}) for obj in (sent, new))
+        values["status"] = given | kept
+    return _values_of(kind, before), values
 
 
 def _with_defaults(kind: Kind, sent: Any) -> Any:

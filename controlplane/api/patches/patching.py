@@ -23,7 +23,11 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 __all__ = ["check_identity", "check_patch", "patched", "patched_values", "undecodable"]
 
 #: The subresources that can be patched, besides ``status`` and ``scale``.
-_PARTS: Final = {"pods": tuple(POD_PARTS), "certificatesigningrequests.certificates.k8s.io": ("approval",)}
+_PARTS: Final = {
+    "namespaces": ("finalize",),
+    "pods": tuple(POD_PARTS),
+    "certificatesigningrequests.certificates.k8s.io": ("approval",),
+}
 _ENTRIES: Final = "managedFields"
 
 

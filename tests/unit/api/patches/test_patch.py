@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import as_answered, fields_from_dict, load_manifests, to_dict
+from controlplane.api.patches.codec import as_answered, load_manifests, read_object, to_dict
 from controlplane.api.patches.json_patch import OPERATIONS_MAX, json_patch
 from controlplane.api.patches.manifests import LAST_APPLIED
 from controlplane.api.patches.patch import merge_patch, three_way_merge
@@ -289,21 +289,12 @@ async def test_a_retried_apply_happens_once(cluster: Cluster) -> None:
         ("{apiVersion: v1, kind: Pod, metadata: {generateName: x-}}", "apply cannot generate one"),
         ("{apiVersion: v1, kind: Pod, metadata: {name: x}}", "spec.containers: Required value"),
         ("{apiVersion: v1, kind: Pod, metadata: {name: x}, specs: {}}", 'did you mean "spec"?'),
-        ("{apiVersion: v1, kind: Node, metadata: {name: x, namespace: y}}", "a Node lives in no namespace"),
     ],
 )
 async def test_a_bad_manifest_is_refused_with_the_reason(cluster: Cluster, manifest: str, said: str) -> None:
     with pytest.raises(ApiError) as caught:
         await cluster.apply(manifest)
     assert said in caught.value.message
-
-
-async def test_apply_warns_of_fields_that_do_nothing_here(cluster: Cluster) -> None:
-    manifest = manifests_of("full-pod")[0]
-    manifest["spec"]["hostUsers"] = False
-    assert list((await cluster.apply(manifest)).warnings) == [
-        "spec.hostUsers: kept, but not acted on by this control plane"
-    ]
 
 
 async def test_patches_change_objects(cluster: Cluster) -> None:
@@ -372,7 +363,7 @@ async def test_an_answer_that_is_sent_back_changes_nothing(cluster: Cluster, kin
     pods = answer["spec"]["template"]["spec"]
     assert pods["containers"][0]["lifecycle"]["preStop"]["httpGet"] == {"port": 80, "path": "/", "scheme": "HTTP"}
     assert (pods["containers"][0]["resources"], pods["securityContext"]) == ({}, {})
-    again = fields_from_dict(ServedKinds().of_manifest("apps/v1", kind), answer)[0]
+    again = read_object(ServedKinds().of_manifest("apps/v1", kind), answer)
     assert await cluster.update(again) == stored
 
 

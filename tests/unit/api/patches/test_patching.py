@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.api.patches import manifests
+from controlplane.api.patches import patching
 from controlplane.api.patches.codec import from_dict, load_manifests
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.request_warnings import RequestWarnings
@@ -23,7 +23,7 @@ def patched(patch):
     old = from_dict({**MANIFEST, "status": {"phase": "Pending", "conditions": [{**READY, "type": "PodScheduled"}]}})
     old.spec.enableServiceLinks = False
     request = PatchRequest(type=PatchRequest.STRATEGIC, patch=json.dumps(patch).encode())
-    return manifests.patched(PODS, old, request, RequestWarnings())
+    return patching.patched(PODS, old, request, RequestWarnings())
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def patched(patch):
     ],
 )
 def test_a_strategic_patch_keeps_the_fields_that_it_does_not_name(patch):
-    assert same(patched(patch), patched({**patch, "$patch": "merge"}))
+    assert same(patched(patch), patched({**patch, "$retainKeys": [*MANIFEST, "status"]}))
 
 
 def test_a_directive_at_the_top_also_concerns_fields_that_the_patch_does_not_name():
@@ -46,12 +46,12 @@ def test_a_directive_at_the_top_also_concerns_fields_that_the_patch_does_not_nam
 
 
 def test_a_patch_of_the_status_does_not_read_the_spec(monkeypatch):
-    read, convert = [], manifests.fields_from_dict
+    read, convert = [], patching.read_object
 
-    def noted(kind, values, unknown):
+    def noted(kind, values, *more, **options):
         read.extend(values)
-        return convert(kind, values, unknown)
+        return convert(kind, values, *more, **options)
 
-    monkeypatch.setattr(manifests, "fields_from_dict", noted)
+    monkeypatch.setattr(patching, "read_object", noted)
     assert patched({"status": {"phase": "Running"}}).status.phase == "Running"
     assert read == ["apiVersion", "kind", "metadata", "status"]
