@@ -158,8 +158,7 @@ def resources(kinds: ServedKinds, api_version: str) -> dict[str, Any]:
                     "name": f"{kind.resource}/{name}",
                     "singularName": "",
                     "namespaced": kind.namespaced,
-                    "group": group,
-                    "version": version,
+                    **({} if of == api_version else {"group": group, "version": version}),
                     "kind": taken,
                     "verbs": list(verbs),
                 }
@@ -201,6 +200,8 @@ def _aggregated(kind: Kind, verbs: Iterable[str]) -> dict[str, Any]:
     }
     for name, of, taken, its_verbs in subresources(kind):
         group, version = _split(of)
-        response = {"group": group, "version": version, "kind": taken}
+        response = {**row["responseKind"], "kind": taken}
+        if of != kind.api_version:
+            response |= {"group": group, "version": version}
         row["subresources"].append({"subresource": name, "responseKind": response, "verbs": list(its_verbs)})
-    return row
+    return {name: value for name, value in row.items() if value}

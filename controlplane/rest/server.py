@@ -328,10 +328,10 @@ class KubernetesApi:
         if request.method != "POST":
             raise status.no_such_method()
         form_of(request, "create", has_table=False)
-        options.write_options(request)
+        manager = options.write_options(request).field_manager
         request[REQUEST].warnings = options.request_warnings(request)
         try:
-            answer = await reviews.answer(access, request[REQUEST], target, await bodies.value(request))
+            answer = await reviews.answer(access, request[REQUEST], target, await bodies.value(request), manager)
         except ApiError as error:
             status.about(target.kind, target.name, error)
             raise
@@ -709,7 +709,7 @@ class KubernetesApi:
             name=target.name,
             type=type_,
             patch=patch,
-            subresource="" if target.subresource == "finalize" else target.subresource,
+            subresource=target.subresource,
             options=options.write_options(request),
             force=request.method == "PATCH" and parameters.flag(request, "force"),
         )

@@ -45,6 +45,8 @@ __all__ = [
 ]
 
 
+#: The API versions of the kinds that are answered and never stored.
+_OF_REVIEWS: Final = ("authentication.k8s.io/v1", "authorization.k8s.io/v1")
 _TYPE_META: Final = ("apiVersion", "kind")
 
 
@@ -62,7 +64,9 @@ def message_class(kind: Kind) -> type[Any] | None:
 
 
 def _message_class(api_version: str, kind: str) -> type[Any] | None:
-    descriptor = wire_message_of(api_version, kind) if built_in(api_version, kind) else None
+    descriptor = (
+        wire_message_of(api_version, kind) if built_in(api_version, kind) or api_version in _OF_REVIEWS else None
+    )
     return None if descriptor is None else GetMessageClass(descriptor)
 
 

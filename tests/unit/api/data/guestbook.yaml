@@ -82,6 +82,9 @@ reason: FailedScheduling
 message: 0/3 nodes are available
 firstTimestamp: "2024-05-01T10:00:00Z"
 eventTime: "2024-05-01T12:00:00.123456+02:00"
+action: Scheduling
+reportingComponent: default-scheduler
+reportingInstance: r1
 type: Warning
 ---
 apiVersion: v1
