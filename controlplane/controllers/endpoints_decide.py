@@ -112,7 +112,7 @@ def mirror(endpoints: Endpoints) -> dict[str, EndpointSlice]:
 
 
 def _endpoint(address: EndpointAddress, *, ready: bool) -> Endpoint:
-    endpoint = Endpoint(addresses=[address.ip])
+    endpoint = Endpoint(addresses=[str(ipaddress.ip_address(address.ip))])  # slices need the canonical form
     endpoint.conditions.ready = ready
     _describe(address, endpoint)
     return endpoint

@@ -244,7 +244,7 @@ class _NodePortPool:
         if old is None:
             self._assign_first()
         else:
-            self._assign_changed({port.nodePort for port in old.spec.ports})
+            self._assign_changed({port.nodePort for port in old.spec.ports} if has_node_ports(old) else set())
         kept = {port.nodePort for port in spec.ports}
         if has_health_check(self._service):
             if old is None or not old.spec.healthCheckNodePort:

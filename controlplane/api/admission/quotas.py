@@ -23,11 +23,14 @@ from weakref import WeakValueDictionary
 
 from google.protobuf.message import Message
 
+from controlplane.api.ownership.managers import API_SERVER
+from controlplane.api.ownership.recording import Writer, record_update
 from controlplane.api.registry import Kind
 from controlplane.api.rules.core.limit_range import complete_pod, problems
 from controlplane.api.stored import storage
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, delete_op, kv_errors, put_op
+from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code
 from controlplane.kube.encoding.messages import as_message, as_unstructured
 from controlplane.kube.errors import ApiError
@@ -65,9 +68,10 @@ class NamespaceLimits:
         may_have: returns whether the cluster may have objects of a resource. If it has none, no read is necessary.
     """
 
-    def __init__(self, store: ObjectStore, ranges: Kind, quotas: Kind) -> None:
+    def __init__(self, store: ObjectStore, ranges: Kind, quotas: Kind, clock: Clock | None = None) -> None:
         self.may_have: Callable[[str], bool] = lambda _resource: True
         self._store = store
+        self._clock = clock or SystemClock()
         self._ranges = ranges
         self._quotas = quotas
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -169,8 +173,11 @@ class NamespaceLimits:
 
     def _with_used(self, quota: ResourceQuota, taken: Amounts) -> etcd.RequestOp:
         """The operation that adds amounts to the status of a quota."""
+        old = as_unstructured(quota, self._quotas.api_version)
         add_used(quota, taken)
-        value, _ = storage.encode(self._quotas, as_unstructured(quota, self._quotas.api_version))
+        new = as_unstructured(quota, self._quotas.api_version)
+        record_update(self._quotas, new, new, old, Writer(API_SERVER, self._clock.wall_ms() // 1000, "status"))
+        value, _ = storage.encode(self._quotas, new)
         return put_op(self._key(quota), value)
 
     def _key(self, quota: ResourceQuota) -> bytes:

@@ -98,7 +98,7 @@ def _check_domain(name: str) -> str | None:
 
 
 def _validate_hints(
-    hints: Sequence[ForZone] | Sequence[ForNode], check: Callable[[str], str | None], path: str, faults: FieldErrors
+    hints: Sequence[ForZone | ForNode], check: Callable[[str], str | None], path: str, faults: FieldErrors
 ) -> None:
     if faults.at_most_items(path, hints, _HINTS_MAX):
         names: set[str] = set()

@@ -12,6 +12,16 @@
   path: storageClassName
   kubernetes: absent
   quarterdeck: ^"local"$
+- deliberate: A new cluster has a default StorageClass, `local`.
+  kind: ^PersistentVolumeClaim$
+  mode: adds
+  case: spec\.storageClassName = absent
+  name: too strict|cause extra
+  path: ^spec$
+- deliberate: The errors in the metadata of a core Event are reported with its other errors, not after they are mended.
+  kind: ^Event$
+  name: cause extra
+  path: ^metadata\.
 - deliberate: >-
     Endpoints and EndpointSlices may have the addresses of the pods and nodes of local clusters, 127.128.0.0/9 and
     127.17.0.0/16. Kubernetes refuses all loopback addresses.

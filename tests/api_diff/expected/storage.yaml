@@ -13,3 +13,4 @@
   name: too lax|cause missing
   path: ^spec\.drivers$
   case: allocatable
+- {version: CSINodes have a status, kind: ^CSINode$, name: empty or absent, path: '^(items\[\]\.)?status$'}

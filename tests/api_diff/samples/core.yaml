@@ -103,10 +103,10 @@ spec:
   loadBalancerSourceRanges: [198.51.100.0/24]
   allocateLoadBalancerNodePorts: true
   externalTrafficPolicy: Local
-  healthCheckNodePort: 30091
+  healthCheckNodePort: 30070
   trafficDistribution: PreferSameZone
   selector: {app: web}
-  ports: [{name: tcp, port: 53, protocol: TCP, nodePort: 30090}, {name: udp, port: 53, protocol: UDP}]
+  ports: [{name: tcp, port: 53, protocol: TCP, nodePort: 30075}, {name: udp, port: 53, protocol: UDP}]
 status:
   loadBalancer:
     ingress:

@@ -71,7 +71,7 @@ spec: {drivers: [{name: disk.example.com, nodeID: one, topologyKeys: [example.co
 apiVersion: storage.k8s.io/v1
 kind: CSINode
 metadata: {name: api-diff-newer}
-newer: {why: the health of volumes is newer than 1.34, dropped: [status.storageHealth]}
+newer: {why: the health of volumes is newer than 1.34, dropped: [status]}
 spec: {drivers: [{name: disk.example.com, nodeID: one}]}
 status:
   storageHealth:

@@ -12,7 +12,8 @@ import pytest
 from controlplane.api.admission.quotas import NamespaceLimits
 from controlplane.client.interface import ApiError
 from controlplane.kube.kinds import info_of
-from controlplane.pb.k8s.core_v1_pb2 import Event, PersistentVolumeClaim, ResourceQuota
+from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim, ResourceQuota
+from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 from tests.unit.controllers.test_on_real_api import Replica, replica
 
 FAST = "fast.storageclass.storage.k8s.io"
@@ -83,10 +84,12 @@ async def test_a_claim_that_gets_its_class_later_is_charged_to_that_class(site: 
     await limit(site, {f"{FAST}/requests.storage": "1Gi"})
     await site.client.apply(claim("other", "5Gi", storageClassName="slow"))
     await site.manager.stop_leading()
-    classes: Any = info_of(PersistentVolumeClaim).as_type
+    claims: Any = info_of(PersistentVolumeClaim).as_type
+    classes: Any = info_of(StorageClass).as_type
+    await site.client.delete(classes, "local")
     await site.client.apply(claim("late", "5Gi"))
     with pytest.raises(ApiError, match="exceeded quota"):
-        await site.client.patch(classes, "late", {"spec": {"storageClassName": "fast"}}, namespace="default")
+        await site.client.patch(claims, "late", {"spec": {"storageClassName": "fast"}}, namespace="default")
 
 
 async def test_a_scope_of_volume_attributes_counts_only_claims_of_that_class(site: Replica) -> None:
@@ -112,10 +115,8 @@ async def test_a_pod_that_gets_a_deadline_moves_to_the_other_scope(site: Replica
 
 async def test_an_event_names_a_resource_that_nothing_counts(site: Replica) -> None:
     await limit(site, {"example.com/gpu": "1", "pods": "1"})
-    await site.live(2)
     assert await used(site) == {"all": {"pods": "0"}}
-    events = (await site.client.list(Event, namespace="default")).items
-    assert [one.reason for one in events if "example.com/gpu" in one.message] == ["ResourceNotCounted"]
+    assert [reason for _, reason, message in site.events.said if "example.com/gpu" in message] == ["ResourceNotCounted"]
 
 
 async def versions(site: Replica) -> list[str]:

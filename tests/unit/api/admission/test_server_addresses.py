@@ -58,7 +58,7 @@ async def test_an_address_asked_for_is_given_once(cluster: Cluster) -> None:
         await cluster.create(service("b", cluster_ip="127.96.0.5"))
     with pytest.raises(InvalidError, match=r"The range of valid IPs is 127.96.0.0/29"):
         await cluster.create(service("b", cluster_ip="10.0.0.1"))
-    with pytest.raises(InvalidError, match=r"must be a valid IPv4 address"):
+    with pytest.raises(InvalidError, match=r"must be a valid IP address"):
         await cluster.create(service("b", cluster_ip="localhost"))
 
 
@@ -241,3 +241,27 @@ async def test_of_two_services_with_one_node_port_the_older_keeps_it(cluster: Cl
         await cluster.create(exposed("c", 30_080))
     await cluster.delete("services", "older")
     await cluster.create(exposed("c", 30_080))
+
+
+async def test_only_ports_with_the_same_number_share_a_node_port(cluster: Cluster) -> None:
+    shared = Service(metadata={"name": "dns", "namespace": "default"}, spec={"type": "NodePort"})
+    shared.spec.ports.add(name="tcp", port=53)
+    shared.spec.ports.add(name="udp", port=53, protocol="UDP", nodePort=31_053)
+    assert [port.nodePort for port in (await cluster.create(shared)).spec.ports] == [31_053, 31_053]
+    twice = Service(metadata={"name": "web", "namespace": "default"}, spec={"type": "NodePort"})
+    twice.spec.ports.add(name="http", port=80, nodePort=31_764)
+    twice.spec.ports.add(name="rtmp", port=1935, nodePort=31_764)
+    with pytest.raises(InvalidError, match=r"spec.ports\[1\].nodePort: .*provided port is already allocated"):
+        await cluster.create(twice)
+
+
+async def test_the_node_port_of_an_external_name_is_allocated_when_the_type_changes(cluster: Cluster) -> None:
+    ports = [{"port": 80, "nodePort": 31_080}]
+    await cluster.create(
+        Service(metadata={"name": "a", "namespace": "default"}, spec={"type": "NodePort", "ports": ports})
+    )
+    spec = {"type": "ExternalName", "externalName": "db.example.com", "ports": ports}
+    other = await cluster.create(Service(metadata={"name": "b", "namespace": "default"}, spec=spec))
+    other.spec.type = "NodePort"
+    with pytest.raises(InvalidError, match="provided port is already allocated"):
+        await cluster.update(other)
