@@ -3,6 +3,8 @@
 Kubernetes refuses a definition whose rules could be too expensive for the largest values that its schema allows.
 Where the size of a value is unknown here, it counts as zero. So an estimate can be lower than that of Kubernetes, but
 it is not higher. The evaluation has its own limit (``program``).
+
+The work of an estimate is charged to ``steps``, so the functions raise TooManyStepsError.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from typing import Any, Final
 
 from controlplane.api.cel import syntax
 from controlplane.api.cel.schemas import Node, spelled
+from controlplane.base.regex import Steps
 
 __all__ = ["estimated_cost", "occurrences_max"]
 
@@ -49,23 +52,24 @@ _LIST: Final = {"type": "array"}
 _KEY: Final = {"type": "string", "maxLength": 0}
 
 
-def estimated_cost(text: str, schema: Node) -> int:
+def estimated_cost(text: str, schema: Node, steps: Steps) -> int:
     """Estimate one evaluation of a valid expression. ``schema`` is that of ``self`` and ``oldSelf``."""
-    return _estimate(syntax.parse(text), {"self": schema, "oldSelf": schema}).cost
+    return _estimate(syntax.parse(text), {"self": schema, "oldSelf": schema}, steps).cost
 
 
-def occurrences_max(schema: Node) -> int:
+def occurrences_max(schema: Node, steps: Steps) -> int:
     """Return how many values of a schema fit into one request."""
-    return _REQUEST_BYTES // (_bytes_min(schema) + 1)
+    return _REQUEST_BYTES // (_bytes_min(schema, steps) + 1)
 
 
-def _bytes_min(schema: Node) -> int:
+def _bytes_min(schema: Node, steps: Steps) -> int:
     """Return the length of the shortest JSON text of a value."""
+    steps.spend(1 + len(schema.get("required", ())))
     match schema.get("type"):
         case "object" if not _values_of(schema):
             fields = schema.get("properties", {})
             needed = (name for name in set(schema.get("required", ())) if name in fields)
-            return 2 + sum(len(name) + _bytes_min(fields[name]) + 4 for name in needed if _is_sent(fields[name]))
+            return 2 + sum(len(name) + _bytes_min(fields[name], steps) + 4 for name in needed if _is_sent(fields[name]))
         case "string":
             return _FORMAT_BYTES.get(schema.get("format", ""), (2,))[0]
         case "array" | "object":
@@ -83,22 +87,25 @@ def _values_of(schema: Node) -> Node:
     return inner if isinstance(inner, Mapping) else {}
 
 
-def _size_max(schema: Node) -> int:
+def _size_max(schema: Node, steps: Steps) -> int:
     """Return the maximum number of bytes in a string, or of items in a list or map. It is zero for other types."""
     if schema.get("type") == "string" or "x-kubernetes-int-or-string" in schema:
         if schema.get("format") in _FORMAT_BYTES:
             return _FORMAT_BYTES[schema["format"]][1]
         if "maxLength" in schema:
             return max(0, int(schema["maxLength"])) * (1 if schema.get("format") == "byte" else 4)
+        steps.spend(len(schema.get("enum", ())) // 4)
         return max((len(str(one)) for one in schema.get("enum", ())), default=_REQUEST_BYTES - 2)
     if not (inner := _values_of(schema)):
         return 0
     word, overhead = ("maxItems", 1) if schema.get("type") == "array" else ("maxProperties", 6)
-    return max(0, int(schema[word])) if word in schema else (_REQUEST_BYTES - 2) // (_bytes_min(inner) + overhead)
+    return (
+        max(0, int(schema[word])) if word in schema else (_REQUEST_BYTES - 2) // (_bytes_min(inner, steps) + overhead)
+    )
 
 
-def _value(cost: int, schema: Node) -> _Estimate:
-    return _Estimate(cost, _size_max(schema), schema)
+def _value(cost: int, schema: Node, steps: Steps) -> _Estimate:
+    return _Estimate(cost, _size_max(schema, steps), schema)
 
 
 def _scan(size: int) -> int:
@@ -106,49 +113,56 @@ def _scan(size: int) -> int:
     return -(-size // 10)
 
 
-def _estimate(node: syntax.Node, scope: Mapping[str, Node]) -> _Estimate:
+def _estimate(node: syntax.Node, scope: Mapping[str, Node], steps: Steps) -> _Estimate:
     match node:
         case syntax.Literal(value=str() | bytes() as text):
             return _Estimate(0, len(text), _STRING)
         case syntax.Name(name=name):
-            return _value(1, scope.get(name, {}))
+            return _value(1, scope.get(name, {}), steps)
         case syntax.Select():
-            of = _estimate(node.of, scope)
+            of = _estimate(node.of, scope, steps)
             fields = of.schema.get("properties", {})
+            steps.spend(1 if node.field in fields else len(fields))
             name = node.field if node.field in fields else next((n for n in fields if node.field in spelled(n)), "")
-            return _value(of.cost + bool(of.schema), {} if node.optional else fields.get(name) or _values_of(of.schema))
+            return _value(
+                of.cost + bool(of.schema), {} if node.optional else fields.get(name) or _values_of(of.schema), steps
+            )
         case syntax.Index():
-            of = _estimate(node.of, scope)
-            return _value(of.cost + _estimate(node.key, scope).cost + 1, {} if node.optional else _values_of(of.schema))
+            of = _estimate(node.of, scope, steps)
+            return _value(
+                of.cost + _estimate(node.key, scope, steps).cost + 1,
+                {} if node.optional else _values_of(of.schema),
+                steps,
+            )
         case syntax.ListOf(items=items):
-            return _Estimate(_NEW_LIST + sum(_estimate(item, scope).cost for item in items), len(items), _LIST)
+            return _Estimate(_NEW_LIST + sum(_estimate(item, scope, steps).cost for item in items), len(items), _LIST)
         case syntax.MapOf():
             return _Estimate(_NEW_MAP)
         case syntax.Call(name="has", args=(syntax.Select(of=holder),)):
-            return _Estimate(_estimate(holder, scope).cost)
+            return _Estimate(_estimate(holder, scope, steps).cost)
         case syntax.Call(name=name, target=syntax.Node() as target, args=(syntax.Name(), _, *_)) if name in _LOOPS:
-            return _loop(node, _estimate(target, scope), scope)
+            return _loop(node, _estimate(target, scope, steps), scope, steps)
         case syntax.Call():
-            parts = [_estimate(one, scope) for one in (node.target, *node.args) if one is not None]
+            parts = [_estimate(one, scope, steps) for one in (node.target, *node.args) if one is not None]
             if node.name == "_?_:_":
                 return _Estimate(parts[0].cost + max(parts[1].cost, parts[2].cost), max(parts[1].size, parts[2].size))
-            own = _call(node.name, parts)
+            own = _call(node.name, parts, steps)
             return _Estimate(own.cost + sum(part.cost for part in parts), own.size, own.schema)
     return _Estimate(0)
 
 
-def _loop(node: syntax.Call, over: _Estimate, scope: Mapping[str, Node]) -> _Estimate:
+def _loop(node: syntax.Call, over: _Estimate, scope: Mapping[str, Node], steps: Steps) -> _Estimate:
     variables: Any = node.args[:1] if node.name in ("map", "filter") else node.args[:-1]
     inner = {**scope, **{variable.name: _KEY if over.type == "object" else {} for variable in variables}}
     if over.type == "array" or len(variables) == 2:
         inner[variables[-1].name] = _values_of(over.schema)
     each, once = _LOOPS[node.name]
-    each += sum(_estimate(term, inner).cost for term in node.args[len(variables) :])
+    each += sum(_estimate(term, inner, steps).cost for term in node.args[len(variables) :])
     cost = over.cost + once + over.size * each
     return _Estimate(cost, over.size, _LIST) if node.name in ("map", "filter") else _Estimate(cost)
 
 
-def _call(name: str, parts: list[_Estimate]) -> _Estimate:
+def _call(name: str, parts: list[_Estimate], steps: Steps) -> _Estimate:
     """Estimate a call without its arguments. The target of a method is the first part."""
     first, second, *_ = (*parts, _Estimate(0), _Estimate(0))
     if name in ("_&&_", "_||_"):
@@ -161,7 +175,7 @@ def _call(name: str, parts: list[_Estimate]) -> _Estimate:
         return _Estimate(1, first.size + second.size, _LIST)
     if name in _LIST_SCANS and first.type == "array":
         item = _values_of(first.schema)
-        return _Estimate(first.size * (1 + (_scan(_size_max(item)) if item.get("type") == "string" else 0)))
+        return _Estimate(first.size * (1 + (_scan(_size_max(item, steps)) if item.get("type") == "string" else 0)))
     return _string_call(name, first.size, second.size) if first.type == "string" and _is_text(first) else _Estimate(1)
 
 

@@ -316,10 +316,10 @@ def judge_expressions(
         why = "Internal error: rules need a schema that declares the type of the value"
         faults.causes.append(FieldCause(at, why, "InternalError"))
         return {}
-    costs, times = {}, occurrences_max(node) if times is None else times
+    costs, times = {}, occurrences_max(node, steps) if times is None else times
     for number, rule in enumerate(node["x-kubernetes-validations"]):
         for word in _judge_expressions(rule, seen, f"{at}[{number}]", faults, uncorrelated, steps):
-            costs[f"{at}[{number}].{word}"] = estimated_cost(rule[word], node) * (times if word == "rule" else 1)
+            costs[f"{at}[{number}].{word}"] = estimated_cost(rule[word], node, steps) * (times if word == "rule" else 1)
     return costs
 
 

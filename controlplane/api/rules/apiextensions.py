@@ -188,9 +188,9 @@ def validate(definition: Unstructured, faults: FieldErrors) -> None:
         for number, column in enumerate(columns):
             _column(column, f"{path}[{number}]", faults)
     _schemas(versions, hashlib.sha256(definition.fields.text).digest(), faults)
+    # Kubernetes finds the schema of selectable fields only if both are in the spec, or both are in the version.
+    is_together = _is_shared(versions, "schema") == _is_shared(versions, "selectableFields")
     for path, fields, version in _parts(versions, "selectableFields"):
-        # Kubernetes finds the schema only if both are in the spec, or both are in the version.
-        is_together = _is_shared(versions, "schema") == _is_shared(versions, "selectableFields")
         if (schema := at(version, "schema", "openAPIV3Schema")) is None or not is_together:
             faults.invalid(path, "", "must be the same in all versions if and only if the schemas are the same")
         else:

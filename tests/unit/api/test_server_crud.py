@@ -177,7 +177,7 @@ async def test_updates_need_a_version_where_those_of_kubernetes_do() -> None:
     assert all(kind.versioned_updates for kind in kinds_of(await created(definition())))
     assert {kind.resource for kind in BUILT_IN if kind.versioned_updates} == {
         "csidrivers", "csinodes", "csistoragecapacities", "customresourcedefinitions", "leases",
-        "clustertrustbundles", "devicetaintrules", "podcertificaterequests", "storageversionmigrations",
+        "apiservices", "clustertrustbundles", "devicetaintrules", "podcertificaterequests", "storageversionmigrations",
         "mutatingadmissionpolicies", "mutatingadmissionpolicybindings",
         "mutatingwebhookconfigurations", "poddisruptionbudgets", "runtimeclasses", "validatingadmissionpolicies",
         "validatingadmissionpolicybindings", "validatingwebhookconfigurations", "volumeattachments",

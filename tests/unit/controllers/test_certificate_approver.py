@@ -68,7 +68,7 @@ class PreparedCluster:
 
     async def approve(self) -> Any:
         patch = {"status": {"conditions": [{"type": "Approved", "status": "True"}]}}
-        await self.replica.client.patch(REQUESTS.as_type, "r", patch, subresource="status")
+        await self.replica.client.patch(REQUESTS.as_type, "r", patch, subresource="approval")
         return await self.status()
 
     async def status(self) -> Any:

@@ -111,7 +111,7 @@ async def test_a_user_is_told_what_roles_allow(site: Site) -> None:
     assert await site.may(f"root,{ADMINS}", "*", "*", group="*", namespace="")
     url = {"spec": {"nonResourceAttributes": {"verb": "get", "path": "/healthz"}}}
     assert (await site.ask("alice", "POST", MAY_I, url))[1]["status"]["allowed"]
-    assert (await site.ask("alice", "POST", MAY_I, {"spec": {}}))[0] == 400
+    assert (await site.ask("alice", "POST", MAY_I, {"spec": {}}))[0] == 422
 
 
 async def test_a_user_is_told_all_that_roles_allow_in_a_namespace(site: Site) -> None:
@@ -148,7 +148,7 @@ async def test_what_others_may_do_is_told_to_who_may_ask(site: Site) -> None:
     assert (status, refused["reason"]) == (403, "Forbidden")
     local = "/apis/authorization.k8s.io/v1/namespaces/{}/localsubjectaccessreviews"
     assert (await site.ask(f"root,{ADMINS}", "POST", local.format("default"), spec))[0] == 201
-    assert (await site.ask(f"root,{ADMINS}", "POST", local.format("other"), spec))[0] == 400
+    assert (await site.ask(f"root,{ADMINS}", "POST", local.format("other"), spec))[0] == 422
 
 
 async def test_impersonation_holds_for_every_request(site: Site) -> None:
@@ -171,7 +171,7 @@ async def test_a_token_is_made_and_reviewed(site: Site) -> None:
     _, told = await site.ask(admin, "POST", review, {"spec": {"token": token}})
     assert told["status"]["user"]["username"] == "system:serviceaccount:default:robot"
     _, told = await site.ask(admin, "POST", review, {"spec": {"token": "x"}})
-    assert told["status"]["authenticated"] is False
+    assert told["status"] == {"user": {}, "error": "invalid bearer token"}
     _, me = await site.ask(admin, "POST", WHO, {}, Authorization=f"Bearer {token}")
     assert me["status"]["userInfo"]["username"] == "system:serviceaccount:default:robot"
     site.gate.cluster.api.access.certificates = True

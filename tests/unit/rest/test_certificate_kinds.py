@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from tests.unit.api.signing_support import SIGNING_SPEC
 from tests.unit.rest.test_server import Site
 
 GROUP = "certificates.k8s.io/v1"
@@ -101,7 +102,7 @@ INVALID_REQUESTS = {
     "invalid signature": request(bytes(byte ^ (at == 0) for at, byte in enumerate(key_request()[::-1]))[::-1]),
     "must use curve P256": request(key_request(ec.derive_private_key(1, ec.SECP256K1()))),
     "spec.podUID: Invalid": request(podUID=""),
-    "spec.nodeName: Required": request(nodeName=None),
+    "spec.nodeName: Invalid": request(nodeName=None),
     "[3600, 7862400]": request(maxExpirationSeconds=3599),
     "[3600, 86400]": request(signerName="kubernetes.io/s", maxExpirationSeconds=86401),
     "domain-prefixed": request(unverifiedUserAnnotations={"plain": "x"}),
@@ -152,18 +153,42 @@ async def test_an_invalid_answer_is_refused(site, error):
     assert error in refused["message"]
 
 
+SIGNING = f"/apis/{GROUP}/certificatesigningrequests"
+
+
+async def write_status(site: Site, subresource: str, status: dict[str, Any]) -> tuple[int, Any]:
+    return await site.ask("PUT", f"{SIGNING}/r/{subresource}", {"metadata": {"name": "r"}, "status": status})
+
+
+def encoded(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+@pytest.fixture
+async def requested(site):
+    assert (await site.ask("POST", SIGNING, {"metadata": {"name": "r"}, "spec": SIGNING_SPEC}))[0] == 201
+    return site
+
+
+async def test_only_the_approval_decides_and_only_the_status_issues(requested):
+    status = {**outcome("Approved"), "certificate": encoded(ANCHOR)}
+    assert (await write_status(requested, "status", outcome("Approved")))[1]["status"] == {}
+    assert (await write_status(requested, "approval", status))[1]["status"].keys() == {"conditions"}
+    _, issued = await write_status(requested, "status", {"certificate": encoded(ANCHOR)})
+    assert [one["type"] for one in issued["status"]["conditions"]] == ["Approved"]
+
+
 @pytest.mark.parametrize(
-    ("change", "error"),
+    ("subresource", "status", "error"),
     [
-        (outcome("Denied"), 'may not remove a condition of type "Approved"'),
-        (outcome("Approved", "Denied"), "mutually exclusive"),
-        ({"certificate": "bm8="}, "may not modify existing certificate"),
+        ("approval", outcome("Denied"), 'may not remove a condition of type "Approved"'),
+        ("approval", outcome("Approved", "Denied"), "mutually exclusive"),
+        ("status", {"certificate": encoded(certificate(OTHER_KEY))}, "may not modify existing certificate"),
     ],
+    ids=["denial", "both", "certificate"],
 )
-async def test_the_answer_to_a_signing_request_is_final(site, change, error):
-    path, head = f"/apis/{GROUP}/certificatesigningrequests", {"metadata": {"name": "r"}}
-    await site.ask("POST", path, {**head, "spec": {"signerName": "example.com/s", "request": "aGk="}})
-    status = {**outcome("Approved"), "certificate": "aGk="}
-    assert (await site.ask("PUT", f"{path}/r/status", {**head, "status": status}))[0] == 200
-    code, refused = await site.ask("PUT", f"{path}/r/status", {**head, "status": {**status, **change}})
+async def test_the_answer_to_a_signing_request_is_final(requested, subresource, status, error):
+    assert (await write_status(requested, "approval", outcome("Approved")))[0] == 200
+    assert (await write_status(requested, "status", {"certificate": encoded(ANCHOR)}))[0] == 200
+    code, refused = await write_status(requested, subresource, status)
     assert (code, error in refused["message"]) == (422, True)

@@ -35,7 +35,7 @@ async def site():
         (TAINTS, {"taint": TAINT, "deviceSelector": {"driver": "Example.com", "pool": "a/b", "device": "c"}}, ""),
         (TAINTS, {"taint": {**TAINT, "effect": "PreferNoSchedule"}}, "spec.taint.effect"),
         (TAINTS, {"taint": TAINT, "deviceSelector": {"pool": "a//b"}}, "spec.deviceSelector.pool"),
-        (TAINTS, {}, "spec.taint.key: Required"),
+        (TAINTS, {}, "spec.taint.effect: Required"),
     ],
 )
 async def test_a_new_object_is_validated(site: Site, path: str, spec: dict[str, Any], error: str) -> None:

@@ -6,17 +6,17 @@ from typing import Any
 
 import pytest
 
+from tests.unit.api.signing_support import SIGNING_SPEC
 from tests.unit.rest.test_access import Site, site  # noqa: F401 - a fixture
-from tests.unit.rest.test_certificate_kinds import BUNDLES, GROUP, REQUESTS, bundle, outcome, request
+from tests.unit.rest.test_certificate_kinds import ANCHOR, BUNDLES, GROUP, REQUESTS, bundle, encoded, outcome, request
 
 SIGNING = f"/apis/{GROUP}/certificatesigningrequests"
-CSR = {"metadata": {"name": "r"}, "spec": {"signerName": "example.com/s", "request": "aGk=", "usages": ["client auth"]}}
+CSR = {"metadata": {"name": "r"}, "spec": SIGNING_SPEC}
 WRITES = {
     "a bundle": ("attest", BUNDLES, bundle("example.com:s:1", signerName="example.com/s"), "", {}),
     "a pod's certificate": ("sign", REQUESTS, request(), "status", outcome("Denied")),
     "an approval": ("approve", SIGNING, CSR, "approval", outcome("Approved")),
-    "an approval in the status": ("approve", SIGNING, CSR, "status", outcome("Approved")),
-    "a certificate": ("sign", SIGNING, CSR, "status", {"certificate": "aGk="}),
+    "a certificate": ("sign", SIGNING, CSR, "status", {"certificate": encoded(ANCHOR)}),
 }
 
 

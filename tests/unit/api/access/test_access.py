@@ -25,6 +25,7 @@ from controlplane.transport.authorization import AuthorizationInterceptor
 from controlplane.transport.handlers import HandlerTable, LocalContext
 from controlplane.transport.interceptors import StatusInterceptor
 from tests.fakes.pki import TestPki
+from tests.unit.api.signing_support import SIGNING_SPEC
 from tests.unit.api.support import Cluster, config_map, pod
 
 RBAC = "rbac.authorization.k8s.io/v1"
@@ -314,7 +315,7 @@ async def test_one_user_asks_as_another_if_roles_allow_it(gate: Gate) -> None:
 async def test_a_signing_request_names_who_made_it_whatever_it_says(gate: Gate) -> None:
     """Regression: anybody could write an administrator's name into a signing request, and an approver would have signed
     it."""
-    spec = {"request": "eA==", "signerName": "example.com/signer", "usages": ["client auth"]}
+    spec = SIGNING_SPEC
     forged = {"username": "root", "uid": "1", "groups": ["system:masters"], "extra": {"scopes": ["all"]}}
     manifest = {
         "apiVersion": "certificates.k8s.io/v1",

@@ -167,6 +167,19 @@ async def test_a_token_ends_with_what_it_rests_on(gate: Gate, tokens: ServiceAcc
     assert await refused(tokens.user_of(token)) == "Unauthorized"
 
 
+@pytest.mark.parametrize("kind", ["Node", "Secret"])
+async def test_a_token_that_is_bound_to_an_object_ends_with_it(
+    gate: Gate, tokens: ServiceAccountTokens, kind: str
+) -> None:
+    namespace = "default" if kind == "Secret" else ""
+    holder = {"apiVersion": "v1", "kind": kind, "metadata": {"name": "holder", "namespace": namespace}}
+    await gate.cluster.api.apply(pb.ApplyRequest(manifest=json.dumps(holder).encode()))
+    token, _ = await tokens.issue("default", "robot", {"boundObjectRef": {"kind": kind, "name": "holder"}})
+    assert (await tokens.user_of(token))[0].name == "system:serviceaccount:default:robot"
+    await gate.cluster.api.delete(pb.DeleteRequest(resource=f"{kind.lower()}s", namespace=namespace, name="holder"))
+    assert await refused(tokens.user_of(token)) == "Unauthorized"
+
+
 async def test_keys_change_and_old_tokens_stay_good(gate: Gate, tokens: ServiceAccountTokens) -> None:
     async def keys() -> list[bytes]:
         keys = etcd.RangeRequest(key=b"/quarterdeck/token-keys/", range_end=b"/quarterdeck/token-keys0")

@@ -105,9 +105,9 @@ async def test_a_pod_without_a_class_may_not_state_an_overhead(cluster: Cluster)
         ({"handler": "Run C"}, 'handler: Invalid value: "Run C"'),
         ({"handler": "a.b"}, 'handler: Invalid value: "a.b"'),
         ({"handler": ""}, "handler: "),
-        ({"overhead": {"podFixed": {"memory": "-1"}}}, "overhead.limits.memory: Invalid value"),
+        ({"overhead": {"podFixed": {"memory": "-1"}}}, r"overhead.limits\[memory\]: Invalid value"),
         ({"scheduling": {"nodeSelector": {"a b": "c"}}}, "scheduling.nodeSelector"),
-        ({"scheduling": {"tolerations": [{"operator": "Often"}]}}, r"scheduling.tolerations\[0\].operator"),
+        ({"scheduling": {"tolerations": [{"operator": "Often"}]}}, r"scheduling.tolerations.tolerations\[0\].operator"),
     ],
 )
 async def test_a_class_that_makes_no_sense_is_refused(cluster: Cluster, fields: dict[str, Any], why: str) -> None:

@@ -260,7 +260,7 @@ def test_a_message_expression_must_give_text() -> None:
 
 
 def test_old_self_is_refused_where_items_cannot_be_told_from_each_other() -> None:
-    (found,) = said(rule("self == oldSelf"), at="properties l items")
+    found = said(rule("self == oldSelf"), at="properties l items")[0]  # it is too expensive as well
     why = "oldSelf cannot be used on the uncorrelatable portion of the schema within S.properties[spec].properties[l]"
     assert found.endswith(f'items.x-kubernetes-validations[0].rule: Invalid value: "self == oldSelf": {why}')
 
