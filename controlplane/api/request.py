@@ -14,6 +14,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from controlplane.api.flow.queues import Ticket
 from controlplane.api.kind import Kind
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.api.rules.rbac import Attributes
@@ -73,6 +74,8 @@ class Request:
         is_reviewed: whether admission webhooks and policies review the writes of this request.
         warnings: warnings for the client.
         before_commit: called with the kind and the serialized object when the commit of a write begins.
+        ticket: the seats and the memory that flow control has given to the request. None for calls of the control
+            plane.
         steps: the duration of each step in seconds. If a step is repeated, its durations are added.
     """
 
@@ -91,6 +94,7 @@ class Request:
         "is_reviewed",
         "operation",
         "steps",
+        "ticket",
         "warnings",
     )
 
@@ -115,6 +119,7 @@ class Request:
         self.is_reviewed = True
         self.warnings = RequestWarnings(is_read=False)
         self.before_commit: Callable[[Kind, bytes], None] | None = None
+        self.ticket: Ticket | None = None
         self.steps: dict[str, float] = {}
         self._clock = clock
         self._step = "authentication"
@@ -161,16 +166,31 @@ class Request:
         if self.before_commit is not None and raw:
             self.before_commit(kind, raw)
 
+    def answers_with(self, size_bytes: int) -> None:
+        """Tell flow control the stored size of the objects that a list or a new watch sends."""
+        if self.ticket is not None:
+            self.ticket.answers_with(size_bytes)
+
+    def leave_flow_control(self) -> None:
+        """Give up the seats and the memory of the request. Streams do so when they are open."""
+        if self.ticket is not None:
+            self.ticket.close()
+
     def end(self, code: int | None) -> None:
-        """Log the request if it was slow.
+        """End the request, and log it if it was slow, unless it only waited for flow control.
 
         ``code`` is the HTTP status of the answer. It is None if the client has disconnected, or if the request has
         failed unexpectedly.
         """
+        self.leave_flow_control()
         self.begin_step("")
         took_s = self._step_began_s - self._began_s
         asked = self.operation
-        if took_s <= SLOW_REQUEST_S or asked.verb == "watch" or asked.subresource in _LONG_RUNNING:
+        if (
+            took_s - self.steps.get("queue", 0.0) <= SLOW_REQUEST_S
+            or asked.verb == "watch"
+            or asked.subresource in _LONG_RUNNING
+        ):
             return
         _log.warning(
             "event=slow_request id=%s caller=%r operation=%r code=%s took_s=%.3f steps='%s'",

@@ -22,6 +22,7 @@ from controlplane.api.admission.claims import make_local_class
 from controlplane.api.admission.reviews import Admission
 from controlplane.api.binding import bind
 from controlplane.api.eviction import take_from_budget
+from controlplane.api.flow.control import FlowControl
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.nodes.running import AgentCalls, RunningPods
 from controlplane.api.ownership.managers import API_SERVER, CONTROLLER_MANAGER, check_manager, manager_of
@@ -69,6 +70,7 @@ class ApiServer:
         agents: the connection to the nodes' agents. With None, requests that only an agent can answer are refused.
         certificates: whether callers must present a client certificate; see ``access.gate``.
         disabled_plugins: the admission plugins that do not run; see ``admission.chain``.
+        flow: the flow control of the replica, which its other APIs share. None: a new one.
     """
 
     def __init__(
@@ -81,10 +83,12 @@ class ApiServer:
         agents: AgentCalls | None = None,
         certificates: bool = False,
         disabled_plugins: Collection[str] = (),
+        flow: FlowControl | None = None,
     ) -> None:
         self._kv = kv
         self._clock = clock or SystemClock()
         self._rand = rand = rand or SystemRand()
+        self.flow = flow or FlowControl(self._clock, rand)
         self._store = ObjectStore(kv, rand)
         self._pods_by_node = PodsByNode(kv, self._clock)
         self._shared_watches = SharedWatches(kv, self._clock)
@@ -189,8 +193,11 @@ class ApiServer:
         async with self.watch_bytes(request) as events:
             yield _parsed_events(events)
 
-    def watch_bytes(self, request: api_pb2.WatchRequest) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
-        """Watch objects as :meth:`watch` does, but yield serialized ``WatchEvent`` messages."""
+    def watch_bytes(
+        self, request: api_pb2.WatchRequest, listed: Callable[[Page], None] | None = None
+    ) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
+        """Watch objects as :meth:`watch` does, but yield serialized ``WatchEvent`` messages. ``listed`` gets the
+        existing objects, if the watch begins with them."""
         kind = self.served_kinds.of_resource(request.resource)
         term = required_term(request.label_selector, request.field_selector)
         existing = api_pb2.ListRequest(
@@ -199,6 +206,13 @@ class ApiServer:
             label_selector=request.label_selector,
             field_selector=request.field_selector,
         )
+
+        async def first_page() -> Page:
+            page = await self.page(existing)
+            if listed is not None:
+                listed(page)
+            return page
+
         watch = open_watch(
             self._kv,
             kind,
@@ -209,7 +223,7 @@ class ApiServer:
             clock=self._clock,
             converter=self._store.converter,
             source=None if term is None else partial(self._shared_watches.watch, term),
-            first_page=partial(self.page, existing) if kind is _PODS else None,
+            first_page=first_page,
         )
         return self.served_kinds.until_definition_changes(kind, watch) if kind.is_custom else watch
 

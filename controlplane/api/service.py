@@ -9,6 +9,7 @@ ErrorInfo, and BadRequest. So each kind of client finds a format that it support
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing, contextmanager
@@ -23,6 +24,8 @@ from controlplane.api import metrics
 from controlplane.api.access.gate import VERBS, attributes_of
 from controlplane.api.access.node_access import check_node_request, check_pod_of_node, check_replaced_event
 from controlplane.api.access.pod_peers import reads_peers, reduced_event, reduced_list
+from controlplane.api.flow.control import OverloadedError
+from controlplane.api.flow.interceptor import pushback
 from controlplane.api.lifecycle import POD_PARTS
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request, new_request_id
@@ -32,7 +35,7 @@ from controlplane.api.stored.listing import Page
 from controlplane.api.stored.objects import Stored
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.limits import REQUEST_S_MAX
+from controlplane.base.limits import REQUEST_S_MAX, UNREAD_S_MAX
 from controlplane.base.long_steps import works_on
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.errors import ApiError, FieldCause, bad_request
@@ -117,6 +120,7 @@ class ResourceService:
         log_index: Callable[[], int] | None = None,
     ) -> None:
         self._api = api
+        self.flow = api.flow
         self._clock = clock or SystemClock()
         self._rand = rand or SystemRand()
         self._log_index = log_index
@@ -179,6 +183,8 @@ class ResourceService:
             else:
                 request.begin_step("read")
                 answer = await call.run(message)
+                if isinstance(answer, Page):
+                    request.answers_with(answer.size_bytes)
                 if reads_peers(request.identity, message):
                     answer = reduced_list(answer)
             code = Code.OK
@@ -226,14 +232,33 @@ class ResourceService:
             await access.check(request, asked, local=True)
             by_roles = (await access.caller(request)).limited
             reduce = reads_peers(request.identity, message)
-            async with self._api.watch_bytes(message) as events:
+            begins_with_objects = message.resource_version in ("", "0")
+            if not begins_with_objects:
+                request.answers_with(0)
+                request.leave_flow_control()
+
+            def listed(page: Page) -> None:
+                nonlocal objects_left
+                objects_left = len(page.items) + 1  # a bookmark follows them
+                request.answers_with(page.size_bytes)
+                if request.ticket is not None:
+                    request.ticket.free_seats()
+
+            objects_left = 0
+            async with self._api.watch_bytes(message, listed) as events:
                 # The headers tell the client that the watch is open, because the first event may come much later.
                 await stream.send_initial_metadata(())
                 async for event in events:
                     if by_roles:  # end the watch when the caller loses the permission
                         await access.check(request, asked, local=True)
                     sent.value += 1
-                    await stream.write(reduced_event(event) if reduce else event)
+                    if not objects_left:
+                        await stream.write(reduced_event(event) if reduce else event)
+                        continue
+                    await _write_in_time(stream, reduced_event(event) if reduce else event)
+                    objects_left -= 1
+                    if not objects_left:
+                        request.leave_flow_control()
 
     async def _logs(self, message: api_pb2.LogsRequest, request: Request, stream: AnswerStream) -> None:
         with _connected("log"):
@@ -295,6 +320,10 @@ class ResourceService:
             code = None
             try:
                 with _rich_errors():
+                    call = self._calls[name]
+                    await self._enter(
+                        request, _operation(name, call, self._kind_of(message, call.resource), message), message
+                    )
                     answer = await self.answer(name, message, request, context)
                 code = 200
                 return answer
@@ -310,11 +339,33 @@ class ResourceService:
 
     def _streaming(self, name: str, message_type: type[Message]) -> Any:
         async def handle(message: Any, context: _Context) -> None:
-            with _rich_errors():
-                await self.stream(name, message, self._request_of(context), context)
+            request = self._request_of(context)
+            try:
+                with _rich_errors():
+                    if name == "Watch" and (kind := self._kind_of(message)) is not None:
+                        await self._enter(request, attributes_of(kind, "watch", message.namespace, ""), message)
+                    else:
+                        await self._enter(request, Attributes("post", url=f"/{SERVICE_NAMES[0]}/{name}"), None)
+                        request.leave_flow_control()
+                    await self.stream(name, message, request, context)
+            finally:
+                request.leave_flow_control()
 
         make = grpc.stream_stream_rpc_method_handler if name in _BOTH_WAYS else grpc.unary_stream_rpc_method_handler
         return make(handle, request_deserializer=message_type.FromString, response_serializer=_as_bytes)
+
+    async def _enter(self, request: Request, operation: Attributes, message: Any) -> None:
+        """Wait until flow control starts a gRPC client's request. Raises OverloadedError."""
+        flow, user = self._api.flow, await self._api.access.flow_user(request)
+        variant = None
+        if operation.verb in ("list", "watch"):
+            is_partial = message.label_selector or message.field_selector or getattr(message, "limit", 0)
+            variant = bool(is_partial), getattr(message, "resource_version", "") in ("", "0")
+        request.begin_step("queue")
+        size_bytes = 0 if message is None else message.ByteSize()
+        request.ticket = await flow.enter(
+            flow.classify(user, operation, variant=variant), size_bytes, request.remaining_s
+        )
 
     def _request_of(self, context: Any) -> Request:
         """Return the request of a gRPC client. If the audit log records the call, it has created the request before."""
@@ -383,6 +434,15 @@ def _connected(subresource: str) -> Iterator[None]:
         yield
 
 
+async def _write_in_time(stream: AnswerStream, event: bytes) -> None:
+    """Send one of the first objects of a watch. All of them stay in memory until the client has read the last one."""
+    try:
+        async with asyncio.timeout(UNREAD_S_MAX):
+            await stream.write(event)
+    except TimeoutError as error:
+        raise ConnectionResetError(f"the client has not read its watch for {UNREAD_S_MAX:g} s") from error
+
+
 async def _pass_on(messages: AsyncGenerator[Any, None], stream: AnswerStream) -> None:
     # Close the messages now, and not at garbage collection, so that the agent stops the command of this call.
     async with aclosing(messages):
@@ -407,9 +467,16 @@ class _RichError(StatusError):
     """An ApiError with its details as trailing metadata."""
 
     def __init__(self, error: ApiError) -> None:
-        super().__init__(error.code, _cut(error.message), unknown_outcome=error.unknown_outcome)
+        # Clients of every release try again after Unavailable.
+        is_overloaded = isinstance(error, OverloadedError)
+        code = Code.UNAVAILABLE if is_overloaded else error.code
+        super().__init__(code, _cut(error.message), unknown_outcome=error.unknown_outcome)
         details = _details(error, self.message)
-        self.trailing_metadata = (("grpc-status-details-bin", details.SerializeToString()),)
+        details.code = int(code)
+        self.trailing_metadata = (
+            ("grpc-status-details-bin", details.SerializeToString()),
+            *([pushback(error)] if is_overloaded else ()),
+        )
 
 
 @contextmanager
@@ -418,6 +485,8 @@ def _rich_errors() -> Iterator[None]:
         yield
     except ApiError as error:
         raise _RichError(error) from error
+    except ConnectionResetError as error:
+        raise StatusError(Code.UNAVAILABLE, str(error)) from error
 
 
 def _details(error: ApiError, message: str) -> Any:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from controlplane.api.extension_servers import SETTINGS, is_automanaged
+from controlplane.api.flow.defaults import AUTO_UPDATE
 from controlplane.api.kinds import BUILT_IN
 from controlplane.api.patches.codec import from_dict, read_object, to_dict
 from controlplane.api.registry import KINDS, Kind
@@ -197,7 +198,8 @@ def _id_of(kind: Kind, key: bytes) -> ObjectId:
 def is_derived(obj: Any) -> bool:
     """Whether a controller or an agent creates the object again by itself."""
     owned = any(reference.controller for reference in obj.metadata.ownerReferences)
-    return owned or _kind_name(obj) in _DERIVED_KINDS or _is_made_endpoints(obj) or _is_of_aggregator(obj)
+    is_default = obj.metadata.annotations.get(AUTO_UPDATE) == "true"  # a FlowSchema or a priority level
+    return owned or is_default or _kind_name(obj) in _DERIVED_KINDS or _is_made_endpoints(obj) or _is_of_aggregator(obj)
 
 
 def _is_of_aggregator(obj: Any) -> bool:

@@ -44,7 +44,6 @@ from controlplane.base.http import json_response
 from controlplane.base.identity import Identity, IdentityKind
 from controlplane.base.limits import MIB
 from controlplane.base.long_steps import works_on
-from controlplane.base.loop_share import admit_write
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.errors import (
     ApiError,
@@ -77,6 +76,7 @@ from controlplane.rest.audit import AuditRecorder, records_answer
 from controlplane.rest.deletion import as_before_deletion, deletion, eviction, gone, sent_options
 from controlplane.rest.exec import ExecClients
 from controlplane.rest.extension_discovery import ExtensionApi, with_schemas
+from controlplane.rest.flow import DUMP_PATHS, HttpFlow
 from controlplane.rest.forward import PortForwards
 from controlplane.rest.messages import MessageStream, is_websocket
 from controlplane.rest.negotiation import FORM, WHOLE, ResponseForm, form_of, in_wanted_format, is_converted
@@ -93,8 +93,6 @@ __all__ = ["Authenticate", "KubernetesApi"]
 _log = logging.getLogger("quarterdeck.rest")
 
 _SERVICE: Final = "/quarterdeck.v1.Resources/"
-#: Maximum number of concurrent watches and followed logs.
-_STREAMS_MAX: Final = 10_000
 #: Longer lists are sent as a file, in pieces. Otherwise HTTP and TLS would each copy the whole list, in one step.
 _AT_ONCE_BYTES_MAX: Final = MIB
 #: WebSocket subprotocols for logs: base64, or binary data, which is the default.
@@ -197,7 +195,7 @@ class KubernetesApi:
         self._texts = ObjectTexts(clock)
         #: Serialized events, shared by all watches that request the same format.
         self._events = ByteLimitedCache[bytes](16 << 20)
-        self._streams = 0
+        self._flow = HttpFlow(service.flow, access, clock)
         self._execs = ExecClients()
         self._forwards = PortForwards()
 
@@ -210,16 +208,25 @@ class KubernetesApi:
         """The routes of this API, for the HTTP server."""
         paths = [f"/{top}{rest}" for top in ("api", "apis", "openapi") for rest in ("", "/{path:.*}")]
         of_issuer = [web.route("GET", path, self._answer) for path in issuer.PATHS if self._access is not None]
-        return [*(web.route("*", path, self._answer) for path in paths), *of_issuer]
+        dumps = [web.route("GET", path, self._answer) for path in DUMP_PATHS]
+        return [*(web.route("*", path, self._answer) for path in paths), *of_issuer, *dumps]
 
     def recorded(self, routes: Iterable[web.RouteDef]) -> list[web.RouteDef]:
-        """Wrap the routes of another API, so that their requests are also recorded in the audit log."""
-        if self._audit is None:
-            return list(routes)
+        """Wrap the routes of another API, so that their requests also pass flow control and the audit log."""
 
         def around(route: web.RouteDef) -> web.RouteDef:
+            async def admitted(request: web.Request) -> web.StreamResponse:
+                try:
+                    await self._flow.enter(request)
+                except ApiError as error:
+                    return status.respond(status.failure(error))
+                return await route.handler(request)
+
             async def handle(request: web.Request) -> web.StreamResponse:
-                return await self._recorded(request, route.handler)
+                try:
+                    return await self._recorded(request, admitted)
+                finally:
+                    request[REQUEST].leave_flow_control()
 
             return web.route(route.method, route.path, handle)
 
@@ -231,6 +238,7 @@ class KubernetesApi:
         try:
             response = await self._recorded(request, self._answer_plainly)
             await in_wanted_format(request, response)
+            await self._flow.finish(request, response)
             code = response.status
             if code == 401:
                 DENIED.labels("nobody", SERVICE_NAMES[0]).inc()
@@ -268,6 +276,9 @@ class KubernetesApi:
                 raise ApiError(Code.UNAUTHENTICATED, text, reason="Unauthorized")
             if request.body_exists and self._access is not None:  # authenticate the caller before the body is read
                 await self._access.authenticated(request[REQUEST])
+            await self._flow.enter(request)
+            if request.path in DUMP_PATHS:
+                return await self._flow.dump(request)
             if self._access is not None and request.path in issuer.PATHS:
                 return await issuer.answer(self._access, request)
             return await self._route(request)
@@ -288,6 +299,7 @@ class KubernetesApi:
             return await self._group(request, parts[0])
         api_version = "/".join(parts[:length])
         if self._aggregator is not None and top == "apis" and (server := self._aggregator.find(api_version)):
+            request[REQUEST].leave_flow_control()  # the other server has its own
             return await self._aggregator.forward(request, server)
         if self._proxy is not None and "proxy" in parts and (proxied := proxy_target(request)):
             return await self._proxy.serve(request, proxied)
@@ -352,10 +364,8 @@ class KubernetesApi:
         timeout_s = None if attributes.verb == "watch" else parameters.timeout_s(request)
         try:
             async with nullcontext() if timeout_s is None else asyncio.timeout(timeout_s):
-                if request.method != "GET":
-                    if form is WHOLE and target.subresource not in _OTHER_ANSWER:
-                        traced.before_commit = self._texts.draft_soon
-                    await admit_write((attributes.verb, attributes.resource))
+                if request.method != "GET" and form is WHOLE and target.subresource not in _OTHER_ANSWER:
+                    traced.before_commit = self._texts.draft_soon
                 return await serve(self, request, target)
         except TimeoutError as error:
             text = "Timeout: the request did not complete within the requested timeout"
@@ -577,9 +587,6 @@ class KubernetesApi:
         """Stream the answers of the service to ``asked``. The response headers are sent when the service starts to
         answer. ``write`` serializes each message. ``failed`` serializes an error that occurs after the headers were
         sent. The stream ends after ``timeout_s``, unless that is 0."""
-        if self._streams >= _STREAMS_MAX:
-            text = f"{_STREAMS_MAX} watches and logs are open on this replica"
-            raise ApiError(Code.RESOURCE_EXHAUSTED, text, reason="TooManyRequests")
 
         async def send(message: Any) -> None:
             data = await write(message)
@@ -587,12 +594,12 @@ class KubernetesApi:
                 await begin_response(request, response)
                 await response.write(data)
 
-        self._streams += 1
         try:
             async with asyncio.timeout(timeout_s or None) as limit:
                 if isinstance(response, MessageStream):
                     response.on_close = lambda: limit.reschedule(0)
-                await self._call_stream(method, asked, request, send, response)
+                with self._flow.stream(request, response):
+                    await self._call_stream(method, asked, request, send, response)
         except TimeoutError:
             pass  # the time limit that the client requested has expired
         except ApiError as error:
@@ -602,9 +609,10 @@ class KubernetesApi:
                 await response.write(failed(status.failure(error)))
         except ConnectionError:
             _log.debug("event=stream_gone path=%s", request.path)
+            if request.transport is not None:  # the client may still be there, but does not read
+                request.transport.abort()
             return response
         finally:
-            self._streams -= 1
             if isinstance(response, MessageStream):
                 response.on_close = None  # the time limit has ended and can no longer be changed
         await begin_response(request, response)

@@ -34,6 +34,9 @@ from prometheus_client.registry import Collector
 
 from controlplane.api import service as api_service
 from controlplane.api.access.token_algorithm import TokenAlgorithm
+from controlplane.api.flow.control import FlowControl
+from controlplane.api.flow.interceptor import FlowInterceptor
+from controlplane.api.flow.report import CallerLoads
 from controlplane.api.nodes.agents import Agents
 from controlplane.api.nodes.running import AgentCalls
 from controlplane.api.nodes.sessions import SessionConfig, Sessions
@@ -70,6 +73,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2_grpc, operator_pb2
 from controlplane.raft.membership import Founding
 from controlplane.server.backend import EmbeddedBackend, certificate_behind, make_backend
 from controlplane.server.custom_kinds import CustomKinds
+from controlplane.server.flow_schemas import follow_flow_schemas
 from controlplane.server.member import find_founding
 from controlplane.server.pending_connections import PendingConnections
 from controlplane.server.presence import presence_in
@@ -205,6 +209,8 @@ class App:
         self.group = self.backend.group
         self.agents = Agents(self.tls)
         self._nodes: AgentCalls = agents or self.agents
+        self.flow = FlowControl(machine_clock, rand)
+        self.caller_loads = CallerLoads(self.flow, machine_clock)
         self.api = ApiServer(
             self.kv,
             clock=clock,
@@ -213,6 +219,7 @@ class App:
             agents=self._nodes,
             certificates=self.tls is not None,
             disabled_plugins=parse_plugins(config.disable_admission_plugins),
+            flow=self.flow,
         )
         # With an etcd cluster, only running replicas are known. An old replica may be restarting at the moment.
         raft = self.backend.raft if isinstance(self.backend, EmbeddedBackend) else None
@@ -243,9 +250,11 @@ class App:
             ),
             clock=clock,
             rand=rand,
+            flow=self.flow,
         )
         self.kinds = CustomKinds(self.api.served_kinds, self.client, self.informers, self.kv)
         self.webhooks = WebhookConfigurations(self.api.admission, self.client, self.informers)
+        follow_flow_schemas(self.flow, self.informers)
         self.api.limits.may_have = self.api.priorities.may_have = presence_in(self.informers)
         self.recorder = EventRecorder(self.client, component="quarterdeck", host=config.name, clock=clock, rand=rand)
         self._rand = rand
@@ -284,7 +293,7 @@ class App:
         self._server = grpc_server.new_server(
             grpc_server.ServerOptions(front=config.grpc_front),
             clock=machine_clock,
-            interceptors=[*recording, *guard],
+            interceptors=[*recording, FlowInterceptor(self.flow, self.api.access.holder_of), *guard],
             http1=self._http_connection,
         )
         self._services = (*self.backend.services, *_SERVICES)
@@ -329,6 +338,7 @@ class App:
             self._spawn(self._garbage.run(lambda: self._led_term is not None), "garbage")
         self._spawn(self.sessions.run(), "sessions")
         self._spawn(self.recorder.run(), "events")
+        self._spawn(self.caller_loads.run(), "caller-loads")
         self._spawn(self._follow_leadership(), "leadership")
         self._spawn(self._start_later(), "start-later")
 

@@ -30,6 +30,7 @@ from controlplane.client.interface import ApiClient
 from controlplane.controllers.agent_status import AgentStatus
 from controlplane.controllers.api_service import ApiServiceController
 from controlplane.controllers.certificate_signer import CertificateSigner
+from controlplane.controllers.flow_schemas import FlowSchemas
 from controlplane.controllers.indexes import add_leader_indexes
 from controlplane.controllers.kubelet_lifecycle import KubeletLifecycle
 from controlplane.controllers.manager import ControllerFactory, ControllerManager
@@ -116,6 +117,7 @@ def leader_controllers(
             lambda env: LeaseRenewal(env, sessions, leases, lifecycle),
             lambda env: NodeIpam(env, PodCIDRs(kv, cluster_cidr)),
             lambda env: ApiServiceController(env, replicas.find, service_cidr=service_cidr, ports=ports, tls=tls),
+            FlowSchemas,
             *more,
         ),
         events=events,

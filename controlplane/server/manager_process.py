@@ -26,10 +26,12 @@ from google.protobuf.message import Message
 from google.protobuf.wrappers_pb2 import BytesValue, StringValue
 from prometheus_client import Counter, Gauge
 
+from controlplane.api.flow.control import FlowControl
 from controlplane.api.nodes.running import AgentCalls
+from controlplane.api.request import CONTROL_PLANE
+from controlplane.api.rules.rbac import Attributes
 from controlplane.api.server import ApiServer
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.loop_share import admit_write
 from controlplane.base.work_marks import EXIT_OUT_OF_MEMORY, MARK_BYTES, read_mark
 from controlplane.client.socket_client import encode_error
 from controlplane.kube.kinds import KindInfo
@@ -236,14 +238,14 @@ def resource_methods(api: ApiServer) -> dict[str, UnaryMethod]:
     return {
         "Get": _method(pb.GetRequest, api.stored),
         "List": _method(pb.ListRequest, api.page),
-        "Create": _write(pb.CreateRequest, api.create),
-        "Update": _write(pb.UpdateRequest, api.update),
-        "UpdateStatus": _write(pb.UpdateRequest, api.update_status),
-        "Patch": _write(pb.PatchRequest, api.patch),
-        "Apply": _write(pb.ApplyRequest, api.apply),
-        "Delete": _write(pb.DeleteRequest, api.delete),
-        "Bind": _write(pb.BindRequest, api.bind),
-        "Evict": _write(pb.EvictRequest, api.evict),
+        "Create": _write(api.flow, pb.CreateRequest, api.create),
+        "Update": _write(api.flow, pb.UpdateRequest, api.update),
+        "UpdateStatus": _write(api.flow, pb.UpdateRequest, api.update_status),
+        "Patch": _write(api.flow, pb.PatchRequest, api.patch),
+        "Apply": _write(api.flow, pb.ApplyRequest, api.apply),
+        "Delete": _write(api.flow, pb.DeleteRequest, api.delete),
+        "Bind": _write(api.flow, pb.BindRequest, api.bind),
+        "Evict": _write(api.flow, pb.EvictRequest, api.evict),
         "Usage": _method(pb.UsageRequest, api.running.usage),
     }
 
@@ -261,12 +263,13 @@ def _method(request: type[Any], answer: Callable[[Any], Awaitable[Any]]) -> Unar
     return method
 
 
-def _write(request: type[Any], answer: Callable[[Any], Awaitable[Any]]) -> UnaryMethod:
-    """A method that takes turns with other writes, because a manager sends hundreds of them at once."""
+def _write(flow: FlowControl, request: type[Any], answer: Callable[[Any], Awaitable[Any]]) -> UnaryMethod:
+    """A method that takes turns with the requests of clients, because a manager sends hundreds of them at once."""
     method = _method(request, answer)
+    operation = Attributes(answer.__name__, resource="objects")
 
     async def write(payload: bytes) -> bytes:
-        await admit_write(method)
+        await flow.pace(flow.classify(CONTROL_PLANE.user, operation))
         return await method(payload)
 
     return write

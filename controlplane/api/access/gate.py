@@ -195,6 +195,22 @@ class Access:
         headers = [pair for pair in request.headers if pair[0].startswith(_IMPERSONATE)]
         return await self._impersonated(caller, headers) if headers else caller
 
+    async def flow_user(self, request: Request) -> UserInfo:
+        """Return the user for whom flow control counts a request. A caller who cannot be authenticated counts as
+        anonymous; the request is refused when it is authorized."""
+        if not request.headers:
+            return self.holder_of(request.identity)
+        try:
+            return (await self.caller(request)).user
+        except ApiError:
+            return _ANONYMOUS.user
+
+    def holder_of(self, identity: Identity | None) -> UserInfo:
+        """Return the user of a caller that has no token: the holder of its certificate, if it has one."""
+        if identity is not None:
+            return _certified(identity).user
+        return (_ANONYMOUS if self.certificates else _UNSECURED).user
+
     async def authenticated(self, request: Request) -> AuthenticatedCaller:
         """Return the authenticated caller of a request, without impersonation. Raises ApiError: Unauthorized."""
         identity = request.identity

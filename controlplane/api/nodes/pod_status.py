@@ -11,10 +11,12 @@ import logging
 from collections.abc import Iterable
 from typing import Final
 
+from controlplane.api.flow.control import FlowControl
 from controlplane.api.nodes.reported_status import make_acceptable
+from controlplane.api.rules.rbac import Attributes
+from controlplane.api.rules.users import AUTHENTICATED, UserInfo
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
-from controlplane.base.loop_share import admit_write
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, ConflictError, NotFoundError, UnavailableError, UnreadableError
 from controlplane.pb.k8s import core_v1_pb2
@@ -27,13 +29,17 @@ log = logging.getLogger("quarterdeck.sessions")
 #: Number of concurrent writes for one batch. They share a log entry anyway, and more would slow down other clients.
 _PARALLEL: Final = 32
 _RETRY_S: Final = 0.1
+#: For flow control, the reports of all agents are one class of requests.
+_AGENTS: Final = UserInfo("system:nodes", ("system:nodes", AUTHENTICATED))
+_STATUS_UPDATE: Final = Attributes("update", resource="pods", subresource="status")
 #: Conditions that a pod has only while its agent reports them.
 _REMOVED_BY_AGENTS: Final = ("PodResizePending", "PodResizeInProgress")
 
 
 class PodStatusWriter:
-    def __init__(self, api: ResourceCalls, clock: Clock) -> None:
+    def __init__(self, api: ResourceCalls, flow: FlowControl, clock: Clock) -> None:
         self._api = api
+        self._flow = flow
         self._clock = clock
 
     async def store(self, node_name: str, reports: Iterable[node_pb2.PodStatusReport]) -> None:
@@ -53,7 +59,7 @@ class PodStatusWriter:
                 group.create_task(one(report))
 
     async def _store_one(self, node_name: str, report: node_pb2.PodStatusReport) -> None:
-        await admit_write(node_pb2.PodStatusReport)
+        await self._flow.pace(self._flow.classify(_AGENTS, _STATUS_UPDATE))
         if not report.terminated and await self._update_at_once(node_name, report):
             return
         while True:

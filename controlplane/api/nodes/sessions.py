@@ -27,6 +27,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from controlplane.api.access.node_access import check_node_session
+from controlplane.api.flow.control import FlowControl
 from controlplane.api.nodes import metrics_sessions as metrics
 from controlplane.api.nodes.node_registration import NodeRegistration
 from controlplane.api.nodes.node_session import NodeSession, Send
@@ -114,6 +115,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         config: SessionConfig,
         clock: Clock,
         rand: Rand,
+        flow: FlowControl | None = None,
     ) -> None:
         self._api = api
         self._pods = pods
@@ -121,7 +123,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         self._config = config
         self._clock = clock
         self._registration = NodeRegistration(api, PodCIDRs(kv, config.cluster_cidr), clock)
-        self._statuses = PodStatusWriter(api, clock)
+        self._statuses = PodStatusWriter(api, flow or FlowControl(clock, rand), clock)
         self._reporter = _Reporter(group, self._report, config, clock)
         self._boot_id = rand.token(8).hex()
         self._sequence = 0

@@ -51,6 +51,10 @@ class Page:
     continue_token: str
     remaining: int
 
+    @property
+    def size_bytes(self) -> int:
+        return sum(len(raw) for raw, _ in self.items)
+
     def objects(self) -> list[Any]:
         """The objects as messages with their resource versions."""
         return [storage.decode(self.kind, raw, revision) for raw, revision in self.items]

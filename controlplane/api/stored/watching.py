@@ -105,6 +105,7 @@ async def _events(
             await turns.give()
             yield storage.watch_event_bytes(WatchEvent.ADDED, storage.object_bytes(kind, raw, revision), revision)
         since = page.revision
+        del page  # or every watch would keep all its first objects
         yield storage.watch_event_bytes(WatchEvent.BOOKMARK, None, since)
     while True:
         places, events = await _places_from(kv, kind, namespace, since), 0

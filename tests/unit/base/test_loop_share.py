@@ -1,28 +1,22 @@
-"""A replica begins only a few writes in one iteration of its event loop, and sorts of writes take turns."""
-
-from __future__ import annotations
+"""Only a few steps begin in one iteration of the event loop."""
 
 import asyncio
 
-from controlplane.base.loop_share import WRITES_A_PASS, admit_write
+from controlplane.base.loop_share import STEPS_A_PASS, share_loop
 
 
-async def test_a_write_of_another_sort_does_not_wait_behind_a_flood() -> None:
-    begun: list[str] = []
-
-    async def write(lane: str) -> None:
-        await admit_write(lane)
-        begun.append(lane)
-
-    await asyncio.gather(*(write("pods") for _ in range(1_000)), write("leases"))
-    assert begun.index("leases") == WRITES_A_PASS + 1
-
-
-async def test_cancelled_writes_take_no_turn() -> None:
-    writes = [asyncio.create_task(admit_write("pods")) for _ in range(100)]
+async def test_further_steps_wait_for_the_next_iteration():
+    steps = [asyncio.create_task(share_loop()) for _ in range(100)]
     await asyncio.sleep(0)
-    for write in writes[:-1]:
-        write.cancel()
+    assert sum(step.done() for step in steps) == STEPS_A_PASS
+    await asyncio.gather(*steps)
+
+
+async def test_cancelled_steps_take_no_turn():
+    steps = [asyncio.create_task(share_loop()) for _ in range(1_000)]
+    await asyncio.sleep(0)
+    for step in steps[:-1]:
+        step.cancel()
     for _ in range(3):
         await asyncio.sleep(0)
-    assert writes[-1].done()
+    assert steps[-1].done()

@@ -14,7 +14,7 @@ async def ended(cluster: Cluster, finalizer: str) -> None:
     made = await cluster.create(wanted)
     report = PodStatusReport(namespace="default", name="one", uid=made.metadata.uid, terminated=True)
     report.status.phase = "Succeeded"
-    await PodStatusWriter(cluster.api, cluster.clock).store("n1", [report])
+    await PodStatusWriter(cluster.api, cluster.api.flow, cluster.clock).store("n1", [report])
 
 
 async def test_it_goes() -> None:
@@ -32,7 +32,7 @@ async def test_one_that_somebody_holds_says_how_it_ended() -> None:
 
 async def report_phase(cluster: Cluster, uid: str, phase: str) -> None:
     report = PodStatusReport(namespace="default", name="one", uid=uid, status=PodStatus(phase=phase))
-    await PodStatusWriter(cluster.api, cluster.clock).store("n1", [report])
+    await PodStatusWriter(cluster.api, cluster.api.flow, cluster.clock).store("n1", [report])
 
 
 async def test_a_new_status_needs_no_quorum_round_before_its_write() -> None:

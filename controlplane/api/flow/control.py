@@ -1,0 +1,403 @@
+"""Start, queue and refuse the requests of a replica, so that no client can delay consensus or other clients for long.
+
+A request starts at once if nobody of its priority level waits and there is room. Otherwise it waits in the queue of its
+flow, outside the event loop's own queue, where it can be ordered. There is room if three limits hold:
+
+- **Time.** The first steps of new requests take at most :data:`_STARTS_S` of one iteration of the loop. Raft's
+  messages, timers and heartbeats do not pass here, so they wait for one short iteration at most.
+- **Seats.** The number of executing requests follows the lag of the loop (``capacity``). Each priority level can
+  always take its share of them, and borrows those that others leave free. Administrators can always take all.
+- **Memory.** Bodies and lists have a limit in bytes, for each flow and for the replica.
+
+A flow with few executing requests may exceed the seats of its level a little, so that a quiet client does not wait for
+the end of a noisy client's long request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import math
+from collections.abc import Iterator
+from itertools import count
+from typing import Final
+
+from controlplane.api.flow import metrics
+from controlplane.api.flow.capacity import Capacity
+from controlplane.api.flow.queues import Flow, Level, RequestClass, Ticket
+from controlplane.api.flow.schemas import SEATS_MAX, Configuration, distinguisher
+from controlplane.api.rules.rbac import Attributes
+from controlplane.api.rules.users import UserInfo
+from controlplane.base.clock import Clock
+from controlplane.base.errors import Code
+from controlplane.base.limits import MIB
+from controlplane.base.rand import Rand
+from controlplane.kube.errors import ApiError
+
+__all__ = ["WAIT_S_MAX", "FlowControl", "OverloadedError"]
+
+#: The longest wait in a queue. A request with a deadline waits for a quarter of it at most, as in Kubernetes.
+WAIT_S_MAX: Final = 15.0
+#: The time, and the number of requests, that may start in one iteration of the loop. One request always may.
+_STARTS_S: Final = 0.002
+_STARTS_MAX: Final = 128
+#: A flow with fewer seats than the first number is quiet. Quiet flows may exceed the limit of their level by the
+#: second.
+_QUIET_SEATS, _SPARE_SEATS = 4, 32
+#: A body takes this many times its size in memory until its write is answered.
+_BODY_COPIES: Final = 8
+#: The memory of the started requests of one flow, and of all flows. Smaller requests than the last need no room.
+_FLOW_BYTES_MAX: Final = 48 * MIB
+_BYTES_MAX: Final = 192 * MIB
+_SMALL_BYTES: Final = 128 * 1024
+#: The bodies of the waiting requests of one flow, and of all flows.
+_FLOW_WAITING_BYTES_MAX: Final = 32 * MIB
+_WAITING_BYTES_MAX: Final = 96 * MIB
+#: How many flows of a level are examined for one that has room.
+_EXAMINED_MAX: Final = 32
+#: While requests wait for room, the capacity is adjusted this often, even if no request ends.
+_RECHECK_S: Final = 0.025
+_CLASSES_MAX: Final = 16_384
+_LISTS: Final = ("list", "watch", "deletecollection")
+
+
+class OverloadedError(ApiError):
+    """Flow control has refused a request, which therefore had no effect."""
+
+
+class FlowControl:
+    """The one place at which the requests of a replica wait. ``clock`` must follow real time."""
+
+    def __init__(self, clock: Clock, rand: Rand) -> None:
+        self._now_s = clock.monotonic
+        self._rand = rand
+        self.capacity = Capacity()
+        self.levels: dict[str, Level] = {}
+        #: The seats and the memory of all started requests.
+        self._seats, self._bytes = 0.0, 0
+        self._waiting_bytes = 0
+        self._waiting_levels: dict[Level, None] = {}
+        self._virtual_s = 0.0
+        self._order = count()
+        self._classes: dict[tuple[object, ...], RequestClass] = {}
+        #: When the next turn was scheduled, and how many requests have started since. None: there is no next turn.
+        self._turn_s: float | None = None
+        self._starts = 0
+        self._recheck: asyncio.TimerHandle | None = None
+        self._is_short_of_seats = False
+        #: The request whose first step is being measured, and when that step began.
+        self._measured: tuple[RequestClass, float] | None = None
+        self.configure(Configuration())
+
+    def configure(self, configuration: Configuration) -> None:
+        """Use other FlowSchemas and priority levels for new requests. Waiting requests stay in their queues."""
+        self._configuration = configuration
+        before, self.levels = self.levels, {}
+        for name, limits in configuration.levels.items():
+            level = self.levels[name] = before.get(name) or Level(name, limits)
+            level.limits = limits
+            metrics.NOMINAL.labels(name).value = 0 if limits.is_exempt else limits.nominal_seats
+        self._forget_classes()
+        self._scale_levels()
+
+    def classify(
+        self, user: UserInfo, request: Attributes, *, seats: float = 1.0, is_list: bool = False, variant: object = None
+    ) -> RequestClass:
+        """Return the class of a request. ``variant`` tells requests of one verb and resource apart whose answers differ
+        much in size, such as lists with and without a selector."""
+        key = user.name, user.groups, request[:5], request.url, variant
+        found = self._classes.get(key)
+        if found is None:
+            if len(self._classes) >= _CLASSES_MAX:
+                self._forget_classes()
+            operation = f"{request.verb} {request.url or request.path}"[:128]
+            is_list = is_list or (request.verb in _LISTS and not request.url)
+            flow = self._flow(user, request, operation)
+            found = self._classes[key] = RequestClass.of(flow, user.name, operation, seats=seats, is_list=is_list)
+        return found
+
+    def classes(self) -> Iterator[RequestClass]:
+        """The classes of recent requests."""
+        return iter(self._classes.values())
+
+    def start_now(self, request_class: RequestClass, body_bytes: int = 0) -> Ticket | None:
+        """Start a request if it need not wait. Otherwise return None: call :meth:`wait` then."""
+        now_s, turn_s = self._now_s(), self._turn_s
+        if turn_s is not None and (now_s - turn_s > _STARTS_S or self._starts >= _STARTS_MAX):
+            return None
+        ticket = Ticket(request_class, body_bytes, now_s, self._release)
+        if request_class.flow.level.waiting or not self._has_room(ticket):
+            return None
+        if turn_s is None:
+            self._schedule_turn(now_s)
+        self._starts += 1
+        self._start(ticket, now_s)
+        return ticket
+
+    async def enter(self, request_class: RequestClass, body_bytes: int = 0, timeout_s: float | None = None) -> Ticket:
+        """Start a request, at once or after a wait. ``timeout_s`` is the time until the client gives up.
+
+        Raises:
+            OverloadedError: the queue is full, or the request has waited too long.
+        """
+        return self.start_now(request_class, body_bytes) or await self.wait(request_class, body_bytes, timeout_s)
+
+    async def pace(self, request_class: RequestClass) -> None:
+        """Wait for a turn to start work of the control plane itself. Such work is never refused, and keeps no seat."""
+        (self.start_now(request_class) or await self._queued(request_class, 0, None)).close()
+
+    async def wait(self, request_class: RequestClass, body_bytes: int, timeout_s: float | None) -> Ticket:
+        """Queue a request that :meth:`start_now` did not start. Raises as :meth:`enter`."""
+        if reason := self._why_full(request_class, body_bytes):
+            raise self._refusal(request_class, reason, 0.0)
+        wait_s = WAIT_S_MAX if timeout_s is None else min(WAIT_S_MAX, timeout_s / 4)
+        return await self._queued(request_class, body_bytes, wait_s)
+
+    # -- classes and levels -------------------------------------------------------------------------------------------
+
+    def _flow(self, user: UserInfo, request: Attributes, operation: str) -> Flow:
+        schema = self._configuration.schema_for(user, request)
+        name, level = schema.metadata.name, self.levels[schema.spec.priorityLevelConfiguration.name]
+        # Administrators share a few certificates. So each of their operations is a flow, and a flood of lists does not
+        # delay the deletion of the program that sends them.
+        own = f"{user.name} {operation}" if level.limits.is_exempt else distinguisher(schema, user, request)
+        flow = level.flows.get((name, own))
+        if flow is None:
+            flow = level.flows[name, own] = Flow(level, name, "", own, metrics.SchemaMetrics(name, level.name))
+        flow.schema_uid = schema.metadata.uid
+        return flow
+
+    def _forget_classes(self) -> None:
+        self._classes = {}
+        for level in self.levels.values():
+            level.flows = {key: flow for key, flow in level.flows.items() if not flow.is_idle}
+
+    def _scale_levels(self) -> None:
+        share = self.capacity.seats / SEATS_MAX
+        metrics.SEATS.value = round(self.capacity.seats)
+        for level in (*self.levels.values(), *self._waiting_levels):
+            limits = level.limits
+            level.own_seats = math.ceil(limits.nominal_seats * share)
+            level.seats_max = min(limits.seats_max, math.ceil(self.capacity.seats))
+            metrics.LIMIT.labels(level.name).value = int(level.seats_max)
+
+    # -- room ---------------------------------------------------------------------------------------------------------
+
+    def _has_room(self, ticket: Ticket) -> bool:
+        request_class = ticket.request_class
+        flow = request_class.flow
+        if not self._has_seat(flow):
+            self._is_short_of_seats = True
+            return False
+        size = _BODY_COPIES * ticket.body_bytes + request_class.answer_bytes
+        if size < _SMALL_BYTES:
+            return True
+        if not flow.bytes:  # a request may be larger than the limits, and a quiet flow must not wait for noisy ones
+            return self._bytes < (2 * _BYTES_MAX if flow.level.limits.is_exempt else _BYTES_MAX)
+        return flow.bytes + size <= _FLOW_BYTES_MAX and self._bytes + size <= _BYTES_MAX // 2
+
+    def _has_seat(self, flow: Flow) -> bool:
+        level = flow.level
+        if level.seats < level.own_seats or (level.seats < level.seats_max and self._seats < self.capacity.seats):
+            return True
+        return flow.seats < _QUIET_SEATS and level.seats < min(level.seats_max + _SPARE_SEATS, level.limits.seats_max)
+
+    def _start(self, ticket: Ticket, now_s: float) -> None:
+        request_class = ticket.request_class
+        flow, seats = request_class.flow, request_class.seats
+        level, series = flow.level, flow.metrics
+        ticket.seats, ticket.bytes = seats, _BODY_COPIES * ticket.body_bytes + request_class.answer_bytes
+        request_class.started += 1
+        flow.executing += 1
+        flow.seats += seats
+        flow.bytes += ticket.bytes
+        level.seats += seats
+        level.dispatched += 1
+        self._bytes += ticket.bytes
+        self._seats += seats
+        series.dispatched.value += 1
+        series.executing.value += 1
+        series.seats.value += seats
+        series.waited.observe(now_s - ticket.arrived_s)
+
+    def _release(self, ticket: Ticket, seats: float, size_bytes: int) -> None:
+        flow = ticket.request_class.flow
+        ticket.bytes -= size_bytes
+        flow.bytes -= size_bytes
+        self._bytes -= size_bytes
+        if seats:
+            ticket.seats = 0.0
+            flow.executing -= 1
+            flow.seats -= seats
+            flow.level.seats -= seats
+            flow.metrics.executing.value -= 1
+            flow.metrics.seats.value -= seats
+            self._seats -= seats
+        if self._waiting_levels and self._turn_s is None:
+            self._schedule_turn(self._now_s())
+
+    # -- queues -------------------------------------------------------------------------------------------------------
+
+    def _why_full(self, request_class: RequestClass, body_bytes: int) -> str:
+        """Return the reason to refuse a request in place of queuing it, or an empty string."""
+        flow = request_class.flow
+        level, limits = flow.level, flow.level.limits
+        if not limits.flow_waiting_max:  # such a level waits only for its turn, never for a seat
+            return (
+                "" if self._has_seat(flow) and level.seats + level.waiting < limits.seats_max else "concurrency-limit"
+            )
+        if not limits.seats_max:
+            return "concurrency-limit"
+        # The first request of a flow may exceed the limits that all flows share, so that noisy flows cannot lock it
+        # out.
+        room = 1 if flow.waiting else 2
+        is_full = (
+            flow.waiting >= limits.flow_waiting_max
+            or level.waiting >= room * limits.waiting_max
+            or (flow.waiting and flow.waiting_bytes + body_bytes > _FLOW_WAITING_BYTES_MAX)
+            or (body_bytes > _SMALL_BYTES // _BODY_COPIES and self._waiting_bytes > room * _WAITING_BYTES_MAX)
+        )
+        return "queue-full" if is_full else ""
+
+    async def _queued(self, request_class: RequestClass, body_bytes: int, wait_s: float | None) -> Ticket:
+        loop, now_s = asyncio.get_running_loop(), self._now_s()
+        ticket = Ticket(request_class, body_bytes, now_s, self._release)
+        turn = ticket.turn = loop.create_future()
+        self._enqueue(ticket)
+        if self._turn_s is None:
+            self._schedule_turn(now_s)
+        timer = None if wait_s is None else loop.call_later(wait_s, self._expire, ticket)
+        try:
+            await turn
+        except asyncio.CancelledError:  # the client has given up
+            if ticket.turn is not None:
+                self._dequeue(ticket)
+                self._count_rejected(request_class, "cancelled", self._now_s() - now_s)
+            ticket.close()
+            raise
+        finally:
+            if timer is not None:
+                timer.cancel()
+        self._measure(request_class)
+        return ticket
+
+    def _enqueue(self, ticket: Ticket) -> None:
+        flow = ticket.request_class.flow
+        level = flow.level
+        flow.queue.append(ticket)
+        self._count_waiting(ticket, 1)
+        # Idle time earns no credit: a flow or level that begins to wait is next, but only once.
+        if not flow.is_in_heap:
+            flow.is_in_heap, flow.virtual_s = True, max(flow.virtual_s, level.flows_virtual_s)
+            heapq.heappush(level.waiting_flows, (flow.virtual_s, next(self._order), flow))
+        if level not in self._waiting_levels:
+            self._waiting_levels[level] = None
+            level.virtual_s = max(level.virtual_s, self._virtual_s)
+
+    def _dequeue(self, ticket: Ticket) -> None:
+        ticket.turn = None
+        self._count_waiting(ticket, -1)
+        queue = ticket.request_class.flow.queue
+        while queue and queue[0].turn is None:
+            queue.popleft()
+
+    def _count_waiting(self, ticket: Ticket, sign: int) -> None:
+        flow = ticket.request_class.flow
+        flow.waiting += sign
+        flow.level.waiting += sign
+        flow.metrics.waiting.value += sign
+        flow.waiting_bytes += sign * ticket.body_bytes
+        self._waiting_bytes += sign * ticket.body_bytes
+
+    def _expire(self, ticket: Ticket) -> None:
+        turn = ticket.turn
+        if turn is not None and not turn.done():
+            self._dequeue(ticket)
+            turn.set_exception(self._refusal(ticket.request_class, "time-out", self._now_s() - ticket.arrived_s))
+
+    def _refusal(self, request_class: RequestClass, reason: str, waited_s: float) -> OverloadedError:
+        flow = request_class.flow
+        self._count_rejected(request_class, reason, waited_s)
+        request_class.refused += 1
+        # A client that has waited in the queue need not wait much longer outside.
+        retry_s = 1 if waited_s >= 1 else flow.retry_after_s(self._now_s())
+        text = (
+            f"too many requests: FlowSchema {flow.schema} of priority level {flow.level.name} has no room for "
+            f"{request_class.operation} ({reason}); try again later"
+        )
+        retry_s = self._rand.randint(retry_s, 2 * retry_s)  # so that the refused clients do not come back together
+        return OverloadedError(Code.RESOURCE_EXHAUSTED, text, reason="TooManyRequests", retry_after_s=retry_s)
+
+    def _count_rejected(self, request_class: RequestClass, reason: str, waited_s: float) -> None:
+        request_class.flow.level.rejected[reason] += 1
+        request_class.flow.metrics.rejected(reason, waited_s)
+
+    # -- turns --------------------------------------------------------------------------------------------------------
+
+    def _schedule_turn(self, now_s: float) -> None:
+        self._turn_s, self._starts = now_s, 0
+        asyncio.get_running_loop().call_soon(self._turn, now_s)
+
+    def _turn(self, scheduled_s: float) -> None:
+        """Run once in each iteration of the loop in which requests start or end: adjust the capacity, and wake the next
+        requests. They run in the next iteration, one after the other."""
+        self._measure(None)
+        now_s, self._turn_s = self._now_s(), None
+        if self.capacity.observe(now_s, now_s - scheduled_s, in_use=self._seats, is_short=self._is_short_of_seats):
+            self._scale_levels()
+        metrics.BYTES.value, self._is_short_of_seats = self._bytes, False
+        woken, planned_s = 0, 0.0
+        while planned_s < _STARTS_S and woken < _STARTS_MAX and (ticket := self._next()) is not None:
+            turn = ticket.turn
+            assert turn is not None
+            self._dequeue(ticket)
+            self._start(ticket, now_s)
+            if not turn.done():  # otherwise its task was cancelled, and will close the ticket
+                turn.set_result(None)
+            woken += 1
+            planned_s += ticket.request_class.start_s
+        if woken:
+            self._schedule_turn(now_s)
+        elif self._waiting_levels and self._recheck is None:
+            self._recheck = asyncio.get_running_loop().call_later(_RECHECK_S, self._check_again)
+
+    def _check_again(self) -> None:
+        self._recheck = None
+        if self._turn_s is None:
+            self._schedule_turn(self._now_s())
+
+    def _measure(self, starting: RequestClass | None) -> None:
+        """Record that a woken request begins its first step. That of the request before it has just ended."""
+        now_s = self._now_s()
+        if self._measured is not None:
+            ended, began_s = self._measured
+            ended.start_s += (now_s - began_s - ended.start_s) / 4
+        self._measured = None if starting is None else (starting, now_s)
+
+    def _next(self) -> Ticket | None:
+        """Choose the next request that has room, and advance the virtual times by its cost."""
+        for level in sorted(self._waiting_levels, key=lambda one: one.virtual_s):
+            ticket = self._next_of(level)
+            if not level.waiting_flows:
+                del self._waiting_levels[level]
+            if ticket is not None:
+                self._virtual_s = max(self._virtual_s, level.virtual_s)
+                level.virtual_s = self._virtual_s + ticket.request_class.cost_s / max(1, level.limits.shares)
+                return ticket
+        return None
+
+    def _next_of(self, level: Level) -> Ticket | None:
+        heap, passed, found = level.waiting_flows, [], None
+        while heap and found is None and len(passed) < _EXAMINED_MAX:
+            flow = heapq.heappop(heap)[2]
+            if not flow.waiting:
+                flow.is_in_heap = False
+                continue
+            passed.append(flow)
+            if self._has_room(flow.queue[0]):
+                found = flow.queue[0]
+                level.flows_virtual_s = max(level.flows_virtual_s, flow.virtual_s)
+                flow.virtual_s = level.flows_virtual_s + found.request_class.cost_s
+        for flow in passed:
+            heapq.heappush(heap, (flow.virtual_s, next(self._order), flow))
+        return found

@@ -1,0 +1,202 @@
+"""Flow control starts, queues and refuses requests so that a noisy caller delays only itself."""
+
+import asyncio
+import random
+
+import pytest
+
+from controlplane.api.flow.capacity import LAG_S_MAX, SEATS_MIN, Capacity
+from controlplane.api.flow.report import DUMPS, CallerLoads, dump
+from controlplane.api.flow.schemas import SEATS_MAX
+from controlplane.api.rules.users import user_named
+from controlplane.base.limits import MIB
+from tests.unit.api.flow.support import (
+    ADMIN,
+    GET,
+    LIST,
+    NOISY,
+    PATCH,
+    POLITE,
+    RENEW,
+    Replica,
+    refused,
+    slowed_down,
+    started,
+)
+
+QUEUE = {"type": "Queue", "queuing": {"queues": 4, "handSize": 2, "queueLengthLimit": 5}}
+
+
+@pytest.fixture
+async def replica():
+    made = Replica()
+    yield made
+    await made.close()
+
+
+async def test_a_flood_waits_in_its_own_queue_and_the_rest_of_it_is_refused(replica):
+    flood = replica.send(NOISY, GET, 1_000)
+    await replica.settle()
+    assert len(started(flood)) <= 2 * replica.flow.capacity.seats
+    assert 250 < sum(not one.done() for one in flood) <= 300
+    error = refused(flood)[0]
+    assert (error.reason, error.retry_after_s > 0) == ("TooManyRequests", True)
+    assert "FlowSchema service-accounts of priority level workload-low has no room for get pods" in error.message
+
+
+@pytest.mark.parametrize("flooded", [GET, LIST])
+@pytest.mark.parametrize("flooder", [NOISY, ADMIN])
+async def test_other_callers_and_renewals_start_during_a_flood(replica, flooder, flooded):
+    replica.send(flooder, flooded, 1_000)
+    await replica.settle()
+    asked = ((POLITE, GET), (POLITE, LIST), (flooder, RENEW), (ADMIN, GET._replace(verb="delete")))
+    others = [request for one in asked for request in replica.send(*one)]
+    await replica.settle(10)
+    assert len(started(others)) == len(asked)
+
+
+async def test_two_flows_of_one_level_take_turns(replica):
+    first = replica.send(POLITE, GET, 300)
+    await replica.settle()
+    second = replica.send(user_named("system:serviceaccount:apps:third"), GET, 300)
+    await replica.settle()
+    before = len(started(first)), len(started(second))
+    for ticket in started(first)[:40]:
+        ticket.close()
+    await replica.settle()
+    gained = len(started(first)) - before[0], len(started(second)) - before[1]
+    assert sum(gained) > 30
+    assert min(gained) >= 12
+
+
+async def test_a_level_that_may_not_borrow_has_its_nominal_seats_only(replica):
+    replica.flow.configure(slowed_down(nominalConcurrencyShares=1, borrowingLimitPercent=0, limitResponse=QUEUE))
+    requests = replica.send(NOISY, GET, 20)
+    await replica.settle()
+    assert (len(started(requests)), len(refused(requests))) == (3, 7)
+
+
+async def test_a_level_without_queues_refuses_at_once(replica):
+    limited = {"nominalConcurrencyShares": 1, "borrowingLimitPercent": 0, "limitResponse": {"type": "Reject"}}
+    replica.flow.configure(slowed_down(**limited))
+    requests = replica.send(NOISY, GET, 20)
+    await replica.settle()
+    assert (len(started(requests)), len(refused(requests))) == (3, 17)
+    assert "concurrency-limit" in refused(requests)[0].message
+
+
+async def test_large_bodies_are_limited_by_their_bytes(replica):
+    requests = replica.send(ADMIN, PATCH, 500, body_bytes=MIB)
+    await replica.settle()
+    assert len(started(requests)) == 6
+    assert sum(not one.done() for one in requests) == 32
+
+
+async def test_the_size_of_earlier_lists_limits_the_next_ones(replica):
+    for size_bytes, at_once in ((15 * MIB, 1), (2 * MIB, 8)):
+        user = user_named(f"lists {size_bytes}")
+        first = await replica.send(user, LIST)[0]
+        first.answers_with(size_bytes)
+        first.close()
+        requests = replica.send(user, LIST, 30)
+        await replica.settle()
+        assert len(started(requests)) == at_once
+
+
+async def test_a_request_waits_for_a_quarter_of_its_deadline(replica):
+    replica.send(NOISY, LIST, 6)
+    with pytest.raises(Exception, match=r"\(time-out\)"):
+        async with asyncio.timeout(5):
+            await replica.send(NOISY, LIST, timeout_s=0.04)[0]
+
+
+async def test_a_request_whose_client_has_given_up_never_starts(replica):
+    running, waiting = replica.send(NOISY, LIST, 6), replica.send(NOISY, LIST, 5)
+    await replica.settle()
+    for request in waiting[:-1]:
+        request.cancel()
+    started(running)[0].close()
+    await replica.settle()
+    assert len(started(waiting)) == 1
+    level = replica.flow.levels["workload-low"]
+    assert (level.dispatched, level.rejected["cancelled"], level.waiting) == (7, 4, 0)
+
+
+async def test_refused_clients_are_told_to_wait_longer_while_the_queue_stays_full(replica):
+    replica.send(NOISY, LIST, 306)
+    waits = []
+    for _ in range(6):
+        again = replica.send(NOISY, LIST, 20)
+        await replica.settle(5)
+        waits.append(min(error.retry_after_s for error in refused(again)))
+        replica.clock.advance(waits[-1])
+    assert waits[:5] == sorted(waits[:5])
+    assert (waits[0], waits[-1] >= 16) == (1, True)
+
+
+async def test_only_a_few_expensive_requests_start_in_one_iteration(replica):
+    iteration, begun = 0, []
+
+    async def request():
+        ticket = await replica.flow.enter(replica.flow.classify(ADMIN, PATCH))
+        begun.append(iteration)
+        replica.clock.advance(0.003)
+        ticket.close()
+
+    requests = [asyncio.create_task(request()) for _ in range(50)]
+    while not all(one.done() for one in requests):
+        iteration += 1
+        await asyncio.sleep(0)
+    assert max(map(begun.count, begun)) <= 2
+
+
+async def test_work_of_the_control_plane_is_never_refused(replica):
+    request_class = replica.flow.classify(user_named("system:kube-controller-manager"), PATCH)
+    await asyncio.gather(*(replica.flow.pace(request_class) for _ in range(2_000)))
+    assert replica.flow.levels["workload-high"].dispatched == 2_000
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_nothing_is_held_after_any_order_of_ends_cancellations_and_new_configurations(replica, seed):
+    rand = random.Random(seed)
+    for _ in range(300):
+        user, operation = rand.choice((ADMIN, NOISY, POLITE)), rand.choice((GET, LIST, RENEW))
+        replica.send(user, operation, rand.randrange(8), body_bytes=rand.choice((0, 1_000, MIB)))
+        for request in rand.sample(replica.requests, min(4, len(replica.requests))):
+            if not request.cancel():
+                for ticket in started([request]):
+                    rand.choice((ticket.close, ticket.free_seats))()
+        if rand.random() < 0.05:
+            replica.flow.configure(slowed_down(nominalConcurrencyShares=rand.randrange(3), limitResponse=QUEUE))
+        replica.clock.advance(rand.random() / 50)
+        await replica.settle(rand.randrange(3))
+    await replica.close()
+    await replica.settle()
+    flow = replica.flow
+    assert (flow._seats, flow._bytes, flow._waiting_bytes, flow._waiting_levels) == (0, 0, 0, {})
+    assert all(one.is_idle for level in flow.levels.values() for one in level.flows.values())
+
+
+def test_the_seats_shrink_while_the_loop_lags_and_grow_while_requests_wait():
+    capacity = Capacity()
+    for second in range(20):
+        capacity.observe(second, 2 * LAG_S_MAX, in_use=capacity.seats, is_short=True)
+    assert capacity.seats == SEATS_MIN
+    for second in range(20, 80):
+        capacity.observe(second, LAG_S_MAX / 2, in_use=capacity.seats, is_short=True)
+    assert capacity.seats == SEATS_MAX
+    assert not capacity.observe(80, 1.0, in_use=1, is_short=False)  # one request did not cause this lag
+
+
+async def test_the_report_and_the_dumps_name_the_noisy_caller(replica):
+    loads = CallerLoads(replica.flow, replica.clock)
+    replica.send(POLITE, GET, 3)
+    replica.send(NOISY, LIST, 400)
+    await replica.settle()
+    first, second = loads.noisiest(5)
+    assert (first.caller, first.operation, first.refused) == (NOISY.name, "list pods", 94)
+    assert (second.caller, second.started, second.refused) == (POLITE.name, 3, 0)
+    levels, queues, requests = (dump(rows(replica.flow, replica.clock)).splitlines() for rows in DUMPS.values())
+    assert levels[-1].replace(" ", "") == "workload-low,2,false,false,300,9,9,94,0,0"
+    assert any(line.endswith(NOISY.name) and " 300," in line for line in queues)
+    assert len(requests) == 301
