@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import click
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
-from controlplane.base.process import LEVELS, setup_logging, uncollected, version
+from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging, uncollected, version
 from controlplane.config import DEFAULTS, AuditConfig, ReplicaConfig, parse_dial, parse_initial_cluster
 from controlplane.external.config import LEASE_TTL_S, PASSWORD_VARIABLE, StoreConfig, read_password
 from controlplane.recovery.config import INTERVAL_MS, KEEP, SNAPSHOT_EVERY, BackupConfig, KeepRules, parse_age_s
@@ -176,6 +176,7 @@ def main(
 ) -> None:
     """Run one control-plane replica."""
     setup_logging(log_level)
+    raise_open_files_limit()
     try:
         external = None
         if store is not None:

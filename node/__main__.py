@@ -13,7 +13,7 @@ import click
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.process import LEVELS, setup_logging
+from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.base.signals import STOP_S, on_signals
 from controlplane.network.kernel import CNI_FOLDER
@@ -288,6 +288,7 @@ def main(
         click.echo(f"Error: {error}", err=True)
         sys.exit(2)
     setup_logging(log_level)
+    raise_open_files_limit()
     procs.restore_child_signals()
     try:
         # asyncio's own loop: child processes are watched through pidfds, and nothing here is hot enough for another.

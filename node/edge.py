@@ -17,7 +17,7 @@ import click
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
-from controlplane.base.process import LEVELS, setup_logging
+from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.base.signals import STOP_S, on_signals
 from controlplane.client.endpoints import parse_endpoints
@@ -74,6 +74,7 @@ def main(
 ) -> None:
     """Serve the Service addresses of the cluster at ENDPOINTS on this machine, which is no node of it."""
     setup_logging(log_level)
+    raise_open_files_limit()
     try:
         asyncio.run(_serve(parse_endpoints(endpoints), TlsFiles.of(tls_ca, tls_cert, tls_key), api_listen))
     except ConfigError as error:

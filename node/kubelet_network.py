@@ -24,7 +24,7 @@ import click
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
 from controlplane.base.http import ObservabilityServer
-from controlplane.base.process import LEVELS, setup_logging
+from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.base.signals import STOP_S, on_signals
 from controlplane.client.endpoints import parse_endpoints
@@ -207,6 +207,7 @@ def main(
 ) -> None:
     """Give the pods of this machine's kubelet addresses, routes, Services, DNS and NetworkPolicies. Needs root."""
     setup_logging(log_level)
+    raise_open_files_limit()
     settings = KubeletNetworkSettings(**options)
     try:
         if why := nftables.missing():

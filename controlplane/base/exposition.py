@@ -7,17 +7,58 @@ in between.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from itertools import islice
 from typing import Final
 
 from prometheus_client import CollectorRegistry, Metric, generate_latest
 
-__all__ = ["merged", "metrics_text"]
+__all__ = ["SharedRendering", "merged", "metrics_text"]
 
 #: Number of series that are formatted before other tasks can run. This takes a few milliseconds.
 _SERIES_PER_TURN: Final = 250
 _OF_A_PROCESS: Final = (b"process_", b"python_")
+#: After a rendering, the next one waits for this many times its duration, but not longer than the second number.
+_REST_FACTOR, _REST_S_MAX = 4, 1.0
+
+
+class SharedRendering:
+    """Lets concurrent scrapes share one rendering, so that any number of them takes a small share of the time.
+
+    A scrape gets the next rendering that begins, so it never sees values from before its request.
+    """
+
+    def __init__(self, render: Callable[[], Awaitable[bytes]]) -> None:
+        self._render = render
+        self._next: asyncio.Task[bytes] | None = None
+        self._tasks: set[asyncio.Task[bytes]] = set()
+        self._one_at_a_time = asyncio.Lock()
+        self._rested_s = float("-inf")
+
+    async def next(self) -> bytes:
+        """Return the result of the next rendering, or raise its exception."""
+        if self._next is None:
+            self._next = asyncio.get_running_loop().create_task(self._run())
+            self._tasks.add(self._next)
+            self._next.add_done_callback(self._tasks.discard)
+        return await asyncio.shield(self._next)
+
+    async def stop(self) -> None:
+        """Cancel the renderings that have not ended."""
+        self._next = None
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _run(self) -> bytes:
+        now_s = asyncio.get_running_loop().time
+        async with self._one_at_a_time:
+            await asyncio.sleep(max(0.0, self._rested_s - now_s()))
+            self._next, began_s = None, now_s()
+            try:
+                return await self._render()
+            finally:
+                self._rested_s = now_s() + min(_REST_S_MAX, _REST_FACTOR * (now_s() - began_s))
 
 
 class _Part:

@@ -33,12 +33,14 @@ from prometheus_client import (
     disable_created_metrics,
 )
 
-from controlplane.base.exposition import merged, metrics_text
-from controlplane.base.listener import HttpListener, bind_http
+from controlplane.base.exposition import SharedRendering, merged, metrics_text
+from controlplane.base.listener import bind_http
 from controlplane.base.options import split_address
+from controlplane.base.paced_port import PacedPort
+from controlplane.base.paced_transport import PACED, PacedTransport
 from controlplane.base.process import KUBERNETES, Check, CheckOutcomes, version
 
-__all__ = ["Framing", "ObservabilityServer", "json_response", "set_up_runner"]
+__all__ = ["Framing", "ObservabilityServer", "json_response", "name_caller", "set_up_runner"]
 
 log = logging.getLogger("quarterdeck.http")
 
@@ -53,6 +55,10 @@ _LINE_BYTES_MAX = 16 * 1024
 #: Number of bytes of a request's body that are buffered before the handler reads them. The buffer may reach twice this
 #: size.
 _UNREAD_BYTES = 64 * 1024
+
+#: The limit of connections, and the share of the process's limit of open files that they may take.
+_CONNECTIONS_MAX, _FILES_SHARE = 20_000, 0.25
+_CERTIFICATES_PERIOD_S = 5.0
 
 #: Default ports. Clients may include them in Origin and omit them in Host.
 _DEFAULT_PORTS = {"http": 80, "https": 443}
@@ -112,7 +118,9 @@ class ObservabilityServer:
         self._versions = dict(versions or {})
         self._tls = tls
         self._runner: web.AppRunner | None = None
-        self._listener: HttpListener | None = None
+        self._listener: PacedPort | None = None
+        self._checking: asyncio.Task[None] | None = None
+        self._rendering = SharedRendering(self._render_metrics)
 
     @property
     def port(self) -> int:
@@ -134,19 +142,28 @@ class ObservabilityServer:
         app.router.add_routes(self._routes)
         runner = await set_up_runner(app)
         assert runner.server is not None
-        listener = HttpListener(runner.server, self._tls)
-        listener.start([listening])
+        listener = PacedPort(
+            "http", runner.server, connections_max=_CONNECTIONS_MAX, files_share=_FILES_SHARE, detects_tls=True
+        )
+        listener.start([listening], self._tls)
+        self._checking = asyncio.get_running_loop().create_task(self._check_certificates_regularly())
         self._port = int(listening.getsockname()[1])
         self._runner, self._listener = runner, listener
 
     async def stop(self) -> None:
         """Close the port. Safe to call twice."""
         listener, self._listener = self._listener, None
-        if listener is not None:
-            await listener.stop()
         runner, self._runner = self._runner, None
-        if runner is not None:
+        if listener is None or runner is None or self._checking is None:
+            return
+        listener.stop_accepting()
+        self._checking.cancel()
+        try:
+            await asyncio.wait({self._checking})
             await runner.cleanup()
+            await self._rendering.stop()
+        finally:
+            listener.close()
 
     def connection(self) -> asyncio.BaseProtocol:
         """Return the protocol for a connection that was accepted elsewhere. It serves the same paths as the own port.
@@ -160,11 +177,22 @@ class ObservabilityServer:
         """Close connections whose certificate is no longer accepted. This also happens automatically every few
         seconds.
         """
-        if self._listener is not None:
-            self._listener.check_certificates()
+        refuses: Callable[[ssl.SSLObject], str] | None = getattr(self._tls, "refuses", None)
+        if self._listener is None or refuses is None:
+            return
+        for transport in list(self._listener.connections()):
+            is_open = transport.get_protocol() is not None and not transport.is_closing()
+            if is_open and transport.tls is not None and (why := refuses(transport.tls)):
+                log.info("event=connection_ended peer=%s reason=%r", transport.address, why)
+                transport.close()
+
+    async def _check_certificates_regularly(self) -> None:
+        while True:
+            await asyncio.sleep(_CERTIFICATES_PERIOD_S)
+            self.check_certificates()
 
     def _own_paths(self) -> web.Application:
-        app = web.Application(client_max_size=self._body_bytes_max, middlewares=[self._refuse_web_pages])
+        app = web.Application(client_max_size=self._body_bytes_max, middlewares=[_take_turns, self._refuse_web_pages])
         app.router.add_get("/metrics", self._metrics)
         app.router.add_get("/version", self._version)
         app.router.add_get("/version/", self._version)  # some Kubernetes clients use this path
@@ -188,9 +216,12 @@ class ObservabilityServer:
         raise web.HTTPForbidden(text=f"web pages of {origin[:256]!r} must not use this port\n")
 
     async def _metrics(self, _request: web.Request) -> web.Response:
+        return web.Response(body=await self._rendering.next(), headers={"Content-Type": CONTENT_TYPE_LATEST})
+
+    async def _render_metrics(self) -> bytes:
         more = b"" if self._more_metrics is None else await self._more_metrics()
         text = await metrics_text(self._registry)
-        return web.Response(body=merged(text, more) if more else text, headers={"Content-Type": CONTENT_TYPE_LATEST})
+        return merged(text, more) if more else text
 
     async def _version(self, _request: web.Request) -> web.Response:
         return json_response(
@@ -250,6 +281,23 @@ class ObservabilityServer:
             for outcomes in self._outcomes:
                 outcomes.count(name, endpoint, well=not outcome)
         return results
+
+
+@web.middleware
+async def _take_turns(
+    request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
+) -> web.StreamResponse:
+    transport = request.transport
+    if isinstance(transport, PacedTransport):
+        await transport.begin_request()
+    return await handler(request)
+
+
+def name_caller(request: web.BaseRequest, user: str) -> None:
+    """Tell the port which authenticated user has sent a request, so that all connections of a user count together."""
+    transport = request.transport
+    if transport is not None and (paced := transport.get_extra_info(PACED)) is not None:
+        paced.name_caller(user)
 
 
 def json_response(value: Any, *, status: int = 200) -> web.Response:

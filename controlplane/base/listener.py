@@ -1,4 +1,5 @@
-"""Listening ports, with or without TLS. A connection is passed on after its TLS handshake.
+"""Listening ports, with or without TLS. A connection is passed on after its TLS handshake. The ports for
+clients of the API are paced instead, see ``paced_port``.
 
 asyncio's own server is not sufficient, for two reasons. It ignores failed handshakes, which are counted and logged
 here, because each one means a wrong certificate or an unauthorized client. And if it accepts a connection in the same
@@ -12,7 +13,6 @@ import logging
 import socket
 import ssl
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Final
 
 from prometheus_client import Counter
@@ -55,12 +55,12 @@ class Refusals:
         self._said_s, self._unsaid = now_s, 0
 
 
-_BACKLOG: Final = 1_024
+_BACKLOG: Final = 4_096
 #: Maximum number of connections accepted in one iteration of the loop, so that other tasks can run.
 _ACCEPTED_AT_ONCE: Final = 128
 #: Pause after a failed accept. The usual cause is a lack of file descriptors, which become free when other
 #: connections end.
-_ACCEPT_PAUSE_S: Final = 0.2
+ACCEPT_PAUSE_S: Final = 0.2
 #: With these settings, the failure of a client's machine is detected after 30 s of silence and three probes. Without
 #: them, a watch that has no events to send would never detect it.
 _KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3))
@@ -91,6 +91,14 @@ def bind(host: str, port: int) -> list[socket.socket]:
             listening.close()
         raise
     return bound
+
+
+def configure(connection: socket.socket) -> None:
+    """Set the options of an accepted connection. Raises OSError if the client has reset it."""
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option, value in _KEEPALIVE:
+        connection.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 class Listener:
@@ -163,7 +171,7 @@ class Listener:
             except OSError as error:
                 _log.warning("event=accept_failed port=%s error=%r", self._name, str(error))
                 loop.remove_reader(listening.fileno())
-                loop.call_later(_ACCEPT_PAUSE_S, self._accept_from, listening)
+                loop.call_later(ACCEPT_PAUSE_S, self._accept_from, listening)
                 return
             connection.setblocking(False)
             remote = f"{address[0]}:{address[1]}"
@@ -175,19 +183,12 @@ class Listener:
             task.add_done_callback(self._handshakes.discard)
 
     async def _hand_over(self, connection: socket.socket, remote: str) -> None:
-        await self._connect(connection, remote, self._context)
-
-    async def _connect(
-        self, connection: socket.socket, remote: str, context: ssl.SSLContext | None
-    ) -> asyncio.Transport | None:
-        """Perform the handshake and create the connection's protocol. Return None if the handshake failed."""
+        """Perform the handshake and create the connection's protocol."""
+        context = self._context
         try:
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for option, value in _KEEPALIVE:
-                connection.setsockopt(socket.IPPROTO_TCP, option, value)
+            configure(connection)
             # If cancelled, this function closes the connection itself.
-            transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
+            await asyncio.get_running_loop().connect_accepted_socket(
                 self._factory,
                 connection,
                 ssl=context,
@@ -199,21 +200,10 @@ class Listener:
                 connection.close()
             else:
                 self._refuse(connection, remote, str(error) or type(error).__name__)
-            return None
-        return transport
 
     def _refuse(self, connection: socket.socket, remote: str, reason: str) -> None:
         self._refusals.note(remote, reason)
         connection.close()
-
-
-_http_log = logging.getLogger("quarterdeck.http")
-
-_TLS_HANDSHAKE: Final = 0x16
-_FIRST_BYTE_S: Final = 10.0
-_HANDSHAKE_S: Final = 10.0
-_HTTP_BACKLOG: Final = 128
-_CERTIFICATES_PERIOD_S: Final = 5.0
 
 
 def bind_http(host: str, port: int) -> socket.socket:
@@ -227,7 +217,7 @@ def bind_http(host: str, port: int) -> socket.socket:
     try:
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listening.bind((host, port))
-        listening.listen(_HTTP_BACKLOG)
+        listening.listen(_BACKLOG)
         listening.setblocking(False)
     except OSError as error:
         listening.close()
@@ -236,71 +226,3 @@ def bind_http(host: str, port: int) -> socket.socket:
             "stop what uses the port, or choose another"
         ) from error
     return listening
-
-
-class HttpListener(Listener):
-    """One port for both HTTP and HTTPS. The first byte of a connection shows which one it is, because a TLS handshake
-    begins with 0x16.
-
-    Args:
-        context: None: connections that begin with a TLS handshake are closed.
-    """
-
-    def __init__(self, factory: Callable[[], asyncio.BaseProtocol], context: ssl.SSLContext | None) -> None:
-        super().__init__("http", factory, context, handshake_timeout_s=_HANDSHAKE_S)
-        self._encrypted: set[asyncio.Transport] = set()
-        self._checking: asyncio.Task[None] | None = None
-
-    def start(self, sockets: Sequence[socket.socket]) -> None:
-        super().start(sockets)
-        self._checking = asyncio.get_running_loop().create_task(self._check())
-
-    async def stop(self) -> None:
-        if self._checking is not None:
-            self._checking.cancel()
-            await asyncio.wait({self._checking})
-        await super().stop()
-
-    async def _hand_over(self, connection: socket.socket, remote: str) -> None:
-        first = b""
-        with suppress(OSError):  # includes timeouts
-            try:
-                async with asyncio.timeout(_FIRST_BYTE_S):
-                    first = await _peek(connection)
-            finally:  # also runs if the task is cancelled
-                if not first:
-                    connection.close()
-        if not first:
-            return
-        if first[0] != _TLS_HANDSHAKE:
-            await self._connect(connection, remote, None)
-        elif self._context is None:
-            self._refuse(connection, remote, "the client uses TLS, but this port does not")
-        elif (transport := await self._connect(connection, remote, self._context)) is not None:
-            self._encrypted.add(transport)
-
-    async def _check(self) -> None:
-        while True:
-            await asyncio.sleep(_CERTIFICATES_PERIOD_S)
-            self.check_certificates()
-
-    def check_certificates(self) -> None:
-        """Close connections whose certificate is no longer accepted, if the TLS context can check this."""
-        refuses: Callable[[ssl.SSLObject], str] = getattr(self._context, "refuses", lambda _: "")
-        self._encrypted = {transport for transport in self._encrypted if not transport.is_closing()}
-        for transport in self._encrypted:
-            if why := refuses(transport.get_extra_info("ssl_object")):
-                _http_log.info("event=connection_ended peer=%s reason=%r", transport.get_extra_info("peername"), why)
-                transport.close()
-
-
-async def _peek(connection: socket.socket) -> bytes:
-    """Return the first byte without consuming it, or an empty value if the client has closed the connection."""
-    loop = asyncio.get_running_loop()
-    readable = asyncio.Event()
-    loop.add_reader(connection.fileno(), readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(connection.fileno())
-    return connection.recv(1, socket.MSG_PEEK)

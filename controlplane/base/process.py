@@ -10,6 +10,7 @@ import hashlib
 import logging
 import os
 import re
+import resource
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -66,6 +67,20 @@ def setup_logging(level: str = "info") -> None:
     root.setLevel(logging.WARNING)
     logging.getLogger("quarterdeck").setLevel(level.upper())
     logging.captureWarnings(capture=True)
+
+
+#: The limit of open files that containerd 1 gives to containers. Some programs close every possible descriptor when
+#: they start, which takes minutes with the hard limit of some systems.
+_OPEN_FILES_MAX: Final = 1_048_576
+
+
+def raise_open_files_limit() -> None:
+    """Raise the soft limit of open files towards the hard limit, as Go programs do. A login shell's limit of 1,024 is
+    too low for a server. Child processes, and therefore containers, inherit the new limit."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES_MAX)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 _PACKAGES = ("controlplane", "node")

@@ -26,7 +26,7 @@ from controlplane.base import failpoints
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.process import LEVELS, GcTuning, setup_logging
+from controlplane.base.process import LEVELS, GcTuning, raise_open_files_limit, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.base.work_marks import MARK_BYTES
 from controlplane.client.endpoints import EndpointPool, parse_endpoints
@@ -141,6 +141,7 @@ def main(
     Path("/proc/self/oom_score_adj").write_text(str(_OOM_SCORE))
     _limit_memory(memory_max)
     setup_logging(log_level)
+    raise_open_files_limit()
     disable_created_metrics()  # type: ignore[no-untyped-call]  # as in the replica, which serves these metrics
     failpoints.arm_from_environment()
     if failpoints.FILE_VARIABLE in os.environ and not os.environ.get(failpoints.VARIABLE):

@@ -48,7 +48,8 @@ class ServerOptions:
             limited by paging.
         concurrent_streams_max: maximum number of concurrent RPCs on one connection. Further RPCs wait in the client.
             Long-lived watches and sessions count too, so the limit is far above the needs of one process.
-        connections_max: maximum number of open connections. Further connections are closed at once (front h2 only).
+        connections_max: maximum number of open connections. A further connection replaces one of the caller that has
+            most (front h2 only).
         keepalive_min_time_ms: minimum interval between pings of a client. The connection of a client that pings more
             often is closed (GOAWAY, ENHANCE_YOUR_CALM). This is far below the 5 s of etcd, because our agents and
             clients ping every second to detect a paused replica within two seconds.

@@ -9,6 +9,7 @@ Invariants:
   with an error code.
 - All data that is stored for a peer is limited: header blocks, received messages, waiting responses, and answers to
   pings.
+- One turn of a paced connection starts only a few requests. The rest of its input waits for the next turn.
 - Everything that is sent in one iteration of the event loop goes out in a single write.
 - Floods of frames end the connection, even though HTTP/2 allows each single frame: rapid reset (CVE-2023-44487), ping,
   settings, priority and empty frames (CVE-2019-9512, -9513, -9515, -9518).
@@ -25,6 +26,7 @@ from typing import Any, Final, Protocol, cast
 
 from controlplane.base.clock import Clock
 from controlplane.base.listener import Refusals
+from controlplane.base.paced_transport import HTTP_REQUEST_S, PacedTransport
 from controlplane.base.rate import TokenBucket
 from controlplane.transport.h2 import frames
 from controlplane.transport.h2.calls import serve
@@ -58,7 +60,16 @@ from controlplane.transport.h2.headers import (
     trailers_only,
 )
 from controlplane.transport.h2.http_stream import HttpStream
-from controlplane.transport.h2.stream import GZIP, HELD_BYTES_MAX, STREAM_WINDOW, Method, Stream, StreamConnection
+from controlplane.transport.h2.shares import Shares
+from controlplane.transport.h2.stream import (
+    GZIP,
+    HELD_BYTES_MAX,
+    PUSHBACK,
+    STREAM_WINDOW,
+    Method,
+    Stream,
+    StreamConnection,
+)
 from controlplane.transport.tls import auth_context_of
 
 _log = logging.getLogger("quarterdeck.grpc")
@@ -83,8 +94,15 @@ _CONTINUATIONS_MAX: Final = 16
 #: A reset within this time after the stream was opened counts as a rapid reset.
 _RAPID_S: Final = 1.0
 #: Maximum number of concurrent HTTP requests that are not gRPC, including watches. Each of them
-#: costs more than a gRPC call.
+#: costs more than a gRPC call. A client opens another connection only when it has used the announced number of streams,
+#: so this number is announced unless the client has made only gRPC calls.
 _HTTP_STREAMS_MAX: Final = 1_000
+#: Estimates in microseconds: a frame, a gRPC call and an HTTP request until flow control has queued them, and how much
+#: of this work one turn of a connection may cause.
+_FRAME_US: Final = 2
+_CALL_US: Final = 20
+_HTTP_US: Final = int(HTTP_REQUEST_S * 1e6)
+_TURN_US: Final = 1_500
 _HEADER_TABLE_BYTES_DEFAULT: Final = 4_096
 _CLOSE_TIMEOUT_S: Final = 1.0
 _DRAIN_PING: Final = b"qd-drain"
@@ -150,6 +168,8 @@ class ConnectionServer(Protocol):
     def leaving(self) -> set[asyncio.Task[None]]: ...
     @property
     def refusals(self) -> Refusals: ...
+    @property
+    def shares(self) -> Shares: ...
 
     def admit(self, connection: Any) -> bool: ...
     def lost(self, connection: Any) -> None: ...
@@ -167,6 +187,12 @@ class Connection(StreamConnection):
         self._server = server
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
+        self._paced: PacedTransport | None = None
+        #: The estimated work that the current turn has caused.
+        self._turn_us = 0
+        #: The announced limit of streams, and whether the client has sent a request that is not gRPC.
+        self._streams_max = options.concurrent_streams_max
+        self._has_sent_http = False
         self._rest = b""
         self._headers = HeaderReader(server.memory)
         self._last_stream_id = 0
@@ -210,9 +236,15 @@ class Connection(StreamConnection):
             self._closing = True
             transport.abort()
             return
+        if isinstance(transport, PacedTransport):
+            self._paced = transport
+            transport.protocol_bytes = self._buffered_bytes
+        self.share = self._server.shares.join(self.peer if self._paced is None else self._paced.caller.name)
+        if self._server.http1 is not None:
+            self._streams_max = min(self._streams_max, _HTTP_STREAMS_MAX)
         values = {
             Setting.HEADER_TABLE_SIZE: 0,
-            Setting.MAX_CONCURRENT_STREAMS: self._server.options.concurrent_streams_max,
+            Setting.MAX_CONCURRENT_STREAMS: self._streams_max,
             Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW,
             Setting.MAX_HEADER_LIST_SIZE: LIST_BYTES_MAX,
         }
@@ -223,6 +255,7 @@ class Connection(StreamConnection):
             return
         self.heard_at_s = self._server.clock.monotonic()
         self._server.received_bytes += len(data)
+        self._turn_us = 0
         try:
             self._read(self._rest + data if self._rest else data)
         except H2Error as error:
@@ -230,6 +263,8 @@ class Connection(StreamConnection):
         except Exception:  # noqa: BLE001 - a bug here ends one connection, not the event loop
             _log.exception("event=front_failed peer=%s", self.peer)
             self._break_off(H2Error(ErrorCode.INTERNAL_ERROR, "internal error"))
+        if self._paced is not None:
+            self._paced.started_s = self._turn_us / 1e6
 
     def eof_received(self) -> bool:
         return False
@@ -239,7 +274,13 @@ class Connection(StreamConnection):
         for stream in list(self.streams.values()):
             stream.abandon()
         self._out.clear()
+        share, self.share = self.share, None
+        if share is not None:
+            self._server.shares.leave(share)
         self._server.lost(self)
+
+    def _buffered_bytes(self) -> int:
+        return self.held + self.queued + len(self._rest) + sum(map(len, self._block))
 
     def pause_writing(self) -> None:
         self.paused = True
@@ -288,7 +329,8 @@ class Connection(StreamConnection):
             self._pump()
 
     def forget(self, stream: Stream) -> None:
-        self.streams.pop(stream.id, None)
+        if self.streams.pop(stream.id, None) is not None and self.share is not None and stream.is_call:
+            self.share.end_call()
         self._ready.pop(stream.id, None)
         if self._draining and not self.streams:
             self._close_if_drained()
@@ -394,6 +436,11 @@ class Connection(StreamConnection):
                 self._reset(error)
             if self._closing:
                 return
+            self._turn_us += _FRAME_US
+            if self._turn_us >= _TURN_US and at < end and self._paced is not None:
+                self._server.received_bytes -= end - at
+                self._paced.put_back(data[at:])
+                at = end
         self._rest = data[at:] if at else data
 
     def _on_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
@@ -531,6 +578,7 @@ class Connection(StreamConnection):
 
     def _on_request(self, stream_id: int, request: RequestHeaders, ended: bool) -> None:
         server = self._server
+        self._turn_us += _CALL_US
         if len(self.streams) + len(self._leaving) >= server.options.concurrent_streams_max:
             raise H2Error(ErrorCode.REFUSED_STREAM, "too many calls at once", stream_id)
         refusal = b""
@@ -549,12 +597,18 @@ class Connection(StreamConnection):
             method = server.methods.get(request.method) or server.find_method(request.method)
             if method is None:
                 refusal = trailers_only(_CODE_UNIMPLEMENTED, f"unknown method {request.method[:256]}")
+            elif self.share is not None and not self.share.begin_call():
+                text = f"too many open calls on this server, {self.share.calls} of them by this caller"
+                method, refusal = None, trailers_only(_CODE_UNAVAILABLE, text, PUSHBACK)
         if method is None:
             self._control(self.header_frames(stream_id, refusal, end_stream=True))
             if not ended:
                 self._control(frames.reset(stream_id, ErrorCode.NO_ERROR))
             return
         stream = self.streams[stream_id] = Stream(self, stream_id, request, method, self.heard_at_s)
+        stream.is_call = True
+        if self._streams_max < server.options.concurrent_streams_max and not self._has_sent_http:
+            self._announce_streams(server.options.concurrent_streams_max)
         if request.timeout_s is not None:
             stream.timer = self._loop.call_later(request.timeout_s, stream.expire)
         if ended:
@@ -562,10 +616,19 @@ class Connection(StreamConnection):
             if not method.request_streaming:
                 return
         if method.request_streaming and not stream.closed:
+            self._turn_us += _HTTP_US  # a stream needs about as long to start
             stream.task = self._loop.create_task(serve(stream))
+
+    def _announce_streams(self, streams_max: int) -> None:
+        self._streams_max = streams_max
+        self.write(frames.settings({Setting.MAX_CONCURRENT_STREAMS: streams_max}))
 
     def _begin_http(self, stream_id: int, request: RequestHeaders, ended: bool, protocol: asyncio.BaseProtocol) -> None:
         """Start an HTTP request that is not gRPC, and attach the protocol that serves it."""
+        self._turn_us += _HTTP_US
+        self._has_sent_http = True
+        if self._streams_max > _HTTP_STREAMS_MAX:
+            self._announce_streams(_HTTP_STREAMS_MAX)
         if self.http_streams >= _HTTP_STREAMS_MAX:
             raise H2Error(ErrorCode.REFUSED_STREAM, "too many requests at once", stream_id)
         stream = HttpStream(self, stream_id, request, self._server.plain, self.heard_at_s)

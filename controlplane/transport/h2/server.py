@@ -15,11 +15,13 @@ from typing import Any, Final, cast
 import grpc
 
 from controlplane.base.clock import Clock
-from controlplane.base.listener import Listener, Refusals, bind
+from controlplane.base.listener import Refusals, bind
 from controlplane.base.options import split_address
+from controlplane.base.paced_port import PacedPort
 from controlplane.transport.h2.connection import Connection, H2Options
 from controlplane.transport.h2.headers import FieldMemory, RequestHeaders
 from controlplane.transport.h2.opening import HTTP1_PROTOCOL, UnidentifiedConnection
+from controlplane.transport.h2.shares import Shares
 from controlplane.transport.h2.stream import Method
 from controlplane.transport.handlers import HandlerTable
 from controlplane.transport.interceptors import FRONT_CONNECTIONS, FRONT_PROTOCOL_ERRORS
@@ -30,8 +32,9 @@ _log = logging.getLogger("quarterdeck.grpc")
 
 _HANDSHAKE_TIMEOUT_S: Final = 10.0
 _CHECK_PERIOD_S: Final = 1.0
-#: Maximum number of concurrent TLS handshakes. If a replica fails, all its clients connect at the same time.
-_HANDSHAKES_MAX: Final = 4_096
+#: The share of the process's limit of open files that connections may take. The rest is for the HTTP port, the log and
+#: the links to peers.
+_FILES_SHARE: Final = 0.65
 #: Interval between checks of client certificates, and the time that a connection with an invalid
 #: certificate has for its running calls.
 _CERTIFICATES_PERIOD_S: Final = 5.0
@@ -89,6 +92,7 @@ class H2Server(grpc.aio.Server):
         self.clock = clock
         self.memory = FieldMemory()
         self.requests = _Requests()
+        self.shares = Shares()
         self.connections: set[Connection] = set()
         #: Connections with HTTP/1, and those whose protocol is not known yet.
         self.openings: set[UnidentifiedConnection] = set()
@@ -104,7 +108,7 @@ class H2Server(grpc.aio.Server):
         #: A placeholder for the method of requests that are not gRPC calls.
         self.plain = Method(self._table, request_streaming=True, cacheable=False)
         self._bound: list[tuple[list[socket.socket], ssl.SSLContext | None]] = []
-        self._listeners: list[Listener] = []
+        self._port: PacedPort | None = None
         self._checking: asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stopping = False
@@ -143,24 +147,19 @@ class H2Server(grpc.aio.Server):
 
     async def start(self) -> None:
         self._loop = asyncio.get_running_loop()
+        self._port = PacedPort(
+            "client", self.new_connection, connections_max=self.options.connections_max, files_share=_FILES_SHARE
+        )
         for sockets, context in self._bound:
-            listener = Listener(
-                "client",
-                self.new_connection,
-                context,
-                handshakes_max=_HANDSHAKES_MAX,
-                handshake_timeout_s=_HANDSHAKE_TIMEOUT_S,
-            )
-            listener.start(sockets)
-            self._listeners.append(listener)
+            self._port.start(sockets, context)
         self._bound = []
         self._checking = self._loop.create_task(self._check_connections())
 
     async def stop(self, grace: float | None) -> None:
         """Stop accepting connections. Running calls may finish within ``grace`` seconds and are then cancelled."""
         self._stopping = True
-        for listener in self._listeners:
-            await listener.stop()
+        if self._port is not None:
+            self._port.stop_accepting()
         for sockets, _ in self._bound:
             for bound in sockets:
                 bound.close()
@@ -177,6 +176,8 @@ class H2Server(grpc.aio.Server):
             await self._gone(0.1)  # give the last messages time to be sent, but do not wait for peers that do not read
         for connection in self._everybody:
             connection.abort()
+        if self._port is not None:
+            self._port.close()
         if self._checking is not None:
             self._checking.cancel()
             await asyncio.wait({self._checking})

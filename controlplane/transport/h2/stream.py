@@ -40,12 +40,14 @@ from controlplane.transport.h2.headers import (
     status_block,
     trailers_only,
 )
+from controlplane.transport.h2.shares import SMALL_MESSAGE_BYTES, Share
 from controlplane.transport.handlers import HandlerTable
 
 __all__ = [
     "GZIP",
     "HELD_BYTES_MAX",
     "PREFIX_BYTES",
+    "PUSHBACK",
     "SEND_AHEAD_BYTES",
     "STREAM_WINDOW",
     "Method",
@@ -62,6 +64,10 @@ PREFIX_BYTES: Final = 5
 
 #: Maximum number of received bytes that wait for the handlers of one connection. A call that exceeds it fails.
 HELD_BYTES_MAX: Final = 64 * 1024 * 1024
+#: The trailer of a call that was refused for lack of room. It asks the client to try again after a second.
+PUSHBACK: Final = (("grpc-retry-pushback-ms", "1000"),)
+#: A handler takes this many waiting messages of its stream before other tasks run.
+_MESSAGES_AT_ONCE: Final = 32
 #: The only compression of requests that is supported, as in etcd.
 GZIP: Final = "gzip"
 #: The HPACK instruction that sets the size of the dynamic table to 0. Our header blocks never use that table.
@@ -69,6 +75,7 @@ _NO_TABLE: Final = b"\x20"
 
 _CODE_INTERNAL: Final = 13
 _CODE_EXHAUSTED: Final = 8
+_CODE_UNAVAILABLE: Final = 14
 _PREFIX: Final = Struct(">BI")
 #: The first part of a response in a single operation: a HEADERS frame, and the header and
 #: message prefix of a DATA frame.
@@ -105,6 +112,8 @@ class StreamConnection:
     def __init__(self, recv_bytes_max: int) -> None:
         self.peer = ""
         self.recv_bytes_max = recv_bytes_max
+        #: The caller's share of the server, while the connection is open.
+        self.share: Share | None = None
         self.initial_send_window = WINDOW_DEFAULT
         self.send_window = WINDOW_DEFAULT
         self.peer_frame_bytes_max = FRAME_BYTES_DEFAULT
@@ -156,6 +165,8 @@ class Stream:
         "_partial",
         "_queue",
         "_reader",
+        "_reserved",
+        "_taken",
         "_trailers",
         "_writer",
         "closed",
@@ -164,6 +175,7 @@ class Stream:
         "headers_sent",
         "held",
         "id",
+        "is_call",
         "messages",
         "method",
         "opened_s",
@@ -195,6 +207,11 @@ class Stream:
         self.queued = 0
         self.task: asyncio.Task[None] | None = None
         self.timer: asyncio.TimerHandle | None = None
+        #: Whether the stream counts as a gRPC call in the share of its caller.
+        self.is_call = False
+        #: The bytes that the arriving message has reserved in that share.
+        self._reserved = 0
+        self._taken = 0
         self._partial: bytearray | None = None
         self._queue: deque[memoryview] | None = None
         self._trailers: bytes | None = None
@@ -223,8 +240,13 @@ class Stream:
                 self.fail(_CODE_INTERNAL, "grpc: compressed flag set with identity or empty encoding")
             elif length > limit:
                 self.fail(_CODE_EXHAUSTED, f"grpc: received message larger than max ({length} vs. {limit})")
-            if self.closed or len(partial) < PREFIX_BYTES + length:
+            if self.closed:
                 return
+            if len(partial) < PREFIX_BYTES + length:
+                if length > SMALL_MESSAGE_BYTES and not self._reserved:
+                    self._reserve(length)
+                return
+            self._end_reservation()
             message = bytes(partial[PREFIX_BYTES : PREFIX_BYTES + length])
             del partial[: PREFIX_BYTES + length]
             if flag:
@@ -233,6 +255,29 @@ class Stream:
                 self._deliver(message)
         if not partial:
             self._partial = None
+
+    def _reserve(self, size: int) -> None:
+        """Reserve memory for a large message, or refuse the call with the status that flow control would choose."""
+        share = self.connection.share
+        if share is None:
+            return
+        if share.reserve(size):
+            self._reserved = size
+            return
+        request = self.request
+        has_id = any(pair[0] == "qd-request-id" for pair in request.metadata)
+        self._drop_queue()
+        self._trailers = None
+        if request.method.startswith("/etcdserverpb.KV/") and not has_id:
+            self.finish(_CODE_EXHAUSTED, "etcdserver: too many requests", PUSHBACK)
+        else:
+            self.finish(_CODE_UNAVAILABLE, "too many large messages are arriving; try again later", PUSHBACK)
+        self._cancel_task()
+
+    def _end_reservation(self) -> None:
+        if self._reserved and self.connection.share is not None:
+            self.connection.share.release(self._reserved)
+            self._reserved = 0
 
     def _deliver_unpacked(self, packed: bytes) -> None:
         """Deliver a message in gzip. The limit for messages applies to its unpacked size too."""
@@ -269,6 +314,9 @@ class Stream:
 
     async def next_message(self) -> bytes | None:
         """Wait for the next message. Returns None at the end. As in gRPC, only one task may wait at a time."""
+        self._taken += 1
+        if self._taken % _MESSAGES_AT_ONCE == 0 and self.messages:
+            await asyncio.sleep(0)
         while not self.messages:
             if self.ended or self.closed:
                 return None
@@ -493,6 +541,7 @@ class Stream:
         self._drop_queue()
         self.messages.clear()
         self._partial = None
+        self._end_reservation()
         if self.timer is not None:
             self.timer.cancel()
             self.timer = None

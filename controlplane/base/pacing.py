@@ -1,0 +1,156 @@
+"""Give the connections of a port a few milliseconds of each iteration of the event loop, in turns.
+
+An event loop serves every socket that is ready before it runs the next timer. With thousands of clients, Raft and
+heartbeats would wait for seconds. So the sockets of clients are in an epoll instance of their own, and the loop watches
+only that instance. Data that has no turn yet stays in the kernel, where TCP slows its sender down.
+
+Each :class:`Lane` has its own time budget, so no lane can starve another. The callers of a lane take turns, and so do
+the connections of a caller. A caller with one connection therefore waits for one turn of a caller with thousands.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import select
+import time
+from collections import deque
+from collections.abc import Callable
+from enum import IntEnum
+from typing import Final, Protocol
+
+__all__ = ["Caller", "Lane", "Paced", "Pacer"]
+
+
+class Lane(IntEnum):
+    """The classes of connections, in the order in which they are served."""
+
+    #: Connections with the certificate of a node or a member.
+    CLUSTER = 0
+    ADMINISTRATORS = 1
+    CLIENTS = 2
+    #: Connections that have not finished their handshake.
+    HANDSHAKES = 3
+
+
+#: The time of each lane in one iteration, in seconds. A lane always gets one turn.
+_BUDGETS_S: Final = (0.004, 0.004, 0.003, 0.002)
+#: If the rest of an iteration takes longer than the first number, the budgets grow in proportion, at most by the
+#: second. Otherwise a busy process would hardly read any more, and a fail-over would take longer.
+_USUAL_ITERATION_S, _STRETCH_MAX = 0.01, 4.0
+_EVENTS: Final = select.EPOLLIN | select.EPOLLOUT | select.EPOLLRDHUP | select.EPOLLET
+_EVENTS_AT_ONCE: Final = 4_096
+
+
+class Paced(Protocol):
+    """A socket as the pacer uses it."""
+
+    def on_events(self, events: int) -> None:
+        """Note edge-triggered epoll events, and ask for a turn if there is work."""
+        ...
+
+    def take_turn(self) -> float:
+        """Do a bounded amount of work. Return the estimated seconds of the tasks that this work has started."""
+        ...
+
+
+class Caller:
+    """The connections that take turns as one, and that count together against the limits of a port.
+
+    Attributes:
+        is_known: whether a certificate or a token proves the name. Otherwise the name only describes an origin.
+    """
+
+    __slots__ = ("is_known", "lane", "name", "takes_newest", "waiting")
+
+    def __init__(self, name: str, lane: Lane, *, is_known: bool) -> None:
+        self.name = name
+        self.lane = lane
+        self.is_known = is_known
+        self.waiting: deque[Paced] = deque()
+        self.takes_newest = False
+
+
+class Pacer:
+    """Schedules the turns of sockets. ``after_turns`` is called with the time after each iteration's turns."""
+
+    def __init__(self, after_turns: Callable[[float], None], now_s: Callable[[], float] = time.monotonic) -> None:
+        self._after_turns = after_turns
+        self._now_s = now_s
+        self._loop = asyncio.get_running_loop()
+        # A request that asks for a turn must not pass its context variables on to the requests of other connections.
+        self._context = contextvars.copy_context()
+        self._epoll = select.epoll()
+        self._sockets: dict[int, Paced] = {}
+        self._lanes: tuple[deque[Caller], ...] = tuple(deque() for _ in Lane)
+        #: Whether turns are running, or are scheduled for the next iteration.
+        self._is_due = False
+        self._loop.add_reader(self._epoll.fileno(), self._on_readable)
+
+    def add(self, descriptor: int, paced: Paced) -> None:
+        """Report the events of a socket from now on."""
+        self._epoll.register(descriptor, _EVENTS)
+        self._sockets[descriptor] = paced
+
+    def remove(self, descriptor: int) -> None:
+        """Forget a socket. Call this before the socket is closed."""
+        del self._sockets[descriptor]
+        self._epoll.unregister(descriptor)
+
+    def close(self) -> None:
+        """Release the epoll instance, after all sockets were removed."""
+        self._loop.remove_reader(self._epoll.fileno())
+        self._epoll.close()
+
+    def ask(self, caller: Caller, paced: Paced) -> None:
+        """Queue a socket for one turn."""
+        if not caller.waiting:
+            self._lanes[caller.lane].append(caller)
+        caller.waiting.append(paced)
+        if not self._is_due:
+            self._schedule(self._now_s())
+
+    def _schedule(self, now_s: float) -> None:
+        self._is_due = True
+        self._loop.call_soon(self._on_scheduled, now_s, context=self._context)
+
+    def _on_readable(self) -> None:
+        if not self._is_due:
+            self._run(1.0)
+
+    def _on_scheduled(self, scheduled_s: float) -> None:
+        if not self._epoll.closed:
+            self._run(min(_STRETCH_MAX, max(1.0, (self._now_s() - scheduled_s) / _USUAL_ITERATION_S)))
+
+    def _run(self, stretch: float) -> None:
+        self._is_due = True
+        try:
+            sockets = self._sockets
+            for descriptor, events in self._epoll.poll(0, min(len(sockets) + 1, _EVENTS_AT_ONCE)):
+                if (paced := sockets.get(descriptor)) is not None:
+                    paced.on_events(events)
+            for number, lane in enumerate(self._lanes):
+                if lane:
+                    self._serve(lane, _BUDGETS_S[number] * stretch)
+        finally:
+            self._is_due = False
+            now_s = self._now_s()
+            if any(self._lanes):
+                self._schedule(now_s)
+        self._after_turns(now_s)
+
+    def _serve(self, lane: deque[Caller], budget_s: float) -> None:
+        now_s = self._now_s
+        end_s = now_s() + budget_s
+        while True:
+            caller = lane.popleft()
+            if caller.lane is Lane.HANDSHAKES:
+                # Every other turn goes to the newest connection. So a client that arrives after a storm from its own
+                # address does not wait for all of it, and some handshakes end before their clients give up.
+                caller.takes_newest = not caller.takes_newest
+            paced = caller.waiting.pop() if caller.takes_newest else caller.waiting.popleft()
+            if caller.waiting:
+                lane.append(caller)
+            end_s -= paced.take_turn()
+            if not lane or now_s() >= end_s:
+                return
