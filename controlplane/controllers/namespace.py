@@ -118,9 +118,10 @@ class NamespaceController(Controller):
         """Remove our finalizer. When no finalizers are left, the API deletes the namespace."""
         if KUBERNETES_FINALIZER not in namespace.spec.finalizers:
             return
-        namespace.spec.finalizers.remove(KUBERNETES_FINALIZER)
+        others = [name for name in namespace.spec.finalizers if name != KUBERNETES_FINALIZER]
+        patch = {"metadata": {"resourceVersion": namespace.metadata.resourceVersion}, "spec": {"finalizers": others}}
         try:
-            await self.env.client.update(namespace)
+            await self.env.client.patch(Namespace, namespace.metadata.name, patch, subresource="finalize")
         except NotFoundError:
             log.debug("namespace is already deleted name=%s", namespace.metadata.name)
         log.info("all objects of the namespace are deleted name=%s", namespace.metadata.name)

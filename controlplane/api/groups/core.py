@@ -83,6 +83,7 @@ KINDS: Final = (
         *names_of("v1", "Namespace"),
         check_name=check_name_label,
         default=namespace.default_namespace,
+        carry_over=namespace.carry_over_finalizers,
         on_create=namespace.prepare_new_namespace,
         on_status=namespace.prepare_namespace_status,
         validate_create=namespace.validate_new_namespace,

@@ -9,10 +9,10 @@ from controlplane.kube.names import check_label_key
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 
 __all__ = [
+    "carry_over_finalizers",
     "check_finalizer",
     "default_namespace",
     "prepare_namespace_status",
-    "prepare_namespace_update",
     "prepare_new_namespace",
     "validate_namespace_status",
     "validate_new_namespace",
@@ -34,7 +34,7 @@ def prepare_new_namespace(namespace: Namespace) -> None:
         namespace.spec.finalizers.append(_FINALIZER)
 
 
-def prepare_namespace_update(new: Namespace, old: Namespace) -> None:
+def carry_over_finalizers(new: Namespace, old: Namespace) -> None:
     """Keep the finalizers of the spec, which only the subresource ``finalize`` changes."""
     if new.spec.finalizers != old.spec.finalizers:
         new.spec.finalizers[:] = old.spec.finalizers
