@@ -7,6 +7,8 @@ from typing import Any
 
 from controlplane.api.kinds import BUILT_IN
 from controlplane.api.lifecycle import merge_status
+from controlplane.api.ownership.managers import API_SERVER
+from controlplane.api.ownership.recording import Writer, record_update
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.rules.policy import guards, is_free, may_go_unready, take_disruption
@@ -58,7 +60,7 @@ async def take_from_budget(
         return pod.metadata.resourceVersion if pod.status.phase == "Pending" else ""
     if len(guarding) > 1:
         text = "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support."
-        raise ApiError(Code.INTERNAL, text, reason="InternalError")
+        raise ApiError(Code.INTERNAL, text, http_code=500)
     if not any(one.type == "Ready" and one.status == "True" for one in pod.status.conditions) and may_go_unready(
         guarding[0]
     ):
@@ -67,7 +69,10 @@ async def take_from_budget(
     def take(old: api_pb2.Unstructured) -> Any:
         budget = as_message(old, PodDisruptionBudget)
         take_disruption(budget, name, now_s)
-        return merge_status(_BUDGETS, as_unstructured(budget, _BUDGETS.api_version), old, request.warnings.warn)
+        sent = as_unstructured(budget, _BUDGETS.api_version)
+        new = merge_status(_BUDGETS, sent, old, request.warnings.warn)
+        record_update(_BUDGETS, new, sent, old, Writer(API_SERVER, now_s, "status"))
+        return new
 
     target = _BUDGETS.new_object(namespace, guarding[0].metadata.name)
     await writes.modify(request, _BUDGETS, target, options, take, verb="status", subresource="status")

@@ -101,7 +101,7 @@ KINDS: Final = (
     Kind(
         *names_of("autoscaling/v1", "HorizontalPodAutoscaler"),
         desired=("spec",),
-        with_status=True,
+        with_status=True, categories=("all",),
         default=_default_v1,
         carry_over=autoscaling_v1.keep_status,
         on_create=autoscaling_v1.drop_status,
