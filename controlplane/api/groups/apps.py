@@ -58,7 +58,7 @@ KINDS: Final = (
         validate_update=rules.validate_selector_update,
         validate_status=rules.validate_status,
         validate_status_update=rules.validate_collision_count,
-        warnings=rules.workload_warnings,
+        warnings=rules.daemon_set_warnings,
         template=("spec", "template"),
         readers="view", writers="edit",
         columns=(
@@ -105,7 +105,6 @@ KINDS: Final = (
         validate_update=rules.validate_selector_update,
         validate_status=rules.validate_status,
         warnings=rules.replica_set_warnings,
-        selectable={"status.replicas": lambda o: str(o.status.replicas)},
         template=("spec", "template"),
         readers="view", writers="edit",
         table=Columns(

@@ -40,6 +40,7 @@ from controlplane.pb.k8s.intstr_pb2 import IntOrString
 __all__ = [
     "add_claims",
     "carry_over_stateful_set",
+    "daemon_set_warnings",
     "default_daemon_set",
     "default_deployment",
     "default_replicated",
@@ -66,7 +67,6 @@ __all__ = [
     "validate_stateful_set",
     "validate_stateful_set_update",
     "validate_status",
-    "workload_warnings",
 ]
 
 _HISTORY: Final = 10
@@ -133,7 +133,7 @@ def validate_collision_count(new: Any, old: Any, faults: FieldErrors) -> None:
         faults.invalid("status.collisionCount", after.collisionCount, "cannot be decremented")
 
 
-def workload_warnings(new: Any, old: Any) -> Iterator[str]:
+def _spec_warnings(new: Any, old: Any) -> Iterator[str]:
     """Warn about the pod template of a new object, or of an object whose spec changes."""
     if old is None or not same(new.spec, old.spec):
         yield from template_warnings(new.spec.template, "spec.template")
@@ -164,8 +164,10 @@ def default_daemon_set(daemon_set: DaemonSet) -> None:
     default_pod_template(spec.template)
     strategy = spec.updateStrategy
     strategy.type = strategy.type or "RollingUpdate"
-    if strategy.type == "RollingUpdate":
-        _default_rolling_update(strategy.rollingUpdate, IntOrString(type=0, intVal=1), IntOrString(type=0, intVal=0))
+    is_rolling = strategy.type == "RollingUpdate"
+    if is_rolling or strategy.HasField("rollingUpdate"):  # Kubernetes shows absent counts as 0 if they are not used
+        unavailable, surge = IntOrString(type=0, intVal=int(is_rolling)), IntOrString(type=0, intVal=0)
+        _default_rolling_update(strategy.rollingUpdate, unavailable, surge)
     if not spec.HasField("revisionHistoryLimit"):
         spec.revisionHistoryLimit = _HISTORY
 
@@ -224,6 +226,11 @@ def validate_daemon_set(daemon_set: DaemonSet, faults: FieldErrors) -> None:
     validate_not_negative(spec, "spec", ("minReadySeconds", "revisionHistoryLimit"), faults)
 
 
+def daemon_set_warnings(new: DaemonSet, old: DaemonSet | None) -> Iterator[str]:
+    if old is None or template_generation(new) != template_generation(old):
+        yield from template_warnings(new.spec.template, "spec.template")
+
+
 # -- Deployment and ReplicaSet ---------------------------------------------------------------------------------------
 
 
@@ -277,14 +284,14 @@ def validate_deployment(deployment: Deployment, faults: FieldErrors) -> None:
 def replica_set_warnings(new: ReplicaSet, old: ReplicaSet | None) -> Iterator[str]:
     if old is None:
         yield from name_warnings(new.metadata.name)
-    yield from workload_warnings(new, old)
+    yield from _spec_warnings(new, old)
 
 
 def deployment_warnings(new: Deployment, old: Deployment | None) -> Iterator[str]:
     """Warn as about a ReplicaSet. Changed annotations are a new generation too, so they repeat the warnings."""
     if old is None:
         yield from name_warnings(new.metadata.name)
-    yield from workload_warnings(new, old if old and old.metadata.annotations == new.metadata.annotations else None)
+    yield from _spec_warnings(new, old if old and old.metadata.annotations == new.metadata.annotations else None)
 
 
 # -- StatefulSet -----------------------------------------------------------------------------------------------------
@@ -395,7 +402,7 @@ def validate_stateful_set_update(new: StatefulSet, old: StatefulSet, faults: Fie
 
 
 def stateful_set_warnings(new: StatefulSet, old: StatefulSet | None) -> Iterator[str]:
-    yield from workload_warnings(new, old)
+    yield from _spec_warnings(new, old)
     for index, template in enumerate(new.spec.volumeClaimTemplates):
         at = f"spec.volumeClaimTemplates[{index}]"
         yield from claim_spec_warnings(template.spec, at if old is None else f"{at}.Spec")  # Kubernetes' paths

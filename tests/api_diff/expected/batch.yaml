@@ -29,3 +29,7 @@
   kind: ^Job$
   name: too lax
   case: 'Time = "[^"]*\.5Z"'
+- deliberate: A patch of a Job's uid is refused for the uid alone, not also for the labels that contain it.
+  kind: ^Job$
+  case: patch the uid
+  name: cause missing

@@ -105,5 +105,5 @@ async def test_a_deployment_reports_that_its_pods_are_refused_until_they_are_not
         await f.live(0.5)
         assert true(await f.status(Deployment, "db"))["ReplicaFailure"] == "FailedCreate"
         await f.client.apply({**quota, "spec": {"hard": {"pods": "1"}}})
-        await f.pass_time(20, step_s=1)
+        await f.pass_time(5)
         assert "ReplicaFailure" not in true(await f.status(Deployment, "db")), f.events.said[-1:]

@@ -55,7 +55,8 @@ async def test_every_object_can_be_listed_replaced_and_patched(snapshot: Path) -
 async def test_the_manifests_that_a_release_accepted_are_still_accepted() -> None:
     cluster = await Cluster().start()
     for one in yaml.safe_load((INTO / "objects.yaml").read_text()):
-        if one["kind"] not in ("Secret", "Ship"):  # the Secret's key was never valid, and Ship needs its definition
+        # The Secret's key and the request for a certificate were never valid, and Ship needs its definition.
+        if one["kind"] not in ("CertificateSigningRequest", "Secret", "Ship"):
             manifest = json.dumps({"metadata": {"name": "golden"}, **one}).encode()
             assert (await cluster.api.apply(ApplyRequest(manifest=manifest, default_namespace="default"))).HasField(
                 "object"
