@@ -176,6 +176,7 @@ class FakeApi:
         after: Any = new
         wanted: Any = obj
         after.status.CopyFrom(wanted.status)
+        after.metadata.annotations.update(wanted.metadata.annotations)
         return self._replace(new, old)
 
     async def patch(

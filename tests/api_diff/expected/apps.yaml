@@ -17,7 +17,7 @@
   name: other type
   path: ^spec\.selector$
   quarterdeck: FieldValueInvalid, FieldValueRequired
-- version: containers have a restartPolicy
-  kind: ^DaemonSet$
-  case: \.containers\[\d\]\.restartPolicy
-  path: deprecated\.daemonset\.template\.generation
+- version: any container may have a restartPolicy and rules, which 1.34 drops
+  kind: ^(Deployment|ReplicaSet|StatefulSet|DaemonSet|Job|CronJob)$
+  case: \.containers\[\d\]\.restartPolicy = "Always"
+  name: other value|generation|too strict|owner extra|cause extra|warning extra

@@ -28,7 +28,7 @@
 - {apiVersion: apps/v1, kind: Deployment, spec: &workload {selector: &selector {matchLabels: {app: a}}, template: *template}}
 - {apiVersion: apps/v1, kind: StatefulSet, spec: *workload}
 - {apiVersion: apps/v1, kind: DaemonSet, spec: *workload}
-- {apiVersion: apps/v1, kind: ControllerRevision, revision: 1, data: {spec: {}}}
+- {apiVersion: apps/v1, kind: ControllerRevision, revision: 1}
 - {apiVersion: batch/v1, kind: Job, spec: &job {template: {spec: {restartPolicy: Never, containers: *containers}}}}
 - {apiVersion: batch/v1, kind: CronJob, spec: {schedule: 0 0 1 1 *, jobTemplate: {spec: *job}}}
 - apiVersion: autoscaling/v2

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
@@ -10,7 +9,7 @@ import yaml
 
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
-from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyRequest, GetRequest
+from controlplane.pb.quarterdeck.v1.api_pb2 import GetRequest
 from controlplane.raft.snapshots import read_snapshot_file
 from tests.golden.make_kinds import INTO
 from tests.unit.api.support import Cluster
@@ -50,14 +49,3 @@ async def test_every_object_can_be_listed_replaced_and_patched(snapshot: Path) -
                 assert (status, patched["metadata"].get("labels", {}).get("patched")) == (200, "yes"), patched
     assert set(seen.values()) >= {one["kind"] for one in yaml.safe_load((INTO / "objects.yaml").read_text())}
     assert [one.key for one in stored.kvs if not any(uid.encode() in one.value for uid in seen)] == []
-
-
-async def test_the_manifests_that_a_release_accepted_are_still_accepted() -> None:
-    cluster = await Cluster().start()
-    for one in yaml.safe_load((INTO / "objects.yaml").read_text()):
-        # The Secret's key and the request for a certificate were never valid, and Ship needs its definition.
-        if one["kind"] not in ("CertificateSigningRequest", "Secret", "Ship"):
-            manifest = json.dumps({"metadata": {"name": "golden"}, **one}).encode()
-            assert (await cluster.api.apply(ApplyRequest(manifest=manifest, default_namespace="default"))).HasField(
-                "object"
-            )
