@@ -10,9 +10,8 @@ from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.rules.core.pod_defaults import add_default_tolerations
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.values import at
-from controlplane.kube.volumes import CLAIM_FINALIZER, VOLUME_FINALIZER
 
-__all__ = ["protect_storage", "refuse_master_certificates", "taint_new_node", "tolerate_failed_nodes"]
+__all__ = ["refuse_master_certificates", "taint_new_node", "tolerate_failed_nodes"]
 
 _NOT_READY: Final = "node.kubernetes.io/not-ready"
 
@@ -30,13 +29,6 @@ async def taint_new_node(write: Write) -> None:
         (t.key, t.effect) != (_NOT_READY, "NoSchedule") for t in taints
     ):
         taints.add(key=_NOT_READY, effect="NoSchedule")
-
-
-async def protect_storage(write: Write) -> None:
-    """Add the finalizer that keeps a claim while pods use it, and a volume while it is bound."""
-    finalizer = CLAIM_FINALIZER if write.kind.namespaced else VOLUME_FINALIZER
-    if finalizer not in write.new.metadata.finalizers:
-        write.new.metadata.finalizers.append(finalizer)
 
 
 async def refuse_master_certificates(write: Write) -> None:

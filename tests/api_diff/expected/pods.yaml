@@ -1,3 +1,9 @@
+- version: containers have a restartPolicy
+  name: other value
+  path: \.containers\[\]\.restartPolicy
+- version: updates see the restartPolicy of containers
+  name: too strict|generation
+  case: \.containers\[\d\]\.restartPolicy
 - version: any container may have a restartPolicy and rules, which 1.34 drops
   name: cause extra|other path
   path: '[cC]ontainers\[\]\.restartPolicy'
@@ -56,3 +62,11 @@
   kind: ^Pod$
   name: too lax|cause missing
   kubernetes: 'user\.linux\.uid: Invalid value: 2147483648'
+- version: a resize names the init container whose other resources change
+  mode: subresource
+  name: cause extra|other path
+  quarterdeck: 'spec\.initContainers\[\d+\]: Forbidden: only cpu and memory'
+- version: the restartPolicy of a container has an owner
+  name: owner extra
+  case: '[cC]ontainers\[\d\]\.restartPolicy'
+  quarterdeck: restartPolicy

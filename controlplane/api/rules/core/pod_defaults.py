@@ -33,7 +33,6 @@ __all__ = [
     "keep_undefaulted",
     "prepare_new_pod",
     "prepare_pod_update",
-    "qos_class",
     "unmerge_label_keys",
 ]  # fmt: skip
 

@@ -55,4 +55,5 @@ def warnings(new: ReplicationController, old: ReplicationController | None) -> I
     if old is None and (problem := check_name_label(new.metadata.name)):
         yield f"metadata.name: the name becomes part of the pods' hostnames, so a DNS label is recommended: {problem}"
     if old is None or not same(new.spec, old.spec):
-        yield from template_warnings(new.spec.template, "spec.template")
+        # For this kind, Kubernetes warns about the template that an update replaces, not about the new one.
+        yield from template_warnings((old or new).spec.template, "spec.template")
