@@ -103,6 +103,7 @@ class _Step:
     plan: AddressPlan
     gone: bool
     unchanged: bool
+    is_charged: bool = False
 
 
 #: Computes the next state from the stored one. Raises ApiError. Called again for each attempt.
@@ -195,7 +196,7 @@ class Writes:
         """Complete and check a new object, which the caller sent as ``sent``. Returns the addresses that it takes."""
         await self._chain.mutate(write)
         kind, obj, request = write.kind, write.new, write.request
-        plan = await self._plan(kind, obj, None)
+        plan = await self._plan(write, obj)
         finish = partial(lifecycle.finish_create, by_control_plane=request.caller is CONTROL_PLANE)
         try:
             await call_cooperatively(obj.ByteSize(), finish, kind, obj, request.warnings.warn)
@@ -282,6 +283,8 @@ class Writes:
             )
             if isinstance(result, Committed):
                 record(request, kind, namespace, name, verb, result.revision)
+                if step.is_charged:
+                    await self._chain.limits.publish(namespace)
                 if step.gone:
                     step.obj.metadata.resourceVersion = str(stored.mod_revision)
                     return WriteResult(step.obj, True)
@@ -324,7 +327,7 @@ class Writes:
         await self._chain.mutate(write)
         new, size = write.new, write.new.ByteSize()
         gone = lifecycle.is_gone(kind, new)
-        plan = await self._plan(kind, None if gone else new, old) if gone or not write.subresource else AddressPlan()
+        plan = await self._plan(write, None if gone else new) if gone or not write.subresource else AddressPlan()
         if verb != "delete" and not write.subresource:
             finish = partial(lifecycle.finish_update, by_control_plane=request.caller is CONTROL_PLANE)
             await call_cooperatively(size, finish, kind, new, old, request.warnings.warn)
@@ -338,7 +341,9 @@ class Writes:
         await call_cooperatively(size, keep_times, new, old)
         value, raw = await self._encoded(kind, new, size, is_applied=verb == "apply")
         unchanged = raw == stored.raw and _has_storage_version(stored)
-        return _Step(new, raw, put_op(stored.key, value), plan, gone=False, unchanged=unchanged)
+        return _Step(
+            new, raw, put_op(stored.key, value), plan, gone=False, unchanged=unchanged, is_charged=bool(charge.ops)
+        )
 
     async def _encoded(self, kind: Kind, obj: Any, size: int, *, is_applied: bool) -> tuple[bytes, bytes]:
         """Encode an object as ``storage.encode`` does, after its conversion to the storage version. An object that is
@@ -391,10 +396,10 @@ class Writes:
                 return WriteResult(stored.message(), True)
         raise error
 
-    async def _plan(self, kind: Kind, new: Any, old: Any) -> AddressPlan:
-        if kind.qualified != "services":
+    async def _plan(self, write: Write, new: Any) -> AddressPlan:
+        if write.kind.qualified != "services":
             return AddressPlan()
-        return await self._addresses.plan(new, old)
+        return await self._addresses.plan(new, write.old, dry_run=write.options.dry_run)
 
     def _now_s(self) -> int:
         return self._clock.wall_ms() // 1000

@@ -9,6 +9,7 @@ from aiohttp import web
 
 from controlplane.api.scale import read_scale
 from controlplane.kube.encoding.jsonpb import to_json
+from controlplane.kube.errors import bad_request
 from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 from controlplane.rest import bodies, parameters
 
@@ -20,5 +21,7 @@ async def patch_of(request: web.Request) -> tuple[Any, bytes]:
     if request.method == "PATCH":
         return parameters.patch_type(request), await bodies.read(request)
     scale = read_scale(await bodies.value(request), request[parameters.REQUEST].warnings)
-    meta = {"name": None, **to_json(scale.metadata)}
+    if scale.metadata.name != (name := request[parameters.REQUEST].operation.name):
+        raise bad_request(f"the name of the object ({scale.metadata.name}) does not match the name on the URL ({name})")
+    meta = to_json(scale.metadata)
     return PatchRequest.MERGE, json.dumps({"metadata": meta, "spec": {"replicas": scale.spec.replicas}}).encode()

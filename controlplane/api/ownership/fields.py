@@ -74,8 +74,9 @@ def item_step(item: Any, keys: Sequence[str], schema: Schema) -> str:
         return f"v:{step_text(item)}"
     if len(keys) == 1 and isinstance(value := item.get(keys[0]), str) and len(value) <= _CACHED_KEY_CHARS_MAX:
         return _named_step(keys[0], value)
-    values = {key: item[key] if key in item else _key_default(key, keys, schema.items) for key in keys}
-    return f"k:{step_text({key: value for key, value in values.items() if value is not None})}"
+    defaults = {key: _key_default(key, keys, schema.items) for key in keys if key not in item}
+    values = {key: item[key] for key in keys if key in item}
+    return f"k:{step_text(values | {key: value for key, value in defaults.items() if value is not None})}"
 
 
 @lru_cache(4_096)

@@ -60,8 +60,17 @@ class Writer(NamedTuple):
 
 def record_create(kind: Kind, obj: Any, writer: Writer) -> None:
     """Set the entries of a new object, which has its defaults and has not passed admission."""
-    given = in_current_schema(kind, read_entries(obj.metadata)) if obj.metadata.managedFields else []
-    write_entries(obj.metadata, after_update(given, writer.entry(kind.api_version), _created(kind, obj)))
+    entries = read_entries(obj.metadata)
+    if _has_malformed_version(entries):
+        entries = []
+    else:
+        entries = after_update(in_current_schema(kind, entries), writer.entry(kind.api_version), _created(kind, obj))
+    write_entries(obj.metadata, entries)
+
+
+def _has_malformed_version(entries: Iterable[Entry]) -> bool:
+    """With such an entry, Kubernetes does not record the write."""
+    return any(entry.api_version.count("/") > 1 for entry in entries)
 
 
 def _created(kind: Kind, obj: Any) -> Difference:
@@ -87,6 +96,9 @@ def record_update(kind: Kind, new: Any, sent: Any, old: Any, writer: Writer) -> 
             new.metadata.ClearField("managedFields")
             return
         entries = read_entries(sent.metadata) or stored
+        if _has_malformed_version(entries):
+            copy_entries(new, old)
+            return
     is_unrecorded = upgrade.has_unknown_owners(old, stored)
     if entries or is_unrecorded:
         reset = reset_fields(kind, writer.subresource)

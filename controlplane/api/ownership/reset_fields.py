@@ -36,8 +36,6 @@ _EXCEPTIONS: Final[dict[tuple[str, str], tuple[Path, ...]]] = {
     (_CSRS, "status"): (_SPEC, path_of("status", "conditions")),
     ("deployments.apps", "status"): (_SPEC, path_of("metadata", "labels")),
     ("pods", "status"): (_SPEC, path_of("metadata", "deletionTimestamp"), path_of("metadata", "ownerReferences")),
-    ("servicecidrs.networking.k8s.io", ""): (),
-    ("servicecidrs.networking.k8s.io", "status"): (),
 }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container
+from dataclasses import replace
 from typing import Any, Final
 
 from controlplane.api.kind import Kind, invalid
@@ -29,6 +30,7 @@ _PARTS: Final = {
     "certificatesigningrequests.certificates.k8s.io": ("approval",),
 }
 _ENTRIES: Final = "managedFields"
+_SHOWN_CHARS_MAX: Final = 100
 
 
 def check_patch(kind: Kind, request: PatchRequest) -> None:
@@ -72,9 +74,8 @@ def patched(kind: Kind, old: Any, request: PatchRequest, warnings: RequestWarnin
     if names is not None:
         before = {name: value for name, value in before.items() if name in names}
     after = patched_values(before, patch, request, schema_of(kind))
-    for name in ("apiVersion", "kind") if request.type != PatchRequest.STRATEGIC else ():
-        if after.get(name) != before[name]:
-            raise undecodable(f"a patch may not change {name} from {before[name]!r} to {after.get(name)!r:.100}")
+    if request.type != PatchRequest.STRATEGIC:
+        _check_type(kind, after, old.metadata.name)
     new = read_object(kind, after, warnings.unknown, like_go=warnings.unknown is not None)
     warnings.check(kind)
     new.MergeFrom(rest)
@@ -97,6 +98,18 @@ def patched_values(values: dict[str, Any], patch: Any, request: PatchRequest, sc
     if not isinstance(after, dict):
         raise undecodable("the result of the patch is not a JSON object")
     return after
+
+
+def _check_type(kind: Kind, values: dict[str, Any], name: str) -> None:
+    given = values.get("kind")
+    if not is_built_in(kind) and isinstance(given, str) and given not in ("", kind.kind):
+        faults = FieldErrors()
+        faults.invalid("kind", given, f"must be {kind.kind}")
+        raise invalid(replace(kind, kind=given[:_SHOWN_CHARS_MAX]), name, faults)
+    for field, wanted in (("apiVersion", kind.api_version), ("kind", kind.kind)):
+        if values.get(field) != wanted:
+            shown = repr(values.get(field))[:_SHOWN_CHARS_MAX]
+            raise undecodable(f"a patch may not change {field} from {wanted!r} to {shown}")
 
 
 def undecodable(message: str) -> DecodingError:

@@ -7,3 +7,10 @@
   kind: EndpointSlice|Role|CSINode
   name: ^owner
   path: ^(endpoints|ports|rules|spec\.drivers)$
+- deliberate: The `scale` of a custom resource without replicas shows 0. Kubernetes answers 500.
+  mode: sequence|subresource
+  kubernetes: the spec replicas field .* does not exist
+- version: a write of a ServiceCIDR owns no status, and a write of its status owns no spec
+  kind: ^ServiceCIDR$
+  name: ^owner
+  path: ^(status|spec)

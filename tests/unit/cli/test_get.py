@@ -260,7 +260,7 @@ def test_who_owns_which_field_is_left_out(rig: Rig) -> None:
         namespace="default",
         name="applied",
         type=api_pb2.PatchRequest.APPLY,
-        patch=b'{"apiVersion": "v1", "kind": "ConfigMap", "data": {"a": "b"}}',
+        patch=b'{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "applied"}, "data": {"a": "b"}}',
         options=api_pb2.WriteOptions(field_manager="test"),
     )
     assert rig.do(rig.api.patch(request)).config_map.metadata.managedFields

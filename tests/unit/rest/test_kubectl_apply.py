@@ -70,7 +70,7 @@ async def test_what_was_applied_by_the_client_is_taken_over_and_back(kubectl: Ku
     spec = await spec_of_web(kubectl)
     assert (spec["replicas"], spec["paused"], "minReadySeconds" in spec) == (4, True, False)
     _, managers = await kubectl("get", "deployment", "web", "-o", "jsonpath={.metadata.managedFields[*].manager}")
-    assert managers.split() == ["kubectl", "kubectl-last-applied", "before-first-apply"]
+    assert sorted(managers.split()) == ["kubectl", "kubectl", "kubectl-last-applied"]  # one is `kubectl scale`
 
     assert await kubectl("apply", "-f", "-", given=web("replicas")) == (0, "deployment.apps/web configured")
     spec = await spec_of_web(kubectl)
@@ -80,7 +80,7 @@ async def test_what_was_applied_by_the_client_is_taken_over_and_back(kubectl: Ku
 async def test_a_field_that_does_not_exist_is_refused_or_warned_of(kubectl: Kubectl) -> None:
     odd = web(replica=3)
     code, refused = await kubectl(*SERVER_SIDE, given=odd)
-    assert (code, 'strict decoding error: unknown field "spec.replica"' in refused) == (1, True)
+    assert (code, ".spec.replica: field not declared in schema" in refused) == (1, True)
     code, refused = await kubectl("create", "-f", "-", given=odd)
     assert (code, 'strict decoding error: unknown field "spec.replica"' in refused) == (1, True)
     assert await kubectl("create", "--validate=warn", "-f", "-", given=odd) == (

@@ -242,8 +242,9 @@ async def test_a_manifest_too_long_to_be_remembered_applies_and_says_what_that_m
 
 
 async def test_an_object_over_the_size_limit_is_refused_with_its_size_and_the_limit(cluster: Cluster) -> None:
-    manifest = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "big"}, "data": {"blob": "abcd" * 400_000}}
-    with pytest.raises(ApiError, match=rf'secrets "big" is too large: 16\d+ bytes, at most {OBJECT_BYTES_MAX}') as told:
+    manifest = {"apiVersion": "apps/v1", "kind": "ControllerRevision", "metadata": {"name": "big"}, "revision": 1}
+    manifest["data"] = {"blob": "abcd" * 400_000}
+    with pytest.raises(ApiError, match=rf'"big" is too large: 16\d+ bytes, at most {OBJECT_BYTES_MAX}') as told:
         await cluster.apply(manifest)
     assert told.value.reason == "RequestEntityTooLarge"
     manifest["data"] = {"blob": "abcd" * (MIB // 3)}  # in base64, the size limit that Kubernetes has for a Secret

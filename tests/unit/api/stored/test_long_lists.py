@@ -73,4 +73,4 @@ def test_an_apply_of_many_texts() -> None:
 def test_items_that_are_no_texts_are_compared_too() -> None:
     live = {"metadata": {"finalizers": ["a", {"b": 1}, [2]]}}
     merged = strategic_merge(live, {"metadata": {"finalizers": [{"b": 1}, {"b": 2}]}}, MAP)
-    assert merged["metadata"]["finalizers"] == ["a", {"b": 1}, [2], {"b": 2}]
+    assert merged["metadata"]["finalizers"] == ["a", {"b": 1}, {"b": 2}, [2]]
