@@ -25,10 +25,9 @@ KINDS: Final = (
     Kind(
         *names_of("storage.k8s.io/v1", "CSIDriver"),
         model=storage.CSIDriver,
-        desired=("spec",),
         default=rules.default_csi_driver,
         fill=fill_spec(storage.CSIDriver, rules.default_csi_driver),
-        on_create=rules.prepare_new_csi_driver,
+        on_update=rules.prepare_csi_driver_update,
         validate=rules.validate_csi_driver,
         validate_update=rules.validate_csi_driver_update,
         returns_deleted=True,

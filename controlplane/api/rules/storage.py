@@ -10,6 +10,7 @@ from controlplane.api.rules.core.pod_volume_sources import validate_driver_name
 from controlplane.api.rules.core.pod_warnings import node_label_warning
 from controlplane.api.rules.core.quantities import validate_amount
 from controlplane.api.rules.meta import immutable, validate_label_selector
+from controlplane.kube.encoding.presence import same
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_subdomain
 from controlplane.pb.k8s.core_v1_pb2 import TopologySelectorTerm
@@ -26,8 +27,8 @@ __all__ = [
     "capacity_warnings",
     "default_attachment",
     "default_csi_driver",
+    "prepare_csi_driver_update",
     "prepare_csi_node",
-    "prepare_new_csi_driver",
     "storage_class_warnings",
     "validate_attachment",
     "validate_attachment_status",
@@ -175,9 +176,10 @@ def default_csi_driver(driver: CSIDriver) -> None:
         driver.spec.volumeLifecycleModes.append("Persistent")
 
 
-def prepare_new_csi_driver(driver: CSIDriver) -> None:
-    """Start without a generation, as Kubernetes does. The first change of the spec makes it 1."""
-    driver.metadata.ClearField("generation")
+def prepare_csi_driver_update(new: CSIDriver, old: CSIDriver) -> None:
+    """Count the changes of the spec. Unlike other kinds, a new CSIDriver has no generation."""
+    if not same(new.spec, old.spec):
+        new.metadata.generation = old.metadata.generation + 1
 
 
 def validate_csi_driver(driver: CSIDriver, faults: FieldErrors) -> None:

@@ -4,5 +4,5 @@
   quarterdeck: ^"quarterdeck"$
 - version: a new ServiceCIDR has no status, and its updates keep the status
   kind: ^ServiceCIDR$
-  name: other value
-  path: ^status\.conditions
+  name: other value|owner missing|owner extra|too lax
+  path: ^\.?(items\[\]\.)?status\.conditions

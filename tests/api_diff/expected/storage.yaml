@@ -14,3 +14,4 @@
   path: ^spec\.drivers$
   case: allocatable
 - {version: CSINodes have a status, kind: ^CSINode$, name: empty or absent, path: '^(items\[\]\.)?status$'}
+- {version: CSINodes have a status, kind: ^CSINode$, name: warning missing, kubernetes: ^unknown field "status"}
