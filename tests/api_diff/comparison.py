@@ -80,12 +80,14 @@ def unequal(left: Any, right: Any, place: Place = ()) -> Iterator[tuple[Place, A
 
 
 def without_chance(obj: Object) -> Object:
-    """Replace the random suffixes of generated names."""
+    """Remove the random parts of generated names."""
     original = json.dumps(obj)
     text = re.sub(r"kube-api-access-\w{5}", "kube-api-access", original)
     meta = obj.get("metadata") or {}
     if (prefix := meta.get("generateName")) and meta.get("name", "")[:-5] == prefix[:58]:
         text = text.replace(meta["name"], prefix)
+    elif obj.get("kind") == "LimitRange" and re.fullmatch(r"[0-9a-f-]{36}", meta.get("name", "")):
+        text = text.replace(meta["name"], "random")  # only this kind gets a name if it has none
     return obj if text == original else dict(json.loads(text))
 
 
