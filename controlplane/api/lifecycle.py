@@ -368,8 +368,9 @@ def begin_deletion(
     new.CopyFrom(old)
     meta = new.metadata
     grace_s = _grace_s(kind, new, grace_s)
-    if 0 < meta.deletionGracePeriodSeconds <= grace_s:  # an earlier request's grace period and policy stay
-        return new
+    is_terminating_namespace = kind.qualified == "namespaces" and meta.HasField("deletionTimestamp")
+    if is_terminating_namespace or 0 < meta.deletionGracePeriodSeconds <= grace_s:
+        return new  # the earlier request's grace period and policy stay
     if (kind.stored_kind or kind).qualified == "events":  # the garbage collector would never remove its finalizers
         policy = "Background"
     earlier = next((name for name, one in _POLICY_FINALIZERS.items() if one and one in meta.finalizers), "")
