@@ -6,7 +6,7 @@ from collections.abc import Hashable
 
 import pytest
 
-from controlplane.rest import server
+from controlplane.rest import objects
 from tests.unit.rest.test_server import Site
 
 MAPS = "/api/v1/namespaces/default/configmaps"
@@ -18,7 +18,7 @@ async def test_only_writes_wait_for_their_turn(monkeypatch: pytest.MonkeyPatch) 
     async def admit_write(lane: Hashable) -> None:
         lanes.append(lane)
 
-    monkeypatch.setattr(server, "admit_write", admit_write)
+    monkeypatch.setattr(objects, "admit_write", admit_write)
     async with Site() as site:
         await site.ask("POST", MAPS, {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}})
         assert (await site.ask("GET", f"{MAPS}/a"))[0] == 200

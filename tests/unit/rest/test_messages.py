@@ -49,10 +49,10 @@ async def test_a_watch_ends_when_its_client_goes(site: Site, leave: Callable[...
     await site.ask("POST", MAPS, config_map("x"))
     async with connected(site, f"{MAPS}?watch=true") as socket:
         await socket.receive()
-        assert site.api._streams == 1
+        assert site.api._objects._streams == 1
         await leave(socket)
         async with asyncio.timeout(30):
-            while site.api._streams:  # noqa: ASYNC110 - until the replica has noticed the disconnection
+            while site.api._objects._streams:  # noqa: ASYNC110 - until the replica has noticed the disconnection
                 await asyncio.sleep(0.01)
 
 

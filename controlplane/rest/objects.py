@@ -1,0 +1,623 @@
+"""Serve the requests of the HTTP API for objects, collections and subresources.
+
+The method and the target of a request determine the call of ``api.service`` that answers it. gRPC clients use the same
+calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import dataclasses
+import io
+import json
+import logging
+import re
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from typing import Any, Final
+
+from aiohttp import web
+
+from controlplane.api.lifecycle import POD_PARTS, is_gone
+from controlplane.api.patches.codec import message_class, to_dict
+from controlplane.api.registry import Kind, invalid
+from controlplane.api.request import Request
+from controlplane.api.scale import scale_of
+from controlplane.api.service import ResourceService
+from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
+from controlplane.api.stored.listing import Page, token_at, token_at_newest, too_large_version
+from controlplane.api.stored.objects import Stored
+from controlplane.api.stored.selectors import required_value
+from controlplane.api.stored.watching import ANY_VERSION, parse_resource_version
+from controlplane.base.clock import Clock
+from controlplane.base.errors import Code, StatusError, StoppedError
+from controlplane.base.http import json_response
+from controlplane.base.limits import MIB
+from controlplane.base.loop_share import admit_write
+from controlplane.kube.errors import (
+    ApiError,
+    ConflictError,
+    DecodingError,
+    ErrorSubject,
+    NotFoundError,
+    UidConflictError,
+    bad_request,
+)
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.names import check_path_segment
+from controlplane.pb.k8s.meta_v1_pb2 import DeleteOptions
+from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.rest import (
+    bodies,
+    discovery,
+    options,
+    parameters,
+    scale,
+    special_writes,
+    status,
+    usage,
+)
+from controlplane.rest.audit import records_answer
+from controlplane.rest.deletion import as_before_deletion, deletion, eviction, gone, sent_options
+from controlplane.rest.exec import ExecClients
+from controlplane.rest.forward import PortForwards
+from controlplane.rest.messages import MessageStream, is_websocket
+from controlplane.rest.negotiation import FORM, WHOLE, ResponseForm, form_of, is_converted
+from controlplane.rest.parameters import REQUEST, RequestTarget, request_attributes
+from controlplane.rest.relay import begin_response
+from controlplane.rest.tables import ObjectTexts, as_listed, shown
+from controlplane.rest.watches import EventWriter
+from controlplane.transport.authorization import authorize
+
+__all__ = ["ObjectApi", "warned"]
+
+_log = logging.getLogger("quarterdeck.rest")
+
+_SERVICE: Final = "/quarterdeck.v1.Resources/"
+#: Maximum number of concurrent watches and followed logs.
+_STREAMS_MAX: Final = 10_000
+#: Longer lists are sent as a file, in pieces. Otherwise HTTP and TLS would each copy the whole list, in one step.
+_AT_ONCE_BYTES_MAX: Final = MIB
+#: WebSocket subprotocols for logs: base64, or binary data, which is the default.
+_BASE64: Final = "base64.binary.k8s.io"
+_LOG_PROTOCOLS: Final = ("binary.k8s.io", _BASE64)
+#: Subresources whose answer is not the object that was written.
+_OTHER_ANSWER: Final = ("eviction", "scale")
+#: Subresources whose answer is a stream that lasts as long as the client wants.
+_STREAMED: Final = ("attach", "exec", "log", "portforward")
+
+
+class _HttpStream:
+    """Sends the answers of a call to an HTTP client.
+
+    The service sends initial metadata when a watch is open or a command is running. At that point ``response`` is
+    prepared, if it is given. Earlier failures become HTTP errors.
+    """
+
+    def __init__(
+        self, request: web.Request, response: web.StreamResponse | None, write: Callable[[Any], Awaitable[None]]
+    ) -> None:
+        self._request = request
+        self._response = response
+        self._write = write
+
+    async def send_initial_metadata(self, metadata: Any) -> None:
+        if self._response is not None:
+            await begin_response(self._request, self._response)
+
+    async def write(self, message: Any) -> None:
+        await self._write(message)
+
+
+@contextmanager
+def _api_errors(name: str, request: Request) -> Iterator[None]:
+    """Check that the identity in the client certificate may use the service. Convert every error to an ApiError."""
+    try:
+        if request.identity is not None:
+            authorize(request.identity, _SERVICE + name)
+        yield
+    except ApiError:
+        raise
+    except StatusError as error:
+        raise ApiError(error.code, error.message, unknown_outcome=error.unknown_outcome) from error
+    except StoppedError as error:
+        raise ApiError(Code.UNAVAILABLE, "the replica is shutting down: try another") from error
+    except ConnectionError:  # the client has disconnected
+        raise
+    except Exception as error:
+        _log.exception("event=request_failed id=%s operation=%r", request.id, request.description)
+        text = f"internal error; the replica's log has it under the id {request.id}"
+        raise ApiError(Code.INTERNAL, text) from error
+
+
+class ObjectApi:
+    """Translates HTTP requests to calls of the service, and their answers back."""
+
+    def __init__(self, service: ResourceService, clock: Clock) -> None:
+        self._service = service
+        self._clock = clock
+        self._texts = ObjectTexts(clock)
+        #: Serialized events, shared by all watches that request the same format.
+        self._events = ByteLimitedCache[bytes](16 << 20)
+        self._streams = 0
+        self._execs = ExecClients()
+        self._forwards = PortForwards()
+
+    async def serve(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        """Answer a request for an object or a collection. A failure is answered with its Status."""
+        try:
+            return await self._serve_target(request, target)
+        except ApiError as error:
+            name = target.name or request.get(bodies.NAMED, "")
+            return warned(request, status.respond(status.failure(status.about(target.kind, name, error))))
+
+    async def _serve_target(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        traced, kind = request[REQUEST], target.kind
+        traced.operation = attributes = request_attributes(request, target)
+        serve = _method_of(request.method, attributes.verb, target)
+        if target.name and (problem := check_path_segment(target.name)):
+            raise bad_request(f"Name parameter invalid: {target.name[:300]!r}: {problem}")
+        traced.warnings = options.request_warnings(request)
+        traced.warnings.warn(filter(None, [kind.deprecation]))
+        if target.subresource in _STREAMED:
+            return await serve(self, request, target)
+        request[FORM] = form = _form_for(request, attributes.verb, kind)
+        timeout_s = None if attributes.verb == "watch" else parameters.timeout_s(request)
+        try:
+            async with nullcontext() if timeout_s is None else asyncio.timeout(timeout_s):
+                if request.method != "GET":
+                    if form is WHOLE and target.subresource not in _OTHER_ANSWER:
+                        traced.before_commit = self._texts.draft_soon
+                    await admit_write((attributes.verb, attributes.resource))
+                return await serve(self, request, target)
+        except TimeoutError as error:
+            text = "Timeout: the request did not complete within the requested timeout"
+            raise ApiError(Code.DEADLINE_EXCEEDED, text, reason="Timeout", subject=ErrorSubject()) from error
+
+    # -- one call ---------------------------------------------------------------------------------------------------
+
+    async def _call(self, name: str, message: Any, request: web.Request) -> Any:
+        """Call the service and return its answer.
+
+        Raises:
+            ApiError: the call failed.
+        """
+        traced = request[REQUEST]
+        with _api_errors(name, traced):
+            return await self._service.answer(name, message, traced)
+
+    async def _call_stream(
+        self,
+        name: str,
+        message: Any,
+        request: web.Request,
+        write: Callable[[Any], Awaitable[None]],
+        response: web.StreamResponse | None = None,
+    ) -> None:
+        """Call the service and pass its answers to ``write``. For ``response``, see :class:`_HttpStream`.
+
+        Raises:
+            ApiError: the call failed.
+        """
+        traced = request[REQUEST]
+        with _api_errors(name, traced):
+            await self._service.stream(name, message, traced, _HttpStream(request, response, write))
+
+    async def _object(self, method: str, message: Any, request: web.Request) -> Any:
+        """Call a method of the service that returns an object, and return the message of the object."""
+        answer = await self._call(method, message, request)
+        wrapped = api_pb2.Object.FromString(answer) if isinstance(answer, bytes) else answer
+        return getattr(wrapped, wrapped.WhichOneof("kind") or "unstructured")
+
+    async def _stored(self, request: web.Request, target: RequestTarget) -> Stored:
+        """Read the object that the path refers to."""
+        asked = api_pb2.GetRequest(resource=target.kind.request_name, namespace=target.namespace, name=target.name)
+        found: Stored = await self._call("Get", asked, request)
+        return found
+
+    # -- reads ------------------------------------------------------------------------------------------------------
+
+    async def _get(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        wanted = parse_resource_version(request.query.get("resourceVersion", ""))
+        try:
+            stored = await self._stored(request, target)
+        except NotFoundError:
+            if wanted:
+                await self._revision_from(wanted, request, target)
+            raise
+        if wanted > stored.read_revision:
+            raise too_large_version(wanted, stored.read_revision)
+        return warned(request, await self._one(request, target.kind, stored.raw, stored.mod_revision))
+
+    async def _revision_from(self, wanted: int, request: web.Request, target: RequestTarget) -> int:
+        """Return the newest revision. Raises ApiError if it is older than ``wanted``."""
+        asked = api_pb2.ListRequest(resource=target.kind.request_name, namespace=target.namespace, limit=1)
+        page: Page = await self._call("List", asked, request)
+        if wanted > page.revision:
+            raise too_large_version(wanted, page.revision)
+        return page.revision
+
+    async def _one(
+        self, request: web.Request, kind: Kind, raw: bytes, revision: int, *, status: int = 200
+    ) -> web.Response:
+        """Respond with an object in the requested format."""
+        return _typed(await self._texts.one(request[FORM], kind, raw, revision), request[FORM], status)
+
+    async def _list(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        try:
+            page = await self._page(request, target)
+        except ApiError as error:
+            if error.reason != "Expired" or not (token := request.query.get("continue")):
+                raise
+            failure = status.failure(error)
+            text = f"{error.message}, or go on at the newest revision with the continue token of this answer"
+            return status.respond({**failure, "message": text, "metadata": {"continue": token_at_newest(token)}})
+        return await self._many(request, page)
+
+    async def _page(self, request: web.Request, target: RequestTarget) -> Page:
+        """List the objects that the path and the query select."""
+        wanted = options.list_options(request)
+        asked = api_pb2.ListRequest(
+            resource=target.kind.request_name,
+            namespace=target.namespace,
+            label_selector=request.query.get("labelSelector", ""),
+            field_selector=request.query.get("fieldSelector", ""),
+            limit=wanted.limit,
+            continue_token=token_at(wanted.revision) if wanted.is_exact else wanted.continue_token,
+        )
+        page: Page = await self._call("List", asked, request)
+        if wanted.revision > page.revision:
+            raise too_large_version(wanted.revision, page.revision)
+        return page
+
+    async def _many(self, request: web.Request, page: Page) -> web.Response:
+        """Respond with a list in the requested format."""
+        meta: dict[str, Any] = {"resourceVersion": str(page.revision)}
+        if page.continue_token:
+            meta["continue"] = page.continue_token
+            if page.remaining:
+                meta["remainingItemCount"] = page.remaining
+        form = request[FORM]
+        body = await self._texts.many(form, page.kind, page.items, meta)
+        response = _typed(body, form)
+        is_read_again = records_answer(request) or (is_converted(request) and not form.is_protobuf)
+        if len(body) > _AT_ONCE_BYTES_MAX and not is_read_again:
+            response.body = io.BytesIO(body)
+        return warned(request, response)
+
+    async def _watch(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        wanted, fields = options.list_options(request, is_watch=True), request.query.get("fieldSelector", "")
+        if target.name and not fields:
+            fields = "metadata.name=" + re.sub(r"[\\,=]", r"\\\g<0>", target.name)
+        elif target.name and required_value(fields, "metadata.name") != target.name:
+            raise bad_request("fieldSelector metadata.name doesn't match requested name")
+        since = wanted.revision
+        if wanted.initial_events == bool(since):
+            # The existing objects must not be older than this revision, or the watch begins after the newest change.
+            since = await self._revision_from(since, request, target)
+        asked = api_pb2.WatchRequest(
+            resource=target.kind.request_name,
+            namespace=target.namespace,
+            label_selector=request.query.get("labelSelector", ""),
+            field_selector=fields,
+            resource_version="" if wanted.initial_events else str(since),
+            bookmarks=parameters.flag(request, "allowWatchBookmarks"),
+        )
+        writer = EventWriter(
+            self._texts,
+            self._events,
+            target.kind,
+            request[FORM],
+            framed=not is_websocket(request),
+            bookmarks=asked.bookmarks,
+            is_list=wanted.initial_events,
+        )
+        response = web.StreamResponse(headers={"Content-Type": writer.content_type})
+        if is_websocket(request):
+            offered = parameters.websocket_protocols(request)
+            response = MessageStream(request, offered, is_text=not request[FORM].is_protobuf)
+        return await self._stream(request, response, "Watch", asked, writer.event, writer.error, wanted.timeout_s)
+
+    async def _stream(
+        self,
+        request: web.Request,
+        response: web.StreamResponse,
+        method: str,
+        asked: Any,
+        write: Callable[[Any], Awaitable[bytes | None]],
+        failed: Callable[[dict[str, Any]], bytes] | None = None,
+        timeout_s: int = 0,
+    ) -> web.StreamResponse:
+        """Stream the answers of the service to ``asked``. The response headers are sent when the service starts to
+        answer. ``write`` serializes each message. ``failed`` serializes an error that occurs after the headers were
+        sent. The stream ends after ``timeout_s``, unless that is 0."""
+        if self._streams >= _STREAMS_MAX:
+            text = f"{_STREAMS_MAX} watches and logs are open on this replica"
+            raise ApiError(Code.RESOURCE_EXHAUSTED, text, reason="TooManyRequests")
+
+        async def send(message: Any) -> None:
+            data = await write(message)
+            if data:
+                await begin_response(request, response)
+                await response.write(data)
+
+        self._streams += 1
+        try:
+            async with asyncio.timeout(timeout_s or None) as limit:
+                if isinstance(response, MessageStream):
+                    response.on_close = lambda: limit.reschedule(0)
+                await self._call_stream(method, asked, request, send, response)
+        except TimeoutError:
+            pass  # the time limit that the client requested has expired
+        except ApiError as error:
+            if not response.prepared:
+                raise
+            if failed is not None:
+                await response.write(failed(status.failure(error)))
+        except ConnectionError:
+            _log.debug("event=stream_gone path=%s", request.path)
+            return response
+        finally:
+            self._streams -= 1
+            if isinstance(response, MessageStream):
+                response.on_close = None  # the time limit has ended and can no longer be changed
+        await begin_response(request, response)
+        await response.write_eof()
+        return response
+
+    async def _logs(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        asked = api_pb2.LogsRequest(
+            namespace=target.namespace,
+            pod=target.name,
+            container=request.query.get("container", ""),
+            follow=parameters.flag(request, "follow"),
+            tail_lines=parameters.number(request, "tailLines"),
+            previous=parameters.flag(request, "previous"),
+            timestamps=parameters.flag(request, "timestamps"),
+            since_ms=parameters.since_ms(request, self._clock.wall_ms()),
+            limit_bytes=parameters.number(request, "limitBytes"),
+        )
+        if not is_websocket(request):
+            response = web.StreamResponse(headers={"Content-Type": "text/plain"})
+            return await self._stream(request, response, "Logs", asked, _log_bytes)
+        offered = [name for name in parameters.websocket_protocols(request) if name in _LOG_PROTOCOLS]
+        is_text = offered[:1] == [_BASE64]
+        messages = MessageStream(request, _LOG_PROTOCOLS, is_text=is_text)
+        return await self._stream(request, messages, "Logs", asked, _log_text if is_text else _log_bytes)
+
+    async def _exec(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        async def call(inputs: Any, response: web.StreamResponse, write: Any) -> dict[str, Any]:
+            try:
+                await self._call_stream("Exec", inputs, request, write, response)
+            except ApiError as error:
+                return status.failure(error)
+            return {}
+
+        attach = target.subresource == "attach"
+        return await self._execs.serve(request, target.namespace, target.name, call, attach=attach)
+
+    async def usage(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        """Answer a request for the metrics of pods or nodes."""
+
+        async def call(method: str, message: Any) -> Any:
+            return await self._call(method, message, request)
+
+        request[REQUEST].operation = request_attributes(request, target)
+        return json_response(await usage.measured(call, target, request.query))
+
+    async def _forward(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        # If the pod does not exist, respond with an HTTP error. Later failures are reported on the streams of the
+        # client.
+        await self._stored(request, target)
+
+        async def connect(inputs: Any, write: Callable[[Any], Awaitable[None]]) -> str:
+            request[REQUEST].restart_deadline()
+            try:
+                await self._call_stream("Forward", inputs, request, write)
+            except ApiError as error:
+                return error.message
+            return ""
+
+        return await self._forwards.serve(request, target.namespace, target.name, connect)
+
+    # -- writes -----------------------------------------------------------------------------------------------------
+
+    async def _create(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        asked = api_pb2.CreateRequest(options=options.write_options(request), object=await bodies.sent(request, target))
+        meta = getattr(asked.object, target.kind.field).metadata
+        # Kubernetes checks the version only when it stores the object, and only if it is a number other than 0.
+        if meta.resourceVersion and (asked.options.dry_run or not re.fullmatch("0*[1-9][0-9]*", meta.resourceVersion)):
+            meta.ClearField("resourceVersion")
+        return await self._written(request, target.kind, await self._object("Create", asked, request), status=201)
+
+    async def _update(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        asked = api_pb2.UpdateRequest(options=options.write_options(request), object=await bodies.sent(request, target))
+        meta = getattr(asked.object, target.kind.field).metadata
+        if target.subresource and not meta.resourceVersion:
+            meta.resourceVersion = ANY_VERSION
+        obj = await self._object("UpdateStatus" if target.subresource else "Update", asked, request)
+        return await self._written(request, target.kind, obj, status=201 if request[REQUEST].warnings.created else 200)
+
+    async def _patch(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        type_ = parameters.patch_type(request)
+        obj = await self._patched(request, target, type_, await bodies.read(request))
+        return await self._written(request, target.kind, obj, status=201 if request[REQUEST].warnings.created else 200)
+
+    async def _update_part(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        """Update a subresource that the service offers only for patches, by a patch that replaces the whole object."""
+        obj = getattr(await bodies.sent(request, target), target.kind.field)
+        if obj.metadata.resourceVersion == ANY_VERSION:
+            obj.metadata.ClearField("resourceVersion")
+        patch = json.dumps([{"op": "replace", "path": "", "value": to_dict(obj)}]).encode()
+        changed = await self._patched(request, target, api_pb2.PatchRequest.JSON, patch)
+        return await self._written(request, target.kind, changed)
+
+    async def _written(self, request: web.Request, kind: Kind, obj: Any, *, status: int = 200) -> web.Response:
+        """Respond with the written object and the warnings of the write."""
+        return warned(request, await self._one(request, kind, *as_listed(obj), status=status))
+
+    async def _patched(self, request: web.Request, target: RequestTarget, type_: Any, patch: bytes) -> Any:
+        asked = api_pb2.PatchRequest(
+            resource=target.kind.request_name,
+            namespace=target.namespace,
+            name=target.name,
+            type=type_,
+            patch=patch,
+            subresource=target.subresource,
+            options=options.write_options(request),
+            force=request.method == "PATCH" and parameters.flag(request, "force"),
+        )
+        try:
+            return await self._object("Patch", asked, request)
+        except DecodingError as error:
+            is_patch = request.method == "PATCH" and type_ != api_pb2.PatchRequest.APPLY
+            raise (status.invalid_patch(error) if is_patch else bad_request(error.message)) from error
+        except UidConflictError as error:
+            if request.method != "PATCH":
+                raise
+            faults = FieldErrors()  # only in a complete object is the uid a precondition
+            faults.invalid("metadata.uid", error.uid, "field is immutable")
+            raise invalid(target.kind, target.name, faults) from error
+
+    async def _delete(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        kind, wanted = target.kind, await sent_options(request, target.kind)
+        obj = await self._deleted(request, target, wanted)
+        if not is_gone(kind, obj):  # it stays until its finalizers are removed or its agent has stopped it
+            is_accepted = wanted.HasField("orphanDependents") and not wanted.orphanDependents
+            return await self._written(request, kind, obj, status=202 if is_accepted else 200)
+        if not kind.returns_deleted:
+            return warned(request, json_response(gone(kind, obj)))
+        if kind.qualified not in ("pods", "namespaces"):
+            as_before_deletion(obj)
+        return await self._written(request, kind, obj)
+
+    async def _deleted(self, request: web.Request, target: RequestTarget, wanted: DeleteOptions) -> Any:
+        try:
+            return await self._object("Delete", deletion(request, target, wanted), request)
+        except ConflictError as error:
+            if target.kind.qualified != "namespaces":  # a failed precondition names the kind, not the resource
+                error.subject = ErrorSubject(target.kind.kind, target.name, target.kind.group)
+            raise
+
+    async def _delete_all(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        """Delete the selected objects, and answer with their states before the deletion."""
+        wanted = await sent_options(request, target.kind)
+        page = await self._page(request, target)
+        for obj in page.objects():
+            request[REQUEST].restart_deadline()
+            with suppress(NotFoundError):  # another client may have deleted the object first
+                await self._deleted(request, dataclasses.replace(target, name=obj.metadata.name), wanted)
+        return await self._many(request, page)
+
+    async def _evict(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        asked = eviction(request, target, await bodies.value(request))
+        try:
+            await self._object("Evict", asked, request)
+        except ConflictError as error:
+            error.subject = error.subject or ErrorSubject(target.kind.kind, target.name)
+            raise
+        return warned(request, json_response(status.success(code=201), status=201))
+
+    async def _bind(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        asked = api_pb2.BindRequest(
+            bindings=[special_writes.binding(request, target, await bodies.value(request))],
+            options=options.write_options(request),
+        )
+        answer: api_pb2.BindResponse = await self._call("Bind", asked, request)
+        special_writes.check_bound(asked.bindings[0].name, answer.results[0])
+        return warned(request, json_response(status.success(code=201), status=201))
+
+    # -- scale ------------------------------------------------------------------------------------------------------
+
+    async def _get_scale(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        stored = await self._stored(request, target)
+        return json_response(scale_of(target.kind, shown(stored.message())))
+
+    async def _set_scale(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
+        obj = await self._patched(request, target, *await scale.patch_of(request))
+        return warned(request, json_response(scale_of(target.kind, shown(obj))))
+
+
+_Serve = Callable[[ObjectApi, web.Request, RequestTarget], Awaitable[web.StreamResponse]]
+_OF_ONE: Final[dict[str, _Serve]] = {
+    "GET": ObjectApi._get, "PUT": ObjectApi._update, "PATCH": ObjectApi._patch,
+    "DELETE": ObjectApi._delete,
+}  # fmt: skip
+_OF_MANY: Final[dict[str, _Serve]] = {
+    "GET": ObjectApi._list, "POST": ObjectApi._create, "DELETE": ObjectApi._delete_all,
+}  # fmt: skip
+_OF_BINDINGS: Final[dict[str, _Serve]] = {"POST": ObjectApi._bind}
+_SUBRESOURCES: Final[dict[tuple[str, str], _Serve]] = {
+    ("GET", "status"): ObjectApi._get,
+    ("PUT", "status"): ObjectApi._update,
+    ("PATCH", "status"): ObjectApi._patch,
+    **{("GET", part): ObjectApi._get for part in POD_PARTS},
+    **{("PUT", part): ObjectApi._update_part for part in POD_PARTS},
+    **{("PATCH", part): ObjectApi._patch for part in POD_PARTS},
+    ("GET", "scale"): ObjectApi._get_scale,
+    ("PUT", "scale"): ObjectApi._set_scale,
+    ("PATCH", "scale"): ObjectApi._set_scale,
+    ("GET", "log"): ObjectApi._logs,
+    ("POST", "eviction"): ObjectApi._evict,
+    ("POST", "binding"): ObjectApi._bind,
+    ("GET", "approval"): ObjectApi._get,
+    ("PATCH", "approval"): ObjectApi._patch,
+    ("PUT", "approval"): ObjectApi._update_part,
+    ("PUT", "finalize"): ObjectApi._update_part,
+    ("GET", "exec"): ObjectApi._exec,
+    ("POST", "exec"): ObjectApi._exec,
+    ("GET", "attach"): ObjectApi._exec,
+    ("POST", "attach"): ObjectApi._exec,
+    ("GET", "portforward"): ObjectApi._forward,
+    ("POST", "portforward"): ObjectApi._forward,
+}
+
+
+def _method_of(http_method: str, verb: str, target: RequestTarget) -> _Serve:
+    """Choose the method that serves a request. Raises ApiError if there is none."""
+    kind = target.kind
+    found: _Serve | None = None
+    if verb == "watch":
+        found = ObjectApi._watch if http_method == "GET" and kind is not special_writes.BINDING else None
+    elif target.subresource:
+        if target.subresource not in [name for name, *_ in discovery.subresources(kind)]:
+            if message_class(kind) is not None:
+                raise status.no_such_resource()
+            raise NotFoundError(Code.NOT_FOUND, f'{kind.qualified} "{target.name}" not found', reason="NotFound")
+        found = _SUBRESOURCES.get((http_method, target.subresource))
+    elif kind is special_writes.BINDING:
+        found = _OF_BINDINGS.get(http_method)
+    elif target.name:
+        found = _OF_ONE.get(http_method)
+    elif verb == "list" or (verb in discovery.verbs_of(kind) and kind.namespaced == bool(target.namespace)):
+        found = _OF_MANY.get(http_method)
+    if found is None:
+        raise status.no_such_method()
+    return found
+
+
+def _form_for(request: web.Request, verb: str, kind: Kind) -> ResponseForm:
+    """Choose the format in which objects of a kind are serialized for a request."""
+    form = form_of(request, verb, has_message=kind is special_writes.BINDING or message_class(kind) is not None)
+    # The audit log can include only JSON.
+    return WHOLE if form.is_protobuf and not form.kind and records_answer(request) else form
+
+
+def _typed(body: bytes, form: ResponseForm = WHOLE, status: int = 200) -> web.Response:
+    return web.Response(body=body, status=status, headers={"Content-Type": form.content_type})
+
+
+async def _log_bytes(chunk: api_pb2.LogChunk) -> bytes:
+    return chunk.data
+
+
+async def _log_text(chunk: api_pb2.LogChunk) -> bytes:
+    return base64.b64encode(chunk.data)
+
+
+def warned(request: web.Request, response: web.Response) -> web.Response:
+    """Add the warnings of a request to its response."""
+    for warning in request[REQUEST].warnings.told():
+        response.headers.add("Warning", f"299 - {json.dumps(warning)}")
+    return response
