@@ -70,3 +70,7 @@
   name: owner extra
   case: '[cC]ontainers\[\d\]\.restartPolicy'
   quarterdeck: restartPolicy
+- version: pod-level requests are filled in after the owners are recorded
+  kind: ^Pod$
+  name: owner missing
+  kubernetes: owns spec/resources/requests

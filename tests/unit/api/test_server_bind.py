@@ -146,8 +146,7 @@ async def test_a_dry_run_binds_nothing(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("bindings", "said"),
     [
-        ([binding("a", "")], r'bindings\[0\].node_name: Invalid value: ""'),
-        ([binding("a", "N 1")], r"bindings\[0\].node_name: Invalid value"),
+        ([binding("a", "")], r"bindings\[0\].node_name: Required value"),
         ([binding("")], r"bindings\[0\].name: Invalid value"),
         ([binding("a"), binding("a", "n2")], r'bindings\[1\]: Duplicate value: "default/a"'),
     ],

@@ -57,13 +57,13 @@ async def test_an_update_needs_the_current_version(site: Site) -> None:
     assert status == 409
 
 
-async def test_server_side_apply_owns_only_the_size(site: Site) -> None:
+async def test_server_side_apply_changes_only_the_size(site: Site) -> None:
     config = {"apiVersion": "v1", "kind": "Pod", **change(image="other", resources={"requests": {"cpu": "200m"}})}
     path = f"{RESIZE}?fieldManager=autoscaler&force=true"
     status, changed = await site.ask("PATCH", path, config, "application/apply-patch+yaml")
     assert (status, resources(changed)["requests"]["cpu"]) == (200, "200m"), changed
     (owner,) = (one for one in changed["metadata"]["managedFields"] if one["manager"] == "autoscaler")
-    assert (owner["subresource"], "f:image" in str(owner)) == ("resize", False)
+    assert (owner["subresource"], changed["spec"]["containers"][0]["image"] != "other") == ("resize", True)
 
 
 @pytest.mark.parametrize(

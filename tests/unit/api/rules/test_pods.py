@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from controlplane.api.access.node_access import names_in
 from controlplane.api.patches.codec import as_answered, from_dict
 from controlplane.api.registry import kind_of
 from controlplane.api.rules.core.pod_defaults import unmerge_label_keys
@@ -38,6 +39,18 @@ async def test_a_network_volume_is_stored_and_does_not_become_an_empty_directory
     volume = {"name": "data", "nfs": {"server": "nfs.example.com", "path": "/exports"}}
     await cluster.create(manifest(volumes=[volume]))
     assert as_answered(await cluster.get("pods", "a"))["spec"]["volumes"][0] == volume
+
+
+def test_the_credentials_of_volumes_count_as_secrets_of_the_pod() -> None:
+    """A kubelet may read only the Secrets that its pods refer to, and needs these to mount the volumes."""
+    sources = {
+        "iscsi": {"secretRef": {"name": "chap"}},
+        "csi": {"nodePublishSecretRef": {"name": "driver"}},
+        "azureFile": {"secretName": "share"},
+        "secret": {"secretName": "plain"},
+    }
+    made = manifest(volumes=[{"name": sort.lower(), sort: source} for sort, source in sources.items()])
+    assert set(names_in(made, "secrets")) - {""} == {"chap", "driver", "share", "plain"}
 
 
 async def test_an_owner_reference_switches_no_rule_off(cluster: Cluster) -> None:
