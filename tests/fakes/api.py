@@ -183,7 +183,7 @@ class FakeApi:
         self,
         kind: type[ObjT],
         name: str,
-        patch: object,
+        patch: Any,
         *,
         namespace: str = "",
         json_patch: bool = False,
@@ -191,6 +191,14 @@ class FakeApi:
         fence: api_pb2.Fence | None = None,
     ) -> ObjT:
         row = info_of(kind)
+        if subresource == "finalize":
+            finalized = _copy(self._find(kind, name, namespace))
+            finalized.metadata.resourceVersion = patch["metadata"]["resourceVersion"]
+            finalized.spec.finalizers[:] = patch["spec"]["finalizers"]
+            await self._begin("patch", finalized, fence)
+            stored = self._find(kind, name, namespace)
+            self._check_version(finalized, stored)
+            return self._replace(finalized, stored)
         if json_patch or subresource or row.message is not api_pb2.Unstructured:
             raise NotImplementedError("FakeApi has no JSON codec: it takes merge patches of unstructured objects only")
         probe = api_pb2.Unstructured(kind=row.kind)

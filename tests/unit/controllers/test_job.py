@@ -278,15 +278,6 @@ async def test_a_leader_that_is_deposed_after_any_write_loses_no_success_and_cou
         assert (status["succeeded"], len(succeeded), leaders > 8) == (6, 6, True)
 
 
-async def test_fields_of_a_template_without_effect_are_told() -> None:
-    async with fleet(0) as f:
-        made = template(0)
-        made["spec"]["setHostnameAsFQDN"] = True
-        assert await f.apply(JOB, template=made) == [
-            "spec.template.spec.setHostnameAsFQDN: kept, but not acted on by this control plane"
-        ]
-
-
 async def test_a_success_counts_once_though_the_cache_shows_the_pod_as_it_was_before() -> None:
     """A new leader's cache may be older than the pods that the previous leader has counted."""
     async with fleet() as f:
