@@ -120,7 +120,6 @@ KINDS: Final = (
         with_status=True, scale=_SELECTED, categories=("all",),
         model=apps.StatefulSet,
         check_name=check_name_label,  # the name is a part of the host names of the pods
-        fill=rules.fill_claim_types,
         default=rules.default_stateful_set,
         carry_over=rules.carry_over_stateful_set,
         on_update=rules.prepare_stateful_set_update,

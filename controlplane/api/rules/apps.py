@@ -19,7 +19,6 @@ from controlplane.api.rules.workloads import (
     validate_selects_template,
 )
 from controlplane.kube.encoding.presence import same
-from controlplane.kube.encoding.values import items_at
 from controlplane.kube.errors import bad_request
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_label
@@ -46,7 +45,6 @@ __all__ = [
     "default_replicated",
     "default_stateful_set",
     "deployment_warnings",
-    "fill_claim_types",
     "keep_stored_template",
     "keep_template_generation",
     "prepare_daemon_set_update",
@@ -323,13 +321,6 @@ def default_stateful_set(stateful_set: StatefulSet) -> None:
     kept = spec.persistentVolumeClaimRetentionPolicy
     kept.whenDeleted = kept.whenDeleted or "Retain"
     kept.whenScaled = kept.whenScaled or "Retain"
-
-
-def fill_claim_types(values: dict[str, Any]) -> None:
-    """Give each claim template the ``apiVersion`` and ``kind`` of a claim, which its message has no fields for."""
-    for template in items_at(values, "spec", "volumeClaimTemplates"):
-        if isinstance(template, dict):
-            template.update(apiVersion="v1", kind="PersistentVolumeClaim")
 
 
 def carry_over_stateful_set(new: StatefulSet, old: StatefulSet) -> None:

@@ -18,3 +18,8 @@
   name: other value
   kubernetes: ^"1e3"$
   quarterdeck: ^"1k"$
+- deliberate: The default target that a version v1 autoscaler gets when its annotated metrics are removed has no owner.
+  kind: Autoscaler
+  case: autoscaling\.alpha\.kubernetes\.io/metrics|metadata\.annotations =
+  name: owner missing|owner extra
+  path: targetCPUUtilizationPercentage|autoscaling\.alpha\.kubernetes\.io

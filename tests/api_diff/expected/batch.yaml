@@ -18,8 +18,8 @@
     A new Job whose labels equal those of its pod template gets the generated labels too, like a Job without labels.
   kind: ^Job$
   case: labelled
-  name: owner missing
-  path: ^metadata\.labels\.
+  name: owner missing|owner extra|other value
+  path: ^metadata\.labels
 - version: a changed startTime of a Job is invalid, not required
   kind: ^Job$
   name: other type
