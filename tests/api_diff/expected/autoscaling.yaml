@@ -18,8 +18,10 @@
   name: other value
   kubernetes: ^"1e3"$
   quarterdeck: ^"1k"$
-- deliberate: The default target that a version v1 autoscaler gets when its annotated metrics are removed has no owner.
+- deliberate: >-
+    When an update empties an annotation that carries fields of a version v1 autoscaler, owners are recorded for the
+    request as it was sent, not for the converted object.
   kind: Autoscaler
-  case: autoscaling\.alpha\.kubernetes\.io/metrics|metadata\.annotations =
+  case: autoscaling\.alpha\.kubernetes\.io/(metrics|behavior)|metadata\.annotations =
   name: owner missing|owner extra
   path: targetCPUUtilizationPercentage|autoscaling\.alpha\.kubernetes\.io
