@@ -181,6 +181,10 @@ async def test_a_namespace_terminates_until_its_controller_has_emptied_it(cluste
     await cluster.delete("configmaps", "c", namespace="team")
     del held.spec.finalizers[:]
     await cluster.update(held)
+    assert "team" in await cluster.names("namespaces"), "an update does not change the finalizers"
+    finalize = api_pb2.PatchRequest(resource="namespaces", name="team", subresource="finalize")
+    finalize.type, finalize.patch = api_pb2.PatchRequest.MERGE, b'{"spec":{"finalizers":null}}'
+    await cluster.api.patch(finalize)
     assert await cluster.names("namespaces") == ["default", "kube-node-lease", "kube-public", "kube-system"]
 
 

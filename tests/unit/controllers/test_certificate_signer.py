@@ -43,7 +43,9 @@ class SigningReplica:
         head = {"apiVersion": REQUESTS.api_version, "kind": REQUESTS.kind, "metadata": {"name": "r"}}
         await self.r.client.apply({**head, "spec": spec})
         patch = {"status": {"conditions": [{"type": decision, "status": "True"}]}}
-        await self.r.client.patch(REQUESTS.as_type, "r", patch, subresource="status")
+        await self.r.client.patch(
+            REQUESTS.as_type, "r", patch, subresource="status" if decision == "Failed" else "approval"
+        )
         return await self.status()
 
     async def status(self) -> dict[str, Any]:

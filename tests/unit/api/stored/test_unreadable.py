@@ -9,6 +9,8 @@ import pytest
 
 from controlplane.api.metrics import DECODE_ERRORS
 from controlplane.api.registry import kind_of_resource
+from controlplane.api.request import Request
+from controlplane.api.rules.rbac import Attributes
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import _log_unreadable
 from controlplane.kube.errors import ConflictError, InvalidError, NotFoundError, UnreadableError
@@ -172,8 +174,9 @@ async def test_text_that_is_not_utf_8_is_refused_by_name(cluster: Cluster, chang
         await cluster.update(odd)
     odd.metadata.ClearField("resourceVersion")
     odd.metadata.name = "q"
+    client = Request(cluster.clock, Attributes("create"))  # controllers copy their texts from stored objects
     with pytest.raises(InvalidError, match="not UTF-8"):
-        await cluster.create(odd)
+        await cluster.api.create(api_pb2.CreateRequest(object=api_pb2.Object(pod=odd)), client)
 
 
 async def test_stored_text_that_is_not_utf_8_is_kept_where_the_api_once_let_it_in(cluster: Cluster) -> None:
