@@ -165,7 +165,7 @@ class Writes:
             value, raw = await self._encoded(kind, obj, size, is_applied=writer is None)
             if options.dry_run:
                 if await self._store.get(kind, meta.namespace, meta.name) is not None:
-                    raise _exists(kind, meta.name)
+                    raise await self._exists(kind, meta)
                 return WriteResult(obj, True)
             key, layout = await self._store.new_key(kind, meta.namespace, meta.name, serializable=attempt == 0)
             async with self._chain.quota_turn(kind, meta.namespace):
@@ -188,7 +188,7 @@ class Writes:
                 return WriteResult(await self._written(kind, obj, result, read_revision, options), True)
             there = result.found[key] or (layout and (await self._store.find(kind, meta.namespace, meta.name))[0])
             if there and wanted.metadata.name:
-                raise _exists(kind, meta.name)
+                raise await self._exists(kind, meta)
             plan.refuse_taken(result.found)
         raise _contended(kind, wanted.metadata.name)
 
@@ -396,6 +396,15 @@ class Writes:
                 return WriteResult(stored.message(), True)
         raise error
 
+    async def _exists(self, kind: Kind, meta: Any) -> AlreadyExistsError:
+        """The error for a name that is taken. As in Kubernetes, it tells whether that object is being deleted."""
+        text, kind = f'{kind.qualified} "{meta.name}" already exists', kind.unconverted
+        found, _ = await self._store.find(kind, meta.namespace, meta.name, serializable=True)
+        raw = None if found is None else read_or_skip(kind, found)
+        if raw is not None and kind.message.FromString(raw).metadata.HasField("deletionTimestamp"):
+            text = f"object is being deleted: {text}"
+        return AlreadyExistsError(Code.ALREADY_EXISTS, text, reason="AlreadyExists")
+
     async def _plan(self, write: Write, new: Any) -> AddressPlan:
         if write.kind.qualified != "services":
             return AddressPlan()
@@ -434,10 +443,6 @@ def _check_size(kind: Kind, obj: Any, value: bytes) -> None:
 
 def _fence(options: api_pb2.WriteOptions) -> api_pb2.Fence | None:
     return options.fence if options.HasField("fence") and options.fence.key else None
-
-
-def _exists(kind: Kind, name: str) -> AlreadyExistsError:
-    return AlreadyExistsError(Code.ALREADY_EXISTS, f'{kind.qualified} "{name}" already exists', reason="AlreadyExists")
 
 
 def _contended(kind: Kind, name: str) -> ConflictError:

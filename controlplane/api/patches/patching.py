@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from controlplane.api.kind import Kind, invalid
-from controlplane.api.lifecycle import POD_PARTS, conflict
+from controlplane.api.lifecycle import ANY_VERSION, POD_PARTS, conflict
 from controlplane.api.ownership.go_values import is_built_in, schema_of
 from controlplane.api.ownership.managers import check_manager, invalid_options
 from controlplane.api.patches.codec import as_answered, load_json, read_object
@@ -129,7 +129,7 @@ def check_identity(kind: Kind, new: Any, old: Any) -> None:
         meta.namespace = stored.namespace
     else:
         raise bad_request("the namespace of the provided object does not match the namespace sent on the request")
-    if meta.resourceVersion not in ("", stored.resourceVersion):
+    if meta.resourceVersion not in ("", ANY_VERSION, stored.resourceVersion):
         raise conflict(kind, stored.name)
     if meta.uid not in ("", stored.uid):
         faults = FieldErrors()

@@ -14,3 +14,8 @@
   kind: ^ServiceCIDR$
   name: ^owner
   path: ^(status|spec)
+- version: the rolling update of a StatefulSet has a default for maxUnavailable, so its owner keeps a field in it
+  mode: sequence
+  kind: ^StatefulSet$
+  name: ^owner
+  path: ^spec\.updateStrategy\.rollingUpdate(\.\.)?$

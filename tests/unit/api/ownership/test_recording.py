@@ -160,3 +160,19 @@ async def test_a_client_creates_a_missing_lease_by_an_update_but_a_controller_do
     gone.metadata.name, gone.metadata.namespace = "gone", "default"
     with pytest.raises(NotFoundError):
         await site.cluster.update(gone)
+
+
+async def test_a_patch_with_resource_version_0_is_unconditional(site):
+    await site.cluster.create(config_map("x", a="1"))
+    patch = {"metadata": {"resourceVersion": "0"}, "data": {"a": "2"}}
+    assert (await site.ask("PATCH", f"{MAPS}/x", patch, MERGE))[1]["data"] == {"a": "2"}
+
+
+async def test_the_error_for_a_taken_name_tells_that_the_object_is_being_deleted(site):
+    held = {"metadata": {"name": "x", "finalizers": ["example.com/hold"]}}
+    await site.ask("POST", MAPS, held)
+    assert (await site.ask("POST", MAPS, held))[1]["message"] == 'configmaps "x" already exists'
+    await site.ask("DELETE", f"{MAPS}/x")
+    assert (await site.ask("POST", MAPS, held))[1][
+        "message"
+    ] == 'object is being deleted: configmaps "x" already exists'
