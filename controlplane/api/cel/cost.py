@@ -169,6 +169,8 @@ def _call(name: str, parts: list[_Estimate], steps: Steps) -> _Estimate:
         return _Estimate(0)
     if name in _COMPARISONS and (name in ("_==_", "_!=_") or first.type == "string"):
         return _Estimate(_scan(min(first.size, second.size)))
+    if name in ("value", "orValue"):
+        return _Estimate(1, first.size)
     if name == "@in" and second.type == "array":
         return _Estimate(second.size)
     if name == "_+_" and first.type == second.type == "array":

@@ -29,3 +29,7 @@
   kind: ^CustomResourceDefinition$
   name: warning extra
   quarterdeck: "^x-kubernetes-list-type: set for items"
+- deliberate: At most 20 errors of one schema, or of one custom object, are reported.
+  kind: ^(CustomResourceDefinition|Gizmo|Widget)$
+  name: cause missing
+  case: many entries

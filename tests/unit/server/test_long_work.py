@@ -13,7 +13,7 @@ import pytest
 
 from chaos.bench.definitions import GROUP, definition
 from chaos.bench.steps import StepTimer
-from controlplane.api.extensions import custom_resources
+from controlplane.api.rules import apiextensions
 from controlplane.api.stored.watching import open_watch
 from controlplane.base import cooperative
 from controlplane.base.process import uncollected
@@ -77,12 +77,12 @@ async def test_a_schema_is_checked_once_for_its_content(monkeypatch: pytest.Monk
     """Regression: removing a finalizer took as long as the first check."""
     checked: list[str] = []
 
-    def counted(node: Any, path: str) -> Any:
+    def counted(node: Any, path: str, **options: Any) -> Any:
         checked.append(path)
-        return check(node, path)
+        return check(node, path, **options)
 
-    check = custom_resources.check_custom_schema
-    monkeypatch.setattr(custom_resources, "check_custom_schema", counted)
+    check = apiextensions.check_custom_schema
+    monkeypatch.setattr(apiextensions, "check_custom_schema", counted)
     cluster = await Cluster().start()
     made = definition("gadgets", 10)
     client = await served(cluster, made)

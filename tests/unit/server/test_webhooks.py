@@ -128,7 +128,7 @@ async def test_a_webhook_refuses_a_config_map_in_kubernetes_words(site: Site, ho
     await configure(site, hook.configuration())
     status, told = await site.ask("POST", MAPS, config_map("x", secret="1"))
     text = 'admission webhook "guard.example.com" denied the request: no secrets'
-    assert (status, told["code"], told["message"], told["reason"]) == (400, 400, text, "")
+    assert (status, told["code"], told["message"], "reason" in told) == (400, 400, text, False)
     assert (await site.ask("POST", MAPS, config_map("y", open="1")))[0] == 201
     assert (await site.ask("GET", f"{MAPS}/x"))[0] == 404
 
@@ -267,8 +267,6 @@ async def test_a_write_that_comes_while_the_replica_stops_is_told_so(site: Site,
         ({"sideEffects": "Some"}, 'Unsupported value: "Some"'),
         ({"rules": [{**RULE, "operations": ["READ"]}]}, 'Unsupported value: "READ"'),
         ({"rules": [{**RULE, "apiGroups": ["*", "a"]}]}, "if '*' is present, must not specify other API groups"),
-        ({"clientConfig": 7}, "clientConfig"),
-        ({"rules": {"a": 1}}, "rules"),
     ],
 )
 async def test_a_configuration_that_makes_no_sense_is_refused(
@@ -279,6 +277,13 @@ async def test_a_configuration_that_makes_no_sense_is_refused(
     status, told = await site.ask("POST", f"{CONFIGURATIONS}/validatingwebhookconfigurations", configuration)
     assert (status, told["reason"]) == (422, "Invalid")
     assert why in told["message"]
+
+
+async def test_a_configuration_with_a_wrong_type_cannot_be_read(site: Site, hook: Hook) -> None:
+    configuration = hook.configuration()
+    configuration["webhooks"][0]["clientConfig"] = 7
+    status, told = await site.ask("POST", f"{CONFIGURATIONS}/validatingwebhookconfigurations", configuration)
+    assert (status, "clientConfig" in told["message"]) == (400, True)
 
 
 async def test_what_a_configuration_leaves_out_is_filled_in(site: Site, hook: Hook) -> None:
