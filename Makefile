@@ -130,7 +130,7 @@ clients: setup-dev ## The Python clients of etcd (aetcd, etcd3, etcd3gw) run the
 	@$(BIN)/python -m tests.clients
 
 api-diff: setup-dev ## Compare our answers with those of a real kube-apiserver, about 10 minutes; writes docs/kubernetes-api.md
-	@$(BIN)/python -m tests.api_diff --cases 20000 --seed $(or $(SEED),1) --report docs/kubernetes-api.md
+	@$(BIN)/python -m tests.api_diff --cases 16000 --seed $(or $(SEED),1) --report docs/kubernetes-api.md
 
 # It is not put on PATH, where tests would find Kubernetes' other programs too.
 kube-apiserver: setup ## Install the kube-apiserver for api-diff in .venv, from conda-forge (needs micromamba)

@@ -138,7 +138,8 @@ class Server:
             parsed = json.loads(data)
         except ValueError:
             parsed = {"message": data.decode(errors="replace")}
-        headers = response.headers.get_all("Warning", [])
+        # Python reads headers as Latin-1, but warnings are UTF-8.
+        headers = (text.encode("latin-1").decode(errors="replace") for text in response.headers.get_all("Warning", []))
         warnings = (text.partition(' "')[2][:-1].replace('\\"', '"') for text in headers)
         return Answer(response.status, parsed, tuple(warnings))
 
