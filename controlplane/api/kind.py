@@ -379,6 +379,7 @@ def invalid(kind: Kind, name: str, faults: FieldErrors) -> InvalidError:
     """The error that Kubernetes returns: ``Deployment.apps "web" is invalid: spec.replicas: Invalid value: ...``."""
     said = [f"{cause.field}: {cause.message}" for cause in faults.causes]
     text = said[0] if len(said) == 1 else f"[{', '.join(said)}]"
+    kind = kind.stored_kind or kind  # Kubernetes names the kind whose rules were broken
     title = f"{kind.kind}.{kind.group}" if kind.group else kind.kind
     return InvalidError(
         Code.INVALID_ARGUMENT,

@@ -91,7 +91,7 @@ KINDS: Final = (
     Kind(
         *names_of("networking.k8s.io/v1", "ServiceCIDR"),
         model=ServiceCIDR,
-        validate=rules.validate_service_cidr,
+        validate_create=rules.validate_service_cidr,
         validate_update=rules.validate_service_cidr_update,
         with_status=True,
         status_metadata=(),

@@ -294,7 +294,9 @@ def validate_service_cidr(service_cidr: ServiceCIDR, faults: FieldErrors) -> Non
 def validate_service_cidr_update(new: ServiceCIDR, old: ServiceCIDR, faults: FieldErrors) -> None:
     """The only allowed change adds a range of the other IP family."""
     ranges, stored = new.spec.cidrs, old.spec.cidrs
-    if len(ranges) != len(stored) and (len(stored), len(ranges)) != (1, 2):
+    if (len(stored), len(ranges)) == (1, 2):
+        validate_service_cidr(new, faults)
+    elif len(ranges) != len(stored):
         faults.invalid("spec.cidrs", ", ".join(ranges), "field is immutable")
         return
     for index, text in enumerate(stored):

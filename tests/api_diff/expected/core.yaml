@@ -39,3 +39,16 @@
   kind: ^Service$
   name: cause missing
   kubernetes: '\["None","10\.[\d.]+"\]: may not change once set'
+- deliberate: A refused change of a claim's data source also reports a malformed `apiGroup`.
+  kind: ^PersistentVolumeClaim$
+  name: cause extra
+  path: ^spec\.dataSource(Ref)?\.apiGroup$
+- deliberate: Creating a Service again answers AlreadyExists. Kubernetes first complains that its node port is taken.
+  kind: ^Service$
+  name: 409 instead of 422
+  path: create twice
+- deliberate: A LimitRange without a name gets a random one, as in Kubernetes, so the two names differ.
+  kind: ^LimitRange$
+  name: other value
+  path: ^metadata\.name$
+  kubernetes: '^"[0-9a-f-]{36}"$'

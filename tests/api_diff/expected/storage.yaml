@@ -15,3 +15,7 @@
   case: allocatable
 - {version: CSINodes have a status, kind: ^CSINode$, name: empty or absent, path: '^(items\[\]\.)?status$'}
 - {version: CSINodes have a status, kind: ^CSINode$, name: warning missing, kubernetes: ^unknown field "status"}
+- version: an update of a VolumeAttachment checks the form of the volume's name too
+  kind: ^VolumeAttachment$
+  name: other type
+  path: persistentVolumeName$
