@@ -14,9 +14,12 @@ __all__ = ["MOVED", "install"]
 #: The old name of a module → the modules that have its contents. All names are below ``controlplane``.
 MOVED: Final = {
     "api.errors": ("kube.errors",),
+    "api.patches.codec": ("api.codec",),
+    "api.rules.users": ("kube.users",),
+    "api.stored.byte_limited_cache": ("base.byte_limited_cache",),
     "base.cron": ("kube.cron",),
     "client.api_service": ("kube.api_service",),
-    "client.codec": ("kube.encoding.documents", "kube.encoding.config_file", "api.patches.codec"),
+    "client.codec": ("kube.encoding.documents", "kube.encoding.config_file", "api.codec"),
     "client.ingresses": ("kube.ingresses",),
     "client.kinds": ("kube.kinds",),
     "client.labels": ("kube.labels",),

@@ -11,17 +11,17 @@ from functools import cached_property
 from typing import Any, Final
 
 from controlplane.api.columns import Column, Columns
-from controlplane.api.rules.meta import (
+from controlplane.base.errors import Code
+from controlplane.kube.errors import ErrorSubject, InvalidError
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.names import check_name_subdomain
+from controlplane.kube.validation import (
     forgive_stored,
     validate_finalizer_domains,
     validate_meta,
     validate_name,
     validate_new_finalizers,
 )
-from controlplane.base.errors import Code
-from controlplane.kube.errors import ErrorSubject, InvalidError
-from controlplane.kube.field_errors import FieldErrors
-from controlplane.kube.names import check_name_subdomain
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [

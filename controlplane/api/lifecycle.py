@@ -17,9 +17,9 @@ from controlplane.api.namespace_finalizers import FINALIZE, with_finalizers
 from controlplane.api.ownership.entries import read_entries
 from controlplane.api.ownership.upgrade import new_uid
 from controlplane.api.pod_resize import RESIZE, with_new_size
+from controlplane.api.request import ANY_VERSION
 from controlplane.api.rules import apiextensions
 from controlplane.api.signing_requests import APPROVAL, for_approval
-from controlplane.api.stored.watching import ANY_VERSION
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
 from controlplane.kube.encoding.messages import read_message

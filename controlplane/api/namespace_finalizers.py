@@ -6,8 +6,8 @@ from typing import Final
 
 from controlplane.api.kind import Kind, invalid
 from controlplane.api.rules.core.namespace import check_finalizer, default_namespace
-from controlplane.api.rules.meta import forgive_stored, validate_new_finalizers
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.validation import forgive_stored, validate_new_finalizers
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 
 __all__ = ["FINALIZE", "with_finalizers"]

@@ -16,14 +16,16 @@ from typing import Final, NamedTuple
 
 from controlplane.api.kind import Kind
 from controlplane.api.request_warnings import RequestWarnings
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import AUTHENTICATED, UserInfo
 from controlplane.base.clock import Clock
 from controlplane.base.identity import Identity
 from controlplane.base.limits import REQUEST_S_MAX, SLOW_REQUEST_S
 from controlplane.base.rand import Rand, new_uuid
+from controlplane.kube.users import AUTHENTICATED, Attributes, UserInfo
 
-__all__ = ["CONTROL_PLANE", "AuthenticatedCaller", "Request", "new_request_id"]
+__all__ = ["ANY_VERSION", "CONTROL_PLANE", "AuthenticatedCaller", "Request", "new_request_id"]
+
+#: The resource version of an unconditional request, like an empty one.
+ANY_VERSION: Final = "0"
 
 #: Subresources whose requests last as long as the client wants. These requests never count as slow.
 _LONG_RUNNING: Final = frozenset({"log", "exec", "attach", "portforward", "proxy"})

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from controlplane.api.codec import as_answered, load_json, read_object, to_dict
 from controlplane.api.columns import selector_text
 from controlplane.api.kind import Kind, invalid
 from controlplane.api.lifecycle import conflict
@@ -19,18 +20,17 @@ from controlplane.api.ownership.fields import compare, path_of
 from controlplane.api.ownership.go_values import is_built_in
 from controlplane.api.ownership.recording import Writer
 from controlplane.api.patches.applying import first_entries, read_configuration
-from controlplane.api.patches.codec import as_answered, load_json, read_object, to_dict
 from controlplane.api.patches.patch import merge_patch
 from controlplane.api.patches.patching import check_identity, patched_values, undecodable
 from controlplane.api.patches.server_side_apply import server_side_apply
 from controlplane.api.request_warnings import RequestWarnings
-from controlplane.api.rules.meta import validate_meta
 from controlplane.api.stored_columns import selector as label_selector
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.encoding.schema import published
 from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import bad_request
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.validation import validate_meta
 from controlplane.pb.k8s.autoscaling_v1_pb2 import Scale
 from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 

@@ -32,7 +32,6 @@ from controlplane.api.patches.patching import check_patch, patched
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import CONTROL_PLANE, AuthenticatedCaller, Request
 from controlplane.api.request_warnings import RequestWarnings
-from controlplane.api.rules.rbac import Attributes
 from controlplane.api.scale import scaled
 from controlplane.api.stored.listing import Page, list_page
 from controlplane.api.stored.objects import ObjectStore, Stored, attempt_id
@@ -46,6 +45,7 @@ from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.encoding.unstructured import check_text
 from controlplane.kube.errors import AlreadyExistsError, ConflictError, NotFoundError, UnreadableError, bad_request
+from controlplane.kube.users import Attributes
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.kv import KVStore

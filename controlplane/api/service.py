@@ -26,7 +26,6 @@ from controlplane.api.access.pod_peers import reads_peers, reduced_event, reduce
 from controlplane.api.lifecycle import POD_PARTS
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request, new_request_id
-from controlplane.api.rules.rbac import Attributes
 from controlplane.api.server import ApiServer
 from controlplane.api.stored.listing import Page
 from controlplane.api.stored.objects import Stored
@@ -36,6 +35,7 @@ from controlplane.base.limits import REQUEST_S_MAX
 from controlplane.base.long_steps import works_on
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.errors import ApiError, FieldCause, bad_request
+from controlplane.kube.users import Attributes
 from controlplane.pb.k8s import meta_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.tls import caller_of

@@ -6,8 +6,8 @@ import dataclasses
 from typing import Final
 
 from controlplane.api.kind import Kind
-from controlplane.api.rules.users import UserInfo
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.users import UserInfo
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["APPROVAL", "SIGNING_REQUESTS", "for_approval", "sign"]

@@ -3,7 +3,7 @@ API."""
 
 from __future__ import annotations
 
-from controlplane.api.patches.codec import DocumentError, decode, load_manifests
+from controlplane.api.codec import DocumentError, decode, load_manifests
 from controlplane.api.rules.core.pod_defaults import add_default_tolerations
 from controlplane.base.errors import ConfigError
 from controlplane.kube.errors import ApiError

@@ -25,7 +25,7 @@ from controlplane.api.admission.chain import AdmissionChain
 from controlplane.api.admission.reviews import Admission
 from controlplane.api.admission.step import Write
 from controlplane.api.ownership.recording import Writer, keep_times, record_create
-from controlplane.api.ownership.versions import take_from_other_versions
+from controlplane.api.patches.other_versions import take_from_other_versions
 from controlplane.api.registry import Kind
 from controlplane.api.request import CONTROL_PLANE, Request
 from controlplane.api.stored import storage

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from controlplane.api.patches.codec import to_dict
+from controlplane.api.codec import to_dict
 from controlplane.base.text import printable
 from controlplane.cli.common import Client, coroutine, err, settings_of
 from controlplane.cli.get import list_all

@@ -22,8 +22,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from controlplane.api.access.bootstrap_tokens import NAMESPACE, SECRET_TYPE, BootstrapToken, secret_name
 from controlplane.api.access.token_keys import base64url
+from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import decode
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.base.identity import NODES

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from controlplane.api.patches.codec import load_manifests
+from controlplane.api.codec import load_manifests
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import MIB
 from controlplane.base.text import TextError, read_text

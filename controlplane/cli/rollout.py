@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from controlplane.api.patches.codec import to_dict
+from controlplane.api.codec import to_dict
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.cli.common import Client, coroutine, fail, settings_of
 from controlplane.cli.kinds import KindType, kind_of, label_of, targets

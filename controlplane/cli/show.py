@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from controlplane.api.patches.codec import to_dict
+from controlplane.api.codec import to_dict
 from controlplane.cli.kinds import label_of
 from controlplane.cli.printers import headings, row
 from controlplane.cli.tables import Table

@@ -10,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import UserInfo
 from controlplane.api.signing_requests import APPROVAL
 from controlplane.base.identity import NODE_PREFIX
 from controlplane.base.pki import SigningRequest
@@ -20,6 +18,7 @@ from controlplane.controllers.certificate_signer import KUBELET_SIGNER, REQUESTS
 from controlplane.kube.conditions import conditions_of
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.node_kinds import has_kubelet
+from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.k8s.core_v1_pb2 import Node
 
 __all__ = ["CertificateApprover"]

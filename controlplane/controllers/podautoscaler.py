@@ -15,7 +15,6 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Final
 
 from controlplane.api.rules.autoscaling import default_pod_autoscaler
-from controlplane.api.stored.selectors import parse_label_selector
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_LABEL, label_key
 from controlplane.controllers.podautoscaler_decide import Condition, PodUsage, ScaleHistory, decide
@@ -24,6 +23,7 @@ from controlplane.controllers.podautoscaler_usage import read_pod_usage
 from controlplane.controllers.scales import NotScalableError, Scale, Scales
 from controlplane.controllers.workload_objects import WorkloadObjects
 from controlplane.kube.errors import ApiError, FencedError, NotFoundError, bad_request
+from controlplane.kube.selector_text import parse_label_selector
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2

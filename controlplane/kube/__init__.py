@@ -3,10 +3,11 @@ clock, except that ``encoding`` reads its schemas and settings files.
 
 Start with ``kinds`` for the names of the kinds, and ``objects`` for keys and for the state of nodes and pods.
 
-- Values: ``names``, ``labels``, ``quantity``, ``cron``, ``job_indexes``, ``conditions``.
+- Values: ``names``, ``labels``, ``selector_text``, ``quantity``, ``cron``, ``job_indexes``, ``conditions``.
+- Rules that all kinds share: ``validation``. Callers and the attributes of their requests: ``users``.
 - Pods and nodes: ``pod_amounts``, ``pod_states``, ``tolerations``, ``node_kinds``, ``node_selection``,
   ``agent_support``.
-- Other kinds: ``volumes``, ``ingresses``, ``network_policies``, ``load_balancers``, ``api_service``.
+- Other kinds: ``volumes``, ``ingresses``, ``network_policies``, ``load_balancers``, ``api_service``, ``quota_usage``.
 - Calls of the API and their errors: ``calls``, ``errors``, ``field_errors``, ``admission_plugins``.
 - JSON, YAML, protobuf and schemas: ``encoding``.
 """

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from controlplane.api.codec import from_dict, read_object, to_dict
 from controlplane.api.extension_servers import SETTINGS, is_automanaged
 from controlplane.api.kinds import BUILT_IN
-from controlplane.api.patches.codec import from_dict, read_object, to_dict
 from controlplane.api.registry import KINDS, Kind
 from controlplane.api.rules.core.pod_defaults import unmerge_label_keys
 from controlplane.api.stored.encrypted_store import open_values

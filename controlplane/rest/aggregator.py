@@ -21,7 +21,6 @@ from multidict import CIMultiDict
 from controlplane.api.access.front_proxy import FrontProxy, FrontProxyCertificate, identity_headers
 from controlplane.api.destinations import Destinations, unavailable
 from controlplane.api.extension_servers import ExtensionServer
-from controlplane.api.rules.users import UserInfo
 from controlplane.api.server import ApiServer
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.cooperative import call_cooperatively
@@ -31,6 +30,7 @@ from controlplane.base.identity import ADMINS
 from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand
 from controlplane.kube.errors import ApiError, NotFoundError, bad_request
+from controlplane.kube.users import UserInfo
 from controlplane.rest import bodies, parameters
 from controlplane.rest.extension_discovery import ExtensionApi, resources_text
 from controlplane.rest.parameters import REQUEST

@@ -24,8 +24,6 @@ from controlplane.api.access.gate import Access
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.metrics import http_code
 from controlplane.api.request import Request
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import UserInfo
 from controlplane.api.service import request_of
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
@@ -34,6 +32,7 @@ from controlplane.base.rand import Rand
 from controlplane.kube.encoding.documents import load_yaml_documents
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.kube.errors import ApiError
+from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest import bodies, parameters, status
 from controlplane.rest.audit_log import AuditLogFile, Line

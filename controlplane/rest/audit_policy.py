@@ -11,9 +11,8 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Final
 
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import UserInfo
 from controlplane.kube.encoding.config_file import Section, read_config
+from controlplane.kube.users import Attributes, UserInfo
 
 __all__ = ["AuditPolicy", "AuditRule", "Level"]
 

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 from aiohttp import web
 from google.protobuf.message import Message
 
-from controlplane.api.patches.codec import load_json, message_class, read_object
+from controlplane.api.codec import load_json, message_class, read_object
 from controlplane.api.registry import Kind, built_in, invalid
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.cooperative import call_cooperatively

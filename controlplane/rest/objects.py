@@ -19,17 +19,17 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from controlplane.api.codec import message_class, to_dict
 from controlplane.api.lifecycle import POD_PARTS, is_gone
-from controlplane.api.patches.codec import message_class, to_dict
 from controlplane.api.registry import Kind, invalid
-from controlplane.api.request import Request
+from controlplane.api.request import ANY_VERSION, Request
 from controlplane.api.scale import scale_of
 from controlplane.api.service import ResourceService
-from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
 from controlplane.api.stored.listing import Page, token_at, token_at_newest, too_large_version
 from controlplane.api.stored.objects import Stored
 from controlplane.api.stored.selectors import required_value
-from controlplane.api.stored.watching import ANY_VERSION, parse_resource_version
+from controlplane.api.stored.watching import parse_resource_version
+from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError, StoppedError
 from controlplane.base.http import json_response

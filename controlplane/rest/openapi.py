@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import Kind
-from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
+from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.cooperative import let_others_run
 from controlplane.base.limits import MIB
 from controlplane.kube.encoding.schema import REFERENCE, definition, kubernetes_version, published_kinds

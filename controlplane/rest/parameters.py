@@ -13,10 +13,10 @@ from aiohttp import web
 from controlplane.api.access.gate import attributes_of
 from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
-from controlplane.api.rules.rbac import Attributes
 from controlplane.api.stored.selectors import required_value
 from controlplane.base.errors import Code
 from controlplane.kube.errors import ApiError, ErrorSubject, bad_request
+from controlplane.kube.users import Attributes
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [

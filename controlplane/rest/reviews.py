@@ -23,8 +23,6 @@ from controlplane.api.ownership.recording import Writer, record_create
 from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
 from controlplane.api.rules.authorization import AccessReview, unreadable_selectors, validate_access_review
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import UserInfo
 from controlplane.base.errors import Code
 from controlplane.base.identity import ADMINS
 from controlplane.kube.encoding.answers import answer_json
@@ -32,6 +30,7 @@ from controlplane.kube.encoding.jsonpb import MessageReader, time_text, to_json
 from controlplane.kube.encoding.unstructured import set_fields
 from controlplane.kube.errors import ApiError, bad_request
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.k8s import authentication_v1_pb2 as authentication
 from controlplane.pb.k8s import authorization_v1_pb2 as authorization
 from controlplane.pb.quarterdeck.v1 import api_pb2

@@ -18,7 +18,6 @@ from controlplane.api.access.gate import Access, forbidden
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import BUILT_IN
 from controlplane.api.request import Request, new_request_id
-from controlplane.api.rules.rbac import Attributes
 from controlplane.api.service import SERVICE_NAMES, ResourceService
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import call_cooperatively
@@ -31,6 +30,7 @@ from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.errors import (
     ApiError,
 )
+from controlplane.kube.users import Attributes
 from controlplane.rest import (
     bodies,
     discovery,

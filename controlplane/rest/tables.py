@@ -9,12 +9,12 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from controlplane.api.codec import as_answered, as_answered_message, message_class, to_dict
 from controlplane.api.columns import AgeCell, Column, age
-from controlplane.api.patches.codec import as_answered, as_answered_message, message_class, to_dict
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
-from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
 from controlplane.api.stored_columns import AGE, shown_name
+from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively, let_others_run
 from controlplane.base.encoding import varint

@@ -6,7 +6,7 @@ import json
 from typing import Any, Final
 
 from controlplane.api.registry import Kind
-from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
+from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.kube.encoding.envelope import packed
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.pb.k8s import meta_v1_pb2

@@ -20,9 +20,9 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final, Literal, Self, TypeVar
 
-from controlplane.api.stored.selectors import parse_label_selector
 from controlplane.base.clock import run_until_first
 from controlplane.kube.encoding.documents import dump_yaml
+from controlplane.kube.selector_text import parse_label_selector
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.recovery.config import parse_age_s
 from controlplane.testing.guard import Guard

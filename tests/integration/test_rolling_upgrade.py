@@ -31,7 +31,7 @@ from chaos.judge.checks import check_all
 from chaos.judge.findings import Verdict
 from chaos.run.probes import node_ready, service_address
 from chaos.workload import AcknowledgedKeys, KeyWatcher, Pace, Reader, ServiceClient, Writer, fetch, read_prefix
-from controlplane.api.patches.codec import load_manifests
+from controlplane.api.codec import load_manifests
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
 from controlplane.client import ApiError, EtcdClient, GrpcClient, OperatorClient

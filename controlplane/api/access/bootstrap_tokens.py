@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, Self
 
-from controlplane.api.rules.users import AUTHENTICATED, UserInfo
 from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.users import AUTHENTICATED, UserInfo
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["NAMESPACE", "SECRET_TYPE", "BootstrapToken", "is_bootstrap_token", "secret_name"]

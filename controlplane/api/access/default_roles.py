@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from controlplane.api.registry import BUILT_IN
 from controlplane.api.rules.rbac import GROUP
-from controlplane.api.rules.users import AUTHENTICATED, USERS
 from controlplane.base.identity import ADMINS
+from controlplane.kube.users import AUTHENTICATED, USERS
 
 __all__ = ["DEFAULTS", "OPEN_BINDING"]
 

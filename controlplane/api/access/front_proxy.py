@@ -17,11 +17,11 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote
 
-from controlplane.api.rules.users import UserInfo
 from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op
 from controlplane.base.clock import Clock
 from controlplane.base.identity import user
 from controlplane.base.pki import CA_DAYS, Authority
+from controlplane.kube.users import UserInfo
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.store.kv import KVStore
 

@@ -30,14 +30,14 @@ from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.manifests import applied
 from controlplane.api.registry import Kind
 from controlplane.api.request import AuthenticatedCaller, Request
-from controlplane.api.rules.rbac import GROUP, Attributes, Rule, parse_binding, parse_role
-from controlplane.api.rules.users import AUTHENTICATED, USERS, UserInfo, service_account, user_named
+from controlplane.api.rules.rbac import GROUP, Rule, parse_binding, parse_role
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.identity import ADMINS, Identity, IdentityKind
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ApiError, ErrorSubject, NotFoundError, UnavailableError, bad_request
+from controlplane.kube.users import AUTHENTICATED, USERS, Attributes, UserInfo, service_account, user_named
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.authorization import note_denied
 

@@ -11,13 +11,12 @@ from typing import Final
 
 from controlplane.api.access.node_access import names_in, why_no_token
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import UserInfo
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.identity import MEMBERS, NODE_PREFIX, NODES
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.objects import MIRROR_ANNOTATION
+from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from controlplane.api import lifecycle
 from controlplane.api.access.default_roles import DEFAULTS, OPEN_BINDING
+from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import decode
 from controlplane.api.registry import Kind
 from controlplane.api.rules.rbac import Binding, RbacPolicy, RbacRole, parse_binding, parse_role
 from controlplane.api.stored import storage

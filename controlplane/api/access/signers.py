@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from controlplane.api.kind import Kind
-from controlplane.api.rules.rbac import Attributes
 from controlplane.kube.conditions import conditions_of
 from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.users import Attributes
 
 __all__ = ["signer_permissions"]
 

@@ -16,7 +16,6 @@ from typing import Any, Final
 
 from controlplane.api.access.token_keys import LIFE_S_MAX, SigningKeys, base64url
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.rules.users import UserInfo, user_name, user_named
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
@@ -24,6 +23,7 @@ from controlplane.base.rand import Rand, new_uuid
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ApiError, ConflictError, ErrorSubject, bad_request
 from controlplane.kube.names import check_path_segment
+from controlplane.kube.users import UserInfo, user_name, user_named
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
 __all__ = ["ISSUER", "LIFE_S", "LIFE_S_MIN", "ServiceAccountTokens", "has_own_issuer", "unauthorized"]

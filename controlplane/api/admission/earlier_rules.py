@@ -20,13 +20,13 @@ from controlplane.api.kind import Kind
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import built_in, invalid
 from controlplane.api.request import CONTROL_PLANE, AuthenticatedCaller
-from controlplane.api.rules.meta import forgive_stored
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.values import at, items_at
 from controlplane.kube.errors import InvalidError
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.validation import forgive_stored
 from controlplane.pb.etcd import rpc_pb2 as etcd
 
 __all__ = ["EarlierRules"]

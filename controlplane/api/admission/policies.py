@@ -18,6 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from controlplane.api.admission.reviewed_object import ReviewedObject
+from controlplane.api.codec import as_answered
 from controlplane.api.extensions.admission_match import (
     AdmissionRequest,
     MatchRule,
@@ -26,10 +27,8 @@ from controlplane.api.extensions.admission_match import (
     rule_of,
     selector_of,
 )
-from controlplane.api.patches.codec import as_answered
 from controlplane.api.registry import Kind, KindTable, kind_of_resource
 from controlplane.api.request import Request
-from controlplane.api.rules.rbac import Attributes
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.api.stored.storage import decode
@@ -37,6 +36,7 @@ from controlplane.base.errors import Code
 from controlplane.base.regex import Steps
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ApiError, FieldCause
+from controlplane.kube.users import Attributes
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ import copy
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from controlplane.api.codec import as_answered, read_object
 from controlplane.api.extensions.admission_match import AdmissionRequest, text_of
-from controlplane.api.patches.codec import as_answered, read_object
 from controlplane.api.patches.patch import merge_patch
 from controlplane.api.registry import Kind
 from controlplane.api.scale import scale_of

@@ -12,9 +12,8 @@ from typing import Any, Final, TypeVar
 
 from controlplane.api.cel.functions import Functions
 from controlplane.api.cel.types import EvaluationError, Type
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import UserInfo, service_account, user_name, user_named
 from controlplane.base.regex import Steps
+from controlplane.kube.users import Attributes, UserInfo, service_account, user_name, user_named
 
 __all__ = ["AUTHORIZER", "AUTHORIZER_TYPES", "AuthorizerCheck", "Judge", "Why", "with_answers"]
 

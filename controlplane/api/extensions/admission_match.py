@@ -16,12 +16,12 @@ from typing import Any, Final, NamedTuple
 
 from controlplane.api.extensions.webhook_client import VERSIONS, review_version, url_of
 from controlplane.api.kind import Kind
-from controlplane.api.rules.users import UserInfo
 from controlplane.base.errors import Code
 from controlplane.kube.encoding.documents import load_json
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ApiError, FieldCause
 from controlplane.kube.labels import selector_matches_labels
+from controlplane.kube.users import UserInfo
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 

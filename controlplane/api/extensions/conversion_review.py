@@ -10,12 +10,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from controlplane.api.kind import Kind
-from controlplane.api.rules.meta import validate_meta
 from controlplane.base.cooperative import let_others_run
 from controlplane.kube.encoding.documents import load_json
 from controlplane.kube.encoding.structural import pruned
 from controlplane.kube.errors import ApiError
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.validation import validate_meta
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
 __all__ = ["Values", "converted_objects", "review_of"]

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from controlplane.api.kind import ScalePaths
-from controlplane.api.rules.meta import forgive_stored, validate_meta
 from controlplane.kube.encoding.jsonpb import FAULTS_MAX, MessageReader
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.encoding.structural import WHOLE, check, nested_values
@@ -15,6 +14,7 @@ from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import FieldCause, bad_request
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_label, check_name_service, check_path_segment
+from controlplane.kube.validation import forgive_stored, validate_meta
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 

@@ -1,5 +1,4 @@
-"""Field ownership: which manager wrote which field of an object (``metadata.managedFields``). All modules are pure,
-except ``versions``, which calls conversion webhooks.
+"""Field ownership: which manager wrote which field of an object (``metadata.managedFields``). All modules are pure.
 
 Start with ``recording``, which every create, update and patch passes. ``api.patches.server_side_apply`` uses the owners
 to find conflicts and the fields to remove.
@@ -11,7 +10,7 @@ to find conflicts and the fields to remove.
     recording   the owners after a create, an update or a patch
     shapes      a cache key that is equal for new objects with the same fields, such as the pods of one template
     upgrade     the first owners of objects that releases before 0.5.0 stored
-    versions    managers that use another version of the kind
+    reset_fields   the fields that a write through an object or a subresource cannot change
 
 Sources: "Server-Side Apply" in Kubernetes' documentation, ``pkg/util/managedfields`` of apimachinery, and
 structured-merge-diff.

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from controlplane.api.ownership.fields import Difference, Fields, Path, path_of, step_text
-from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
+from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.cooperative import let_others_run
 from controlplane.base.limits import MIB
 from controlplane.kube.encoding.documents import DEPTH_MAX

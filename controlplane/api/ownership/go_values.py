@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from controlplane.api.codec import as_answered, message_class
 from controlplane.api.kind import Kind
-from controlplane.api.patches.codec import as_answered, message_class
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.schema import Schema, published
 

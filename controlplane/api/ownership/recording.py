@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
+from controlplane.api.codec import as_answered
 from controlplane.api.kind import Kind
 from controlplane.api.ownership import upgrade
 from controlplane.api.ownership.entries import PATH_BYTES, UPDATE, Entry, after_update, read_entries, write_entries
@@ -19,8 +20,7 @@ from controlplane.api.ownership.fields import Difference, Fields, Path, compare,
 from controlplane.api.ownership.go_values import empty_values, go_values, is_built_in, schema_of
 from controlplane.api.ownership.reset_fields import ownable, reset_fields
 from controlplane.api.ownership.shapes import shape_of
-from controlplane.api.patches.codec import as_answered
-from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
+from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.limits import MIB
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.schema import published

@@ -18,12 +18,12 @@ import zlib
 from collections.abc import Sequence
 from typing import Any, Final
 
+from controlplane.api.codec import load_json, read_object
 from controlplane.api.kind import Kind
 from controlplane.api.ownership.entries import BEFORE_FIRST_APPLY, UPDATE, Entry
 from controlplane.api.ownership.fields import Fields, Path, compare, path_of
 from controlplane.api.ownership.go_values import empty_values, go_values, schema_of
 from controlplane.api.ownership.reset_fields import ownable, reset_fields
-from controlplane.api.patches.codec import load_json, read_object
 from controlplane.base.rand import Rand, new_uuid
 from controlplane.kube.errors import ApiError
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Any, Final
 
+from controlplane.api.codec import load_json, read_object
 from controlplane.api.kind import Kind
 from controlplane.api.lifecycle import conflict
 from controlplane.api.ownership import upgrade
@@ -22,7 +23,6 @@ from controlplane.api.ownership.go_values import empty_values, go_values, schema
 from controlplane.api.ownership.recording import Writer, in_current_schema
 from controlplane.api.ownership.reset_fields import ownable, reset_fields
 from controlplane.api.ownership.upgrade import LAST_APPLIED
-from controlplane.api.patches.codec import load_json, read_object
 from controlplane.api.patches.patching import check_identity
 from controlplane.api.patches.server_side_apply import server_side_apply
 from controlplane.api.request_warnings import RequestWarnings

@@ -13,9 +13,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from controlplane.api.codec import decode, load_json, read_object, to_dict
 from controlplane.api.ownership.go_values import schema_of
 from controlplane.api.ownership.upgrade import LAST_APPLIED
-from controlplane.api.patches.codec import decode, load_json, read_object, to_dict
 from controlplane.api.patches.patch import three_way_merge
 from controlplane.api.registry import Kind
 from controlplane.base.limits import ANNOTATIONS_BYTES_MAX

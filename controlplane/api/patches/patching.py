@@ -6,11 +6,11 @@ from collections.abc import Container
 from dataclasses import replace
 from typing import Any, Final
 
+from controlplane.api.codec import as_answered, load_json, read_object
 from controlplane.api.kind import Kind, invalid
 from controlplane.api.lifecycle import ANY_VERSION, POD_PARTS, conflict
 from controlplane.api.ownership.go_values import is_built_in, schema_of
 from controlplane.api.ownership.managers import check_manager, invalid_options
-from controlplane.api.patches.codec import as_answered, load_json, read_object
 from controlplane.api.patches.json_patch import json_patch
 from controlplane.api.patches.patch import merge_patch
 from controlplane.api.patches.strategic import strategic_merge

@@ -11,7 +11,6 @@ from controlplane.api.rules.core.pod import validate_replica_template
 from controlplane.api.rules.core.pod_defaults import default_pod_template, keep_undefaulted
 from controlplane.api.rules.core.pod_warnings import template_warnings
 from controlplane.api.rules.core.quantities import round_up
-from controlplane.api.rules.meta import immutable
 from controlplane.api.rules.workloads import (
     name_warnings,
     validate_count,
@@ -22,6 +21,7 @@ from controlplane.kube.encoding.presence import same
 from controlplane.kube.errors import bad_request
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_label
+from controlplane.kube.validation import immutable
 from controlplane.pb.k8s.apps_v1_pb2 import (
     ControllerRevision,
     DaemonSet,

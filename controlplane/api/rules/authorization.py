@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from controlplane.api.stored.selectors import parse_label_selector
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.errors import ApiError
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_label_value
+from controlplane.kube.selector_text import parse_label_selector
 from controlplane.pb.k8s.authorization_v1_pb2 import (
     FieldSelectorAttributes,
     LabelSelectorAttributes,

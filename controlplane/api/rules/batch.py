@@ -15,7 +15,6 @@ from controlplane.api.rules.core.pod import validate_template
 from controlplane.api.rules.core.pod_defaults import default_pod_template
 from controlplane.api.rules.core.pod_warnings import template_warnings
 from controlplane.api.rules.job_status import INDEXED, condition_of
-from controlplane.api.rules.meta import forgive_stored, immutable, validate_label_selector
 from controlplane.api.rules.workloads import (
     name_warnings,
     validate_not_negative,
@@ -28,6 +27,7 @@ from controlplane.kube.job_indexes import IndexSet, problem_of_indexes
 from controlplane.kube.labels import compile_selector
 from controlplane.kube.names import check_label_key, check_label_value, check_name_label, check_name_subdomain
 from controlplane.kube.objects import containers_of
+from controlplane.kube.validation import forgive_stored, immutable, validate_label_selector
 from controlplane.pb.k8s.batch_v1_pb2 import (
     CronJob,
     Job,

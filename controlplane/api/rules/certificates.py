@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from controlplane.api.rules.meta import immutable, validate_conditions
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_subdomain, check_signer_name
+from controlplane.kube.validation import immutable, validate_conditions
 from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest
 
 __all__ = [

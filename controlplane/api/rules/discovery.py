@@ -7,9 +7,9 @@ from typing import Final
 
 from controlplane.api.rules.addresses import check_ip
 from controlplane.api.rules.core.endpoints import PROTOCOLS, validate_endpoint_ip
-from controlplane.api.rules.meta import immutable
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_label_value, check_name_label, check_name_subdomain
+from controlplane.kube.validation import immutable
 from controlplane.pb.k8s.discovery_v1_pb2 import Endpoint, EndpointSlice, ForNode, ForZone
 
 __all__ = [

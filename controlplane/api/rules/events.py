@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from controlplane.api.events_v1 import CORE_FIELDS
 from controlplane.api.rules.core import event as core_rules
-from controlplane.api.rules.meta import immutable, validate_finalizer_domains
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.validation import immutable, validate_finalizer_domains
 from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.k8s.events_v1_pb2 import Event
 

@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from controlplane.api.rules.addresses import check_cidr, check_ip, form_warnings, parse_cidr
 from controlplane.api.rules.core.endpoints import PROTOCOLS, validate_host_name
-from controlplane.api.rules.meta import immutable, validate_label_selector
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.ingresses import OLD_CLASS
 from controlplane.kube.names import check_name_label, check_name_subdomain, check_path_segment, check_port_name
+from controlplane.kube.validation import immutable, validate_label_selector
 from controlplane.pb.k8s.networking_v1_pb2 import (
     HTTPIngressPath,
     Ingress,

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from controlplane.api.rules.core.pod_resources import validate_overhead
 from controlplane.api.rules.core.pod_scheduling import validate_toleration
 from controlplane.api.rules.core.pod_warnings import node_label_warning
-from controlplane.api.rules.meta import validate_labels
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_label
 from controlplane.kube.pod_amounts import amounts
+from controlplane.kube.validation import validate_labels
 from controlplane.pb.k8s.core_v1_pb2 import PodSpec
 from controlplane.pb.k8s.node_v1_pb2 import RuntimeClass
 

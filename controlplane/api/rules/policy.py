@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.rules.meta import validate_conditions, validate_label_selector
 from controlplane.api.rules.workloads import validate_count, validate_not_negative
 from controlplane.base.errors import Code
 from controlplane.kube.errors import ApiError, ErrorSubject, FieldCause
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.labels import selector_matches_labels
+from controlplane.kube.validation import validate_conditions, validate_label_selector
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget, PodDisruptionBudgetStatus
 

@@ -13,13 +13,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from controlplane.api.rules.users import UserInfo, user_name
 from controlplane.kube.labels import selector_matches_labels
+from controlplane.kube.users import Attributes, UserInfo, user_name
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 
 __all__ = [
     "GROUP",
-    "Attributes",
     "Binding",
     "RbacPolicy",
     "RbacRole",
@@ -36,25 +35,6 @@ GROUP: Final = "rbac.authorization.k8s.io"
 #: Limit for the permissions that one role or binding grants, counted as single verbs on single resources. Each of them
 #: is compared with the permissions of the user who writes the role or binding.
 _GRANTED_MAX: Final = 20_000
-
-
-class Attributes(NamedTuple):
-    """The attributes of a request, as in Kubernetes' authorizers: a verb on a resource (``pods``, with ``log`` as
-    subresource) or on another URL. ``selected_node`` is the ``spec.nodeName`` that a field selector requires."""
-
-    verb: str
-    group: str = ""
-    resource: str = ""
-    subresource: str = ""
-    namespace: str = ""
-    name: str = ""
-    url: str = ""
-    selected_node: str = ""
-
-    @property
-    def path(self) -> str:
-        """The resource with its subresource: ``pods/log``."""
-        return f"{self.resource}/{self.subresource}" if self.subresource else self.resource
 
 
 @dataclass(frozen=True, slots=True)

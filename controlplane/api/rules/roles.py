@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from controlplane.api.rules.meta import validate_label_selector
 from controlplane.api.rules.rbac import GROUP
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_subdomain, check_path_segment
+from controlplane.kube.validation import validate_label_selector
 from controlplane.pb.k8s.rbac_v1_pb2 import ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, Subject
 
 __all__ = ["fill_binding", "validate_binding", "validate_binding_update", "validate_cluster_role", "validate_role"]

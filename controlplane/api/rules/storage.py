@@ -9,10 +9,10 @@ from controlplane.api.rules.core.persistent_volume import default_volume_source,
 from controlplane.api.rules.core.pod_volume_sources import validate_driver_name
 from controlplane.api.rules.core.pod_warnings import node_label_warning
 from controlplane.api.rules.core.quantities import validate_amount
-from controlplane.api.rules.meta import immutable, validate_label_selector
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_subdomain
+from controlplane.kube.validation import immutable, validate_label_selector
 from controlplane.pb.k8s.core_v1_pb2 import TopologySelectorTerm
 from controlplane.pb.k8s.storage_v1_pb2 import (
     CSIDriver,

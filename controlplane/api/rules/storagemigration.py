@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from controlplane.api.rules.meta import immutable, validate_conditions
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_service, check_name_subdomain
+from controlplane.kube.validation import immutable, validate_conditions
 from controlplane.pb.k8s.storagemigration_v1_pb2 import StorageVersionMigration
 
 __all__ = ["validate", "validate_status", "validate_status_update", "validate_update"]

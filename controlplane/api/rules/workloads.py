@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from controlplane.api.rules.meta import validate_label_selector
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.labels import compile_selector
 from controlplane.kube.names import check_name_label
+from controlplane.kube.validation import validate_label_selector
 from controlplane.pb.k8s.intstr_pb2 import IntOrString
 
 __all__ = [

@@ -21,7 +21,7 @@ from controlplane.api.extensions.conversion_review import Values, converted_obje
 from controlplane.api.extensions.webhook_client import Call, WebhookError
 from controlplane.api.kind import Conversion, Kind
 from controlplane.api.stored import storage
-from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
+from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.cooperative import call_cooperatively, let_others_run
 from controlplane.base.errors import Code
 from controlplane.base.limits import MIB

@@ -9,49 +9,33 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from controlplane.api.registry import Kind
 from controlplane.kube.errors import bad_request
-from controlplane.kube.names import check_label_key, check_label_value
+from controlplane.kube.selector_text import label_requirements, parse_label_selector, quoted_selector
 
 __all__ = [
     "Predicate",
     "Term",
     "parse_field_selector",
-    "parse_label_selector",
     "parse_selectors",
     "required_term",
     "required_value",
     "terms_of",
 ]
 
+
 Predicate = Callable[[Any], bool]
 #: A field or a label with its value, by which watches are indexed. The key of a label follows a prefix.
 Term = tuple[str, str]
-_LabelTest = Callable[[Mapping[str, str]], bool]
 
 _LABEL: Final = "metadata.labels."
 _NAME: Final = "metadata.name"
 _NODE: Final = "spec.nodeName"
-#: One requirement of a label selector, and what follows it. The quantifiers never go back, so the time is linear.
-_REQUIREMENT: Final = re.compile(
-    r"\s*+(?:!\s*+(?P<absent>[^\s=!(),<>]++)|(?P<key>[^\s=!(),<>]++)\s*+"
-    r"(?:(?P<operator>==|=|!=|<|>)\s*+(?P<value>[^\s=!(),<>]*+)|(?P<set>in|notin)\s*+\((?P<values>[^()]*+)\))?)"
-    r"\s*+(?P<end>,|\Z)"
-)
 #: One term of a field selector. A backslash in the value escapes a backslash, a comma or an equals sign.
 _FIELD_TERM: Final = re.compile(r"(?:([^=!,]*+)(==|=|!=)((?:[^\\,=]|\\[\\,=])*+))?(?:,|\Z)")
 _ESCAPED: Final = re.compile(r"\\(.)")
-_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,18}")
-
-
-class _Requirement(NamedTuple):
-    """A requirement of a label selector. The operator is ``=``, ``in``, ``notin``, ``<``, ``>``, ``!`` or empty."""
-
-    key: str
-    operator: str
-    values: frozenset[str]
 
 
 def parse_selectors(kind: Kind, label_selector: str, field_selector: str) -> Predicate | None:
@@ -70,62 +54,6 @@ def parse_selectors(kind: Kind, label_selector: str, field_selector: str) -> Pre
     if not tests:
         return None
     return tests[0] if len(tests) == 1 else lambda obj: all(test(obj) for test in tests)
-
-
-def parse_label_selector(text: str) -> _LabelTest:
-    """Parse a label selector into a predicate over labels."""
-    tests = [_label_test(requirement) for requirement in _requirements(text)]
-    return lambda labels: all(test(labels) for test in tests)
-
-
-def _requirements(text: str) -> Iterator[_Requirement]:
-    at, goes_on = 0, bool(text.strip())
-    while goes_on:
-        match = _REQUIREMENT.match(text, at)
-        if match is None:
-            allowed = "a=b, a!=b, a in (b,c), a notin (b,c), a, !a, a>1 or a<1"
-            raise bad_request(f"unable to parse label selector {_shown(text)}: {_shown(text[at:])}: want {allowed}")
-        at, goes_on = match.end(), bool(match["end"])
-        operator = "!" if match["absent"] else match["set"] or match["operator"] or ""
-        listed = match["values"].split(",") if match["set"] else [match["value"]] if match["operator"] else []
-        found = _Requirement(
-            match["absent"] or match["key"],
-            {"==": "=", "!=": "notin"}.get(operator, operator),
-            frozenset(value.strip() for value in listed),
-        )
-        _check(found.key, found.values, text)
-        if operator in ("<", ">") and not _NUMBER.fullmatch(listed[0]):
-            why = f"{listed[0]!r}: '<' and '>' compare with an integer"
-            raise bad_request(f"unable to parse label selector {_shown(text)}: {why}")
-        yield found
-
-
-def _label_test(requirement: _Requirement) -> _LabelTest:
-    key, operator, values = requirement
-    if operator in ("=", "in"):
-        return lambda labels: key in labels and labels[key] in values
-    if operator == "notin":
-        return lambda labels: key not in labels or labels[key] not in values
-    if operator in ("<", ">"):
-        sign, bound = (1 if operator == ">" else -1), int(min(values))
-        return lambda labels: (
-            _NUMBER.fullmatch(text := labels.get(key, "")) is not None and sign * (int(text) - bound) > 0
-        )
-    return (lambda labels: key not in labels) if operator == "!" else (lambda labels: key in labels)
-
-
-def _shown(text: str) -> str:
-    return repr(text if len(text) <= 200 else f"{text[:200]}...")
-
-
-def _check(key: str, values: frozenset[str], whole: str) -> None:
-    problem = check_label_key(key)
-    if problem is not None:
-        raise bad_request(f"unable to parse label selector {_shown(whole)}: {_shown(key)}: {problem}")
-    for value in sorted(values):
-        problem = check_label_value(value)
-        if problem is not None:
-            raise bad_request(f"unable to parse label selector {_shown(whole)}: {_shown(value)}: {problem}")
 
 
 def parse_field_selector(kind: Kind, text: str) -> Predicate:
@@ -147,8 +75,8 @@ def _field_terms(text: str) -> Iterator[tuple[str, bool, str]]:
     while at < len(text):
         match = _FIELD_TERM.match(text, at)
         if match is None:
-            why = f"{_shown(text[at:])} is not of the form path=value or path!=value"
-            raise bad_request(f"unable to parse field selector {_shown(text)}: {why}")
+            why = f"{quoted_selector(text[at:])} is not of the form path=value or path!=value"
+            raise bad_request(f"unable to parse field selector {quoted_selector(text)}: {why}")
         at = match.end()
         if match[1] or match[3]:
             yield match[1], match[2] != "!=", _ESCAPED.sub(r"\1", match[3])
@@ -168,7 +96,7 @@ def required_term(label_selector: str, field_selector: str) -> Term | None:
     for path in (_NAME, _NODE):
         if value := required_value(field_selector, path):
             return path, value
-    equal = (one for one in _requirements(label_selector) if one.operator == "=")
+    equal = (one for one in label_requirements(label_selector) if one.operator == "=")
     return next(((_LABEL + one.key, min(one.values)) for one in equal), None)
 
 

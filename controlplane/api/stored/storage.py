@@ -17,7 +17,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from controlplane.api.registry import Kind
-from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
+from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.encoding import LENGTH_BITS, read_varint, varint
 from controlplane.base.errors import Code
 from controlplane.base.text import printable

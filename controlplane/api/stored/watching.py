@@ -13,12 +13,12 @@ from typing import Final
 
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
-from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
 from controlplane.api.stored.conversion import Converter
 from controlplane.api.stored.listing import Page, list_page
 from controlplane.api.stored.objects import kv_errors, read_listed
 from controlplane.api.stored.places import ObjectKeys, moved_at
 from controlplane.api.stored.selectors import Predicate
+from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.errors import Code
@@ -28,10 +28,8 @@ from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1.api_pb2 import WatchEvent
 from controlplane.store.kv import KVStore
 
-__all__ = ["ANY_VERSION", "open_watch", "parse_resource_version"]
+__all__ = ["open_watch", "parse_resource_version"]
 
-#: The resource version of an unconditional request, like an empty one.
-ANY_VERSION: Final = "0"
 #: Cache of encoded watch events, by kind and store event. Each entry also holds the kind and the event, so that Python
 #: cannot reuse their ids for other objects.
 _SEEN: Final = ByteLimitedCache[tuple[Kind, kv_pb2.Event, bytes | None]](4 << 20)

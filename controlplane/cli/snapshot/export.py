@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from controlplane.api.patches.codec import to_dict
+from controlplane.api.codec import to_dict
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import coroutine, err
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options

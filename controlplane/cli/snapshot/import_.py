@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from controlplane.api.access.default_roles import OPEN_BINDING
-from controlplane.api.patches.codec import to_dict
+from controlplane.api.codec import to_dict
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import Client, CommandError, coroutine, err, settings_of
 from controlplane.cli.kinds import label_of, row_of

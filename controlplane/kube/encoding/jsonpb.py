@@ -1,7 +1,7 @@
 """Pure functions that convert between plain JSON values and the protobuf messages of Kubernetes, based on descriptors.
 
 This module handles the special cases of Kubernetes: quantities, times, int-or-string values, inlined messages and
-base64. ``api.patches.codec`` reads ``apiVersion`` and ``kind``.
+base64. ``api.codec`` reads ``apiVersion`` and ``kind``.
 
 Reading is strict. The error for an unknown field contains its path and the most similar known field. The error for a
 wrong type contains the path and the allowed values. Writing leaves out unset fields, and empty strings that mean the

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from controlplane.api.request import Request
-from controlplane.api.rules.rbac import Attributes
 from controlplane.kube.errors import ApiError, ConflictError, InvalidError, NotFoundError
+from controlplane.kube.users import Attributes
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, config_map, pod

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import yaml
 from click.testing import CliRunner, Result
 
-from controlplane.api.patches.codec import from_dict
+from controlplane.api.codec import from_dict
 from controlplane.api.server import ApiServer
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import Rand, SeededRand

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import yaml
 
+from controlplane.api.codec import from_dict
 from controlplane.api.columns import node_status, pod_status
-from controlplane.api.patches.codec import from_dict
 from controlplane.cli.diff import show_difference
 from controlplane.cli.printers import row
 from controlplane.kube.kinds import info_of

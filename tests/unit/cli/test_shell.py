@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from controlplane.api.codec import from_dict
 from controlplane.api.operator import OperatorService
-from controlplane.api.patches.codec import from_dict
 from controlplane.api.server import ApiServer
 from controlplane.api.service import add_services
 from controlplane.base.clock import SystemClock

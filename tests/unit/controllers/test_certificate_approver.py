@@ -17,7 +17,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from controlplane.api.access.bootstrap_tokens import BootstrapToken
 from controlplane.api.request import AuthenticatedCaller
-from controlplane.api.rules.users import UserInfo
 from controlplane.base.identity import kubelet
 from controlplane.base.pki import Authority, read_certificate
 from controlplane.base.rand import SeededRand
@@ -25,6 +24,7 @@ from controlplane.cli.kubeadm import KubeletTokens, kubeadm_command
 from controlplane.controllers.certificate_approver import CertificateApprover
 from controlplane.controllers.certificate_signer import CLIENT_SIGNER, KUBELET_SIGNER, REQUESTS, CertificateSigner
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.users import UserInfo
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Node
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1 import api_pb2

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from controlplane.api.codec import as_answered, dump_yaml, fields_from_dict
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import as_answered, dump_yaml, fields_from_dict
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import put_op

@@ -13,13 +13,12 @@ import pytest
 from aiohttp import web
 
 from controlplane.api import service
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import UserInfo
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.rand import SystemRand
 from controlplane.kube.encoding.envelope import unpacked
+from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1 import api_pb2, api_pb2_grpc
 from controlplane.rest import audit_log

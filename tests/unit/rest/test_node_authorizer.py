@@ -11,12 +11,12 @@ import pytest
 
 from controlplane.api.access.bootstrap_tokens import BootstrapToken
 from controlplane.api.request import Request
-from controlplane.api.rules.rbac import Attributes
 from controlplane.base import identity
 from controlplane.base.errors import StatusError
 from controlplane.kube.errors import ApiError
 from controlplane.kube.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
 from controlplane.kube.objects import MIRROR_ANNOTATION
+from controlplane.kube.users import Attributes
 from controlplane.transport.authorization import authorize
 from tests.unit.api.access.test_access import Gate
 from tests.unit.api.support import config_map, pod

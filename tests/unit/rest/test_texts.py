@@ -9,8 +9,8 @@ from collections.abc import Mapping
 import pytest
 from google.protobuf.message import Message
 
+from controlplane.api.codec import from_dict
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import from_dict
 from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.kube.encoding.presence import has_presence
 from controlplane.kube.encoding.unstructured import set_fields

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from controlplane.api.patches.codec import as_answered_message
+from controlplane.api.codec import as_answered_message
 from controlplane.kube.encoding.envelope import packed
 from controlplane.pb.k8s.apiextensions_v1_pb2 import CustomResourceDefinition
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment

@@ -6,10 +6,10 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from controlplane.api.rules.core.quantities import is_native, round_up, validate_amount
-from controlplane.api.rules.meta import validate_label_selector
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_label, check_name_subdomain
+from controlplane.kube.validation import validate_label_selector
 from controlplane.kube.volumes import CLASS_ANNOTATION, default_claim_spec, requested, storage_in
 from controlplane.pb.k8s.core_v1_pb2 import (
     PersistentVolumeClaim,

@@ -10,11 +10,11 @@ from typing import Any, Final
 
 from controlplane.api.rules.addresses import check_cidr, form_warnings
 from controlplane.api.rules.core.quantities import round_up, validate_amount
-from controlplane.api.rules.meta import forgive_stored
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.encoding.values import at, items_at
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_label_value
+from controlplane.kube.validation import forgive_stored
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeSpec, Taint
 
 __all__ = [

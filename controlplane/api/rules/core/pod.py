@@ -22,10 +22,10 @@ from controlplane.api.rules.core.pod_scheduling import (
 )
 from controlplane.api.rules.core.pod_security import validate_host_users, validate_os, validate_pod_security
 from controlplane.api.rules.core.pod_volumes import validate_volumes
-from controlplane.api.rules.meta import forgive_stored, validate_annotations, validate_labels
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_label, check_name_subdomain
 from controlplane.kube.objects import MIRROR_ANNOTATION
+from controlplane.kube.validation import forgive_stored, validate_annotations, validate_labels
 from controlplane.pb.k8s import core_v1_pb2 as core
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 

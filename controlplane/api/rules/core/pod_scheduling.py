@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from controlplane.api.rules.core.pod_checks import optional_choice
-from controlplane.api.rules.meta import validate_label_selector
 from controlplane.kube.field_errors import FieldErrors, once_per_value
 from controlplane.kube.names import check_label_key, check_label_value, check_name_label, check_name_subdomain
+from controlplane.kube.validation import validate_label_selector
 from controlplane.pb.k8s import core_v1_pb2 as core
 
 __all__ = [

@@ -18,10 +18,10 @@ from controlplane.api.rules.core.pod_downward import (
     validate_resource_reference,
 )
 from controlplane.api.rules.core.pod_volume_sources import validate_driver_name, validate_storage_source
-from controlplane.api.rules.meta import validate_annotations, validate_label_selector, validate_labels
 from controlplane.base.limits import ANNOTATIONS_BYTES_MAX
 from controlplane.kube.field_errors import FieldErrors, once_per_value
 from controlplane.kube.names import check_label_key, check_name_label, check_name_subdomain, check_signer_name
+from controlplane.kube.validation import validate_annotations, validate_label_selector, validate_labels
 from controlplane.pb.k8s import core_v1_pb2 as core
 
 __all__ = ["Volumes", "projected_files", "validate_volumes"]

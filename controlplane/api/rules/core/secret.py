@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from typing import Any, Final, NoReturn
 
 from controlplane.api.rules.core.config_map import validate_frozen_data
-from controlplane.api.rules.meta import immutable
 from controlplane.base.limits import MIB
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_config_key
+from controlplane.kube.validation import immutable
 from controlplane.pb.k8s.core_v1_pb2 import Secret
 
 __all__ = ["default_secret", "fill_secret", "secret_warnings", "validate_secret", "validate_secret_update"]

@@ -8,9 +8,9 @@ from typing import Final
 from controlplane.api.rules.addresses import check_cidr, check_ip, form_warnings
 from controlplane.api.rules.core.endpoints import PROTOCOLS, check_ordinary_ip, validate_host_name
 from controlplane.api.rules.core.service_addresses import cluster_ips, is_headless
-from controlplane.api.rules.meta import validate_labels
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_label, check_name_subdomain, check_port_name
+from controlplane.kube.validation import validate_labels
 from controlplane.pb.k8s.core_v1_pb2 import Service, ServiceSpec
 from controlplane.pb.k8s.intstr_pb2 import IntOrString
 

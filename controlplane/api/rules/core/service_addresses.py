@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import Final
 
 from controlplane.api.rules.addresses import check_ip
-from controlplane.api.rules.meta import forgive_stored
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.validation import forgive_stored
 from controlplane.pb.k8s.core_v1_pb2 import Service, ServiceSpec
 
 __all__ = ["cluster_ips", "is_headless", "settle_families"]

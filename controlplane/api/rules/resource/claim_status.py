@@ -8,7 +8,6 @@ from typing import Final
 
 from controlplane.api.rules.addresses import check_interface
 from controlplane.api.rules.core.pod_scheduling import validate_node_selector
-from controlplane.api.rules.meta import immutable, validate_conditions
 from controlplane.api.rules.resource.claims import ITEMS_MAX, default_tolerations, request_names, validate_request_name
 from controlplane.api.rules.resource.parts import (
     items_of,
@@ -20,6 +19,7 @@ from controlplane.api.rules.resource.parts import (
     validate_pool,
 )
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.validation import immutable, validate_conditions
 from controlplane.pb.k8s.resource_v1_pb2 import (
     AllocatedDeviceStatus,
     AllocationResult,

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 from typing import Final
 
-from controlplane.api.rules.meta import immutable, validate_annotations, validate_labels
 from controlplane.api.rules.resource.parts import (
     EFFECTS,
     items_of,
@@ -17,6 +16,7 @@ from controlplane.api.rules.resource.parts import (
 from controlplane.base.regex import Steps
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_label_value, check_name_subdomain
+from controlplane.kube.validation import immutable, validate_annotations, validate_labels
 from controlplane.pb.k8s.resource_v1_pb2 import (
     DeviceClaim,
     DeviceClass,

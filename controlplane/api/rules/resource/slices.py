@@ -8,7 +8,6 @@ from operator import attrgetter
 from typing import Final
 
 from controlplane.api.rules.core.pod_scheduling import validate_node_selector
-from controlplane.api.rules.meta import immutable, validate_conditions
 from controlplane.api.rules.resource.parts import (
     EFFECTS,
     items_of,
@@ -21,6 +20,7 @@ from controlplane.api.rules.resource.parts import (
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_label_value, check_name_label, check_name_subdomain
 from controlplane.kube.quantity import to_nano
+from controlplane.kube.validation import immutable, validate_conditions
 from controlplane.pb.k8s.resource_pb2 import Quantity
 from controlplane.pb.k8s.resource_v1_pb2 import (
     CapacityRequestPolicy,

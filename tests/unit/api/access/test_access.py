@@ -12,8 +12,8 @@ import pytest
 
 from controlplane.api import service
 from controlplane.api.access.default_roles import OPEN_BINDING
+from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import decode
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import StatusError
 from controlplane.base.identity import ADMINS, Identity, node, user

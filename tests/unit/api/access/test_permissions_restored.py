@@ -6,10 +6,9 @@ import json
 from typing import Any
 
 from controlplane.api.access.permissions import Permissions
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import UserInfo
 from controlplane.base.clock import ManualClock
 from controlplane.base.limits import RESTORE_REVISIONS
+from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from tests.unit.api.access.test_access import binding

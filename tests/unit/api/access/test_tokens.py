@@ -12,8 +12,8 @@ import grpc
 import pytest
 
 from controlplane.api.access.tokens import ServiceAccountTokens
+from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import decode
 from controlplane.api.service import add_services
 from controlplane.base.identity import member
 from controlplane.kube.errors import ApiError

@@ -18,10 +18,10 @@ from controlplane.api.extensions.admission_match import Webhook, webhook_of
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.request import Request as RequestOrigin
-from controlplane.api.rules.rbac import Attributes
 from controlplane.api.service import add_services
 from controlplane.base.errors import StatusError
 from controlplane.kube.errors import AlreadyExistsError, ApiError, InvalidError, NotFoundError
+from controlplane.kube.users import Attributes
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.handlers import HandlerTable, LocalContext
 from tests.unit.api.extensions.test_custom_resources import definition, version

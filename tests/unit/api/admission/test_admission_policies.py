@@ -13,13 +13,13 @@ import pytest
 from controlplane.api.cel.program import CelError
 from controlplane.api.extensions.admission_policy import conditions_of
 from controlplane.api.request import AuthenticatedCaller
-from controlplane.api.rules.users import UserInfo
 from controlplane.base.clock import SystemClock
 from controlplane.base.identity import ADMINS
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
 from controlplane.kube.errors import ApiError
+from controlplane.kube.users import UserInfo
 from controlplane.server.webhooks import WebhookConfigurations
 from tests.unit.api.support import Cluster
 

@@ -9,12 +9,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from controlplane.api.request import AuthenticatedCaller
-from controlplane.api.rules.users import UserInfo
 from controlplane.base.errors import ConfigError
 from controlplane.kube.admission_plugins import PLUGINS, parse_plugins
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ApiError
 from controlplane.kube.objects import MIRROR_ANNOTATION
+from controlplane.kube.users import UserInfo
 from tests.unit.api.support import Cluster, config_map, node, pod
 
 ANN = AuthenticatedCaller(UserInfo("ann"), limited=False, record="ann")

@@ -2,12 +2,12 @@
 
 import pytest
 
-from controlplane.api.patches.codec import decode
+from controlplane.api.codec import decode
 from controlplane.api.registry import built_in
 from controlplane.api.request import AuthenticatedCaller
-from controlplane.api.rules.users import UserInfo
 from controlplane.api.stored import storage
 from controlplane.kube.errors import ApiError, InvalidError
+from controlplane.kube.users import UserInfo
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 from tests.unit.api.support import Cluster, pod
 

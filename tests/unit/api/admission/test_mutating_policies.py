@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.patches.codec import as_answered
+from controlplane.api.codec import as_answered
 from controlplane.kube.errors import ApiError
 from tests.unit.api.admission.test_admission import Hooks, patch, rule
 from tests.unit.api.admission.test_admission_policies import MAPS, VERSION, bound, config_map, refused

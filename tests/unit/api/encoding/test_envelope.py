@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.patches.codec import to_dict
+from controlplane.api.codec import to_dict
 from controlplane.kube.encoding.envelope import unpacked
 from controlplane.kube.encoding.jsonpb import VALUES_MAX, to_json
 from controlplane.kube.errors import ApiError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from google.protobuf.descriptor import Descriptor
 
-from controlplane.api.patches.codec import as_answered
+from controlplane.api.codec import as_answered
 from controlplane.api.registry import BUILT_IN, Kind
 from controlplane.kube.encoding.envelope import message_of, unpacked
 from controlplane.kube.encoding.presence import is_inlined

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from controlplane.api.codec import read_object
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import read_object
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.encoding.structural import check
 from controlplane.kube.encoding.unstructured import fields_of

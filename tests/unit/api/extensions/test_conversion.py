@@ -15,10 +15,10 @@ from controlplane.api.extensions.admission_match import webhook_of
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.extensions.webhook_client import WebhookEndpoint, WebhookError
 from controlplane.api.request import AuthenticatedCaller
-from controlplane.api.rules.users import UserInfo
 from controlplane.api.stored import conversion
 from controlplane.kube.encoding.unstructured import to_values
 from controlplane.kube.errors import ApiError, ConflictError, ExpiredError, InvalidError
+from controlplane.kube.users import UserInfo
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta

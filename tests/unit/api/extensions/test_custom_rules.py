@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from controlplane.api.cel.program import Program
+from controlplane.api.codec import read_object
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.extensions.custom_rules import rules_of
 from controlplane.api.extensions.custom_schema import check_custom_schema
-from controlplane.api.patches.codec import read_object
 from controlplane.api.registry import Kind
 from controlplane.kube.encoding.jsonpb import FAULTS_MAX
 from controlplane.kube.encoding.unstructured import set_fields

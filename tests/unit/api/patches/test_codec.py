@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from controlplane.api.patches.codec import decode, dump_yaml, from_dict, load_manifests, to_dict
+from controlplane.api.codec import decode, dump_yaml, from_dict, load_manifests, to_dict
 from controlplane.kube.encoding.documents import DEPTH_MAX, DocumentError, load_json, load_yaml_documents
 from controlplane.kube.encoding.jsonpb import FAULTS_MAX
 from controlplane.kube.errors import ApiError, InvalidError

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from controlplane.api.codec import as_answered, load_manifests, read_object, to_dict
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import as_answered, load_manifests, read_object, to_dict
 from controlplane.api.patches.json_patch import OPERATIONS_MAX, json_patch
 from controlplane.api.patches.manifests import LAST_APPLIED
 from controlplane.api.patches.patch import merge_patch, three_way_merge

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.api.codec import from_dict, load_manifests
 from controlplane.api.patches import patching
-from controlplane.api.patches.codec import from_dict, load_manifests
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.kube.encoding.presence import same

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.patches.codec import as_answered, from_dict
+from controlplane.api.codec import as_answered, from_dict
 from controlplane.api.registry import kind_of
 from controlplane.api.stored import storage
 from controlplane.kube.errors import InvalidError

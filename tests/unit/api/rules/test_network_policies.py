@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from controlplane.api.codec import read_object
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import read_object
 from controlplane.kube.errors import InvalidError
 
 POLICIES = ServedKinds().of_resource("networkpolicies")

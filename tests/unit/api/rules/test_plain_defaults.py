@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from controlplane.api.codec import as_answered, to_dict
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import as_answered, to_dict
 from controlplane.api.stored import storage
 from tests.unit.api.support import Cluster
 

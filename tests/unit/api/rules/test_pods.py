@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from controlplane.api.access.node_access import names_in
-from controlplane.api.patches.codec import as_answered, from_dict
+from controlplane.api.codec import as_answered, from_dict
 from controlplane.api.registry import kind_of
 from controlplane.api.rules.core.pod_defaults import unmerge_label_keys
 from controlplane.api.stored import storage

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from controlplane.api.access.default_roles import DEFAULTS, OPEN_BINDING
-from controlplane.api.rules.rbac import GROUP, Attributes, RbacPolicy, parse_binding, parse_role, parse_rules
-from controlplane.api.rules.users import UserInfo
+from controlplane.api.rules.rbac import GROUP, RbacPolicy, parse_binding, parse_role, parse_rules
 from controlplane.kube.errors import InvalidError
+from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster
 

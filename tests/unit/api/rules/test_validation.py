@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.patches.codec import decode
+from controlplane.api.codec import decode
 from controlplane.api.registry import KINDS
 from controlplane.kube.errors import InvalidError
 from tests.unit.api.support import Cluster

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controlplane.api.stored.byte_limited_cache import ByteLimitedCache
+from controlplane.base.byte_limited_cache import ByteLimitedCache
 
 
 def test_what_came_first_goes_first() -> None:

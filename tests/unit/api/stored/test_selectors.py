@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.api.stored.selectors import parse_label_selector
 from controlplane.kube.errors import ApiError
+from controlplane.kube.selector_text import parse_label_selector
 
 
 @pytest.mark.parametrize(

@@ -10,10 +10,10 @@ import pytest
 from controlplane.api.metrics import DECODE_ERRORS
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.request import Request
-from controlplane.api.rules.rbac import Attributes
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import _log_unreadable
 from controlplane.kube.errors import ConflictError, InvalidError, NotFoundError, UnreadableError
+from controlplane.kube.users import Attributes
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.patches.codec import decode
 from controlplane.kube.network_policies import as_network_policy
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.networking_v1_pb2 import NetworkPolicy

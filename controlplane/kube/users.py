@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from controlplane.base.identity import AUTHENTICATED, USERS
 
-__all__ = ["AUTHENTICATED", "USERS", "UserInfo", "service_account", "user_name", "user_named"]
+__all__ = ["Attributes", "UserInfo", "service_account", "user_name", "user_named"]
+
 
 #: Prefix of user names that stand for service accounts.
 _SERVICE_ACCOUNT: Final = "system:serviceaccount:"
@@ -45,3 +46,22 @@ def user_named(name: str, groups: Iterable[str] = ()) -> UserInfo:
     if not account and name.startswith("system:"):
         more = []
     return UserInfo(name, tuple(dict.fromkeys((*groups, *more, AUTHENTICATED))))
+
+
+class Attributes(NamedTuple):
+    """The attributes of a request, as in Kubernetes' authorizers: a verb on a resource (``pods``, with ``log`` as
+    subresource) or on another URL. ``selected_node`` is the ``spec.nodeName`` that a field selector requires."""
+
+    verb: str
+    group: str = ""
+    resource: str = ""
+    subresource: str = ""
+    namespace: str = ""
+    name: str = ""
+    url: str = ""
+    selected_node: str = ""
+
+    @property
+    def path(self) -> str:
+        """The resource with its subresource: ``pods/log``."""
+        return f"{self.resource}/{self.subresource}" if self.subresource else self.resource

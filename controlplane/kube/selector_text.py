@@ -1,0 +1,89 @@
+"""Parse the text of a label selector: ``a=b,c!=d,e in (f,g),h notin (i),j,!k,l>1,m<2``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from controlplane.kube.errors import bad_request
+from controlplane.kube.names import check_label_key, check_label_value
+
+__all__ = ["LabelRequirement", "label_requirements", "parse_label_selector", "quoted_selector"]
+
+LabelTest = Callable[[Mapping[str, str]], bool]
+#: One requirement of a label selector, and what follows it. The quantifiers never go back, so the time is linear.
+_REQUIREMENT: Final = re.compile(
+    r"\s*+(?:!\s*+(?P<absent>[^\s=!(),<>]++)|(?P<key>[^\s=!(),<>]++)\s*+"
+    r"(?:(?P<operator>==|=|!=|<|>)\s*+(?P<value>[^\s=!(),<>]*+)|(?P<set>in|notin)\s*+\((?P<values>[^()]*+)\))?)"
+    r"\s*+(?P<end>,|\Z)"
+)
+_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,18}")
+
+
+class LabelRequirement(NamedTuple):
+    """A requirement of a label selector. The operator is ``=``, ``in``, ``notin``, ``<``, ``>``, ``!`` or empty."""
+
+    key: str
+    operator: str
+    values: frozenset[str]
+
+
+def parse_label_selector(text: str) -> LabelTest:
+    """Parse a label selector into a predicate over labels."""
+    tests = [_label_test(requirement) for requirement in label_requirements(text)]
+    return lambda labels: all(test(labels) for test in tests)
+
+
+def label_requirements(text: str) -> Iterator[LabelRequirement]:
+    at, goes_on = 0, bool(text.strip())
+    while goes_on:
+        match = _REQUIREMENT.match(text, at)
+        if match is None:
+            allowed = "a=b, a!=b, a in (b,c), a notin (b,c), a, !a, a>1 or a<1"
+            raise bad_request(
+                f"unable to parse label selector {quoted_selector(text)}: {quoted_selector(text[at:])}: want {allowed}"
+            )
+        at, goes_on = match.end(), bool(match["end"])
+        operator = "!" if match["absent"] else match["set"] or match["operator"] or ""
+        listed = match["values"].split(",") if match["set"] else [match["value"]] if match["operator"] else []
+        found = LabelRequirement(
+            match["absent"] or match["key"],
+            {"==": "=", "!=": "notin"}.get(operator, operator),
+            frozenset(value.strip() for value in listed),
+        )
+        _check(found.key, found.values, text)
+        if operator in ("<", ">") and not _NUMBER.fullmatch(listed[0]):
+            why = f"{listed[0]!r}: '<' and '>' compare with an integer"
+            raise bad_request(f"unable to parse label selector {quoted_selector(text)}: {why}")
+        yield found
+
+
+def _label_test(requirement: LabelRequirement) -> LabelTest:
+    key, operator, values = requirement
+    if operator in ("=", "in"):
+        return lambda labels: key in labels and labels[key] in values
+    if operator == "notin":
+        return lambda labels: key not in labels or labels[key] not in values
+    if operator in ("<", ">"):
+        sign, bound = (1 if operator == ">" else -1), int(min(values))
+        return lambda labels: (
+            _NUMBER.fullmatch(text := labels.get(key, "")) is not None and sign * (int(text) - bound) > 0
+        )
+    return (lambda labels: key not in labels) if operator == "!" else (lambda labels: key in labels)
+
+
+def quoted_selector(text: str) -> str:
+    return repr(text if len(text) <= 200 else f"{text[:200]}...")
+
+
+def _check(key: str, values: frozenset[str], whole: str) -> None:
+    problem = check_label_key(key)
+    if problem is not None:
+        raise bad_request(f"unable to parse label selector {quoted_selector(whole)}: {quoted_selector(key)}: {problem}")
+    for value in sorted(values):
+        problem = check_label_value(value)
+        if problem is not None:
+            raise bad_request(
+                f"unable to parse label selector {quoted_selector(whole)}: {quoted_selector(value)}: {problem}"
+            )
