@@ -1,15 +1,15 @@
 """Declares the built-in kinds. Each API group has a module with a :class:`~controlplane.api.kind.Kind` for each kind.
 
-Kinds are declared only here. To add a kind:
+To add a kind:
 
-1. Add a ``Kind`` to ``KINDS`` in the module of its group. If the group has no module, create one. ``registry`` reads
-   all modules of this package, so a new module needs no other entry.
+1. Add its names to ``kube.kinds``, and a ``Kind`` to ``KINDS`` in the module of its group. If the group has no module,
+   create one. ``registry`` reads all modules of this package, so a new module needs no other entry.
 2. Write the rules of the kind, such as defaults and validation, in ``api.rules``, and name these functions in the
    declaration. Rules do not need to check the types of fields, because Kubernetes' published schema does.
 3. If clients send protobuf, or if rules or controllers need typed objects, add the message to ``proto/k8s`` with
    Kubernetes' field numbers and the options of ``go.proto``, and run ``make gen``. If rules or controllers use the
    message, name it as ``model``.
-4. Write tests.
+4. Add a sample with every field to ``tests/api_diff/samples``.
 
 The HTTP API, discovery, storage, tables, default roles, snapshots and clients use the declaration. Most objects are
 stored as JSON (:func:`~controlplane.api.json_kinds.stored_as_json`). Only kinds with many writes, such as Pod, are

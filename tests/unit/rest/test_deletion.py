@@ -13,8 +13,8 @@ from controlplane.pb.k8s.meta_v1_pb2 import DeleteOptions
 from controlplane.pb.k8s.policy_v1_pb2 import Eviction
 from controlplane.rest.bodies import PROTOBUF
 from tests.unit.api.admission.test_admission import YES, Hooks, rule
-from tests.unit.api.encoding.test_envelope import envelope
 from tests.unit.api.support import pod
+from tests.unit.kube.encoding.test_envelope import envelope
 from tests.unit.rest.test_server import DEPLOYMENTS, MAPS, WEB, Site, config_map
 from tests.unit.rest.test_stored_kinds import JOB, JOBS
 

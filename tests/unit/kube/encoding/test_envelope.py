@@ -25,7 +25,7 @@ from tests.unit.api.support import Cluster
 
 #: The body that kubectl 1.32 sent for each command, and the JSON that it prints for the object. The last row is of
 #: 1.34.
-RECORDED = json.loads((Path(__file__).parents[1] / "data/kubectl_bodies.json").read_text())
+RECORDED = json.loads((Path(__file__).parents[2] / "api/data/kubectl_bodies.json").read_text())
 
 
 def envelope(api_version: str, kind: str, raw: bytes) -> bytes:
