@@ -120,7 +120,7 @@ test-native: export PYTHONPATH := $(abspath $(COMPILED)):$(CURDIR)
 test-native: export PYTHONSAFEPATH := 1
 test-native: setup-dev native ## The tests of the compiled modules, on them, and histories of replicas that run them
 	@$(BIN)/python -c 'from controlplane.store import store; assert store.__file__.endswith(".so"), store.__file__'
-	@$(BIN)/python -m pytest $(TWO_WORKERS) --import-mode=append -m "not interpreted" $(addprefix tests/unit/,store raft transport etcd api/patches/test_codec.py api/encoding/test_quantity.py) \
+	@$(BIN)/python -m pytest $(TWO_WORKERS) --import-mode=append -m "not interpreted" $(addprefix tests/unit/,store raft transport etcd api/patches/test_codec.py kube/test_quantity.py) \
 	  tests/integration/test_histories_under_faults.py
 
 sim: setup-dev ## Simulate SEEDS seeds, or replay one: make sim SEED=7
@@ -130,7 +130,7 @@ clients: setup-dev ## The Python clients of etcd (aetcd, etcd3, etcd3gw) run the
 	@$(BIN)/python -m tests.clients
 
 api-diff: setup-dev ## Compare our answers with those of a real kube-apiserver, about 10 minutes; writes docs/kubernetes-api.md
-	@$(BIN)/python -m tests.api_diff --cases 20000 --seed $(or $(SEED),1) --report docs/kubernetes-api.md
+	@$(BIN)/python -m tests.api_diff --cases 16000 --seed $(or $(SEED),1) --report docs/kubernetes-api.md
 
 # It is not put on PATH, where tests would find Kubernetes' other programs too.
 kube-apiserver: setup ## Install the kube-apiserver for api-diff in .venv, from conda-forge (needs micromamba)

@@ -17,9 +17,9 @@ from controlplane.api.namespace_finalizers import FINALIZE, with_finalizers
 from controlplane.api.ownership.entries import read_entries
 from controlplane.api.ownership.upgrade import new_uid
 from controlplane.api.pod_resize import RESIZE, with_new_size
+from controlplane.api.request import ANY_VERSION
 from controlplane.api.rules import apiextensions
 from controlplane.api.signing_requests import APPROVAL, for_approval
-from controlplane.api.stored.watching import ANY_VERSION
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
 from controlplane.kube.encoding.messages import read_message
@@ -368,8 +368,9 @@ def begin_deletion(
     new.CopyFrom(old)
     meta = new.metadata
     grace_s = _grace_s(kind, new, grace_s)
-    if 0 < meta.deletionGracePeriodSeconds <= grace_s:  # an earlier request's grace period and policy stay
-        return new
+    is_terminating_namespace = kind.qualified == "namespaces" and meta.HasField("deletionTimestamp")
+    if is_terminating_namespace or 0 < meta.deletionGracePeriodSeconds <= grace_s:
+        return new  # the earlier request's grace period and policy stay
     if (kind.stored_kind or kind).qualified == "events":  # the garbage collector would never remove its finalizers
         policy = "Background"
     earlier = next((name for name, one in _POLICY_FINALIZERS.items() if one and one in meta.finalizers), "")

@@ -25,7 +25,7 @@ from controlplane.api.admission.chain import AdmissionChain
 from controlplane.api.admission.reviews import Admission
 from controlplane.api.admission.step import Write
 from controlplane.api.ownership.recording import Writer, keep_times, record_create
-from controlplane.api.ownership.versions import take_from_other_versions
+from controlplane.api.patches.other_versions import take_from_other_versions
 from controlplane.api.registry import Kind
 from controlplane.api.request import CONTROL_PLANE, Request
 from controlplane.api.stored import storage
@@ -103,6 +103,7 @@ class _Step:
     plan: AddressPlan
     gone: bool
     unchanged: bool
+    is_charged: bool = False
 
 
 #: Computes the next state from the stored one. Raises ApiError. Called again for each attempt.
@@ -164,7 +165,7 @@ class Writes:
             value, raw = await self._encoded(kind, obj, size, is_applied=writer is None)
             if options.dry_run:
                 if await self._store.get(kind, meta.namespace, meta.name) is not None:
-                    raise _exists(kind, meta.name)
+                    raise await self._exists(kind, meta)
                 return WriteResult(obj, True)
             key, layout = await self._store.new_key(kind, meta.namespace, meta.name, serializable=attempt == 0)
             async with self._chain.quota_turn(kind, meta.namespace):
@@ -187,7 +188,7 @@ class Writes:
                 return WriteResult(await self._written(kind, obj, result, read_revision, options), True)
             there = result.found[key] or (layout and (await self._store.find(kind, meta.namespace, meta.name))[0])
             if there and wanted.metadata.name:
-                raise _exists(kind, meta.name)
+                raise await self._exists(kind, meta)
             plan.refuse_taken(result.found)
         raise _contended(kind, wanted.metadata.name)
 
@@ -195,7 +196,7 @@ class Writes:
         """Complete and check a new object, which the caller sent as ``sent``. Returns the addresses that it takes."""
         await self._chain.mutate(write)
         kind, obj, request = write.kind, write.new, write.request
-        plan = await self._plan(kind, obj, None)
+        plan = await self._plan(write, obj)
         finish = partial(lifecycle.finish_create, by_control_plane=request.caller is CONTROL_PLANE)
         try:
             await call_cooperatively(obj.ByteSize(), finish, kind, obj, request.warnings.warn)
@@ -282,6 +283,8 @@ class Writes:
             )
             if isinstance(result, Committed):
                 record(request, kind, namespace, name, verb, result.revision)
+                if step.is_charged:
+                    await self._chain.limits.publish(namespace)
                 if step.gone:
                     step.obj.metadata.resourceVersion = str(stored.mod_revision)
                     return WriteResult(step.obj, True)
@@ -324,7 +327,7 @@ class Writes:
         await self._chain.mutate(write)
         new, size = write.new, write.new.ByteSize()
         gone = lifecycle.is_gone(kind, new)
-        plan = await self._plan(kind, None if gone else new, old) if gone or not write.subresource else AddressPlan()
+        plan = await self._plan(write, None if gone else new) if gone or not write.subresource else AddressPlan()
         if verb != "delete" and not write.subresource:
             finish = partial(lifecycle.finish_update, by_control_plane=request.caller is CONTROL_PLANE)
             await call_cooperatively(size, finish, kind, new, old, request.warnings.warn)
@@ -338,7 +341,9 @@ class Writes:
         await call_cooperatively(size, keep_times, new, old)
         value, raw = await self._encoded(kind, new, size, is_applied=verb == "apply")
         unchanged = raw == stored.raw and _has_storage_version(stored)
-        return _Step(new, raw, put_op(stored.key, value), plan, gone=False, unchanged=unchanged)
+        return _Step(
+            new, raw, put_op(stored.key, value), plan, gone=False, unchanged=unchanged, is_charged=bool(charge.ops)
+        )
 
     async def _encoded(self, kind: Kind, obj: Any, size: int, *, is_applied: bool) -> tuple[bytes, bytes]:
         """Encode an object as ``storage.encode`` does, after its conversion to the storage version. An object that is
@@ -391,10 +396,19 @@ class Writes:
                 return WriteResult(stored.message(), True)
         raise error
 
-    async def _plan(self, kind: Kind, new: Any, old: Any) -> AddressPlan:
-        if kind.qualified != "services":
+    async def _exists(self, kind: Kind, meta: Any) -> AlreadyExistsError:
+        """The error for a name that is taken. As in Kubernetes, it tells whether that object is being deleted."""
+        text, kind = f'{kind.qualified} "{meta.name}" already exists', kind.unconverted
+        found, _ = await self._store.find(kind, meta.namespace, meta.name, serializable=True)
+        raw = None if found is None else read_or_skip(kind, found)
+        if raw is not None and kind.message.FromString(raw).metadata.HasField("deletionTimestamp"):
+            text = f"object is being deleted: {text}"
+        return AlreadyExistsError(Code.ALREADY_EXISTS, text, reason="AlreadyExists")
+
+    async def _plan(self, write: Write, new: Any) -> AddressPlan:
+        if write.kind.qualified != "services":
             return AddressPlan()
-        return await self._addresses.plan(new, old)
+        return await self._addresses.plan(new, write.old, dry_run=write.options.dry_run)
 
     def _now_s(self) -> int:
         return self._clock.wall_ms() // 1000
@@ -429,10 +443,6 @@ def _check_size(kind: Kind, obj: Any, value: bytes) -> None:
 
 def _fence(options: api_pb2.WriteOptions) -> api_pb2.Fence | None:
     return options.fence if options.HasField("fence") and options.fence.key else None
-
-
-def _exists(kind: Kind, name: str) -> AlreadyExistsError:
-    return AlreadyExistsError(Code.ALREADY_EXISTS, f'{kind.qualified} "{name}" already exists', reason="AlreadyExists")
 
 
 def _contended(kind: Kind, name: str) -> ConflictError:

@@ -13,12 +13,12 @@ from aiohttp import web
 from controlplane.api.access.gate import Access
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.flow.report import DUMP_PREFIX, DUMPS, dump
-from controlplane.api.rules.users import AUTHENTICATED, UserInfo
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.identity import ADMINS
 from controlplane.base.limits import UNREAD_S_MAX
 from controlplane.kube.errors import ApiError
+from controlplane.kube.users import AUTHENTICATED, UserInfo
 from controlplane.rest import parameters
 from controlplane.rest.parameters import REQUEST
 

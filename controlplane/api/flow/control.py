@@ -26,13 +26,12 @@ from controlplane.api.flow import metrics
 from controlplane.api.flow.capacity import Capacity
 from controlplane.api.flow.queues import Flow, Level, RequestClass, Ticket
 from controlplane.api.flow.schemas import SEATS_MAX, Configuration, distinguisher
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import UserInfo
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand
 from controlplane.kube.errors import ApiError
+from controlplane.kube.users import Attributes, UserInfo
 
 __all__ = ["WAIT_S_MAX", "FlowControl", "OverloadedError"]
 

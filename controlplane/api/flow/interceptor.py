@@ -13,11 +13,10 @@ import grpc
 
 from controlplane.api.flow.control import FlowControl, OverloadedError
 from controlplane.api.flow.queues import RequestClass, Ticket
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import UserInfo
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.identity import Identity
 from controlplane.kube.errors import ApiError
+from controlplane.kube.users import Attributes, UserInfo
 from controlplane.transport.handlers import WrappingInterceptor, respond
 from controlplane.transport.tls import caller_of
 

@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from controlplane.api.flow.defaults import MANDATORY, default_levels, default_schemas
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import UserInfo, service_account
+from controlplane.kube.users import Attributes, UserInfo, service_account
 from controlplane.pb.k8s.flowcontrol_v1_pb2 import (
     FlowSchema,
     NonResourcePolicyRule,

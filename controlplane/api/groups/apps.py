@@ -58,7 +58,7 @@ KINDS: Final = (
         validate_update=rules.validate_selector_update,
         validate_status=rules.validate_status,
         validate_status_update=rules.validate_collision_count,
-        warnings=rules.workload_warnings,
+        warnings=rules.daemon_set_warnings,
         template=("spec", "template"),
         readers="view", writers="edit",
         columns=(
@@ -105,7 +105,6 @@ KINDS: Final = (
         validate_update=rules.validate_selector_update,
         validate_status=rules.validate_status,
         warnings=rules.replica_set_warnings,
-        selectable={"status.replicas": lambda o: str(o.status.replicas)},
         template=("spec", "template"),
         readers="view", writers="edit",
         table=Columns(
@@ -121,7 +120,6 @@ KINDS: Final = (
         with_status=True, scale=_SELECTED, categories=("all",),
         model=apps.StatefulSet,
         check_name=check_name_label,  # the name is a part of the host names of the pods
-        fill=rules.fill_claim_types,
         default=rules.default_stateful_set,
         carry_over=rules.carry_over_stateful_set,
         on_update=rules.prepare_stateful_set_update,

@@ -13,12 +13,11 @@ from typing import Final
 
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.nodes.reported_status import make_acceptable
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import AUTHENTICATED, UserInfo
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, ConflictError, NotFoundError, UnavailableError, UnreadableError
+from controlplane.kube.users import AUTHENTICATED, Attributes, UserInfo
 from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 

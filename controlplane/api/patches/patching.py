@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Container
+from dataclasses import replace
 from typing import Any, Final
 
+from controlplane.api.codec import as_answered, load_json, read_object
 from controlplane.api.kind import Kind, invalid
-from controlplane.api.lifecycle import POD_PARTS, conflict
+from controlplane.api.lifecycle import ANY_VERSION, POD_PARTS, conflict
 from controlplane.api.ownership.go_values import is_built_in, schema_of
 from controlplane.api.ownership.managers import check_manager, invalid_options
-from controlplane.api.patches.codec import as_answered, load_json, read_object
 from controlplane.api.patches.json_patch import json_patch
 from controlplane.api.patches.patch import merge_patch
 from controlplane.api.patches.strategic import strategic_merge
@@ -29,6 +30,7 @@ _PARTS: Final = {
     "certificatesigningrequests.certificates.k8s.io": ("approval",),
 }
 _ENTRIES: Final = "managedFields"
+_SHOWN_CHARS_MAX: Final = 100
 
 
 def check_patch(kind: Kind, request: PatchRequest) -> None:
@@ -72,9 +74,8 @@ def patched(kind: Kind, old: Any, request: PatchRequest, warnings: RequestWarnin
     if names is not None:
         before = {name: value for name, value in before.items() if name in names}
     after = patched_values(before, patch, request, schema_of(kind))
-    for name in ("apiVersion", "kind") if request.type != PatchRequest.STRATEGIC else ():
-        if after.get(name) != before[name]:
-            raise undecodable(f"a patch may not change {name} from {before[name]!r} to {after.get(name)!r:.100}")
+    if request.type != PatchRequest.STRATEGIC:
+        _check_type(kind, after, old.metadata.name)
     new = read_object(kind, after, warnings.unknown, like_go=warnings.unknown is not None)
     warnings.check(kind)
     new.MergeFrom(rest)
@@ -99,6 +100,18 @@ def patched_values(values: dict[str, Any], patch: Any, request: PatchRequest, sc
     return after
 
 
+def _check_type(kind: Kind, values: dict[str, Any], name: str) -> None:
+    given = values.get("kind")
+    if not is_built_in(kind) and isinstance(given, str) and given not in ("", kind.kind):
+        faults = FieldErrors()
+        faults.invalid("kind", given, f"must be {kind.kind}")
+        raise invalid(replace(kind, kind=given[:_SHOWN_CHARS_MAX]), name, faults)
+    for field, wanted in (("apiVersion", kind.api_version), ("kind", kind.kind)):
+        if values.get(field) != wanted:
+            shown = repr(values.get(field))[:_SHOWN_CHARS_MAX]
+            raise undecodable(f"a patch may not change {field} from {wanted!r} to {shown}")
+
+
 def undecodable(message: str) -> DecodingError:
     """The error for a body, or the result of a patch, that is not an object of its kind."""
     return DecodingError(Code.INVALID_ARGUMENT, message, reason="BadRequest")
@@ -116,7 +129,7 @@ def check_identity(kind: Kind, new: Any, old: Any) -> None:
         meta.namespace = stored.namespace
     else:
         raise bad_request("the namespace of the provided object does not match the namespace sent on the request")
-    if meta.resourceVersion not in ("", stored.resourceVersion):
+    if meta.resourceVersion not in ("", ANY_VERSION, stored.resourceVersion):
         raise conflict(kind, stored.name)
     if meta.uid not in ("", stored.uid):
         faults = FieldErrors()

@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from controlplane.api.rules.addresses import check_cidr, check_ip, form_warnings, parse_cidr
 from controlplane.api.rules.core.endpoints import PROTOCOLS, validate_host_name
-from controlplane.api.rules.meta import immutable, validate_label_selector
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.ingresses import OLD_CLASS
 from controlplane.kube.names import check_name_label, check_name_subdomain, check_path_segment, check_port_name
+from controlplane.kube.validation import immutable, validate_label_selector
 from controlplane.pb.k8s.networking_v1_pb2 import (
     HTTPIngressPath,
     Ingress,
@@ -294,7 +294,9 @@ def validate_service_cidr(service_cidr: ServiceCIDR, faults: FieldErrors) -> Non
 def validate_service_cidr_update(new: ServiceCIDR, old: ServiceCIDR, faults: FieldErrors) -> None:
     """The only allowed change adds a range of the other IP family."""
     ranges, stored = new.spec.cidrs, old.spec.cidrs
-    if len(ranges) != len(stored) and (len(stored), len(ranges)) != (1, 2):
+    if (len(stored), len(ranges)) == (1, 2):
+        validate_service_cidr(new, faults)
+    elif len(ranges) != len(stored):
         faults.invalid("spec.cidrs", ", ".join(ranges), "field is immutable")
         return
     for index, text in enumerate(stored):

@@ -18,8 +18,8 @@
     A new Job whose labels equal those of its pod template gets the generated labels too, like a Job without labels.
   kind: ^Job$
   case: labelled
-  name: owner missing
-  path: ^metadata\.labels\.
+  name: owner missing|owner extra|other value
+  path: ^metadata\.labels
 - version: a changed startTime of a Job is invalid, not required
   kind: ^Job$
   name: other type
@@ -29,3 +29,7 @@
   kind: ^Job$
   name: too lax
   case: 'Time = "[^"]*\.5Z"'
+- deliberate: A patch of a Job's uid is refused for the uid alone, not also for the labels that contain it.
+  kind: ^Job$
+  case: patch the uid
+  name: cause missing

@@ -7,3 +7,15 @@
   kind: EndpointSlice|Role|CSINode
   name: ^owner
   path: ^(endpoints|ports|rules|spec\.drivers)$
+- deliberate: The `scale` of a custom resource without replicas shows 0. Kubernetes answers 500.
+  mode: sequence|subresource
+  kubernetes: the spec replicas field .* does not exist
+- version: a write of a ServiceCIDR owns no status, and a write of its status owns no spec
+  kind: ^ServiceCIDR$
+  name: ^owner
+  path: ^(status|spec)
+- version: the rolling update of a StatefulSet has a default for maxUnavailable, so its owner keeps a field in it
+  mode: sequence
+  kind: ^StatefulSet$
+  name: ^owner
+  path: ^spec\.updateStrategy\.rollingUpdate(\.\.)?$

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from controlplane.api.request import Request
-from controlplane.api.rules.rbac import Attributes
 from controlplane.kube.errors import ApiError, ConflictError, InvalidError, NotFoundError
+from controlplane.kube.users import Attributes
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, config_map, pod
@@ -181,6 +181,10 @@ async def test_a_namespace_terminates_until_its_controller_has_emptied_it(cluste
     await cluster.delete("configmaps", "c", namespace="team")
     del held.spec.finalizers[:]
     await cluster.update(held)
+    assert "team" in await cluster.names("namespaces"), "an update does not change the finalizers"
+    finalize = api_pb2.PatchRequest(resource="namespaces", name="team", subresource="finalize")
+    finalize.type, finalize.patch = api_pb2.PatchRequest.MERGE, b'{"spec":{"finalizers":null}}'
+    await cluster.api.patch(finalize)
     assert await cluster.names("namespaces") == ["default", "kube-node-lease", "kube-public", "kube-system"]
 
 

@@ -4,11 +4,10 @@ import asyncio
 
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.flow.schemas import Configuration
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import UserInfo, user_named
 from controlplane.base.clock import ManualClock
 from controlplane.base.rand import SeededRand
 from controlplane.kube.encoding.jsonpb import MessageReader
+from controlplane.kube.users import Attributes, UserInfo, user_named
 from controlplane.pb.k8s.flowcontrol_v1_pb2 import FlowSchema, PriorityLevelConfiguration
 
 ADMIN = UserInfo("admin", ("system:masters", "system:authenticated"))

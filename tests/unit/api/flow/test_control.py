@@ -8,8 +8,8 @@ import pytest
 from controlplane.api.flow.capacity import LAG_S_MAX, SEATS_MIN, Capacity
 from controlplane.api.flow.report import DUMPS, CallerLoads, dump
 from controlplane.api.flow.schemas import SEATS_MAX
-from controlplane.api.rules.users import user_named
 from controlplane.base.limits import MIB
+from controlplane.kube.users import user_named
 from tests.unit.api.flow.support import (
     ADMIN,
     GET,

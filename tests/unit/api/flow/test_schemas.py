@@ -5,9 +5,8 @@ import pytest
 from controlplane.api.flow.defaults import default_levels, default_schemas
 from controlplane.api.flow.schemas import Configuration
 from controlplane.api.registry import built_in
-from controlplane.api.rules.rbac import Attributes
-from controlplane.api.rules.users import UserInfo, user_named
 from controlplane.kube.encoding.messages import as_unstructured
+from controlplane.kube.users import Attributes, UserInfo, user_named
 from controlplane.pb.k8s.flowcontrol_v1_pb2 import PriorityLevelConfiguration
 from tests.unit.api.flow.support import ADMIN, GET, LIST, NOISY, POLITE, RENEW, read, schema, slowed_down
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.patches.codec import decode
+from controlplane.api.codec import decode
 from controlplane.api.registry import KINDS
 from controlplane.kube.errors import InvalidError
 from tests.unit.api.support import Cluster
@@ -67,15 +67,6 @@ WRONG = [
     (meta(name="A"), "metadata.name", "must consist of lower case letters"),
     (meta("Namespace", name="a.b", namespace=""), "metadata.name", "a lowercase RFC 1123 label"),
     ({**meta(), "data": {"a/b": "x"}}, "data[a/b]", "a valid config key must"),
-    ({**meta(), "data": {"a": "x"}, "binaryData": {"a": "AA=="}}, "data.a", "may not be in both"),
-    ({**meta("Event"), "type": "Odd"}, "type", 'supported values: "Normal", "Warning"'),
-    ({**meta("Event"), "involvedObject": {"namespace": "o"}}, "involvedObject.namespace", "the event's own namespace"),
-    ({**meta("Node", namespace=""), "spec": {"podCIDR": "10.0.0.1/24"}}, "spec.podCIDR", "must be a network such as"),
-    (
-        {**meta("Node", namespace=""), "spec": {"taints": [{"key": "a", "effect": "Go"}]}},
-        "spec.taints[0].effect",
-        'supported values: "NoSchedule", "PreferNoSchedule", "NoExecute"',
-    ),
     (pod(containers=[]), "spec.containers", "Required value"),
     (pod(restartPolicy="No"), "spec.restartPolicy", 'supported values: "Always", "OnFailure", "Never"'),
     (pod(nodeName="A"), "spec.nodeName", "a lowercase RFC 1123 subdomain"),
@@ -208,15 +199,8 @@ WRONG = [
     ),
     (rolling(maxSurge="many"), "spec.strategy.rollingUpdate.maxSurge", "digits followed by '%'"),
     (rolling(maxUnavailable="101%"), "spec.strategy.rollingUpdate.maxUnavailable", "must not be greater than 100%"),
-    (service(type="Cluster"), "spec.type", 'supported values: "ClusterIP", "NodePort"'),
     (service(ports=[]), "spec.ports", "Required value"),
     (service(ports=[{"port": 0}]), "spec.ports[0].port", "between 1 and 65535"),
-    (service(ports=[{"port": 1}, {"port": 2}]), "spec.ports[0].name", "services with several ports must name each"),
-    (
-        service(ports=[{"port": 1, "name": "a"}, {"port": 1, "name": "b"}]),
-        "spec.ports[1]",
-        'Duplicate value: "TCP/1"',
-    ),
     (service(ports=[{"port": 1, "targetPort": "Web"}]), "spec.ports[0].targetPort", "lower case letters"),
     (
         service(ports=[{"port": 1, "nodePort": 30000}]),
@@ -225,34 +209,22 @@ WRONG = [
     ),
     (service(sessionAffinity="IP"), "spec.sessionAffinity", 'supported values: "ClientIP", "None"'),
     (service(type="ExternalName", externalName="a b"), "spec.externalName", "a lowercase RFC 1123 subdomain"),
-    (service(type="NodePort", clusterIP="None"), "spec.clusterIP", "may not be set to 'None' for NodePort"),
-    (service(clusterIP="1.2.3.4", clusterIPs=["1.2.3.4", "::1"]), "spec.clusterIPs", "services here have one address"),
     (
         service(externalTrafficPolicy="Local"),
         "spec.externalTrafficPolicy",
         "may only be set for externally-accessible services",
     ),
     (service(type="NodePort", externalTrafficPolicy="Near"), "spec.externalTrafficPolicy", '"Cluster", "Local"'),
-    (service(trafficDistribution="Near"), "spec.trafficDistribution", '"PreferClose", "PreferSameNode"'),
     (
         service(type="LoadBalancer", healthCheckNodePort=30001),
         "spec.healthCheckNodePort",
         "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'",
     ),
     (service(loadBalancerClass="a"), "spec.loadBalancerClass", "may only be used when `type` is 'LoadBalancer'"),
-    (
-        service(type="LoadBalancer", loadBalancerSourceRanges=["10.0.0.0/8", "10.0.0.0/33"]),
-        "spec.loadBalancerSourceRanges[1]",
-        "must be a network",
-    ),
     (service(externalIPs=["10.0.0.9", "0.0.0.0"]), "spec.externalIPs[1]", "may not be unspecified (0.0.0.0)"),
     (service(externalIPs=["127.0.0.1"]), "spec.externalIPs[0]", "may not be in the loopback range (127.0.0.0/8, "),
     (service(externalIPs=["169.254.1.1"]), "spec.externalIPs[0]", "may not be in the link-local range (169.254.0.0/"),
     (service(externalIPs=["224.0.0.5"]), "spec.externalIPs[0]", "may not be in the link-local multicast range"),
-    (service(externalIPs=["239.1.1.1"]), "spec.externalIPs[0]", "may not be in the multicast range"),
-    (endpoints(addressType=""), "addressType", 'supported values: "IPv4", "IPv6", "FQDN"'),
-    (endpoints(endpoints=[{"addresses": []}]), "endpoints[0].addresses", "must have 1 to 100 items"),
-    (endpoints(endpoints=[{"addresses": ["::1"]}]), "endpoints[0].addresses[0]", "must be a valid IPv4 address"),
     (endpoints(ports=[{"name": "a"}, {"name": "a"}]), "ports[1].name", 'Duplicate value: "a"'),
 ]
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.patches.codec import to_dict
+from controlplane.api.codec import to_dict
 from controlplane.kube.encoding.envelope import unpacked
 from controlplane.kube.encoding.jsonpb import VALUES_MAX, to_json
 from controlplane.kube.errors import ApiError
@@ -25,7 +25,7 @@ from tests.unit.api.support import Cluster
 
 #: The body that kubectl 1.32 sent for each command, and the JSON that it prints for the object. The last row is of
 #: 1.34.
-RECORDED = json.loads((Path(__file__).parents[1] / "data/kubectl_bodies.json").read_text())
+RECORDED = json.loads((Path(__file__).parents[2] / "api/data/kubectl_bodies.json").read_text())
 
 
 def envelope(api_version: str, kind: str, raw: bytes) -> bytes:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from google.protobuf.descriptor import Descriptor
 
-from controlplane.api.patches.codec import as_answered
+from controlplane.api.codec import as_answered
 from controlplane.api.registry import BUILT_IN, Kind
 from controlplane.kube.encoding.envelope import message_of, unpacked
 from controlplane.kube.encoding.presence import is_inlined
 from controlplane.kube.encoding.schema import Schema, published
 from controlplane.pb.k8s.apps_v1_pb2 import ControllerRevision
-from tests.unit.api.encoding.test_envelope import envelope
+from tests.unit.kube.encoding.test_envelope import envelope
 
 #: The client library for these definitions sends JSON.
 ONLY_JSON = {"CustomResourceDefinition"}
