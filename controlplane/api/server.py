@@ -34,10 +34,10 @@ from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import CONTROL_PLANE, AuthenticatedCaller, Request
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.api.scale import scaled
-from controlplane.api.stored.listing import Page, list_page
+from controlplane.api.stored.listing import Page
 from controlplane.api.stored.objects import ObjectStore, Stored, attempt_id
-from controlplane.api.stored.pods_by_node import PodsByNode
-from controlplane.api.stored.selectors import parse_selectors, required_term, required_value
+from controlplane.api.stored.selector_index import SelectorIndexes
+from controlplane.api.stored.selectors import parse_selectors, required_term
 from controlplane.api.stored.shared_watches import SharedWatches
 from controlplane.api.stored.watching import open_watch
 from controlplane.api.writes import ATTEMPTS_MAX, Change, WriteResult, Writes, record
@@ -90,7 +90,7 @@ class ApiServer:
         self._rand = rand = rand or SystemRand()
         self.flow = flow or FlowControl(self._clock, rand)
         self._store = ObjectStore(kv, rand)
-        self._pods_by_node = PodsByNode(kv, self._clock)
+        self._indexes = SelectorIndexes(kv, self._store.converter, self._clock)
         self._shared_watches = SharedWatches(kv, self._clock)
         self._addresses = ServiceAddresses(kv, rand, service_cidr)
         self.served_kinds = kinds = ServedKinds()
@@ -169,23 +169,7 @@ class ApiServer:
 
     async def page(self, request: api_pb2.ListRequest) -> Page:
         """The page of :meth:`list`, in its stored form."""
-        kind = self.served_kinds.of_resource(request.resource)
-        matches = parse_selectors(kind, request.label_selector, request.field_selector)
-        node = required_value(request.field_selector, "spec.nodeName") if kind is _PODS else ""
-        if node and matches is not None and not request.continue_token:
-            page = await self._pods_by_node.page(node, request.namespace, matches, serializable=request.serializable)
-            if page is not None and (not request.limit or len(page.items) <= request.limit):
-                return page
-        return await list_page(
-            self._kv,
-            kind,
-            request.namespace,
-            matches=matches,
-            limit=request.limit,
-            continue_token=request.continue_token,
-            serializable=request.serializable,
-            converter=self._store.converter,
-        )
+        return await self._indexes.page(self.served_kinds.of_resource(request.resource), request)
 
     @asynccontextmanager
     async def watch(self, request: api_pb2.WatchRequest) -> AsyncIterator[AsyncIterator[api_pb2.WatchEvent]]:

@@ -17,9 +17,9 @@ class Backoff:
         self._cap_s = cap_s
         self._failures = 0
 
-    def next_s(self) -> float:
-        """Count a failure, and return the number of seconds to wait."""
-        ceiling = min(self._cap_s, self._base_s * (1 << min(self._failures, 30)))
+    def next_s(self, asked_s: float = 0.0) -> float:
+        """Count a failure, and return the number of seconds to wait: at least the ``asked_s`` of a busy server."""
+        ceiling = max(min(self._cap_s, self._base_s * (1 << min(self._failures, 30))), 2 * asked_s)
         self._failures += 1
         return ceiling * (0.5 + 0.5 * self._rand.random())
 

@@ -186,6 +186,8 @@ class Informer(Generic[ObjT]):
                 self.synced.clear()
             except UnavailableError as error:
                 log.debug("watch interrupted, resuming resource=%s reason=%s", self._resource, error)
+                await self._clock.sleep(self._backoff.next_s(error.retry_after_s))
+                continue
             except ApiError as error:
                 self._must_list = True  # the replica refuses to resume at this position, but may accept a later one
                 if str(error) != self._refusal:

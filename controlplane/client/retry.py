@@ -49,7 +49,7 @@ async def retry_unavailable(
         except UnavailableError as error:
             number += 1
             unknown = unknown or error.unknown_outcome
-            pause_s = backoff.next_s()
+            pause_s = backoff.next_s(error.retry_after_s)
             if clock.monotonic() + pause_s < deadline:
                 await clock.sleep(pause_s)
                 if clock.monotonic() < deadline:  # this process may have been suspended during the sleep

@@ -22,7 +22,7 @@ from controlplane.client.interface import (
     UnreadableError,
 )
 from controlplane.pb.k8s import meta_v1_pb2
-from controlplane.transport.interceptors import OUTCOME_KEY, OUTCOME_UNKNOWN
+from controlplane.transport.interceptors import OUTCOME_KEY, OUTCOME_UNKNOWN, PUSHBACK_KEY
 
 __all__ = ["api_error", "to_api_error", "was_definite"]
 
@@ -55,7 +55,11 @@ def to_api_error(error: grpc.aio.AioRpcError, *, write: bool) -> ApiError:
             "a replica accepted the request and has not answered in time; the replica may be disconnected from the "
             "quorum"
         )
-    return api_error(code, message, reason=details.reason, causes=causes, unknown_outcome=unknown)
+    converted = api_error(code, message, reason=details.reason, causes=causes, unknown_outcome=unknown)
+    pushback_ms = _trailer(error, PUSHBACK_KEY)
+    if isinstance(pushback_ms, str) and pushback_ms.isdecimal():
+        converted.retry_after_s = int(pushback_ms) // 1000
+    return converted
 
 
 def api_error(

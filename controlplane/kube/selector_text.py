@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from controlplane.kube.errors import bad_request
 from controlplane.kube.names import check_label_key, check_label_value
 
-__all__ = ["LabelRequirement", "label_requirements", "parse_label_selector", "quoted_selector"]
+__all__ = ["LabelRequirement", "label_requirements", "label_test", "parse_label_selector", "quoted_selector"]
 
 LabelTest = Callable[[Mapping[str, str]], bool]
 #: One requirement of a label selector, and what follows it. The quantifiers never go back, so the time is linear.
@@ -31,7 +31,7 @@ class LabelRequirement(NamedTuple):
 
 def parse_label_selector(text: str) -> LabelTest:
     """Parse a label selector into a predicate over labels."""
-    tests = [_label_test(requirement) for requirement in label_requirements(text)]
+    tests = [label_test(requirement) for requirement in label_requirements(text)]
     return lambda labels: all(test(labels) for test in tests)
 
 
@@ -59,7 +59,7 @@ def label_requirements(text: str) -> Iterator[LabelRequirement]:
         yield found
 
 
-def _label_test(requirement: LabelRequirement) -> LabelTest:
+def label_test(requirement: LabelRequirement) -> LabelTest:
     key, operator, values = requirement
     if operator in ("=", "in"):
         return lambda labels: key in labels and labels[key] in values

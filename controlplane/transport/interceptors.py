@@ -36,6 +36,8 @@ FRONT_PROTOCOL_ERRORS: Final = Counter(
 
 #: Key in the trailing metadata of every failed call. Its value says whether the call may still have had an effect.
 OUTCOME_KEY: Final = "qd-outcome"
+#: gRPC's trailer that tells a client how many milliseconds to wait before it tries again.
+PUSHBACK_KEY: Final = "grpc-retry-pushback-ms"
 OUTCOME_UNKNOWN: Final = "unknown"
 OUTCOME_DEFINITE: Final = "definite"
 

@@ -18,12 +18,11 @@ from controlplane.base.identity import Identity
 from controlplane.kube.errors import ApiError
 from controlplane.kube.users import Attributes, UserInfo
 from controlplane.transport.handlers import WrappingInterceptor, respond
+from controlplane.transport.interceptors import PUSHBACK_KEY
 from controlplane.transport.tls import caller_of
 
-__all__ = ["PUSHBACK_KEY", "FlowInterceptor", "pushback"]
+__all__ = ["FlowInterceptor", "pushback"]
 
-#: gRPC's trailer that tells a client how many milliseconds to wait before it tries again.
-PUSHBACK_KEY: Final = "grpc-retry-pushback-ms"
 #: Calls that never wait here: the resource API admits its own, and the others keep the cluster alive.
 _NOT_HERE: Final = (
     "/quarterdeck.v1.Resources/", "/quarterdeck.v1.Nodes/", "/quarterdeck.internal.", "/grpc.health.v1.Health/",

@@ -32,7 +32,7 @@ from controlplane.kube.errors import ApiError, ExpiredError, FieldCause, bad_req
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.store.kv import KVStore
 
-__all__ = ["Page", "list_page", "token_at", "token_at_newest", "too_large_version"]
+__all__ = ["Page", "list_page", "token_at", "token_at_newest", "token_from", "too_large_version"]
 
 #: In a token, stands for the newest revision.
 _NEWEST: Final = -1
@@ -132,7 +132,7 @@ async def list_page(
             return Page(kind, items, revision, "", 0)
         if limit and len(items) >= limit:
             remaining = response.count - len(response.kvs) if matches is None and moved else 0
-            return Page(kind, items, revision, _token(revision, start), remaining)
+            return Page(kind, items, revision, token_from(revision, start), remaining)
         await asyncio.sleep(0)  # let other tasks run during a long list
 
 
@@ -161,16 +161,17 @@ def too_large_version(wanted: int, newest: int) -> ApiError:
 
 def token_at(revision: int) -> str:
     """A token for the first page of a list at a given revision."""
-    return _token(revision, b"")
+    return token_from(revision, b"")
 
 
 def token_at_newest(token: str) -> str:
     """A token that continues where ``token`` does, but with the current state of the objects. ``token`` must be
     valid."""
-    return _token(_NEWEST, _held(token)[1])
+    return token_from(_NEWEST, _held(token)[1])
 
 
-def _token(revision: int, start: bytes) -> str:
+def token_from(revision: int, start: bytes) -> str:
+    """A token for the page that begins at the key ``start``."""
     return base64.urlsafe_b64encode(
         json.dumps({"rv": revision, "start": start.decode(errors="surrogateescape")}).encode()
     ).decode()

@@ -9,33 +9,57 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from controlplane.api.registry import Kind
 from controlplane.kube.errors import bad_request
-from controlplane.kube.selector_text import label_requirements, parse_label_selector, quoted_selector
+from controlplane.kube.selector_text import (
+    LabelRequirement,
+    label_requirements,
+    label_test,
+    parse_label_selector,
+    quoted_selector,
+)
 
 __all__ = [
+    "LABELS",
     "Predicate",
+    "Requirement",
     "Term",
+    "field_readers",
+    "label_terms",
     "parse_field_selector",
     "parse_selectors",
     "required_term",
     "required_value",
+    "requirements_of",
     "terms_of",
 ]
 
 
 Predicate = Callable[[Any], bool]
-#: A field or a label with its value, by which watches are indexed. The key of a label follows a prefix.
+#: A field or a label with its value, by which lists and watches are indexed. The key of a label follows a prefix.
 Term = tuple[str, str]
 
-_LABEL: Final = "metadata.labels."
+LABELS: Final = "metadata.labels"
+_LABEL: Final = LABELS + "."
 _NAME: Final = "metadata.name"
 _NODE: Final = "spec.nodeName"
 #: One term of a field selector. A backslash in the value escapes a backslash, a comma or an equals sign.
 _FIELD_TERM: Final = re.compile(r"(?:([^=!,]*+)(==|=|!=)((?:[^\\,=]|\\[\\,=])*+))?(?:,|\Z)")
 _ESCAPED: Final = re.compile(r"\\(.)")
+
+
+class Requirement(NamedTuple):
+    """What a selector requires of one label or field.
+
+    ``accepts`` tests a value, or None for an object without one. ``values`` are all values for which the answer is
+    not that for None, if they can be listed.
+    """
+
+    path: str
+    accepts: Callable[[str | None], bool]
+    values: frozenset[str] | None
 
 
 def parse_selectors(kind: Kind, label_selector: str, field_selector: str) -> Predicate | None:
@@ -58,15 +82,35 @@ def parse_selectors(kind: Kind, label_selector: str, field_selector: str) -> Pre
 
 def parse_field_selector(kind: Kind, text: str) -> Predicate:
     """Parse a field selector into a predicate over objects of the kind."""
+    readers = field_readers(kind)
+    tests = [_field_test(*term, kind, readers) for term in _field_terms(text)]
+    return lambda obj: all(test(obj) for test in tests)
+
+
+def field_readers(kind: Kind) -> dict[str, Callable[[Any], str]]:
+    """Return a function for each field of a kind that selectors may name."""
     # Kubernetes' cluster-scoped kinds accept the namespace only if they have no selectable fields of their own.
     has_namespace = kind.namespaced or not (kind.selectable or kind.is_custom)
-    readers: dict[str, Callable[[Any], str]] = {
+    return {
         "metadata.name": lambda obj: str(obj.metadata.name),
         **({"metadata.namespace": lambda obj: str(obj.metadata.namespace)} if has_namespace else {}),
         **kind.selectable,
     }
-    tests = [_field_test(*term, kind, readers) for term in _field_terms(text)]
-    return lambda obj: all(test(obj) for test in tests)
+
+
+def requirements_of(label_selector: str, field_selector: str) -> list[Requirement]:
+    """Return the requirements of both selectors. Raises ApiError if one cannot be parsed."""
+    of_labels = [_of_label(one) for one in label_requirements(label_selector)]
+    return [*of_labels, *(_of_field(*term) for term in _field_terms(field_selector))]
+
+
+def _of_label(one: LabelRequirement) -> Requirement:
+    test, values = label_test(one), one.values if one.operator in ("=", "in", "notin") else None
+    return Requirement(_LABEL + one.key, lambda value: test({} if value is None else {one.key: value}), values)
+
+
+def _of_field(path: str, is_equal: bool, wanted: str) -> Requirement:
+    return Requirement(path, lambda value: (value == wanted) == is_equal, frozenset([wanted]))
 
 
 def _field_terms(text: str) -> Iterator[tuple[str, bool, str]]:
@@ -96,16 +140,24 @@ def required_term(label_selector: str, field_selector: str) -> Term | None:
     for path in (_NAME, _NODE):
         if value := required_value(field_selector, path):
             return path, value
-    equal = (one for one in label_requirements(label_selector) if one.operator == "=")
-    return next(((_LABEL + one.key, min(one.values)) for one in equal), None)
+    labels = list(label_requirements(label_selector))
+    terms = [
+        (_LABEL + one.key, min(one.values)) for one in labels if one.operator in ("=", "in") and len(one.values) == 1
+    ]
+    terms += [(path, value) for path, is_equal, value in _field_terms(field_selector) if is_equal and value]
+    terms += [(LABELS, one.key) for one in labels if one.operator not in ("!", "notin")]
+    return next(iter(terms), None)
+
+
+def label_terms(obj: Any) -> list[Term]:
+    """Return a term for each label of an object."""
+    return [(_LABEL + key, value) for key, value in obj.metadata.labels.items()]
 
 
 def terms_of(kind: Kind, obj: Any) -> list[Term]:
-    """All terms of an object."""
-    terms = [(_NAME, obj.metadata.name), *((_LABEL + key, value) for key, value in obj.metadata.labels.items())]
-    if (node_of := kind.selectable.get(_NODE)) is not None:
-        terms.append((_NODE, node_of(obj)))
-    return terms
+    """Return all terms of an object that :func:`required_term` may name: labels, the keys of labels, and fields."""
+    fields = [(path, read(obj)) for path, read in field_readers(kind).items()]
+    return [*label_terms(obj), *((LABELS, key) for key in obj.metadata.labels), *fields]
 
 
 def _field_test(

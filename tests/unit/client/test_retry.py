@@ -31,3 +31,19 @@ async def test_no_attempt_begins_when_the_time_is_up() -> None:
         await retry_unavailable(attempt, what="put", timeout_s=5, clock=StandsStill(), rand=SeededRand(1))
     assert left == [5]
     assert not caught.value.unknown_outcome
+
+
+async def test_a_client_waits_as_long_as_an_overloaded_replica_asks() -> None:
+    class Skips(ManualClock):
+        async def sleep(self, seconds: float) -> None:
+            self.advance(seconds)
+
+    left: list[float] = []
+
+    async def attempt(remaining_s: float, number: int) -> None:
+        left.append(remaining_s)
+        if number == 0:
+            raise UnavailableError(Code.UNAVAILABLE, "too many requests", retry_after_s=2)
+
+    await retry_unavailable(attempt, what="put", timeout_s=10, clock=Skips(), rand=SeededRand(1))
+    assert 2 <= left[0] - left[1] <= 4

@@ -1,16 +1,26 @@
-"""Lists of one node's pods use an index, and give the same answers as lists that examine all pods."""
+"""Lists with selectors use an index, and give the same answers as lists that examine all objects."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 from typing import Any
 
 import pytest
 
 from controlplane.api.registry import kind_of_resource
-from controlplane.api.stored import storage
+from controlplane.api.stored import selector_index, storage
 from controlplane.api.stored.listing import list_page
-from controlplane.api.stored.selectors import parse_selectors, required_value
+from controlplane.api.stored.places import LAYOUT_KEY, MOVED
+from controlplane.api.stored.postings import Postings
+from controlplane.api.stored.selectors import (
+    label_terms,
+    parse_selectors,
+    required_term,
+    required_value,
+    requirements_of,
+    terms_of,
+)
 from controlplane.base.rand import SeededRand
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
@@ -79,6 +89,47 @@ async def test_the_index_agrees_with_a_list_of_all_pods_after_any_changes(seed: 
                 assert await cluster.api.page(request) == expected
 
 
+@pytest.mark.parametrize("resource", ["configmaps", "services", "serviceaccounts"])
+async def test_a_list_by_label_reads_nothing_else_once_the_index_pays(resource: str, monkeypatch) -> None:
+    monkeypatch.setattr(selector_index, "_OBJECTS_MIN", 10)
+    cluster = await Cluster().start()
+    kind = cluster.api.served_kinds.of_resource(resource)
+    await cluster.put_raw(LAYOUT_KEY, MOVED)
+    spec = {"spec": {"ports": [{"port": 80}]}} if resource == "services" else {}
+    for number in range(12):
+        meta = {"name": f"o{number}", "namespace": "default", "labels": {"n": str(number)}}
+        manifest = {"apiVersion": "v1", "kind": kind.kind, "metadata": meta, **spec}
+        await cluster.api.apply(api_pb2.ApplyRequest(manifest=json.dumps(manifest).encode()))
+    for _ in range(2):
+        assert await cluster.names(resource, label_selector="n=3") == ["o3"]
+    keys: list[bytes] = []
+    read = storage.read
+    monkeypatch.setattr(storage, "read", lambda kind, kv: (keys.append(kv.key), read(kind, kv))[1])
+    assert await cluster.names(resource, label_selector="n in (4,5),n!=5") == ["o4"]
+    assert await cluster.names(resource, label_selector="other") == []
+    assert keys == [storage.storage_key(kind, "default", "o4")]
+
+
+@pytest.mark.parametrize(
+    "selector",
+    ["a=1", "a!=1", "a in (1,2)", "a notin (1,2)", "a", "!a", "a>1", "a<2", "a=", "a,b=2", "!a,b!=1", "c", "a=1,a=2"],
+)
+def test_the_postings_select_the_same_objects_as_the_selector(selector: str) -> None:
+    values = [None, "", "1", "2", "x"]
+    objects = {
+        f"{a}/{b}".encode(): pod("p", labels={key: value for key, value in (("a", a), ("b", b)) if value is not None})
+        for a in values
+        for b in values
+    }
+    postings, matches = Postings(), parse_selectors(PODS, selector, "")
+    for key, obj in {**objects, b"gone": pod("p", labels={"c": "1"})}.items():
+        postings.add(key, label_terms(obj))
+    postings.discard(b"gone")
+    assert postings.select(requirements_of(selector, "")) == {key for key, obj in objects.items() if matches(obj)}
+    term = required_term(selector, "")
+    assert term is None or all(term in terms_of(PODS, obj) for obj in objects.values() if matches(obj))
+
+
 async def test_large_changes_of_other_kinds_are_replayed_in_small_steps() -> None:
     cluster = await Cluster().start()
     request = etcd.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=cluster.kv.revision + 1)
@@ -113,7 +164,7 @@ async def test_a_cancelled_list_does_not_spoil_the_next_one(steps: int) -> None:
     ("selector", "node"),
     [
         ("spec.nodeName=n1", "n1"),
-        ("status.phase!=Failed, spec.nodeName == n1", "n1"),
+        ("status.phase!=Failed,spec.nodeName==n1", "n1"),
         ("spec.nodeName!=n1", ""),
         ("spec.nodeName=", ""),
         ("metadata.name=n1", ""),
