@@ -44,8 +44,8 @@ _HANDSHAKES_MAX: Final = 1_024
 _ACCEPTED_IN_A_TURN: Final = 32
 #: A caller with no more connections than this never loses one to a new connection.
 _FEW_CONNECTIONS: Final = 8
-#: Above the first number of buffered bytes, stalled connections are closed. Above the second, any connection is. The
-#: second includes the lists that flow control has admitted, which are in these buffers while they are sent.
+#: The bytes that stalled connections may buffer, and that all connections may. The second number includes the lists
+#: that flow control has admitted, which are in these buffers while they are sent.
 _STALLED_BYTES_MAX, _BYTES_MAX = 48 * MIB, 224 * MIB
 #: A connection is stalled if its buffers have not shrunk for this long. Smaller buffers than this are never a reason.
 _STALLED_S, _SMALL_BYTES = 2.0, 16 * 1024
@@ -286,18 +286,23 @@ class PacedPort:
                     held[transport] = size, since_s if size >= last else now_s
         self._held = held
         sizes = {transport: size for transport, (size, _) in held.items()}
-        total = sum(sizes.values())
-        if total <= _STALLED_BYTES_MAX:
+        if sum(sizes.values()) > _STALLED_BYTES_MAX:
+            stalled = {one: sizes[one] for one, (_, since_s) in held.items() if now_s - since_s >= _STALLED_S}
+            self._shed(stalled, _STALLED_BYTES_MAX)
+            self._shed({one: sizes[one] for one in held}, _BYTES_MAX)  # without the connections that were just closed
+
+    def _shed(self, sizes: dict[PacedTransport, int], bytes_max: int) -> None:
+        """Close connections until the others hold at most ``bytes_max``. Begin with the caller that holds most."""
+        excess = sum(sizes.values()) - bytes_max
+        if excess <= 0:
             return
-        stalled = {transport for transport, (_, since_s) in held.items() if now_s - since_s >= _STALLED_S}
-        total -= max(sizes.values())  # a single answer may be larger than the limits
+        excess -= max(sizes, key=sizes.__getitem__).largest_answer_bytes()  # one answer may exceed the limits
         of_caller: Counter[Caller] = Counter()
         for transport, size in sizes.items():
             of_caller[transport.caller] += size
         for transport in sorted(sizes, key=lambda one: (of_caller[one.caller], sizes[one]), reverse=True):
-            size = sizes[transport]
-            if size > _SMALL_BYTES and total > (_STALLED_BYTES_MAX if transport in stalled else _BYTES_MAX):
-                total -= size
+            if excess > 0 and sizes[transport] > _SMALL_BYTES:
+                excess -= sizes[transport]
                 self._evict(transport, "memory")
 
 

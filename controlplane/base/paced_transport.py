@@ -14,13 +14,12 @@ import socket
 import ssl
 import time
 from collections import deque
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, Protocol, cast
 
 from controlplane.base.pacing import Caller
 
-__all__ = ["HTTP_REQUEST_S", "PACED", "PacedTransport", "Port"]
+__all__ = ["HTTP_REQUEST_S", "PACED", "Buffers", "PacedTransport", "Port"]
 
 _log = logging.getLogger("quarterdeck.tls")
 
@@ -39,6 +38,13 @@ _READABLE: Final = select.EPOLLIN
 _WRITABLE: Final = select.EPOLLOUT
 _BROKEN: Final = select.EPOLLHUP | select.EPOLLERR
 _ENDED: Final = select.EPOLLRDHUP | _BROKEN
+
+
+class Buffers(Protocol):
+    """A protocol that buffers data itself, and counts it."""
+
+    def buffered_bytes(self) -> int: ...
+    def largest_answer_bytes(self) -> int: ...
 
 
 class Port(Protocol):
@@ -60,7 +66,7 @@ class PacedTransport(asyncio.Transport):
         context: the TLS context, or None without TLS. The port may change it when it sees the first bytes.
         deadline_s: when the port ends a connection that is still opening, or already closing.
         started_s: the estimated time of the tasks that the current turn has started. ``data_received`` may correct it.
-        protocol_bytes: returns the bytes that the protocol buffers for this connection, if it counts them.
+        buffers: the protocol, if its own buffers count for this connection.
     """
 
     def __init__(
@@ -74,7 +80,7 @@ class PacedTransport(asyncio.Transport):
         self.tls: ssl.SSLObject | None = None
         self.deadline_s: float | None = None
         self.started_s = 0.0
-        self.protocol_bytes: Callable[[], int] | None = None
+        self.buffers: Buffers | None = None
         self.is_waiting = False
         self._port = port
         self._protocol: asyncio.Protocol | None = None
@@ -217,7 +223,11 @@ class PacedTransport(asyncio.Transport):
     def held_bytes(self) -> int:
         """Return the bytes that this connection and its protocol buffer."""
         own = self._buffered + len(self._unread)
-        return own if self.protocol_bytes is None else own + self.protocol_bytes()
+        return own if self.buffers is None else own + self.buffers.buffered_bytes()
+
+    def largest_answer_bytes(self) -> int:
+        """Return the largest part of :meth:`held_bytes` that belongs to one answer."""
+        return self._buffered if self.buffers is None else self.buffers.largest_answer_bytes()
 
     def on_events(self, events: int) -> None:
         if events & _ENDED:
@@ -482,6 +492,6 @@ class PacedTransport(asyncio.Transport):
 
     def _tell_lost(self, error: Exception | None) -> None:
         # Without these references there is no cycle, so the connection is freed even if the collector has frozen it.
-        protocol, self._protocol, self.protocol_bytes = self._protocol, None, None
+        protocol, self._protocol, self.buffers = self._protocol, None, None
         if protocol is not None:
             protocol.connection_lost(error)

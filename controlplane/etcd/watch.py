@@ -20,7 +20,7 @@ no task for a single watch. Guarantees for clients:
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -45,6 +45,8 @@ PROGRESS_EVERY_S: Final = 600.0
 #: Most answers (created, canceled, progress) that wait to be sent on one stream. When there are more, no further
 #: requests are read.
 _ANSWERS_MAX: Final = 1_000
+#: A certificate with few watches may exceed the limit of the replica by a reserve, so that no caller can take them all.
+_FEW_WATCHES, _RESERVED_WATCHES = 1_000, 20_000
 
 
 class _Watch:
@@ -98,11 +100,13 @@ class WatchService(rpc_pb2_grpc.WatchServicer):
         self._rand = rand
         self._progress_every_s = progress_every_s
         self._responses = SharedResponses(kv)
+        self._watches_of: Counter[bytes] = Counter()
 
     async def Watch(self, requests: Any, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         """Serve one stream until the client or the server ends it, or the leader is lost."""
         self._guard.check(context, stream=True)
-        stream = _Stream(self._kv, self._store, context, self._authorizer.caller(context), self._responses)
+        caller = self._authorizer.caller(context)
+        stream = _Stream(self._kv, self._store, context, caller, self._responses, self._watches_of)
         metrics.WATCH_STREAMS.inc()
         try:
             await serve(self._guard, context, together(stream.read(requests), stream.send(), self._tick(stream)))
@@ -117,13 +121,24 @@ class WatchService(rpc_pb2_grpc.WatchServicer):
 
 
 class _Stream:
-    """The watches of one client stream, and the responses to send on it."""
+    """The watches of one client stream, and the responses to send on it. ``watches_of`` counts the watches of all
+    streams, by the name in their certificate."""
 
-    def __init__(self, kv: LocalKV, store: Store, context: Context, caller: Caller, responses: SharedResponses) -> None:
+    def __init__(
+        self,
+        kv: LocalKV,
+        store: Store,
+        context: Context,
+        caller: Caller,
+        responses: SharedResponses,
+        watches_of: Counter[bytes],
+    ) -> None:
         self._kv = kv
         self._store = store
         self._context = context
         self._caller = caller
+        self._watches_of = watches_of
+        self._holder = b"".join(context.auth_context().get("x509_common_name", ()))
         self._auth_changes = 0
         self._unlisten = store.auth.listen(self._on_auth)
         self._watches: dict[int, _Watch] = {}
@@ -187,6 +202,7 @@ class _Stream:
         )
         watch = _Watch(watch_id, watcher, request, user, self._auth_changes)
         self._watches[watch_id] = watch
+        self._watches_of[self._holder] += 1
         self._answer(rpc_pb2.WatchResponse(header=self._kv.header(), watch_id=watch_id, created=True))
         wake()  # events that already exist do not call wake()
 
@@ -195,7 +211,8 @@ class _Stream:
             return "mvcc: watcher range is empty"
         if request.watch_id in self._watches and request.watch_id != 0:
             return "mvcc: duplicate watch ID provided on the WatchStream"
-        if len(self._store.watches) >= WATCHERS_MAX:
+        reserve = _RESERVED_WATCHES if self._watches_of[self._holder] < _FEW_WATCHES else 0
+        if len(self._store.watches) >= WATCHERS_MAX + reserve:
             return f"quarterdeck: too many watches on this replica, the limit is {WATCHERS_MAX}"
         return ""
 
@@ -248,6 +265,9 @@ class _Stream:
         if watch is None:
             return False
         watch.watcher.cancel()
+        self._watches_of[self._holder] -= 1
+        if not self._watches_of[self._holder]:
+            del self._watches_of[self._holder]
         self._ready.pop(watch_id, None)
         return True
 

@@ -51,6 +51,9 @@ _CHANNELS: Final = "v4.channel.k8s.io"
 _CLIENTS_MAX: Final = 500
 _CONNECTIONS_MAX: Final = 500
 _WAITING_BYTES_MAX: Final = 2 << 20
+#: Further connections of a client wait this long for the end of another, and then get an error message. They wait
+#: because kubectl ends all its connections after such a message. As many may wait as may be open.
+_PLACE_S: Final = 10.0
 #: Maximum number of ports in a URL.
 _PORTS_MAX: Final = 32
 #: Maximum size of a WebSocket message. Python clients send a megabyte and the channel number.
@@ -252,6 +255,7 @@ class _Client:
         self._backlog = _Backlog(self._ping)
         self._pairs: dict[str, _Pair] = {}
         self._by_stream: dict[int, _Pair] = {}
+        self._places = asyncio.Semaphore(_CONNECTIONS_MAX)
 
     async def serve(self, receive: _Receive) -> None:
         """Handle frames until the client disconnects or violates the protocol."""
@@ -296,7 +300,7 @@ class _Client:
         # Clients that send no request id open the error stream first, and the data stream directly after it.
         request_id = opened.headers.get("requestid") or str(opened.stream - (2 if kind == "data" else 0))
         pair = self._pairs.get(request_id)
-        if pair is None and len(self._pairs) < _CONNECTIONS_MAX and port.isascii() and port.isdigit():
+        if pair is None and len(self._pairs) < 2 * _CONNECTIONS_MAX and port.isascii() and port.isdigit():
             start = api_pb2.ForwardStart(namespace=self._namespace, pod=self._pod, port=int(port[:9]))
             pair = _Pair(request_id, _Connection(start, self._backlog))
         known = opened.stream in self._by_stream
@@ -316,7 +320,17 @@ class _Client:
             if data := pair.connection.hear(output):
                 await self._send(self._frames.data(pair.streams["data"], data))
 
-        await self._close(pair, await self._connect(pair.connection.inputs(), write))
+        try:
+            async with asyncio.timeout(_PLACE_S):
+                await self._places.acquire()
+        except TimeoutError:
+            why = f"one port-forward carries at most {_CONNECTIONS_MAX} connections at once; start another for more"
+        else:
+            try:
+                why = await self._connect(pair.connection.inputs(), write)
+            finally:
+                self._places.release()
+        await self._close(pair, why)
 
     async def _close(self, pair: _Pair, why: str) -> None:
         """Close both streams. kubectl waits for this even after it has reset one of them."""

@@ -238,7 +238,7 @@ class Connection(StreamConnection):
             return
         if isinstance(transport, PacedTransport):
             self._paced = transport
-            transport.protocol_bytes = self._buffered_bytes
+            transport.buffers = self
         self.share = self._server.shares.join(self.peer if self._paced is None else self._paced.caller.name)
         if self._server.http1 is not None:
             self._streams_max = min(self._streams_max, _HTTP_STREAMS_MAX)
@@ -279,9 +279,6 @@ class Connection(StreamConnection):
             self._server.shares.leave(share)
         self._server.lost(self)
 
-    def _buffered_bytes(self) -> int:
-        return self.held + self.queued + len(self._rest) + sum(map(len, self._block))
-
     def pause_writing(self) -> None:
         self.paused = True
 
@@ -289,6 +286,14 @@ class Connection(StreamConnection):
         self.paused = False
         self._unread_control = 0
         self._pump()
+
+    # -- paced_transport.Buffers
+
+    def buffered_bytes(self) -> int:
+        return self.held + self.queued + len(self._rest) + sum(map(len, self._block))
+
+    def largest_answer_bytes(self) -> int:
+        return max([stream.queued for stream in self.streams.values()], default=0)
 
     # -- interface for streams
 

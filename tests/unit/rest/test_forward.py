@@ -184,6 +184,29 @@ async def test_a_reset_connection_ends_and_the_others_go_on(kubectl: Kubectl, ag
     await kubectl.until(lambda: kubectl.pings == 1)
 
 
+async def test_a_connection_beyond_the_limit_waits_for_the_end_of_another(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controlplane.rest.forward._CONNECTIONS_MAX", 1)
+    async with connected(site) as kubectl:
+        (_, first), (error, second) = await kubectl.connect(80, 0), await kubectl.connect(80, 1)
+        await kubectl.say(second, b"second", fin=True)
+        await kubectl.say(first, b"first", fin=True)
+        await kubectl.until(lambda: len(kubectl.ended) == 4 or bool(kubectl.refused))
+        assert (kubectl.refused, kubectl.said.get(second), kubectl.said.get(error)) == ([], b"second", b"")
+
+
+async def test_a_connection_that_finds_no_place_is_told_the_limit(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: kubectl printed only "Stream reset"."""
+    monkeypatch.setattr("controlplane.rest.forward._CONNECTIONS_MAX", 1)
+    monkeypatch.setattr("controlplane.rest.forward._PLACE_S", 0.0)
+    async with connected(site) as kubectl:
+        await kubectl.connect(80, 0)
+        error, _ = await kubectl.connect(80, 1)
+        await kubectl.until(lambda: error in kubectl.ended or bool(kubectl.refused))
+        assert b"at most 1 connections" in kubectl.said[error]
+
+
 async def test_streams_that_make_no_connection_are_refused(kubectl: Kubectl) -> None:
     await kubectl.open("error", 80, 0)
     second = await kubectl.open("error", 80, 0)

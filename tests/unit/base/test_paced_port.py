@@ -1,0 +1,226 @@
+"""A port for clients, on loopback: its transport, and how callers share its connections and its memory."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import socket
+import ssl
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+import pytest
+
+from controlplane.base import paced_port
+from controlplane.base.identity import Identity, member, node, user
+from controlplane.base.limits import MIB
+from controlplane.base.listener import bind
+from controlplane.base.paced_port import PacedPort
+from controlplane.base.paced_transport import PacedTransport
+from controlplane.base.pacing import Lane
+from controlplane.transport.tls import client_context, server_context
+from tests.fakes.pki import TestPki
+
+
+class Served(asyncio.Protocol):
+    """The server's side of a connection, with the streams of its client."""
+
+    transport: PacedTransport
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+
+    def __init__(self, made: asyncio.Queue[Served]) -> None:
+        self._made = made
+        self.received = bytearray()
+        self.is_lost = self.is_paused = False
+
+    def connection_made(self, transport) -> None:
+        self.transport = transport
+        self._made.put_nowait(self)
+
+    def data_received(self, data: bytes) -> None:
+        self.received += data
+
+    def connection_lost(self, exc) -> None:
+        self.is_lost = True
+
+    def pause_writing(self) -> None:
+        self.is_paused = True
+
+    def resume_writing(self) -> None:
+        self.is_paused = False
+
+
+class Rig:
+    def __init__(self, folder: Path) -> None:
+        self.pki = TestPki(folder)
+        self._made: asyncio.Queue[Served] = asyncio.Queue()
+        self.port = PacedPort("test", lambda: Served(self._made), connections_max=12, files_share=1.0, detects_tls=True)
+        sockets = bind("127.0.0.1", 0)
+        self.address = sockets[0].getsockname()
+        self.port.start(sockets, server_context(self.pki.files(member("r1"))))
+        self.writers: list[asyncio.StreamWriter] = []
+
+    async def connect(self, identity: Identity | None = None) -> Served:
+        """Connect with the certificate of ``identity``, or without TLS."""
+        context = None if identity is None else client_context(self.pki.files(identity))
+        reader, writer = await asyncio.open_connection(*self.address, ssl=context)
+        self.writers.append(writer)
+        writer.write(b"!")
+        served = await self._made.get()
+        served.reader, served.writer = reader, writer
+        await until(lambda: served.received == b"!")
+        served.received.clear()
+        return served
+
+    async def open_silently(self) -> asyncio.StreamReader:
+        reader, writer = await asyncio.open_connection(*self.address)
+        self.writers.append(writer)
+        return reader
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110 - polls the port's progress
+            await asyncio.sleep(0.001)
+
+
+@pytest.fixture
+async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
+    rig = Rig(tmp_path)
+    yield rig
+    rig.port.close()
+    for writer in rig.writers:
+        writer.transport.abort()
+    await asyncio.sleep(0)
+
+
+ALICE, BOB, ADMIN = user("alice"), user("bob"), user("root", ["system:masters"])
+WITH_AND_WITHOUT_TLS = pytest.mark.parametrize("identity", [ALICE, None], ids=["tls", "plain"])
+
+
+@WITH_AND_WITHOUT_TLS
+async def test_writes_of_all_sizes_arrive_in_order_before_the_close(rig: Rig, identity: Identity | None) -> None:
+    served, rand = await rig.connect(identity), random.Random(1)
+    served.transport.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 256 * 1024)
+    pieces = [rand.randbytes(size) for size in (1, 16_384, 16_385, 6 * MIB, 3, 70_000) * 2]
+    for piece in pieces:
+        served.transport.write(piece)
+    assert served.is_paused
+    served.transport.close()
+    assert await served.reader.read() == b"".join(pieces)
+    await until(lambda: served.is_lost)
+    assert not served.is_paused
+
+
+@WITH_AND_WITHOUT_TLS
+async def test_everything_is_read_before_the_end_of_the_connection(rig: Rig, identity: Identity | None) -> None:
+    served, data = await rig.connect(identity), random.Random(2).randbytes(3 * MIB + 1)
+    served.writer.write(data)
+    served.writer.close()
+    await until(lambda: served.is_lost)
+    assert served.received == data
+
+
+@WITH_AND_WITHOUT_TLS
+async def test_a_paused_connection_reads_and_buffers_nothing(rig: Rig, identity: Identity | None) -> None:
+    served = await rig.connect(identity)
+    served.transport.pause_reading()
+    served.writer.write(bytes(MIB))
+    await rig.connect(identity)
+    assert (served.received, served.transport.held_bytes()) == (b"", 0)
+    served.transport.resume_reading()
+    await until(lambda: len(served.received) == MIB)
+
+
+async def test_a_bug_of_a_protocol_ends_only_its_connection(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+    broken, other = await rig.connect(), await rig.connect()
+    broken.received = None
+    broken.writer.write(b"x")
+    other.writer.write(b"x")
+    await until(lambda: broken.is_lost and other.received == b"x")
+    assert "event=connection_failed" in caplog.text
+
+
+async def test_certificates_choose_the_lane(rig: Rig) -> None:
+    lanes = [(await rig.connect(one)).transport.caller.lane for one in (node("n1"), member("r2"), ADMIN, ALICE, None)]
+    assert lanes == [Lane.CLUSTER, Lane.CLUSTER, Lane.ADMINISTRATORS, Lane.CLIENTS, Lane.CLIENTS]
+
+
+async def test_the_first_authenticated_user_names_a_connection(rig: Rig) -> None:
+    first, second, other = [(await rig.connect()).transport for _ in range(3)]
+    first.name_caller("noisy")
+    second.name_caller("noisy")
+    second.name_caller("somebody else")
+    assert first.caller is second.caller is not other.caller
+
+
+async def test_a_full_port_closes_the_newest_connection_of_the_largest_caller(rig: Rig) -> None:
+    served = [await rig.connect(ALICE) for _ in range(11)] + [await rig.connect(BOB)]
+    await rig.connect(ADMIN)
+    assert [one.is_lost for one in served] == [False] * 10 + [True, False]
+
+
+async def test_silent_connections_from_the_same_address_do_not_lock_a_node_out(rig: Rig) -> None:
+    silent = [await rig.open_silently() for _ in range(30)]
+    assert await silent[0].read() == b""
+    assert not (await rig.connect(node("n1"))).is_lost
+    assert len(list(rig.port.connections())) == 12
+
+
+async def test_a_connection_without_a_handshake_is_closed_after_its_deadline(rig: Rig) -> None:
+    silent, served = await rig.open_silently(), await rig.connect(ALICE)
+    rig.port.enforce_deadlines(float("inf"))
+    assert await silent.read() == b""
+    assert not served.is_lost
+
+
+def client_hello(*protocols: str) -> bytes:
+    context, outgoing = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.MemoryBIO()
+    context.set_alpn_protocols(protocols)
+    with pytest.raises(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="r1").do_handshake()
+    return outgoing.read()
+
+
+async def test_handshakes_are_grouped_by_library_and_limited(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(paced_port, "_HANDSHAKES_MAX", 3)
+    for protocols in (("h2", "http/1.1"),) * 3 + (("h2",),):
+        reader = await rig.open_silently()
+        rig.writers[-1].write(client_hello(*protocols))
+        assert await reader.read(1)
+    first, second, grpc = (one.caller for one in rig.port.connections())
+    assert first is second is not grpc
+
+
+class Holding:
+    """The buffers of a protocol."""
+
+    def __init__(self, served: Served, size_mib: float, answer_mib: float = 0) -> None:
+        self.size, self.answer = int(size_mib * MIB), int(answer_mib * MIB)
+        served.transport.buffers = self
+
+    def buffered_bytes(self) -> int:
+        return self.size
+
+    def largest_answer_bytes(self) -> int:
+        return self.answer
+
+
+async def test_only_stalled_connections_of_the_largest_caller_are_closed(rig: Rig) -> None:
+    served = [await rig.connect(one) for one in (ALICE, ALICE, ALICE, BOB, ADMIN)]
+    *_, reading = (Holding(one, size) for one, size in zip(served, (12, 11, 10, 20, 100), strict=True))
+    rig.port.limit_memory(0.0)
+    assert not any(one.is_lost for one in served)
+    reading.size -= 1
+    rig.port.limit_memory(3.0)
+    assert [one.is_lost for one in served] == [True, False, False, False, False]
+
+
+@pytest.mark.parametrize(("answer_mib", "is_closed"), [(1, True), (900, False)])
+async def test_only_a_single_answer_may_exceed_the_limit_of_memory(rig: Rig, answer_mib: int, is_closed: bool) -> None:
+    large, small = await rig.connect(ALICE), await rig.connect(ALICE)
+    Holding(large, 900, answer_mib)
+    Holding(small, 0.01)
+    rig.port.limit_memory(0.0)
+    assert (large.is_lost, small.is_lost) == (is_closed, False)
