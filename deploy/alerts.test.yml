@@ -147,6 +147,16 @@ tests:
         eval_time: 12m
         exp_samples: [{labels: "{}", value: 1}]
 
+  - name: QuarterdeckRequestsRefused
+    interval: 15s
+    input_series:
+      - {series: 'apiserver_flowcontrol_rejected_requests_total{cluster="c",flow_schema="a",reason="queue-full"}', values: '0+50x60'}
+      - {series: 'apiserver_flowcontrol_rejected_requests_total{cluster="c",flow_schema="b",reason="cancelled"}', values: '0+50x60'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing", alertname="QuarterdeckRequestsRefused"})
+        eval_time: 8m
+        exp_samples: [{labels: "{}", value: 1}]
+
   - name: QuarterdeckInboxDrops
     interval: 15s
     input_series:

@@ -62,6 +62,13 @@ groups:
         annotations:
           summary: The process at {{ $labels.instance }} answers late, and near the election timeout it loses the leader.
           action: Give its machine more processor time, or ask less of it.
+      - alert: QuarterdeckRequestsRefused
+        expr: sum by (cluster, flow_schema) (rate(apiserver_flowcontrol_rejected_requests_total{reason!="cancelled"}[5m])) > 0.1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Replicas of {{ $labels.cluster }} refuse requests of the FlowSchema {{ $labels.flow_schema }}.
+          action: qd status names the caller. Stop that program, or give it a FlowSchema with more room.
       - alert: QuarterdeckInboxDrops
         expr: rate(quarterdeck_raft_inbox_dropped_total[5m]) > 0
         for: 5m

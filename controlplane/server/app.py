@@ -446,6 +446,7 @@ class App:
         def describe(status: operator_pb2.StatusResponse) -> None:
             manager.describe(status)
             status.problems.extend(map(quarantine_problem, appointer.quarantined))
+            status.problems.extend(self.caller_loads.problems())
 
         self.backend.describe = describe
         # The leader's manager starts at once. The other managers wait until the cluster serves.

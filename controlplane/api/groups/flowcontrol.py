@@ -32,7 +32,6 @@ KINDS: Final = (
         desired=("spec",),
         with_status=True,
         status_metadata=(),
-        acted_on=False,
         columns=(
             field("PriorityLevel", "spec", "priorityLevelConfiguration", "name"),
             field("MatchingPrecedence", "spec", "matchingPrecedence", absent=1000),
@@ -50,7 +49,6 @@ KINDS: Final = (
         desired=("spec",),
         with_status=True,
         status_metadata=(),
-        acted_on=False,
         columns=(
             field("Type", "spec", "type"),
             field("NominalConcurrencyShares", *_LIMITED, "nominalConcurrencyShares", absent="<none>"),
