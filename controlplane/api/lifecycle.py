@@ -206,7 +206,7 @@ def merge_status(kind: Kind, new: Any, old: Any, warn: Warn) -> Any:
     merged.CopyFrom(old)
     # Without a version, a client of our own API may not have read the metadata, and would remove it. The HTTP API
     # sets ANY_VERSION instead.
-    if new.metadata.resourceVersion:
+    if new.metadata.resourceVersion and new.metadata != old.metadata:
         _take_metadata(kind, merged, new, old)
     if new.status != old.status and not (kind.is_typed and same(new.status, old.status)):
         merged.status.CopyFrom(new.status)

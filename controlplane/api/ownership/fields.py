@@ -51,6 +51,8 @@ _TYPES: Final[dict[str, tuple[type, ...]]] = {
     "integer": (int, float),
     "number": (int, float),
 }
+#: The types of values that have content. ``isinstance`` is faster with a tuple than with a union.
+_NESTED: Final = (dict, list)
 #: Longer keys are not cached.
 _CACHED_KEY_CHARS_MAX: Final = 256
 
@@ -143,9 +145,12 @@ def _children(value: Any, schema: Schema | None) -> dict[str, Any] | None:
         return None if is_atomic(schema) else {f"f:{name}": inner for name, inner in value.items()}
     if not isinstance(value, list) or schema is None or (keys := list_keys(schema)) is None:
         return None
+    steps = [item_step(item, keys, schema) for item in value]
+    if len(unique := dict(zip(steps, value, strict=True))) == len(value):
+        return unique
     items: dict[str, list[Any]] = {}
-    for item in value:
-        items.setdefault(item_step(item, keys, schema), []).append(item)
+    for step, item in zip(steps, value, strict=True):
+        items.setdefault(step, []).append(item)
     return {step: same[0] if len(same) == 1 else _Duplicates(same) for step, same in items.items()}
 
 
@@ -189,22 +194,26 @@ def _compare(
     if not (old or new) or (old is None and before is not None) or (new is None and after is not None):
         changed.append(path)
     old, new = old or {}, new or {}
+    added = {}
     for step, inner in new.items():
-        if step in old:
+        if step not in old:
+            added[step] = inner
+        elif type(inner) is not str or inner != old[step]:  # most values are strings that have not changed
             _compare(old[step], inner, _below(schema, step), (*path, step), changed, removed)
-        else:
-            _collect(inner, schema, (*path, step), changed)
-    for step in old.keys() - new.keys():
-        _collect(old[step], schema, (*path, step), removed)
+    _collect(added, schema, path, changed)
+    if len(new) - len(added) < len(old):
+        _collect({step: inner for step, inner in old.items() if step not in new}, schema, path, removed)
 
 
-def _collect(value: Any, parent: Schema | None, path: Path, found: list[Path]) -> None:
-    found.append(path)
-    if isinstance(value, dict | list):
-        let_others_run()
-        schema = _below(parent, path[-1])
-        for step, inner in (_children(value, schema) or {}).items():
-            _collect(inner, schema, (*path, step), found)
+def _collect(children: dict[str, Any], schema: Schema | None, path: Path, found: list[Path]) -> None:
+    """Add the paths of these children of the value at ``path``, and of all their content."""
+    for step, value in children.items():
+        found.append(at := (*path, step))
+        if isinstance(value, _NESTED):
+            let_others_run()
+            below = _below(schema, step)
+            if inner := _children(value, below):
+                _collect(inner, below, at, found)
 
 
 def applied_fields(config: Any, schema: Schema | None) -> Fields:

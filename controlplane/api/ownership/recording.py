@@ -123,10 +123,10 @@ def _changed_parts(
     is_status = _SPEC in reset and _STATUS not in reset
     names = [
         field.name
-        for field in sent.DESCRIPTOR.fields
+        for field in (() if is_status and is_built_in(kind) else sent.DESCRIPTOR.fields)
         if field.name not in ("metadata", "api_version", "kind")
         and path_of(field.name) not in reset
-        and not (is_status and (field.name == "status" or is_built_in(kind)))
+        and not (is_status and field.name == "status")
         and getattr(sent, field.name) != getattr(old, field.name)
     ]
     if not is_status and (names or sent.metadata.labels != old.metadata.labels):  # some labels have defaults
@@ -136,7 +136,8 @@ def _changed_parts(
         before["status"], after["status"] = old.status, new.status
     # Without a resource version, a write of the status may have left the metadata alone.
     meta = new.metadata if is_status and not sent.metadata.resourceVersion else sent.metadata
-    changed = [name for name in _OWNED_METADATA if getattr(meta, name) != getattr(old.metadata, name)]
+    owned = () if meta == old.metadata else _OWNED_METADATA  # whole messages are compared much faster than maps
+    changed = [name for name in owned if getattr(meta, name) != getattr(old.metadata, name)]
     if changed and _METADATA not in reset:
         for parts, source in ((before, old.metadata), (after, meta)):
             parts["metadata"] = type(source)(**{name: getattr(source, name) for name in changed})
@@ -157,6 +158,8 @@ def _with_defaults(kind: Kind, sent: Any) -> Any:
 
 def _values_of(kind: Kind, parts: dict[str, Any]) -> dict[str, Any]:
     if kind.is_typed:
+        if len(parts) == 1 and "status" in parts:  # the most frequent write needs no empty object around it
+            return {"status": answer_json(parts["status"])}
         return answer_json(kind.message(**parts))
     if "status" in parts and not parts["status"].text:
         del parts["status"]
