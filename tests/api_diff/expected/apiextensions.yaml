@@ -33,3 +33,10 @@
   kind: ^(CustomResourceDefinition|Gizmo|Widget)$
   name: cause missing
   case: many entries
+- deliberate: >-
+    The `status` of a custom object is always a mapping, which Quarterdeck's gRPC API carries as a part of its own. Any
+    other value counts as absent.
+  kind: ^(Gizmo|Widget|Shelf|Note)$
+  case: ': status = [^{]'
+  name: too lax|cause missing
+  path: ^status$

@@ -13,7 +13,7 @@
   quarterdeck: 'spec\.(selector|volumeClaimTemplates|serviceName|podManagementPolicy): Invalid value: .*: field is immutable'
 - version: each immutable field of a StatefulSet has its own error
   kind: ^StatefulSet$
-  mode: update|addition|patch|sequence
+  mode: ^(?!create)
   name: other type
   path: ^spec\.selector$
   quarterdeck: FieldValueInvalid, FieldValueRequired

@@ -1,5 +1,5 @@
 - {version: autoscalers may scale to zero, kind: Autoscaler, name: too lax, kubernetes: "minReplicas: Invalid value: 0"}
-- {version: autoscalers have a generation, kind: Autoscaler, name: generation}
+- {version: autoscalers have a generation, kind: Autoscaler, name: generation, kubernetes: ^absent$}
 - version: an absent maxReplicas is reported as required
   kind: Autoscaler
   name: other type

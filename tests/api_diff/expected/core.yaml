@@ -8,6 +8,7 @@
   kind: ^Node$
   name: other type
   path: ^spec\.providerID$
+  kubernetes: FieldValueForbidden
 - deliberate: A new cluster has a default StorageClass, `local`.
   path: storageClassName
   kubernetes: absent
@@ -47,8 +48,3 @@
   kind: ^Service$
   name: 409 instead of 422
   path: create twice
-- deliberate: A LimitRange without a name gets a random one, as in Kubernetes, so the two names differ.
-  kind: ^LimitRange$
-  name: other value
-  path: ^metadata\.name$
-  kubernetes: '^"[0-9a-f-]{36}"$'

@@ -1,6 +1,6 @@
 - deliberate: Server-side apply of a custom resource's `scale` works also if nobody owns the replicas. Kubernetes then answers 500.
   mode: sequence|subresource
-  kubernetes: failed to create manager for existing fields
+  kubernetes: ^500 .*failed to create manager for existing fields
 - deliberate: >-
     For the owners of fields, a list that a client sends empty equals an absent one, as it does in the stored object.
     Kubernetes tells them apart for the few lists that it writes as `null`, such as the `endpoints` of an EndpointSlice.
@@ -9,11 +9,17 @@
   path: ^(endpoints|ports|rules|spec\.drivers)$
 - deliberate: The `scale` of a custom resource without replicas shows 0. Kubernetes answers 500.
   mode: sequence|subresource
-  kubernetes: the spec replicas field .* does not exist
+  kubernetes: ^500 .*the spec replicas field .* does not exist
 - version: a write of a ServiceCIDR owns no status, and a write of its status owns no spec
   kind: ^ServiceCIDR$
-  name: ^owner
-  path: ^(status|spec)
+  name: owner missing
+  kubernetes: 'owns status|/status/\S+ owns spec'
+- deliberate: >-
+    When a write of a pod's status leaves out `observedGeneration`, the stored value stays, and so does its owner.
+    Kubernetes keeps the value without an owner.
+  kind: ^Pod$
+  name: owner extra
+  path: ^status\.(conditions\[\]\.)?observedGeneration$
 - version: the rolling update of a StatefulSet has a default for maxUnavailable, so its owner keeps a field in it
   mode: sequence
   kind: ^StatefulSet$

@@ -17,15 +17,6 @@
   name: other path
   path: ^status\.resourceClaimStatuses\[\]\.name$
   quarterdeck: \]\.resourceClaimName
-- version: a missing CSI driver is no longer reported as invalid too
-  name: other type
-  path: csi\.driver$
-  kubernetes: FieldValueInvalid, FieldValueRequired
-  quarterdeck: ^FieldValueRequired$
-- version: addresses with leading zeros are refused
-  kind: ^Pod|Set$|Job$|Deployment|ReplicationController
-  name: cause extra|other type
-  case: '"192\.0\.02\.1"'
 - version: empty pod-level resources no longer hide those of the containers from the QoS class
   kind: ^Pod$
   path: ^status\.qosClass$
@@ -41,6 +32,7 @@
   name: too lax|cause missing
   case: spec\.resources = (absent|null)
 - version: pod-level resources can be resized
+  kind: ^Pod$
   mode: subresource
   case: ^resize.* spec\.resources
 - version: init containers that run once can be resized

@@ -8,11 +8,6 @@
   name: other path
   path: constraints\[\]\.matchAttribute$
   quarterdeck: distinctAttribute
-- version: a missing name of a driver is reported once
-  kind: ^(DeviceClass|Resource(Claim|ClaimTemplate|Slice))$
-  name: other type
-  path: \.driver$
-  quarterdeck: ^FieldValueRequired$
 - version: an empty attribute of a device, or an empty part of its name, is invalid, not required
   kind: ^Resource(Claim|ClaimTemplate|Slice)$
   name: other type

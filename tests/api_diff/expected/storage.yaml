@@ -4,9 +4,10 @@
   name: other type
   path: ^(parameters|provisioner|reclaimPolicy)$
   kubernetes: ^FieldValueForbidden
-- version: an empty name of a CSI driver is only reported as missing
+- version: an empty name of a driver is only reported as missing
   name: other type
   path: (attacher|driver|drivers\[\]\.name)$
+  kubernetes: FieldValueInvalid
   quarterdeck: FieldValueRequired$
 - version: the number of volumes that a CSINode can attach may change
   kind: ^CSINode$
@@ -19,3 +20,4 @@
   kind: ^VolumeAttachment$
   name: other type
   path: persistentVolumeName$
+  quarterdeck: FieldValueInvalid
