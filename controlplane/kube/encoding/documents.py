@@ -312,7 +312,7 @@ def load_yaml_documents(
         raise DocumentError(f"not valid YAML: a value does not fit its tag (!!int, !!bool): {error}") from error
     except (yaml.YAMLError, ValueError) as error:
         if json_fault is not None and _JSON_KEY.match(text):
-            comment = "; JSON has no // comments" if re.search(r"^\s*//", text, re.MULTILINE) else ""
+            comment = "; JSON has no // comments" if re.search(r"^[ \t]*//", text, re.MULTILINE) else ""
             raise DocumentError(f"not valid JSON: {json_fault}{comment}") from json_fault
         raise DocumentError(f"not valid YAML: {_place(error, text)}") from error
 

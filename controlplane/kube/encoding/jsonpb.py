@@ -64,7 +64,7 @@ _RFC3339: Final = re.compile(
 )
 #: What Go accepts of the texts that can be read, and a description. Stored objects may have the other texts.
 _TIME_IN_GO: Final = re.compile(r"[^tz]*"), "an RFC 3339 time such as 2006-01-02T15:04:05Z"
-_MICRO_TIME_IN_GO: Final = re.compile(r"[^tz]*[.,]\d{6}[Z+-].*"), "a time such as 2006-01-02T15:04:05.000000Z"
+_MICRO_TIME_IN_GO: Final = re.compile(r"[^tz.,]*[.,]\d{6}[Z+-].*"), "a time such as 2006-01-02T15:04:05.000000Z"
 _BASE64_IN_GO: Final = re.compile(r"[\w+/=\r\n]*"), "base64 text"
 _ESCAPED_BY_GO: Final = "<>&\u2028\u2029"
 

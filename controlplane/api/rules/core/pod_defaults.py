@@ -62,6 +62,7 @@ _LATEST_IMAGE: Final = re.compile(
 )
 _IMAGE_ID: Final = re.compile(r"[0-9a-f]{64}")
 _REPOSITORY_CHARS_MAX: Final = 255
+_LABEL_CHARS_MAX: Final = 63
 
 
 # -- pods -------------------------------------------------------------------------------------------------------------
@@ -92,13 +93,9 @@ def add_default_tolerations(spec: core.PodSpec) -> None:
 def prepare_new_pod(pod: core.Pod) -> list[str]:
     """Derive the fields that depend on the final spec and labels of a new pod, set its first status, and return
     warnings. Call this once, after all mutations."""
-    spec, labels = pod.spec, pod.metadata.labels
-    if spec.HasField("affinity"):
-        for _, term in pod_terms(spec.affinity, ""):
-            _merge_label_keys(term, term.matchLabelKeys, "In", labels)
-            _merge_label_keys(term, term.mismatchLabelKeys, "NotIn", labels)
-    for constraint in spec.topologySpreadConstraints:
-        _merge_label_keys(constraint, constraint.matchLabelKeys, "In", labels)
+    spec = pod.spec
+    if spec.HasField("affinity") or spec.topologySpreadConstraints:
+        _merge_all_label_keys(spec, pod.metadata.labels)
     if spec.HasField("resources"):
         fill_pod_resources(spec)
     pod.status.phase, pod.status.qosClass = "Pending", qos_class(spec)
@@ -109,6 +106,16 @@ def prepare_new_pod(pod: core.Pod) -> list[str]:
         )
         gated.lastTransitionTime.CopyFrom(pod.metadata.creationTimestamp)
     return copy_app_armor_annotations(pod)
+
+
+def _merge_all_label_keys(spec: core.PodSpec, labels: Mapping[str, str]) -> None:
+    # Validation comes later, and a value may be copied many times. So cut each to the shortest length that is refused.
+    values = {key: value[: _LABEL_CHARS_MAX + 1] for key, value in labels.items()}
+    for _, term in pod_terms(spec.affinity, ""):
+        _merge_label_keys(term, term.matchLabelKeys, "In", values)
+        _merge_label_keys(term, term.mismatchLabelKeys, "NotIn", values)
+    for constraint in spec.topologySpreadConstraints:
+        _merge_label_keys(constraint, constraint.matchLabelKeys, "In", values)
 
 
 def _merge_label_keys(term: Any, keys: Iterable[str], operator: str, labels: Mapping[str, str]) -> None:

@@ -45,6 +45,8 @@ _REMOVED_SOURCES: Final = {
     "quobyte": "1.25", "rbd": "1.31", "scaleIO": "1.22", "storageos": "1.25",
 }  # fmt: skip
 _NO_SELECTOR: Final = "a null labelSelector results in matching no pod"
+#: The name of a volume's ConfigMap or Secret is not validated, and a warning for each file repeats it.
+_NAME_CHARS_MAX: Final = 256
 
 
 def pod_warnings(pod: core.Pod, old: core.Pod | None) -> Iterator[str]:
@@ -210,7 +212,7 @@ def _of_volume(volume: core.Volume, path: str) -> Iterator[str]:
             yield from _of_files((item.path for item in source.items), volume.name, "DownwardAPI")
         elif sort in ("configMap", "secret"):
             name = source.secretName if sort == "secret" else source.localObjectReference.name
-            title = f'{sort[0].upper()}{sort[1:]} "{name}"'
+            title = f'{sort[0].upper()}{sort[1:]} "{name[:_NAME_CHARS_MAX]}"'
             yield from _of_files((item.path for item in source.items), volume.name, title)
 
 
