@@ -68,10 +68,6 @@ class FieldErrors:
         """Add an error: the value names something that the object does not have."""
         self._add(path, f'Not found: "{value}"', "FieldValueNotFound")
 
-    def wrong_type(self, path: str, value: object, allowed: str) -> None:
-        """Add an error: the value has another type than ``allowed`` describes."""
-        self._add(path, f'Invalid value: "{value}": {allowed}', "FieldValueTypeInvalid")
-
     def present(self, path: str, value: object, hint: str = "") -> bool:
         """Add an error if ``value`` is empty. Return whether it is not."""
         if not value:

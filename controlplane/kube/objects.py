@@ -14,7 +14,6 @@ from controlplane.pb.k8s.core_v1_pb2 import (
     Node,
     Pod,
     PodSpec,
-    Probe,
     Service,
 )
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -37,7 +36,6 @@ __all__ = [
     "node_serves",
     "pod_is_finished",
     "pod_is_ready",
-    "probes_of",
     "queue_key",
     "split_key",
     "state_taint",
@@ -132,14 +130,6 @@ MIRROR_ANNOTATION: Final = "kubernetes.io/config.mirror"
 
 def containers_of(spec: PodSpec) -> tuple[Container, ...]:
     return (*spec.initContainers, *spec.containers)
-
-
-_PROBES: Final = ("livenessProbe", "readinessProbe", "startupProbe")
-
-
-def probes_of(container: Container) -> dict[str, Probe]:
-    """The probes of a container, by field name."""
-    return {name: getattr(container, name) for name in _PROBES if container.HasField(name)}
 
 
 K8sObject = (

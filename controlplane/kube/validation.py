@@ -1,8 +1,7 @@
-"""Rules that many kinds share: metadata, label selectors, conditions and percentages."""
+"""Rules that many kinds share: metadata, label selectors, conditions and immutable fields."""
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from collections.abc import Callable, Iterable, Mapping, Sized
 from typing import Any, Final, cast
@@ -12,21 +11,12 @@ from google.protobuf.message import Message
 from controlplane.base.limits import ANNOTATIONS_BYTES_MAX
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.field_errors import FieldErrors
-from controlplane.kube.names import (
-    check_label_key,
-    check_label_value,
-    check_path_segment,
-)
-from controlplane.pb.k8s.intstr_pb2 import IntOrString
+from controlplane.kube.names import check_label_key, check_label_value, check_path_segment
 from controlplane.pb.k8s.meta_v1_pb2 import Condition, LabelSelector, ObjectMeta
 
 __all__ = [
-    "PROTOCOLS",
-    "check_address",
-    "check_network",
     "forgive_stored",
     "immutable",
-    "int_or_percent",
     "validate_annotations",
     "validate_conditions",
     "validate_finalizer_domains",
@@ -37,10 +27,9 @@ __all__ = [
     "validate_new_finalizers",
 ]
 
-
 _REASON: Final = re.compile(r"[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?")
 _OPERATORS: Final = ("In", "NotIn", "Exists", "DoesNotExist")
-PROTOCOLS: Final = ("TCP", "UDP", "SCTP")
+_INDEX: Final = re.compile(r"\[\d+\]")
 
 
 def validate_name(
@@ -142,18 +131,6 @@ def validate_label_selector(selector: LabelSelector, path: str, faults: FieldErr
             faults.check(f"{at}.values[{number}]", value, check_label_value(value))
 
 
-def int_or_percent(value: IntOrString, path: str, faults: FieldErrors) -> int:
-    """The number in a count or percentage, for comparisons with 0 and 100. Adds an error if the value is neither."""
-    if value.type == 0:
-        faults.at_least(path, value.intVal, 0)
-        return value.intVal
-    digits = value.strVal.removesuffix("%")
-    if not value.strVal.endswith("%") or not (digits.isascii() and digits.isdigit()):
-        faults.invalid(path, value.strVal, "a valid percent string must be digits followed by '%' (e.g. '25%')")
-        return -1
-    return int(digits[:9])
-
-
 def immutable(path: str, new: Any, old: Any, faults: FieldErrors) -> None:
     """Add an error if a field has changed. Messages and lists of messages are compared by meaning."""
     if not _equal(new, old):
@@ -168,28 +145,6 @@ def _equal(new: Any, old: Any) -> bool:
     if isinstance(new, Mapping) and isinstance(old, Mapping):
         return new.keys() == old.keys() and all(_equal(new[key], old[key]) for key in new)
     return len(new) == len(old) and all(map(_equal, cast(Any, new), cast(Any, old)))
-
-
-def check_address(text: str, path: str, faults: FieldErrors, *, version: int = 4) -> None:
-    try:
-        if ipaddress.ip_address(text).version == version:
-            return
-    except ValueError:
-        pass  # the error below also covers addresses of the other family
-    faults.invalid(
-        path, text, f"must be a valid IPv{version} address (e.g. {'10.9.8.7' if version == 4 else '2001:db8::ffff'})"
-    )
-
-
-def check_network(text: str, path: str, faults: FieldErrors, *, host_bits: bool = False) -> None:
-    """Check a network in CIDR notation. With ``host_bits``, it may be given by any address within it."""
-    try:
-        ipaddress.ip_network(text, strict=not host_bits)
-    except ValueError as error:
-        faults.invalid(path, text, f"must be a network such as 10.9.8.0/24: {error}")
-
-
-_INDEX: Final = re.compile(r"\[\d+\]")
 
 
 def forgive_stored(faults: FieldErrors, validate_old: Callable[[FieldErrors], None]) -> None:

@@ -627,7 +627,6 @@ class _Checker(TypeBindings):
         return _Part(part.type if is_flat else Type("optional_type", (part.type,)), run, of.parts + part.parts + 1)
 
 
-_TRANSFORMS: Final = ("transformList", "transformMap", "transformMapEntry")
 #: (name, number of arguments, whether it is called on a value) -> function that compiles the macro.
 _MACROS: Final[dict[tuple[str, int, bool], Callable[[_Checker, Call], _Part]]] = {
     ("has", 1, False): _Checker.has,
