@@ -16,9 +16,11 @@ from controlplane.kube.errors import DecodingError
 
 __all__ = ["RequestWarnings"]
 
-#: Limits for one warning of an admission webhook, and for all warnings of a request together.
+#: Limits for one warning, and for all warnings of a request together.
 _WARNING_CHARS_MAX: Final = 1_024
 _WARNINGS_CHARS_MAX: Final = 4_096
+#: If the warnings exceed their limit together, each is shortened to this length.
+_SHORTENED_CHARS: Final = 256
 #: Number of unknown and duplicate fields that are reported.
 _FAULTS_MAX: Final = 40
 
@@ -50,17 +52,25 @@ class RequestWarnings:
         """Add warnings. Duplicates are dropped, and so are warnings that would no longer fit into the headers of an
         answer."""
         for text in texts if self.is_read else ():
-            text = text[:_WARNING_CHARS_MAX]
-            if text not in self.warnings and sum(map(len, self.warnings)) + len(text) <= _WARNINGS_CHARS_MAX:
-                self.warnings.append(text)
+            if _is_full(self.warnings):
+                break
+            if (cut := text[:_WARNING_CHARS_MAX]) not in self.warnings:
+                self.warnings.append(cut)
 
     def annotate(self, name: str, value: str) -> None:
         """Add an annotation to the request's audit event."""
         self.annotations[name] = value
 
     def told(self) -> list[str]:
-        """All warnings for the client."""
-        return [*self.warnings, *(self._faults() if self.validation == "Warn" else ())]
+        """The warnings for the client. If they are too long together, all are shortened and the last are dropped."""
+        texts = [*self.warnings, *(self._faults() if self.validation == "Warn" else ())]
+        if sum(map(len, texts)) <= _WARNINGS_CHARS_MAX:
+            return texts
+        kept: list[str] = []
+        for text in texts:
+            if not _is_full(kept):
+                kept.append(text[:_SHORTENED_CHARS])
+        return kept
 
     def _faults(self) -> list[str]:
         unknown = [f'unknown field "{path}"' for path in dict.fromkeys(self.unknown or ())]
@@ -75,3 +85,8 @@ class RequestWarnings:
                 f"{', '.join(faults)}"
             )
             raise DecodingError(Code.INVALID_ARGUMENT, text, reason="BadRequest")
+
+
+def _is_full(texts: Iterable[str]) -> bool:
+    """Whether these warnings reach the limit even if they are shortened."""
+    return sum(min(len(text), _SHORTENED_CHARS) for text in texts) >= _WARNINGS_CHARS_MAX

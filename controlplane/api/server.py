@@ -345,7 +345,7 @@ class ApiServer:
             sent_bytes=sent_bytes,
         )
         outcome = answers.CREATED if created else answers.CONFIGURED if result.changed else answers.UNCHANGED
-        warnings = (*manifest.warnings, *origin.warnings.warnings)
+        warnings = (*manifest.warnings, *origin.warnings.told())
         return answers(object=_wrap(kind, result.obj), outcome=outcome, warnings=warnings)
 
     async def _change_or_create(

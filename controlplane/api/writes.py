@@ -285,8 +285,8 @@ class Writes:
                 record(request, kind, namespace, name, verb, result.revision)
                 if step.is_charged:
                     await self._chain.limits.publish(namespace)
-                if step.gone:
-                    step.obj.metadata.resourceVersion = str(stored.mod_revision)
+                if step.gone:  # as in Kubernetes, an update that removes the last finalizer keeps the old version
+                    step.obj.metadata.resourceVersion = str(result.revision if verb == "delete" else expected)
                     return WriteResult(step.obj, True)
                 return WriteResult(await self._written(kind, step.obj, result, stored.read_revision, options), True)
             step.plan.refuse_taken(result.found)

@@ -23,6 +23,7 @@ from controlplane.api.ownership.recording import Writer, record_create
 from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
 from controlplane.api.rules.authorization import AccessReview, unreadable_selectors, validate_access_review
+from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
 from controlplane.base.identity import ADMINS
 from controlplane.kube.encoding.answers import answer_json
@@ -77,7 +78,7 @@ async def answer(
             raise forbidden(caller, attributes)
     review = _read(sent, target, request)
     writer = Writer(manager or manager_of(request.headers), access.tokens.now_s(), "token" if target.name else "")
-    _record_owner(kind, review, writer)
+    await call_cooperatively(review.ByteSize(), _record_owner, kind, review, writer)
     await _ANSWERS[kind.resource](_Question(access, request, target), review)
     return {"kind": kind.kind, "apiVersion": kind.api_version, **answer_json(review)}
 

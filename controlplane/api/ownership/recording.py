@@ -23,7 +23,7 @@ from controlplane.api.ownership.shapes import shape_of
 from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.limits import MIB
 from controlplane.kube.encoding.answers import answer_json
-from controlplane.kube.encoding.schema import published
+from controlplane.kube.encoding.schema import published_kinds
 
 __all__ = [
     "Writer",
@@ -184,7 +184,7 @@ def in_current_schema(kind: Kind, entries: Iterable[Entry]) -> list[Entry]:
 
 def _is_version_of(kind: Kind, api_version: str) -> bool:
     if is_built_in(kind):
-        return published(api_version, kind.kind) is not None
+        return f"{api_version}/{kind.kind}" in published_kinds()  # `published` would cache each version of a client
     if kind.conversion is not None:
         return api_version in kind.conversion.versions
     return api_version.rpartition("/")[0] == kind.group

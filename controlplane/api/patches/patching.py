@@ -148,9 +148,15 @@ def _patched_fields(request: PatchRequest, patch: Any) -> Container[str] | None:
 def _may_use_entries(request: PatchRequest, patch: Any) -> bool:
     """Whether a patch may read or change ``managedFields``, which take long to convert."""
     if request.type == PatchRequest.JSON:
-        return True
+        operations = [one for one in patch if isinstance(one, dict)] if isinstance(patch, list) else []
+        return any(_reaches_entries(one.get(name)) for one in operations for name in ("path", "from"))
     meta = patch.get("metadata") if isinstance(patch, dict) else None
     return isinstance(meta, dict) and _ENTRIES in meta
+
+
+def _reaches_entries(pointer: Any) -> bool:
+    """Whether a JSON pointer names a value that contains ``managedFields``, or a part of them."""
+    return isinstance(pointer, str) and pointer.split("/", 3)[1:3] in ([], ["metadata"], ["metadata", _ENTRIES])
 
 
 def _parted(obj: Any, names: Container[str] | None) -> tuple[Any, Any]:

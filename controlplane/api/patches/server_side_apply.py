@@ -33,6 +33,9 @@ from controlplane.kube.errors import ConflictError, ErrorSubject, FieldCause
 __all__ = ["check_conflicts", "server_side_apply"]
 
 _NONE: Final = frozenset[Path]()
+#: Limits for the conflicts in an error. Each path repeats the keys above it, so the text could far exceed the object.
+_SHOWN_CONFLICTS_MAX: Final = 1_000
+_SHOWN_PATH_CHARS_MAX: Final = 1_000
 
 Values = dict[str, Any]
 
@@ -87,11 +90,14 @@ def _pruned(values: Values, earlier: Fields, owned: Fields, schema: Schema | Non
 
 def check_conflicts(entries: Iterable[Entry], changed: Fields) -> None:
     """Raise ConflictError if one of the entries has a changed field."""
-    conflicts = {
-        entry: [shown(path) for path in sorted(paths, key=in_order)]
+    found = [
+        (entry, path)
         for entry in sorted(entries, key=lambda entry: entry.identity)
-        if (paths := entry.fields & changed)
-    }
+        for path in sorted(entry.fields & changed, key=in_order)
+    ]
+    conflicts: dict[Entry, list[str]] = {}
+    for entry, path in found[:_SHOWN_CONFLICTS_MAX]:
+        conflicts.setdefault(entry, []).append(shown(path)[:_SHOWN_PATH_CHARS_MAX])
     causes = [
         FieldCause(path, f"conflict with {entry}", "FieldManagerConflict")
         for entry, paths in conflicts.items()
@@ -103,7 +109,7 @@ def check_conflicts(entries: Iterable[Entry], changed: Fields) -> None:
         text = f"1 conflict: {causes[0].message}: {causes[0].field}"
     else:
         parts = ("\n- ".join((f"conflicts with {entry}:", *paths)) for entry, paths in conflicts.items())
-        text = f"{len(causes)} conflicts: " + "\n".join(parts)
+        text = f"{len(found)} conflicts: " + "\n".join(parts)
     raise ConflictError(
         Code.ABORTED, f"Apply failed with {text}", reason="Conflict", causes=causes, subject=ErrorSubject()
     )

@@ -14,7 +14,7 @@ here.
 from __future__ import annotations
 
 import json
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
@@ -29,6 +29,8 @@ _PATCH: Final = "$patch"
 _RETAIN: Final = "$retainKeys"
 _ORDER: Final = "$setElementOrder"
 _DELETE: Final = "$deleteFromPrimitiveList"
+#: Maximum number of items with the same merge key in one list of a patch. Each of them merges the whole item again.
+_REPEATS_MAX: Final = 32
 
 
 def strategic_merge(target: Mapping[str, Any], patch: Any, schema: Schema | None) -> dict[str, Any]:
@@ -157,8 +159,11 @@ def _merged_list(target: list[Any], patch: list[Any], schema: Schema | None) -> 
     if any(item[_PATCH] == "replace" for item in directives):
         return _ordered(items, (), items, key), kept
     merged, positions = list(kept), _positions(kept, key)
-    for item in items:
-        index = positions.setdefault(_key_of(item, key), len(merged))
+    keys = [_key_of(item, key) for item in items]
+    if max(Counter(keys).values(), default=0) > _REPEATS_MAX:
+        raise bad_request(f"a list in the patch has more than {_REPEATS_MAX} items with the same {key}")
+    for item_key, item in zip(keys, items, strict=True):
+        index = positions.setdefault(item_key, len(merged))
         if index == len(merged):
             merged.append(item)
         else:

@@ -1,0 +1,13 @@
+"""Objects in the store: their keys, their encoding, lists and watches.
+
+Start with ``objects``, which reads an object and commits a transaction.
+
+    storage              the key and the bytes of an object
+    conversion           the conversion of custom resources by their webhook
+    encrypted_store      a store that encrypts its values; ``encryption_at_rest`` has the ciphers and the configuration
+    listing, watching    lists in pages, and watches
+    selectors            label and field selectors
+    pods_by_node         the list of one node's pods
+    shared_watches       watches of one name, label or node
+    places, relocation   objects under the keys of earlier releases, and their move to Kubernetes' keys
+"""

@@ -21,6 +21,7 @@ async def test_an_object_nothing_holds_goes_at_once(cluster: Cluster) -> None:
     made = await cluster.create(config_map("c", k="1"))
     last = await cluster.delete("configmaps", "c")
     assert (last.metadata.uid, last.data["k"]) == (made.metadata.uid, "1")
+    assert int(last.metadata.resourceVersion) == cluster.kv.revision > int(made.metadata.resourceVersion)
     assert not await cluster.exists("configmaps", "c")
 
 
