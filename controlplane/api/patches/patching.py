@@ -8,12 +8,13 @@ from typing import Any, Final
 
 from controlplane.api.codec import as_answered, load_json, read_object
 from controlplane.api.kind import Kind, invalid
-from controlplane.api.lifecycle import ANY_VERSION, POD_PARTS, conflict
+from controlplane.api.lifecycle import POD_PARTS, conflict
 from controlplane.api.ownership.go_values import is_built_in, schema_of
 from controlplane.api.ownership.managers import check_manager, invalid_options
 from controlplane.api.patches.json_patch import json_patch
 from controlplane.api.patches.patch import merge_patch
 from controlplane.api.patches.strategic import strategic_merge
+from controlplane.api.request import ANY_VERSION
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.errors import Code
 from controlplane.kube.encoding.schema import Schema

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.api.patches.patch import json_patch
+from controlplane.api.patches.json_patch import json_patch
 from controlplane.kube.errors import ApiError
 
 
@@ -24,7 +24,7 @@ def test_a_patch_copies_what_is_there_by_then() -> None:
     ]
     assert json_patch(before, copies) == {"a": {"k": 2}, "b": {"k": 1}, "c": {"k": 2}}
     assert before == {"a": {"k": 1}}
-    with pytest.raises(ApiError, match="cannot be applied"):
-        json_patch(before, [{"op": "copy", "from": "/none", "path": "/b"}])
+    # As in Kubernetes, a missing field counts as null.
+    assert json_patch(before, [{"op": "copy", "from": "/none", "path": "/b"}]) == {**before, "b": None}
     with pytest.raises(ApiError, match="cannot be applied"):
         json_patch(before, [{"op": "copy", "path": "/b"}])
