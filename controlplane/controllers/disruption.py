@@ -15,7 +15,7 @@ from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.disruption_decide import count, counts_replicas, fail
 from controlplane.controllers.indexes import BY_LABEL, label_key
 from controlplane.controllers.ownership import controller_of, is_a
-from controlplane.controllers.scales import NotScalableError, Scale, Scales
+from controlplane.controllers.scales import CurrentScale, NotScalableError, Scales
 from controlplane.controllers.workload_objects import WorkloadObjects
 from controlplane.kube.labels import Predicate, compile_selector
 from controlplane.kube.objects import queue_key, split_key
@@ -123,7 +123,7 @@ class DisruptionController(Controller):
             self.env.events.event(budget, "Warning", "UnmanagedPods", said)
         return sum(wanted.values())
 
-    async def _scale(self, owner: OwnerReference, pod: Pod) -> Scale:
+    async def _scale(self, owner: OwnerReference, pod: Pod) -> CurrentScale:
         """The scale of a pod's controller, or that of the Deployment above it. Raises NotScalableError and ApiError."""
         scale = await self._scale_of(owner, pod.metadata.namespace)
         if scale is None:
@@ -133,7 +133,7 @@ class DisruptionController(Controller):
             return await self._scale_of(above, pod.metadata.namespace) or scale
         return scale
 
-    async def _scale_of(self, owner: OwnerReference, namespace: str) -> Scale | None:
+    async def _scale_of(self, owner: OwnerReference, namespace: str) -> CurrentScale | None:
         scale = await self._scales.read(namespace, owner.apiVersion, owner.kind, owner.name)
         return scale if scale is not None and scale.metadata.uid == owner.uid else None
 

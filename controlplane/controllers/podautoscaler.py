@@ -20,7 +20,7 @@ from controlplane.controllers.indexes import BY_LABEL, label_key
 from controlplane.controllers.podautoscaler_decide import Condition, PodUsage, ScaleHistory, decide
 from controlplane.controllers.podautoscaler_metrics import ExtensionMetrics, ReadExtension
 from controlplane.controllers.podautoscaler_usage import read_pod_usage
-from controlplane.controllers.scales import NotScalableError, Scale, Scales
+from controlplane.controllers.scales import CurrentScale, NotScalableError, Scales
 from controlplane.controllers.workload_objects import WorkloadObjects
 from controlplane.kube.errors import ApiError, FencedError, NotFoundError, bad_request
 from controlplane.kube.selector_text import parse_label_selector
@@ -97,7 +97,7 @@ class PodAutoscaler(Controller):
         autoscaler.status.desiredReplicas = autoscaler.status.desiredReplicas  # a required field, even if it is 0
         self._say(autoscaler, [Condition(condition, False, reason, message)])
 
-    async def _scale(self, autoscaler: HorizontalPodAutoscaler, target: Scale) -> None:
+    async def _scale(self, autoscaler: HorizontalPodAutoscaler, target: CurrentScale) -> None:
         now_s, current = self.env.clock.wall_ms() / 1000, target.replicas
         namespace = autoscaler.metadata.namespace
         try:

@@ -18,7 +18,7 @@ from controlplane.kube.kinds import DEFINITIONS, KindInfo
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
-__all__ = ["NotScalableError", "Scale", "Scales"]
+__all__ = ["CurrentScale", "NotScalableError", "Scales"]
 
 
 class NotScalableError(Exception):
@@ -26,7 +26,7 @@ class NotScalableError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Scale:
+class CurrentScale:
     """The desired number of pods of an object. ``selector`` selects them, and is empty if the object has none."""
 
     kind: Kind
@@ -43,7 +43,7 @@ class Scales:
         self._env = env
         self._definitions = env.caches.of(DEFINITIONS.as_type)
 
-    async def read(self, namespace: str, api_version: str, kind_name: str, name: str) -> Scale | None:
+    async def read(self, namespace: str, api_version: str, kind_name: str, name: str) -> CurrentScale | None:
         """Return the scale of an object, or None if it does not exist.
 
         Raises:
@@ -66,9 +66,9 @@ class Scales:
         replicas, selector = shown["spec"].get("replicas", 0), shown["status"].get("selector", "")
         if not isinstance(replicas, int) or not isinstance(selector, str):
             raise NotScalableError(f'{kind.qualified} "{name}" has a malformed number of replicas or selector')
-        return Scale(kind, found.metadata, replicas, selector)
+        return CurrentScale(kind, found.metadata, replicas, selector)
 
-    async def write(self, scale: Scale, replicas: int) -> None:
+    async def write(self, scale: CurrentScale, replicas: int) -> None:
         """Set the number of replicas. Raises ApiError."""
         meta, row = scale.metadata, KindInfo.of(scale.kind).as_type
         patch = {"metadata": {"uid": meta.uid}, "spec": {"replicas": replicas}}

@@ -15,11 +15,11 @@ from controlplane.api.cel import program, syntax
 from controlplane.api.extensions import admission_match, custom_schema
 from controlplane.api.kinds import BUILT_IN
 from controlplane.api.stored import conversion, encryption_at_rest
-from controlplane.base import limits
+from controlplane.base import http, limits
 from controlplane.base.limits import MIB
 from controlplane.etcd import kv
 from controlplane.kube.encoding import structural
-from controlplane.rest import aggregator, relay, server
+from controlplane.rest import aggregator, objects, relay
 from controlplane.rest import exec as rest_exec
 from controlplane.rest import forward as rest_forward
 from controlplane.store import txn
@@ -79,13 +79,14 @@ LIMITS: dict[str, dict[str, tuple[float, ...]]] = {
         ),
         "nested brackets": (syntax._DEPTH_MAX, syntax._CHAIN_MAX),
         "parameter objects": (policies._PARAMS_MAX,),
-        "watches and followed logs": (server._STREAMS_MAX,),
+        "watches and followed logs": (objects._STREAMS_MAX,),
         "`exec` and `attach`": (rest_exec._CLIENTS_MAX, node_exec._OPEN_MAX),
         "`port-forward`": (
             rest_forward._CLIENTS_MAX,
             rest_forward._CONNECTIONS_MAX,
             node_forward._CONNECTIONS_MAX,
         ),
+        "URL": (http._URL_BYTES_MAX / 1024,),
         "schema validation": (structural.STEPS_MAX / STEPS_A_SECOND, custom_schema._STEPS_MAX / STEPS_A_SECOND),
     },
     "etcd-api": {
