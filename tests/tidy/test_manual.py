@@ -19,7 +19,7 @@ from controlplane.base import http, limits
 from controlplane.base.limits import MIB
 from controlplane.etcd import kv
 from controlplane.kube.encoding import structural
-from controlplane.rest import aggregator, objects, relay
+from controlplane.rest import aggregator, flow, relay
 from controlplane.rest import exec as rest_exec
 from controlplane.rest import forward as rest_forward
 from controlplane.store import txn
@@ -79,7 +79,7 @@ LIMITS: dict[str, dict[str, tuple[float, ...]]] = {
         ),
         "nested brackets": (syntax._DEPTH_MAX, syntax._CHAIN_MAX),
         "parameter objects": (policies._PARAMS_MAX,),
-        "watches and followed logs": (objects._STREAMS_MAX,),
+        "watches and followed logs": (flow._STREAMS_MAX, flow._RESERVED_STREAMS, flow._FEW_STREAMS),
         "`exec` and `attach`": (rest_exec._CLIENTS_MAX, node_exec._OPEN_MAX),
         "`port-forward`": (
             rest_forward._CLIENTS_MAX,

@@ -24,7 +24,7 @@ from typing import Final
 
 from controlplane.api.flow import metrics
 from controlplane.api.flow.capacity import Capacity
-from controlplane.api.flow.queues import Flow, Level, RequestClass, Ticket
+from controlplane.api.flow.queues import Flow, PriorityLevel, RequestClass, Ticket
 from controlplane.api.flow.schemas import SEATS_MAX, Configuration, distinguisher
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
@@ -71,11 +71,11 @@ class FlowControl:
         self._now_s = clock.monotonic
         self._rand = rand
         self.capacity = Capacity()
-        self.levels: dict[str, Level] = {}
+        self.levels: dict[str, PriorityLevel] = {}
         #: The seats and the memory of all started requests.
         self._seats, self._bytes = 0.0, 0
         self._waiting_bytes = 0
-        self._waiting_levels: dict[Level, None] = {}
+        self._waiting_levels: dict[PriorityLevel, None] = {}
         self._virtual_s = 0.0
         self._order = count()
         self._classes: dict[tuple[object, ...], RequestClass] = {}
@@ -93,7 +93,7 @@ class FlowControl:
         self._configuration = configuration
         before, self.levels = self.levels, {}
         for name, limits in configuration.levels.items():
-            level = self.levels[name] = before.get(name) or Level(name, limits)
+            level = self.levels[name] = before.get(name) or PriorityLevel(name, limits)
             level.limits = limits
             metrics.NOMINAL.labels(name).value = 0 if limits.is_exempt else limits.nominal_seats
         self._forget_classes()
@@ -385,7 +385,7 @@ class FlowControl:
                 return ticket
         return None
 
-    def _next_of(self, level: Level) -> Ticket | None:
+    def _next_of(self, level: PriorityLevel) -> Ticket | None:
         heap, passed, found = level.waiting_flows, [], None
         while heap and found is None and len(passed) < _EXAMINED_MAX:
             flow = heapq.heappop(heap)[2]

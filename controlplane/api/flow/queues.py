@@ -16,7 +16,7 @@ from controlplane.api.flow.metrics import SchemaMetrics
 from controlplane.api.flow.schemas import LevelLimits
 from controlplane.base.limits import MIB
 
-__all__ = ["Flow", "Level", "RequestClass", "Ticket"]
+__all__ = ["Flow", "PriorityLevel", "RequestClass", "Ticket"]
 
 #: The memory of a list is estimated from earlier lists of its class: never less than the first number, and the second
 #: until one has been answered.
@@ -27,7 +27,7 @@ _RETRY_S_MAX: Final = 16
 
 
 @dataclass(slots=True, eq=False)
-class Level:
+class PriorityLevel:
     """A priority level.
 
     Attributes:
@@ -63,7 +63,7 @@ class Flow:
         executing, bytes: the number of requests that have seats, and the memory of all that have started.
     """
 
-    level: Level
+    level: PriorityLevel
     schema: str
     schema_uid: str
     distinguisher: str

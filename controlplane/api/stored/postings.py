@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable
 
-from controlplane.api.stored.selectors import Requirement, Term
+from controlplane.api.stored.selectors import IndexedRequirement, Term
 
 __all__ = ["Postings"]
 
@@ -37,7 +37,7 @@ class Postings:
             if not values:
                 del self._keys[path]
 
-    def select(self, requirements: Iterable[Requirement]) -> set[bytes]:
+    def select(self, requirements: Iterable[IndexedRequirement]) -> set[bytes]:
         """Return the keys that meet all requirements. The caller must not change the set."""
         included: list[set[bytes]] = []
         excluded: list[set[bytes]] = []

@@ -23,8 +23,8 @@ from controlplane.api.stored.places import ObjectKeys, moved_at
 from controlplane.api.stored.postings import Postings
 from controlplane.api.stored.selectors import (
     LABELS,
+    IndexedRequirement,
     Predicate,
-    Requirement,
     field_readers,
     label_terms,
     parse_selectors,
@@ -153,7 +153,7 @@ class _Index:
     def _is_worth_building(self) -> bool:
         return self._wasted >= max(_OBJECTS_MIN, len(self._postings))
 
-    async def _update(self, requirements: Sequence[Requirement], newest: int, *, is_urgent: bool) -> bool:
+    async def _update(self, requirements: Sequence[IndexedRequirement], newest: int, *, is_urgent: bool) -> bool:
         """Make the index cover these requirements, at ``newest`` or later. Returns False if that does not pay."""
         paths = {one.path if one.path in self._readers else LABELS for one in requirements}
         if paths <= self._paths and (self._revision >= newest or await self._replay(newest)):

@@ -23,8 +23,8 @@ from controlplane.kube.selector_text import (
 
 __all__ = [
     "LABELS",
+    "IndexedRequirement",
     "Predicate",
-    "Requirement",
     "Term",
     "field_readers",
     "label_terms",
@@ -50,7 +50,7 @@ _FIELD_TERM: Final = re.compile(r"(?:([^=!,]*+)(==|=|!=)((?:[^\\,=]|\\[\\,=])*+)
 _ESCAPED: Final = re.compile(r"\\(.)")
 
 
-class Requirement(NamedTuple):
+class IndexedRequirement(NamedTuple):
     """What a selector requires of one label or field.
 
     ``accepts`` tests a value, or None for an object without one. ``values`` are all values for which the answer is
@@ -98,19 +98,19 @@ def field_readers(kind: Kind) -> dict[str, Callable[[Any], str]]:
     }
 
 
-def requirements_of(label_selector: str, field_selector: str) -> list[Requirement]:
+def requirements_of(label_selector: str, field_selector: str) -> list[IndexedRequirement]:
     """Return the requirements of both selectors. Raises ApiError if one cannot be parsed."""
     of_labels = [_of_label(one) for one in label_requirements(label_selector)]
     return [*of_labels, *(_of_field(*term) for term in _field_terms(field_selector))]
 
 
-def _of_label(one: LabelRequirement) -> Requirement:
+def _of_label(one: LabelRequirement) -> IndexedRequirement:
     test, values = label_test(one), one.values if one.operator in ("=", "in", "notin") else None
-    return Requirement(_LABEL + one.key, lambda value: test({} if value is None else {one.key: value}), values)
+    return IndexedRequirement(_LABEL + one.key, lambda value: test({} if value is None else {one.key: value}), values)
 
 
-def _of_field(path: str, is_equal: bool, wanted: str) -> Requirement:
-    return Requirement(path, lambda value: (value == wanted) == is_equal, frozenset([wanted]))
+def _of_field(path: str, is_equal: bool, wanted: str) -> IndexedRequirement:
+    return IndexedRequirement(path, lambda value: (value == wanted) == is_equal, frozenset([wanted]))
 
 
 def _field_terms(text: str) -> Iterator[tuple[str, bool, str]]:
