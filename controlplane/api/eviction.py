@@ -8,7 +8,7 @@ from typing import Any
 from controlplane.api.kinds import BUILT_IN
 from controlplane.api.lifecycle import merge_status
 from controlplane.api.ownership.managers import API_SERVER
-from controlplane.api.ownership.recording import Writer, record_update
+from controlplane.api.ownership.recording import FieldWriter, record_update
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.rules.policy import guards, is_free, may_go_unready, take_disruption
@@ -71,7 +71,7 @@ async def take_from_budget(
         take_disruption(budget, name, now_s)
         sent = as_unstructured(budget, _BUDGETS.api_version)
         new = merge_status(_BUDGETS, sent, old, request.warnings.warn)
-        record_update(_BUDGETS, new, sent, old, Writer(API_SERVER, now_s, "status"))
+        record_update(_BUDGETS, new, sent, old, FieldWriter(API_SERVER, now_s, "status"))
         return new
 
     target = _BUDGETS.new_object(namespace, guarding[0].metadata.name)

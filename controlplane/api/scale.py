@@ -15,10 +15,10 @@ from controlplane.api.columns import selector_text
 from controlplane.api.kind import Kind, invalid
 from controlplane.api.lifecycle import conflict
 from controlplane.api.ownership import upgrade
-from controlplane.api.ownership.entries import APPLY, Entry, after_update, read_entries, write_entries
+from controlplane.api.ownership.entries import APPLY, OwnerEntry, after_update, read_entries, write_entries
 from controlplane.api.ownership.fields import compare, path_of
 from controlplane.api.ownership.go_values import is_built_in
-from controlplane.api.ownership.recording import Writer
+from controlplane.api.ownership.recording import FieldWriter
 from controlplane.api.patches.applying import first_entries, read_configuration
 from controlplane.api.patches.patch import merge_patch
 from controlplane.api.patches.patching import check_identity, patched_values, undecodable
@@ -82,7 +82,7 @@ def read_scale(values: Any, warnings: RequestWarnings) -> Scale:
     return scale
 
 
-def scaled(kind: Kind, old: Any, request: PatchRequest, writer: Writer, warnings: RequestWarnings) -> Any:
+def scaled(kind: Kind, old: Any, request: PatchRequest, writer: FieldWriter, warnings: RequestWarnings) -> Any:
     """Apply a patch of any type to the Scale of ``old``. Returns the object with its new replicas and entries.
 
     Raises:
@@ -111,8 +111,8 @@ def scaled(kind: Kind, old: Any, request: PatchRequest, writer: Writer, warnings
 
 
 def _patched(
-    live: Values, owners: list[Entry], request: PatchRequest, writer: Writer, warnings: RequestWarnings
-) -> tuple[Scale, list[Entry]]:
+    live: Values, owners: list[OwnerEntry], request: PatchRequest, writer: FieldWriter, warnings: RequestWarnings
+) -> tuple[Scale, list[OwnerEntry]]:
     values = patched_values(live, load_json(request.patch, warnings.repeated), request, None)
     scale = read_scale(values, warnings)
     # As for other objects, an update does not begin to record owners. And Go omits 0, so nobody owns that number.
@@ -121,8 +121,8 @@ def _patched(
 
 
 def _applied(
-    live: Values, owners: list[Entry], request: PatchRequest, writer: Writer, warnings: RequestWarnings
-) -> tuple[Scale, list[Entry]]:
+    live: Values, owners: list[OwnerEntry], request: PatchRequest, writer: FieldWriter, warnings: RequestWarnings
+) -> tuple[Scale, list[OwnerEntry]]:
     schema = published(_SCALE.api_version, _SCALE.kind)
     config = read_configuration(request, _SCALE.api_version, _SCALE.kind, schema, warnings)
     owners = owners or first_entries({"spec": {}}, {"spec": live["spec"]}, writer, _SCALE.api_version, schema)
@@ -148,7 +148,7 @@ def _check(kind: Kind, scale: Scale, old: Any) -> None:
         raise invalid(_SCALE, name, faults)
 
 
-def _carried_back(kind: Kind, entries: Sequence[Entry], of_scale: Sequence[Entry]) -> list[Entry]:
+def _carried_back(kind: Kind, entries: Sequence[OwnerEntry], of_scale: Sequence[OwnerEntry]) -> list[OwnerEntry]:
     """The entries of the object, given those of its Scale. As in Kubernetes, no entry gets a new time."""
     assert kind.scale is not None
     replicas = frozenset({path_of(*kind.scale.replicas)})
@@ -161,5 +161,5 @@ def _carried_back(kind: Kind, entries: Sequence[Entry], of_scale: Sequence[Entry
     return list({one.identity: one for one in (*kept, *added) if one.fields}.values())
 
 
-def _in_any_version(entry: Entry) -> tuple[str, str, str]:
+def _in_any_version(entry: OwnerEntry) -> tuple[str, str, str]:
     return entry.manager, entry.operation, entry.subresource

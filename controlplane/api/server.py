@@ -25,7 +25,7 @@ from controlplane.api.eviction import take_from_budget
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.nodes.running import AgentCalls, RunningPods
 from controlplane.api.ownership.managers import API_SERVER, CONTROLLER_MANAGER, check_manager, manager_of
-from controlplane.api.ownership.recording import Writer, copy_entries, record_update
+from controlplane.api.ownership.recording import FieldWriter, copy_entries, record_update
 from controlplane.api.patches.applying import server_side_applied
 from controlplane.api.patches.manifests import applied
 from controlplane.api.patches.patching import check_patch, patched
@@ -123,10 +123,10 @@ class ApiServer:
         request.is_reviewed = is_reviewed
         return request
 
-    def _writer(self, origin: Request, options: api_pb2.WriteOptions, subresource: str = "") -> Writer:
+    def _writer(self, origin: Request, options: api_pb2.WriteOptions, subresource: str = "") -> FieldWriter:
         """The writer of a request. The HTTP API executes some subresources, such as ``approval``, through others."""
         manager = options.field_manager or manager_of(origin.headers)
-        return Writer(manager, self._now_s(), origin.operation.subresource or subresource)
+        return FieldWriter(manager, self._now_s(), origin.operation.subresource or subresource)
 
     async def bootstrap(self) -> None:
         """Create the objects that every cluster has: the protected namespaces with their default service accounts, the
@@ -356,7 +356,7 @@ class ApiServer:
         options: api_pb2.WriteOptions,
         change: Change,
         new: Callable[[], Any],
-        writer: Writer | None,
+        writer: FieldWriter | None,
         *,
         sent_bytes: int,
         force: bool = False,
@@ -512,7 +512,7 @@ def _next(kind: Kind, subresource: str, origin: Request, sent: Any, old: Any) ->
     return new
 
 
-def _updated(kind: Kind, subresource: str, writer: Writer, origin: Request, sent: Any, old: Any) -> Any:
+def _updated(kind: Kind, subresource: str, writer: FieldWriter, origin: Request, sent: Any, old: Any) -> Any:
     """The state of :func:`_next`, in which the writer owns the fields that it has changed."""
     new = _next(kind, subresource, origin, sent, old)
     record_update(kind, new, sent, old, writer)

@@ -24,7 +24,7 @@ from controlplane.api.admission.addresses import AddressPlan, ServiceAddresses
 from controlplane.api.admission.chain import AdmissionChain
 from controlplane.api.admission.reviews import Admission
 from controlplane.api.admission.step import Write
-from controlplane.api.ownership.recording import Writer, keep_times, record_create
+from controlplane.api.ownership.recording import FieldWriter, keep_times, record_create
 from controlplane.api.patches.other_versions import take_from_other_versions
 from controlplane.api.registry import Kind
 from controlplane.api.request import CONTROL_PLANE, Request
@@ -131,7 +131,7 @@ class Writes:
         self._rand = rand
 
     async def create(
-        self, request: Request, kind: Kind, wanted: Any, options: api_pb2.WriteOptions, writer: Writer | None
+        self, request: Request, kind: Kind, wanted: Any, options: api_pb2.WriteOptions, writer: FieldWriter | None
     ) -> WriteResult:
         """Create an object. ``writer`` becomes the owner of its fields; None: server-side apply has recorded the owners
         already. Raises ApiError and its subclasses."""

@@ -19,7 +19,7 @@ from controlplane.api.access.token_keys import LIFE_S_MAX
 from controlplane.api.access.tokens import ISSUER, LIFE_S, LIFE_S_MIN
 from controlplane.api.kind import invalid
 from controlplane.api.ownership.managers import manager_of
-from controlplane.api.ownership.recording import Writer, record_create
+from controlplane.api.ownership.recording import FieldWriter, record_create
 from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
 from controlplane.api.rules.authorization import AccessReview, unreadable_selectors, validate_access_review
@@ -77,7 +77,7 @@ async def answer(
         if not await access.why(caller, attributes):
             raise forbidden(caller, attributes)
     review = _read(sent, target, request)
-    writer = Writer(manager or manager_of(request.headers), access.tokens.now_s(), "token" if target.name else "")
+    writer = FieldWriter(manager or manager_of(request.headers), access.tokens.now_s(), "token" if target.name else "")
     await call_cooperatively(review.ByteSize(), _record_owner, kind, review, writer)
     await _ANSWERS[kind.resource](_Question(access, request, target), review)
     return {"kind": kind.kind, "apiVersion": kind.api_version, **answer_json(review)}
@@ -112,7 +112,7 @@ def _read(sent: Any, target: RequestTarget, request: Request) -> Any:
     return review
 
 
-def _record_owner(kind: Kind, review: Any, writer: Writer) -> None:
+def _record_owner(kind: Kind, review: Any, writer: FieldWriter) -> None:
     """Set the ``managedFields`` that Kubernetes shows in the answer, although nothing is stored."""
     obj = api_pb2.Unstructured(api_version=kind.api_version, kind=kind.kind, metadata=review.metadata)
     set_fields(obj, to_json(review))

@@ -8,7 +8,7 @@ from typing import Any, Final
 from controlplane.api import lifecycle
 from controlplane.api.admission.step import Write
 from controlplane.api.ownership.managers import API_SERVER
-from controlplane.api.ownership.recording import Writer, record_create
+from controlplane.api.ownership.recording import FieldWriter, record_create
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
 from controlplane.api.stored.listing import list_page
@@ -126,7 +126,7 @@ async def make_once(
         if (await store.kv.range(etcd.RangeRequest(key=mark, keys_only=True))).kvs:
             return
     lifecycle.prepare_create(classes, made, now_s=now_s, rand=rand)
-    record_create(classes, made, Writer(API_SERVER, now_s))
+    record_create(classes, made, FieldWriter(API_SERVER, now_s))
     classes.check(made)
     key = storage.storage_key(classes, "", made.metadata.name)
     value, _ = storage.encode(classes, made)

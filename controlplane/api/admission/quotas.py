@@ -24,7 +24,7 @@ from weakref import WeakValueDictionary
 from google.protobuf.message import Message
 
 from controlplane.api.ownership.managers import API_SERVER
-from controlplane.api.ownership.recording import Writer, record_update
+from controlplane.api.ownership.recording import FieldWriter, record_update
 from controlplane.api.registry import Kind
 from controlplane.api.rules.core.limit_range import complete_pod, problems
 from controlplane.api.stored import storage
@@ -176,7 +176,7 @@ class NamespaceLimits:
         old = as_unstructured(quota, self._quotas.api_version)
         add_used(quota, taken)
         new = as_unstructured(quota, self._quotas.api_version)
-        record_update(self._quotas, new, new, old, Writer(API_SERVER, self._clock.wall_ms() // 1000, "status"))
+        record_update(self._quotas, new, new, old, FieldWriter(API_SERVER, self._clock.wall_ms() // 1000, "status"))
         value, _ = storage.encode(self._quotas, new)
         return put_op(self._key(quota), value)
 

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from controlplane.api import lifecycle, registry
-from controlplane.api.ownership.recording import Writer, record_create
+from controlplane.api.ownership.recording import FieldWriter, record_create
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import ObjectStore, Stale, kv_errors, put_op, read_or_skip
 from controlplane.base.clock import Clock
@@ -154,5 +154,5 @@ class NodeLeases:
         del lease.metadata.ownerReferences[:]
         lease.metadata.ownerReferences.add(apiVersion="v1", kind="Node", name=name, uid=node.metadata.uid)
         lease.metadata.ClearField("managedFields")
-        record_create(_LEASE, lease, Writer("kubelet", wall_ms // 1000))
+        record_create(_LEASE, lease, FieldWriter("kubelet", wall_ms // 1000))
         return lease

@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from controlplane.api.ownership.fields import Difference, Fields, Path, path_of, step_text
+from controlplane.api.ownership.fields import ChangedFields, Fields, Path, path_of, step_text
 from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.cooperative import let_others_run
 from controlplane.base.limits import MIB
@@ -23,7 +23,7 @@ __all__ = [
     "NEVER_OWNED",
     "PATH_BYTES",
     "UPDATE",
-    "Entry",
+    "OwnerEntry",
     "after_update",
     "read_entries",
     "taken_from",
@@ -55,11 +55,11 @@ _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), sort_keys=True, check_
 _FIELDS_BY_TEXT: Final = ByteLimitedCache[Fields](4 * MIB)
 _TEXT_BY_FIELDS: Final = ByteLimitedCache[bytes](4 * MIB)
 #: Whole entries, which are equal only for writes of the same second.
-_DECODED: Final = ByteLimitedCache["Entry"](8 * MIB)
+_DECODED: Final = ByteLimitedCache["OwnerEntry"](8 * MIB)
 _ENCODED: Final = ByteLimitedCache[bytes](8 * MIB)
 
 
-class Entry(NamedTuple):
+class OwnerEntry(NamedTuple):
     """The fields that a manager owns through one operation and subresource. ``time_s`` is 0 if there is no time."""
 
     manager: str
@@ -83,7 +83,7 @@ class Entry(NamedTuple):
 # -- changes --------------------------------------------------------------------------------------------------------
 
 
-def taken_from(entries: Iterable[Entry], difference: Difference) -> list[Entry]:
+def taken_from(entries: Iterable[OwnerEntry], difference: ChangedFields) -> list[OwnerEntry]:
     """Take the changed and the removed fields from their owners. Entries that have no fields left are dropped."""
     changed, removed = difference
     left = (
@@ -95,7 +95,7 @@ def taken_from(entries: Iterable[Entry], difference: Difference) -> list[Entry]:
     return [entry for entry in left if entry.fields]
 
 
-def after_update(entries: Sequence[Entry], writer: Entry, difference: Difference) -> list[Entry]:
+def after_update(entries: Sequence[OwnerEntry], writer: OwnerEntry, difference: ChangedFields) -> list[OwnerEntry]:
     """The entries after a create, update or patch. ``writer`` gets the changed fields; its time changes only then."""
     left = taken_from(entries, difference)
     if difference.changed:
@@ -108,12 +108,12 @@ def after_update(entries: Sequence[Entry], writer: Entry, difference: Difference
     return left if len(left) <= _UPDATES_MAX else _with_oldest_merged(left)
 
 
-def _with_oldest_merged(entries: Sequence[Entry]) -> list[Entry]:
+def _with_oldest_merged(entries: Sequence[OwnerEntry]) -> list[OwnerEntry]:
     """Merge the oldest entries of updates, separately for each version, until few enough are left."""
     kept = {entry.identity: entry for entry in entries}
     updates = sorted((entry for entry in entries if entry.operation == UPDATE), key=_order)
-    firsts: dict[str, Entry] = {}
-    merged: dict[str, list[Entry]] = {}
+    firsts: dict[str, OwnerEntry] = {}
+    merged: dict[str, list[OwnerEntry]] = {}
     excess = len(updates) - _UPDATES_MAX
     for entry in updates:
         if excess <= 0:
@@ -122,7 +122,7 @@ def _with_oldest_merged(entries: Sequence[Entry]) -> list[Entry]:
             merged.setdefault(entry.api_version, []).append(entry)
             excess -= 1
     for version, parts in merged.items():
-        oldest = Entry(_OLDEST, UPDATE, version, time_s=parts[-1].time_s)
+        oldest = OwnerEntry(_OLDEST, UPDATE, version, time_s=parts[-1].time_s)
         parts.append(kept.get(oldest.identity, firsts[version]))
         for part in parts:
             kept.pop(part.identity, None)
@@ -130,17 +130,17 @@ def _with_oldest_merged(entries: Sequence[Entry]) -> list[Entry]:
     return list(kept.values())
 
 
-def _order(entry: Entry) -> tuple[str, int, str, str, str]:
+def _order(entry: OwnerEntry) -> tuple[str, int, str, str, str]:
     return entry.operation, entry.time_s, entry.manager, entry.api_version, entry.subresource
 
 
 # -- the stored form ------------------------------------------------------------------------------------------------
 
 
-def read_entries(meta: Any) -> list[Entry]:
+def read_entries(meta: Any) -> list[OwnerEntry]:
     """The entries of an ObjectMeta. If one of them is invalid, the result is empty: Kubernetes does not refuse such an
     object, because some clients damage fields that they do not know."""
-    found: dict[tuple[str, str, str, str], Entry] = {}
+    found: dict[tuple[str, str, str, str], OwnerEntry] = {}
     for message in meta.managedFields[:]:  # a slice is faster than an iterator
         encoded = message.SerializeToString()
         entry = _DECODED.get(encoded)
@@ -154,22 +154,22 @@ def read_entries(meta: Any) -> list[Entry]:
     return list(found.values())
 
 
-def _decoded(one: ManagedFieldsEntry) -> Entry:
+def _decoded(one: ManagedFieldsEntry) -> OwnerEntry:
     if one.operation not in (APPLY, UPDATE) or one.fieldsType != "FieldsV1" or not one.apiVersion:
         raise ValueError("an entry must have an operation, a version and the type FieldsV1")
     if not all(isinstance(text, str) for text in (one.manager, one.apiVersion, one.subresource)):
         raise ValueError("a string is not UTF-8")
     fields = _fields_of(one.fieldsV1.Raw)
-    return Entry(one.manager, one.operation, one.apiVersion, one.subresource, one.time.seconds, fields)
+    return OwnerEntry(one.manager, one.operation, one.apiVersion, one.subresource, one.time.seconds, fields)
 
 
-def write_entries(meta: Any, entries: Iterable[Entry]) -> None:
+def write_entries(meta: Any, entries: Iterable[OwnerEntry]) -> None:
     """Set the entries of an ObjectMeta, in Kubernetes' order: those of applies first, then by time."""
     meta.ClearField("managedFields")
     meta.MergeFromString(b"".join([_ENCODED.get(entry) or _encoded(entry) for entry in sorted(entries, key=_order)]))
 
 
-def _encoded(entry: Entry) -> bytes:
+def _encoded(entry: OwnerEntry) -> bytes:
     """An ObjectMeta that has only this entry."""
     meta = ObjectMeta()
     one = meta.managedFields.add(

@@ -18,7 +18,7 @@ from controlplane.base.cooperative import let_others_run
 from controlplane.kube.encoding.schema import Schema
 
 __all__ = [
-    "Difference",
+    "ChangedFields",
     "Fields",
     "Path",
     "applied_fields",
@@ -168,7 +168,7 @@ def _is_declared(schema: Schema | None, step: str) -> bool:
 # -- sets of fields -------------------------------------------------------------------------------------------------
 
 
-class Difference(NamedTuple):
+class ChangedFields(NamedTuple):
     """The fields that are new or have a new value, and the fields that were removed. A mapping or list that is new or
     removed is included with all its content."""
 
@@ -176,12 +176,12 @@ class Difference(NamedTuple):
     removed: Fields
 
 
-def compare(before: Any, after: Any, schema: Schema | None) -> Difference:
+def compare(before: Any, after: Any, schema: Schema | None) -> ChangedFields:
     """Compare two versions of an object."""
     changed: list[Path] = []
     removed: list[Path] = []
     _compare(before, after, schema, (), changed, removed)
-    return Difference(frozenset(changed), frozenset(removed))
+    return ChangedFields(frozenset(changed), frozenset(removed))
 
 
 def _compare(

@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 from controlplane.api.codec import as_answered
 from controlplane.api.kind import Kind
 from controlplane.api.ownership import upgrade
-from controlplane.api.ownership.entries import PATH_BYTES, UPDATE, Entry, after_update, read_entries, write_entries
-from controlplane.api.ownership.fields import Difference, Fields, Path, compare, path_of, up_to_atomic
+from controlplane.api.ownership.entries import PATH_BYTES, UPDATE, OwnerEntry, after_update, read_entries, write_entries
+from controlplane.api.ownership.fields import ChangedFields, Fields, Path, compare, path_of, up_to_atomic
 from controlplane.api.ownership.go_values import empty_values, go_values, is_built_in, schema_of
 from controlplane.api.ownership.reset_fields import ownable, reset_fields
 from controlplane.api.ownership.shapes import shape_of
@@ -26,7 +26,7 @@ from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.schema import published_kinds
 
 __all__ = [
-    "Writer",
+    "FieldWriter",
     "copy_entries",
     "in_current_schema",
     "keep_times",
@@ -42,23 +42,23 @@ _OWNED_METADATA: Final = ("annotations", "finalizers", "generateName", "labels",
 #: Larger objects rarely share their shape with others.
 _SHAPED_BYTES_MAX: Final = 64 * 1024
 
-_CREATED_BY_SHAPE: Final = ByteLimitedCache[Difference](8 * MIB)
+_CREATED_BY_SHAPE: Final = ByteLimitedCache[ChangedFields](8 * MIB)
 _IN_CURRENT_SCHEMA: Final = ByteLimitedCache[Fields](4 * MIB)
 
 
-class Writer(NamedTuple):
+class FieldWriter(NamedTuple):
     """The manager of a write, the time, and the subresource through which the manager writes."""
 
     manager: str
     now_s: int
     subresource: str = ""
 
-    def entry(self, api_version: str, operation: str = UPDATE) -> Entry:
+    def entry(self, api_version: str, operation: str = UPDATE) -> OwnerEntry:
         """The writer's entry, without fields."""
-        return Entry(self.manager, operation, api_version, self.subresource, self.now_s)
+        return OwnerEntry(self.manager, operation, api_version, self.subresource, self.now_s)
 
 
-def record_create(kind: Kind, obj: Any, writer: Writer) -> None:
+def record_create(kind: Kind, obj: Any, writer: FieldWriter) -> None:
     """Set the entries of a new object, which has its defaults and has not passed admission."""
     entries = read_entries(obj.metadata)
     if _has_malformed_version(entries):
@@ -68,12 +68,12 @@ def record_create(kind: Kind, obj: Any, writer: Writer) -> None:
     write_entries(obj.metadata, entries)
 
 
-def _has_malformed_version(entries: Iterable[Entry]) -> bool:
+def _has_malformed_version(entries: Iterable[OwnerEntry]) -> bool:
     """With such an entry, Kubernetes does not record the write."""
     return any(entry.api_version.count("/") > 1 for entry in entries)
 
 
-def _created(kind: Kind, obj: Any) -> Difference:
+def _created(kind: Kind, obj: Any) -> ChangedFields:
     schema, size_bytes = schema_of(kind), obj.ByteSize()
     key = (kind.qualified, shape_of(obj, schema)) if kind.is_typed and size_bytes <= _SHAPED_BYTES_MAX else None
     created = _CREATED_BY_SHAPE.get(key)
@@ -86,7 +86,7 @@ def _created(kind: Kind, obj: Any) -> Difference:
     return created
 
 
-def record_update(kind: Kind, new: Any, sent: Any, old: Any, writer: Writer) -> None:
+def record_update(kind: Kind, new: Any, sent: Any, old: Any, writer: FieldWriter) -> None:
     """Set the entries of ``new``, the next state of ``old``. ``sent`` is the object that the client sent or that its
     patch made, without defaults."""
     stored = entries = read_entries(old.metadata)
@@ -166,7 +166,7 @@ def _values_of(kind: Kind, parts: dict[str, Any]) -> dict[str, Any]:
     return as_answered(kind.message(api_version=kind.api_version, kind=kind.kind, **parts))
 
 
-def in_current_schema(kind: Kind, entries: Iterable[Entry]) -> list[Entry]:
+def in_current_schema(kind: Kind, entries: Iterable[OwnerEntry]) -> list[OwnerEntry]:
     """Drop the entries of versions that do not exist. If the definition of a custom kind has made a mapping or list
     atomic, the owners of its content get the whole value."""
     known = [one for one in entries if one.api_version == kind.api_version or _is_version_of(kind, one.api_version)]
@@ -211,5 +211,5 @@ def keep_times(new: Any, old: Any) -> None:
         copy_entries(new, old)
 
 
-def _without_times(obj: Any) -> set[Entry]:
+def _without_times(obj: Any) -> set[OwnerEntry]:
     return {entry._replace(time_s=0) for entry in read_entries(obj.metadata)}

@@ -11,7 +11,7 @@ from typing import Final
 
 from controlplane.api.kind import Kind
 from controlplane.api.ownership.entries import NEVER_OWNED
-from controlplane.api.ownership.fields import Difference, Fields, Path, path_of
+from controlplane.api.ownership.fields import ChangedFields, Fields, Path, path_of
 
 __all__ = ["outside", "ownable", "reset_fields"]
 
@@ -54,6 +54,6 @@ def outside(fields: Fields, reset: Sequence[Path]) -> Fields:
     return fields
 
 
-def ownable(difference: Difference, reset: Sequence[Path]) -> Difference:
+def ownable(difference: ChangedFields, reset: Sequence[Path]) -> ChangedFields:
     """The part of a difference that changes owners."""
-    return Difference(outside(difference.changed - NEVER_OWNED, reset), outside(difference.removed, reset))
+    return ChangedFields(outside(difference.changed - NEVER_OWNED, reset), outside(difference.removed, reset))

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from controlplane.api.codec import load_json, read_object
 from controlplane.api.kind import Kind
-from controlplane.api.ownership.entries import BEFORE_FIRST_APPLY, UPDATE, Entry
+from controlplane.api.ownership.entries import BEFORE_FIRST_APPLY, UPDATE, OwnerEntry
 from controlplane.api.ownership.fields import Fields, Path, compare, path_of
 from controlplane.api.ownership.go_values import empty_values, go_values, schema_of
 from controlplane.api.ownership.reset_fields import ownable, reset_fields
@@ -56,16 +56,18 @@ def _is_from_earlier_release(obj: Any) -> bool:
     return uid != _with_checksum(uid)
 
 
-def has_unknown_owners(obj: Any, entries: Sequence[Entry]) -> bool:
+def has_unknown_owners(obj: Any, entries: Sequence[OwnerEntry]) -> bool:
     """Whether an earlier release stored the object, and did not record who wrote its fields."""
     return (not entries or any(map(_is_before_first_apply, entries))) and _is_from_earlier_release(obj)
 
 
-def _is_before_first_apply(entry: Entry) -> bool:
+def _is_before_first_apply(entry: OwnerEntry) -> bool:
     return entry.manager == BEFORE_FIRST_APPLY and not entry.subresource
 
 
-def with_first_owners(kind: Kind, old: Any, stored: Sequence[Entry], given: Sequence[Entry]) -> list[Entry]:
+def with_first_owners(
+    kind: Kind, old: Any, stored: Sequence[OwnerEntry], given: Sequence[OwnerEntry]
+) -> list[OwnerEntry]:
     """Complete the entries of an object that :func:`has_unknown_owners`.
 
     ``given`` are the stored entries, or those with which the client replaces them. In the second case, the client may
@@ -83,7 +85,9 @@ def with_first_owners(kind: Kind, old: Any, stored: Sequence[Entry], given: Sequ
     return _with_fields(entries, _first_entry(kind, old, BEFORE_UPGRADE), unknown)
 
 
-def before_apply(kind: Kind, old: Any, stored: Sequence[Entry], manager: str, config: dict[str, Any]) -> list[Entry]:
+def before_apply(
+    kind: Kind, old: Any, stored: Sequence[OwnerEntry], manager: str, config: dict[str, Any]
+) -> list[OwnerEntry]:
     """The entries with which a server-side apply begins."""
     if not _is_from_earlier_release(old):
         return list(stored)
@@ -97,7 +101,7 @@ def before_apply(kind: Kind, old: Any, stored: Sequence[Entry], manager: str, co
     return entries
 
 
-def _handed_to_helm(kind: Kind, old: Any, entries: list[Entry], config: dict[str, Any]) -> list[Entry]:
+def _handed_to_helm(kind: Kind, old: Any, entries: list[OwnerEntry], config: dict[str, Any]) -> list[OwnerEntry]:
     """Release the fields of a chart. On Kubernetes, Helm takes over what it wrote before it used server-side apply, so
     that it can change and remove those fields without a conflict."""
     if not any(entry.manager == BEFORE_UPGRADE for entry in entries):
@@ -111,11 +115,11 @@ def _handed_to_helm(kind: Kind, old: Any, entries: list[Entry], config: dict[str
     return [entry for entry in left if entry.fields]
 
 
-def _first_entry(kind: Kind, old: Any, manager: str) -> Entry:
-    return Entry(manager, UPDATE, kind.api_version, time_s=old.metadata.creationTimestamp.seconds)
+def _first_entry(kind: Kind, old: Any, manager: str) -> OwnerEntry:
+    return OwnerEntry(manager, UPDATE, kind.api_version, time_s=old.metadata.creationTimestamp.seconds)
 
 
-def _with_fields(entries: list[Entry], owner: Entry, fields: Fields) -> list[Entry]:
+def _with_fields(entries: list[OwnerEntry], owner: OwnerEntry, fields: Fields) -> list[OwnerEntry]:
     if not fields:
         return entries
     earlier = next((entry for entry in entries if entry.identity == owner.identity), owner)

@@ -13,14 +13,14 @@ from controlplane.api.ownership import upgrade
 from controlplane.api.ownership.entries import (
     APPLY,
     BEFORE_FIRST_APPLY,
-    Entry,
+    OwnerEntry,
     after_update,
     read_entries,
     write_entries,
 )
 from controlplane.api.ownership.fields import Fields, Path, applied_fields, compare, schema_errors
 from controlplane.api.ownership.go_values import empty_values, go_values, schema_of
-from controlplane.api.ownership.recording import Writer, in_current_schema
+from controlplane.api.ownership.recording import FieldWriter, in_current_schema
 from controlplane.api.ownership.reset_fields import ownable, reset_fields
 from controlplane.api.ownership.upgrade import LAST_APPLIED
 from controlplane.api.patches.patching import check_identity
@@ -43,7 +43,9 @@ _SHOWN_ERROR_CHARS_MAX: Final = 1_000
 Values = dict[str, Any]
 
 
-def server_side_applied(kind: Kind, old: Any, request: PatchRequest, writer: Writer, warnings: RequestWarnings) -> Any:
+def server_side_applied(
+    kind: Kind, old: Any, request: PatchRequest, writer: FieldWriter, warnings: RequestWarnings
+) -> Any:
     """Apply a configuration to ``old``, which is None if the object does not exist. The result has its entries in
     ``managedFields``, but no defaults yet.
 
@@ -111,8 +113,13 @@ def read_configuration(
 
 
 def first_entries(
-    empty: Values, live: Values, writer: Writer, api_version: str, schema: Schema | None, reset: Sequence[Path] = ()
-) -> list[Entry]:
+    empty: Values,
+    live: Values,
+    writer: FieldWriter,
+    api_version: str,
+    schema: Schema | None,
+    reset: Sequence[Path] = (),
+) -> list[OwnerEntry]:
     """The entries for an object that has none: one manager stands for all earlier writers."""
     earlier = writer._replace(manager=BEFORE_FIRST_APPLY).entry(api_version)
     return after_update((), earlier, ownable(compare(empty, live, schema), reset))

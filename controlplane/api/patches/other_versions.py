@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from controlplane.api.kind import Kind
-from controlplane.api.ownership.entries import Entry, read_entries, taken_from, write_entries
+from controlplane.api.ownership.entries import OwnerEntry, read_entries, taken_from, write_entries
 from controlplane.api.ownership.fields import compare
 from controlplane.api.ownership.go_values import go_values, is_built_in, schema_of
 from controlplane.api.patches.server_side_apply import check_conflicts
@@ -60,8 +60,8 @@ def _converted(obj: Any, kind: Kind, to: Kind) -> dict[str, Any]:
 
 
 def _remaining(
-    entries: Sequence[Entry], kind: Kind, before: dict[str, Any], after: dict[str, Any], *, force: bool
-) -> list[Entry]:
+    entries: Sequence[OwnerEntry], kind: Kind, before: dict[str, Any], after: dict[str, Any], *, force: bool
+) -> list[OwnerEntry]:
     """The entries after a change of an object in the version of ``kind``."""
     # Metadata has the same paths in all versions, so it is compared already.
     difference = compare({**before, "metadata": {}}, {**after, "metadata": {}}, schema_of(kind))

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from controlplane.api.ownership.entries import NEVER_OWNED, Entry, taken_from
+from controlplane.api.ownership.entries import NEVER_OWNED, OwnerEntry, taken_from
 from controlplane.api.ownership.fields import (
     Fields,
     Path,
@@ -43,14 +43,14 @@ Values = dict[str, Any]
 def server_side_apply(
     live: Values,
     config: Values,
-    entries: Sequence[Entry],
-    applier: Entry,
+    entries: Sequence[OwnerEntry],
+    applier: OwnerEntry,
     schema: Schema | None,
     *,
     reset: Sequence[Path] = (),
     force: bool = False,
     forced_fields: Fields = _NONE,
-) -> tuple[Values, list[Entry]]:
+) -> tuple[Values, list[OwnerEntry]]:
     """Merge a configuration into an object. Returns the new object and its entries. No argument is changed.
 
     Args:
@@ -88,14 +88,14 @@ def _pruned(values: Values, earlier: Fields, owned: Fields, schema: Schema | Non
     return without(values, (present - left) & earlier, schema) or {}
 
 
-def check_conflicts(entries: Iterable[Entry], changed: Fields) -> None:
+def check_conflicts(entries: Iterable[OwnerEntry], changed: Fields) -> None:
     """Raise ConflictError if one of the entries has a changed field."""
     found = [
         (entry, path)
         for entry in sorted(entries, key=lambda entry: entry.identity)
         for path in sorted(entry.fields & changed, key=in_order)
     ]
-    conflicts: dict[Entry, list[str]] = {}
+    conflicts: dict[OwnerEntry, list[str]] = {}
     for entry, path in found[:_SHOWN_CONFLICTS_MAX]:
         conflicts.setdefault(entry, []).append(shown(path)[:_SHOWN_PATH_CHARS_MAX])
     causes = [

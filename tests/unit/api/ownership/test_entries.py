@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from controlplane.api.ownership.entries import Entry, after_update, read_entries, write_entries
+from controlplane.api.ownership.entries import OwnerEntry, after_update, read_entries, write_entries
 from controlplane.api.ownership.fields import applied_fields, compare, shown, up_to_atomic
 from controlplane.kube.encoding.schema import published
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
@@ -17,7 +17,7 @@ CONFIG_MAP = published("v1", "ConfigMap")
 
 def fields_v1(fields):
     meta = ObjectMeta()
-    write_entries(meta, [Entry("a", "Apply", "v1", fields=fields)])
+    write_entries(meta, [OwnerEntry("a", "Apply", "v1", fields=fields)])
     return json.loads(meta.managedFields[0].fieldsV1.Raw)
 
 
@@ -37,7 +37,7 @@ def data_fields(*names):
 
 def updated(entries, manager, time_s, before, after, api_version="v1"):
     difference = compare({"data": before}, {"data": after}, CONFIG_MAP)
-    return after_update(entries, Entry(manager, "Update", api_version, time_s=time_s), difference)
+    return after_update(entries, OwnerEntry(manager, "Update", api_version, time_s=time_s), difference)
 
 
 def test_fields_are_named_as_kubernetes_stores_them():
@@ -121,20 +121,20 @@ def test_steps_of_an_unknown_form_are_ignored():
 
 
 def test_an_update_takes_only_the_fields_that_it_changes():
-    first = Entry("first", "Apply", "v1", time_s=1, fields=data_fields(*"abc"))
+    first = OwnerEntry("first", "Apply", "v1", time_s=1, fields=data_fields(*"abc"))
     assert updated([first], "second", 2, {"a": "1", "b": "2", "c": "3"}, {"a": "1", "b": "new", "d": "4"}) == [
         first._replace(fields=data_fields("a")),
-        Entry("second", "Update", "v1", time_s=2, fields=data_fields(*"bd")),
+        OwnerEntry("second", "Update", "v1", time_s=2, fields=data_fields(*"bd")),
     ]
 
 
 def test_an_update_that_only_removes_fields_keeps_its_time():
-    first = Entry("first", "Update", "v1", time_s=1, fields=data_fields(*"ab"))
+    first = OwnerEntry("first", "Update", "v1", time_s=1, fields=data_fields(*"ab"))
     assert updated([first], "first", 2, {"a": "1", "b": "2"}, {"a": "1"}) == [first._replace(fields=data_fields("a"))]
 
 
 def test_a_manager_without_fields_loses_its_entry():
-    first = Entry("first", "Apply", "v1", fields=data_fields("a"))
+    first = OwnerEntry("first", "Apply", "v1", fields=data_fields("a"))
     assert [entry.manager for entry in updated([first], "second", 1, {"a": "1"}, {"a": "2"})] == ["second"]
 
 
@@ -151,9 +151,9 @@ def test_beyond_ten_updaters_the_oldest_of_each_version_are_merged():
 
 def test_entries_are_stored_in_kubernetes_order_and_read_back():
     entries = [
-        Entry("kubectl", "Apply", "v1", "", 5, data_fields("a")),
-        Entry("scaler", "Update", "v1", "scale", 0, data_fields("b")),
-        Entry("agent", "Update", "v1", "status", 3, data_fields("c")),
+        OwnerEntry("kubectl", "Apply", "v1", "", 5, data_fields("a")),
+        OwnerEntry("scaler", "Update", "v1", "scale", 0, data_fields("b")),
+        OwnerEntry("agent", "Update", "v1", "status", 3, data_fields("c")),
     ]
     meta = ObjectMeta()
     write_entries(meta, reversed(entries))

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from controlplane.api.ownership.entries import Entry, write_entries
+from controlplane.api.ownership.entries import OwnerEntry, write_entries
 from controlplane.api.ownership.fields import applied_fields, compare
 from controlplane.api.ownership.go_values import go_values, schema_of
 from controlplane.api.ownership.upgrade import LAST_APPLIED
@@ -75,9 +75,9 @@ async def store_as_released(site, manifest, later=None, *, history="kubectl appl
     values, schema = go_values(obj), schema_of(kind)
     everything = compare({}, {name: values[name] for name in ("data", "spec") if name in values}, schema).changed
     applied = applied_fields({name: manifest[name] for name in ("data", "spec") if name in manifest}, schema)
-    flux_entry = Entry("kustomize-controller", "Apply", kind.api_version, fields=applied)
+    flux_entry = OwnerEntry("kustomize-controller", "Apply", kind.api_version, fields=applied)
     entries = {
-        "first apply": [flux_entry, Entry("before-first-apply", "Update", kind.api_version, fields=everything)],
+        "first apply": [flux_entry, OwnerEntry("before-first-apply", "Update", kind.api_version, fields=everything)],
         "taken over": [flux_entry._replace(fields=everything)],
     }
     write_entries(obj.metadata, entries.get(history, ()))

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from controlplane.api.ownership.entries import Entry
+from controlplane.api.ownership.entries import OwnerEntry
 from controlplane.api.ownership.fields import path_of
 from controlplane.api.ownership.recording import in_current_schema
 from controlplane.api.patches.patching import patched
@@ -36,13 +36,13 @@ def test_the_error_for_many_conflicts_below_a_long_key_is_limited() -> None:
     above = path_of("spec", "k" * 10_000)
     fields = frozenset((*above, f"f:{number}") for number in range(3_000))
     with pytest.raises(ConflictError, match="3000 conflicts") as caught:
-        check_conflicts([Entry("other", "Apply", "v1", fields=fields)], fields)
+        check_conflicts([OwnerEntry("other", "Apply", "v1", fields=fields)], fields)
     assert [len(cause.field) for cause in caught.value.causes] == [1_000] * 1_000
 
 
 def test_versions_in_a_clients_entries_are_dropped_without_being_cached() -> None:
     before = published.cache_info().currsize
-    assert in_current_schema(PODS, [Entry("other", "Apply", "unknown/v7")]) == []
+    assert in_current_schema(PODS, [OwnerEntry("other", "Apply", "unknown/v7")]) == []
     assert published.cache_info().currsize == before
 
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from controlplane.api.ownership.entries import Entry, after_update
+from controlplane.api.ownership.entries import OwnerEntry, after_update
 from controlplane.api.ownership.fields import applied_fields, compare, schema_errors, shown
 from controlplane.api.patches.server_side_apply import server_side_apply
 from controlplane.kube.encoding.schema import Schema, published
@@ -23,13 +23,13 @@ class Applied:
 
     def apply(self, manager, config, *, force=False):
         self.now_s += 1
-        applier = Entry(manager, "Apply", "apps/v1", time_s=self.now_s)
+        applier = OwnerEntry(manager, "Apply", "apps/v1", time_s=self.now_s)
         self.live, self.owners = server_side_apply(self.live, config, self.owners, applier, self.schema, force=force)
         return self.live
 
     def update(self, manager, live):
         self.now_s += 1
-        writer = Entry(manager, "Update", "apps/v1", time_s=self.now_s)
+        writer = OwnerEntry(manager, "Update", "apps/v1", time_s=self.now_s)
         self.live, self.owners = live, after_update(self.owners, writer, compare(self.live, live, self.schema))
 
     def of(self, manager):
