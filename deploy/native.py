@@ -42,6 +42,8 @@ _COMPILED = (
     "kube/quantity.py",
     "base/encoding.py",
     "base/plain_metrics.py",
+    "base/pacing.py",
+    "base/paced_transport.py",
     "transport/h2/[!_]*.py",
     "transport/peer_connection.py",
     "etcd/calls.py",

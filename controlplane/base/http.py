@@ -192,7 +192,7 @@ class ObservabilityServer:
             self.check_certificates()
 
     def _own_paths(self) -> web.Application:
-        app = web.Application(client_max_size=self._body_bytes_max, middlewares=[_take_turns, self._refuse_web_pages])
+        app = web.Application(client_max_size=self._body_bytes_max, middlewares=[self._before_handler])
         app.router.add_get("/metrics", self._metrics)
         app.router.add_get("/version", self._version)
         app.router.add_get("/version/", self._version)  # some Kubernetes clients use this path
@@ -203,11 +203,15 @@ class ObservabilityServer:
         return app
 
     @web.middleware
-    async def _refuse_web_pages(
+    async def _before_handler(
         self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
-        """Refuse requests from web pages of other sites. A browser lets any page send requests to this port, and names
-        the page's site in the Origin header. Other programs do not send this header."""
+        """Let a pipelined request wait for its turn, and refuse requests from web pages of other sites. A browser lets
+        any page send requests to this port, and names the page's site in the Origin header. Other programs do not send
+        this header."""
+        transport: object = request.transport
+        if isinstance(transport, PacedTransport) and (turn := transport.next_request()) is not None:
+            await turn
         origin = request.headers.get("Origin")
         if origin is None or _is_our_own(origin, request):
             return await handler(request)
@@ -281,16 +285,6 @@ class ObservabilityServer:
             for outcomes in self._outcomes:
                 outcomes.count(name, endpoint, well=not outcome)
         return results
-
-
-@web.middleware
-async def _take_turns(
-    request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
-) -> web.StreamResponse:
-    transport = request.transport
-    if isinstance(transport, PacedTransport):
-        await transport.begin_request()
-    return await handler(request)
 
 
 def name_caller(request: web.BaseRequest, user: str) -> None:

@@ -13,23 +13,23 @@ import resource
 import socket
 import ssl
 import time
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, cast
 
-import prometheus_client
+from prometheus_client import Counter
 
 from controlplane.base.identity import ADMINS, MEMBERS, NODES
 from controlplane.base.limits import MIB
 from controlplane.base.listener import ACCEPT_PAUSE_S, Refusals, configure
 from controlplane.base.paced_transport import PacedTransport
-from controlplane.base.pacing import Caller, Lane, Pacer
+from controlplane.base.pacing import Lane, PortCaller, TurnScheduler
 
 __all__ = ["PacedPort"]
 
 _log = logging.getLogger("quarterdeck.tls")
 
-_EVICTED: Final = prometheus_client.Counter(
+_EVICTED: Final = Counter(
     "quarterdeck_connections_evicted_total",
     "Connections that a port closed because it had too many connections or handshakes, or buffered too much memory.",
     ["port", "reason"],
@@ -82,11 +82,11 @@ class PacedPort:
         self._detects_tls = detects_tls
         self._refusals = Refusals(name)
         self._loop = asyncio.get_running_loop()
-        self._pacer = Pacer(self._after_turns)
+        self._scheduler = TurnScheduler(self._after_turns)
         self._acceptors: list[_Acceptor] = []
-        self._callers: dict[tuple[Lane, str], Caller] = {}
+        self._callers: dict[tuple[Lane, str], PortCaller] = {}
         #: The connections of each caller, and the handshakes that have begun. The oldest is first.
-        self._members: dict[Caller, dict[PacedTransport, None]] = {}
+        self._members: dict[PortCaller, dict[PacedTransport, None]] = {}
         self._handshakes: dict[PacedTransport, None] = {}
         self._count = 0
         #: The bytes of each connection at the last audit, and since when they have not shrunk.
@@ -99,7 +99,7 @@ class PacedPort:
     def start(self, sockets: Sequence[socket.socket], context: ssl.SSLContext | None) -> None:
         """Accept connections from listening sockets, which the port closes when it stops. None means no TLS."""
         for listening in sockets:
-            acceptor = _Acceptor(self._name, self._pacer, listening, lambda new, at: self._admit(new, at, context))
+            acceptor = _Acceptor(self._name, self._scheduler, listening, lambda new, at: self._admit(new, at, context))
             self._acceptors.append(acceptor)
 
     def stop_accepting(self) -> None:
@@ -121,7 +121,7 @@ class PacedPort:
             transport.abort()
         if self._sweeper is not None:
             self._sweeper.cancel()
-        self._pacer.close()
+        self._scheduler.close()
 
     def connections(self) -> Iterator[PacedTransport]:
         """Return all connections, also those in their handshake."""
@@ -129,10 +129,6 @@ class PacedPort:
             yield from members
 
     # -- interface for connections
-
-    def ask(self, transport: PacedTransport) -> None:
-        """Queue a connection for a turn."""
-        self._pacer.ask(transport.caller, transport)
 
     def name(self, transport: PacedTransport, user: str) -> None:
         """Count a connection for an authenticated user."""
@@ -144,7 +140,7 @@ class PacedPort:
         self._count -= 1
         self._handshakes.pop(transport, None)
         self._held.pop(transport, None)
-        self._pacer.remove(transport.socket.fileno())
+        self._scheduler.remove(transport.socket.fileno())
 
     def on_first_bytes(self, transport: PacedTransport, first: bytes) -> None:
         """Group a new connection by its address and its TLS library. Nothing else is known before the handshake, but
@@ -190,14 +186,14 @@ class PacedPort:
 
     # -- callers
 
-    def _caller(self, lane: Lane, name: str, *, is_known: bool = False) -> Caller:
+    def _caller(self, lane: Lane, name: str, *, is_known: bool = False) -> PortCaller:
         caller = self._callers.get((lane, name))
         if caller is None:
-            caller = self._callers[lane, name] = Caller(name, lane, is_known=is_known)
+            caller = self._callers[lane, name] = PortCaller(name, lane, is_known=is_known)
             self._members[caller] = {}
         return caller
 
-    def _move(self, transport: PacedTransport, caller: Caller) -> None:
+    def _move(self, transport: PacedTransport, caller: PortCaller) -> None:
         if caller is not transport.caller:
             self._leave(transport)
             transport.caller = caller
@@ -224,9 +220,9 @@ class PacedPort:
             connection.close()
             return
         caller = self._caller(Lane.HANDSHAKES, address[0])
-        transport = PacedTransport(self, connection, address, caller, context)
+        transport = PacedTransport(self, self._scheduler, connection, address, caller, context)
         transport.deadline_s = time.monotonic() + _HANDSHAKE_S
-        self._pacer.add(connection.fileno(), transport)
+        self._scheduler.add(connection.fileno(), transport)
         self._members[caller][transport] = None
         self._count += 1
         if self._sweeper is None:
@@ -297,7 +293,7 @@ class PacedPort:
         if excess <= 0:
             return
         excess -= max(sizes, key=sizes.__getitem__).largest_answer_bytes()  # one answer may exceed the limits
-        of_caller: Counter[Caller] = Counter()
+        of_caller: dict[PortCaller, int] = defaultdict(int)
         for transport, size in sizes.items():
             of_caller[transport.caller] += size
         for transport in sorted(sizes, key=lambda one: (of_caller[one.caller], sizes[one]), reverse=True):
@@ -317,27 +313,27 @@ class _Acceptor:
     """A listening socket. It takes turns with the handshakes."""
 
     def __init__(
-        self, port: str, pacer: Pacer, listening: socket.socket, admit: Callable[[socket.socket, Any], None]
+        self, port: str, scheduler: TurnScheduler, listening: socket.socket, admit: Callable[[socket.socket, Any], None]
     ) -> None:
         self._port = port
-        self._pacer = pacer
+        self._scheduler = scheduler
         self._listening = listening
         self._admit = admit
-        self._caller = Caller("new connections", Lane.HANDSHAKES, is_known=False)
+        self._caller = PortCaller("new connections", Lane.HANDSHAKES, is_known=False)
         self._retry: asyncio.TimerHandle | None = None
         self._is_closed = False
-        pacer.add(listening.fileno(), self)
+        scheduler.add(listening.fileno(), self)
 
     def close(self) -> None:
         self._is_closed = True
         if self._retry is not None:
             self._retry.cancel()
-        self._pacer.remove(self._listening.fileno())
+        self._scheduler.remove(self._listening.fileno())
         self._listening.close()
 
     def on_events(self, events: int) -> None:
         if not self._caller.waiting and self._retry is None:
-            self._pacer.ask(self._caller, self)
+            self._scheduler.ask(self._caller, self)
 
     def take_turn(self) -> float:
         if self._is_closed:

@@ -14,10 +14,11 @@ import socket
 import ssl
 import time
 from collections import deque
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final, Protocol, cast
 
-from controlplane.base.pacing import Caller
+from controlplane.base.pacing import PortCaller, TurnScheduler
 
 __all__ = ["HTTP_REQUEST_S", "PACED", "Buffers", "PacedTransport", "Port"]
 
@@ -50,7 +51,6 @@ class Buffers(Protocol):
 class Port(Protocol):
     """A port as its connections use it, see ``paced_port.PacedPort``."""
 
-    def ask(self, transport: PacedTransport) -> None: ...
     def name(self, transport: PacedTransport, user: str) -> None: ...
     def forget(self, transport: PacedTransport) -> None: ...
     def on_first_bytes(self, transport: PacedTransport, first: bytes) -> None: ...
@@ -59,8 +59,9 @@ class Port(Protocol):
     def on_established(self, transport: PacedTransport) -> asyncio.BaseProtocol: ...
 
 
-class PacedTransport(asyncio.Transport):
-    """An accepted connection. Its protocol is created after the handshake.
+class PacedTransport:
+    """An accepted connection. Its protocol is created after the handshake. It has the methods of asyncio.Transport
+    but does not inherit from it, so that it can be compiled (``deploy/native.py``).
 
     Attributes:
         context: the TLS context, or None without TLS. The port may change it when it sees the first bytes.
@@ -70,9 +71,14 @@ class PacedTransport(asyncio.Transport):
     """
 
     def __init__(
-        self, port: Port, connection: socket.socket, address: Any, caller: Caller, context: ssl.SSLContext | None
+        self,
+        port: Port,
+        scheduler: TurnScheduler,
+        connection: socket.socket,
+        address: Any,
+        caller: PortCaller,
+        context: ssl.SSLContext | None,
     ) -> None:
-        super().__init__()
         self.socket = connection
         self.address = address
         self.caller = caller
@@ -83,6 +89,7 @@ class PacedTransport(asyncio.Transport):
         self.buffers: Buffers | None = None
         self.is_waiting = False
         self._port = port
+        self._scheduler = scheduler
         self._protocol: asyncio.Protocol | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._has_spoken = self._is_readable = self._has_ended = False
@@ -109,13 +116,15 @@ class PacedTransport(asyncio.Transport):
         if not self.caller.is_known and not self._is_closed:
             self._port.name(self, user)
 
-    async def begin_request(self) -> None:
-        """Wait for a turn, unless the request came in a turn of its own. This paces pipelined requests of HTTP/1."""
-        if not self._has_credit and not self._is_closing:
-            self._next_request = asyncio.get_running_loop().create_future()
-            self._ask()
-            await self._next_request
-        self._has_credit = False
+    def next_request(self) -> asyncio.Future[None] | None:
+        """Return a future for the next turn, or None if the request came in a turn of its own. This paces pipelined
+        requests of HTTP/1."""
+        if self._has_credit or self._is_closing:
+            self._has_credit = False
+            return None
+        self._next_request = asyncio.get_running_loop().create_future()
+        self._ask()
+        return self._next_request
 
     # -- asyncio.Transport
 
@@ -192,6 +201,9 @@ class PacedTransport(asyncio.Transport):
             self._is_paused = True
             self._protocol.pause_writing()
 
+    def writelines(self, pieces: Iterable[bytes | bytearray | memoryview]) -> None:
+        self.write(b"".join(pieces))
+
     def close(self) -> None:
         """Send the buffered data, then close the connection."""
         if self._is_closing:
@@ -205,14 +217,14 @@ class PacedTransport(asyncio.Transport):
     def abort(self) -> None:
         self._end(None)
 
-    # -- interface for the port and the pacer
+    # -- interface for the port and the scheduler
 
     def establish(self) -> None:
         """Create the protocol. Without TLS, the port calls this."""
         self.deadline_s = None
         self._has_spoken = True
         self._protocol = cast(asyncio.Protocol, self._port.on_established(self))
-        self._protocol.connection_made(self)
+        self._protocol.connection_made(cast(Any, self))
 
     def evict(self) -> None:
         """Abort the connection, and tell its protocol at once. No method of that protocol may be running."""
@@ -240,7 +252,7 @@ class PacedTransport(asyncio.Transport):
             self._peek()
         if not self.is_waiting and self._has_work():
             self.is_waiting = True
-            self._port.ask(self)
+            self._scheduler.ask(self.caller, self)
 
     def take_turn(self) -> float:
         self.started_s = 0.0
@@ -280,7 +292,7 @@ class PacedTransport(asyncio.Transport):
     def _ask(self) -> None:
         if not self.is_waiting and not self._is_closed:
             self.is_waiting = True
-            self._port.ask(self)
+            self._scheduler.ask(self.caller, self)
 
     def _wake_request(self) -> None:
         waiter, self._next_request = self._next_request, None
@@ -364,10 +376,10 @@ class PacedTransport(asyncio.Transport):
 
     def _decrypted(self, tls: ssl.SSLObject, data: bytes) -> tuple[bytes, bool]:
         """Return the content of all complete records, and whether the peer has announced the end of its data."""
-        incoming, pieces, at, is_over = self._incoming, [], 0, False
-        while not is_over:
+        incoming, is_over = self._incoming, False
+        pieces: list[bytes] = []
+        for at in range(0, len(data) or 1, _RECORD_BYTES):
             incoming.write(data[at : at + _RECORD_BYTES])
-            at += _RECORD_BYTES
             try:
                 while piece := tls.read(_RECORD_BYTES):
                     pieces.append(piece)
@@ -378,8 +390,6 @@ class PacedTransport(asyncio.Transport):
                 pass  # OpenSSL keeps the beginning of the record
             except ssl.SSLZeroReturnError:
                 is_over = True
-            if at >= len(data):
-                break
         if self._outgoing.pending:
             self._send_tls_messages()
         return b"".join(pieces), is_over

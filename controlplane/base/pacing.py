@@ -19,7 +19,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import Final, Protocol
 
-__all__ = ["Caller", "Lane", "Paced", "Pacer"]
+__all__ = ["Lane", "Paced", "PortCaller", "TurnScheduler"]
 
 
 class Lane(IntEnum):
@@ -34,16 +34,16 @@ class Lane(IntEnum):
 
 
 #: The time of each lane in one iteration, in seconds. A lane always gets one turn.
-_BUDGETS_S: Final = (0.004, 0.004, 0.003, 0.002)
+_BUDGETS_S: Final = (0.004, 0.004, 0.003, 0.004)
 #: If the rest of an iteration takes longer than the first number, the budgets grow in proportion, at most by the
 #: second. Otherwise a busy process would hardly read any more, and a fail-over would take longer.
 _USUAL_ITERATION_S, _STRETCH_MAX = 0.01, 4.0
 _EVENTS: Final = select.EPOLLIN | select.EPOLLOUT | select.EPOLLRDHUP | select.EPOLLET
-_EVENTS_AT_ONCE: Final = 4_096
+_EVENTS_AT_ONCE: Final = 1_024
 
 
 class Paced(Protocol):
-    """A socket as the pacer uses it."""
+    """A socket as the scheduler uses it."""
 
     def on_events(self, events: int) -> None:
         """Note edge-triggered epoll events, and ask for a turn if there is work."""
@@ -54,24 +54,25 @@ class Paced(Protocol):
         ...
 
 
-class Caller:
+class PortCaller:
     """The connections that take turns as one, and that count together against the limits of a port.
 
     Attributes:
         is_known: whether a certificate or a token proves the name. Otherwise the name only describes an origin.
     """
 
-    __slots__ = ("is_known", "lane", "name", "takes_newest", "waiting")
+    __slots__ = ("alternates", "is_known", "lane", "name", "takes_newest", "waiting")
 
     def __init__(self, name: str, lane: Lane, *, is_known: bool) -> None:
         self.name = name
         self.lane = lane
         self.is_known = is_known
         self.waiting: deque[Paced] = deque()
+        self.alternates = lane is Lane.HANDSHAKES
         self.takes_newest = False
 
 
-class Pacer:
+class TurnScheduler:
     """Schedules the turns of sockets. ``after_turns`` is called with the time after each iteration's turns."""
 
     def __init__(self, after_turns: Callable[[float], None], now_s: Callable[[], float] = time.monotonic) -> None:
@@ -82,7 +83,7 @@ class Pacer:
         self._context = contextvars.copy_context()
         self._epoll = select.epoll()
         self._sockets: dict[int, Paced] = {}
-        self._lanes: tuple[deque[Caller], ...] = tuple(deque() for _ in Lane)
+        self._lanes: tuple[deque[PortCaller], ...] = tuple(deque() for _ in Lane)
         #: Whether turns are running, or are scheduled for the next iteration.
         self._is_due = False
         self._loop.add_reader(self._epoll.fileno(), self._on_readable)
@@ -102,7 +103,7 @@ class Pacer:
         self._loop.remove_reader(self._epoll.fileno())
         self._epoll.close()
 
-    def ask(self, caller: Caller, paced: Paced) -> None:
+    def ask(self, caller: PortCaller, paced: Paced) -> None:
         """Queue a socket for one turn."""
         if not caller.waiting:
             self._lanes[caller.lane].append(caller)
@@ -139,12 +140,12 @@ class Pacer:
                 self._schedule(now_s)
         self._after_turns(now_s)
 
-    def _serve(self, lane: deque[Caller], budget_s: float) -> None:
+    def _serve(self, lane: deque[PortCaller], budget_s: float) -> None:
         now_s = self._now_s
         end_s = now_s() + budget_s
         while True:
             caller = lane.popleft()
-            if caller.lane is Lane.HANDSHAKES:
+            if caller.alternates:
                 # Every other turn goes to the newest connection. So a client that arrives after a storm from its own
                 # address does not wait for all of it, and some handshakes end before their clients give up.
                 caller.takes_newest = not caller.takes_newest

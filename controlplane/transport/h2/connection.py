@@ -26,7 +26,7 @@ from typing import Any, Final, Protocol, cast
 
 from controlplane.base.clock import Clock
 from controlplane.base.listener import Refusals
-from controlplane.base.paced_transport import HTTP_REQUEST_S, PacedTransport
+from controlplane.base.paced_transport import HTTP_REQUEST_S, PACED, PacedTransport
 from controlplane.base.rate import TokenBucket
 from controlplane.transport.h2 import frames
 from controlplane.transport.h2.calls import serve
@@ -236,9 +236,9 @@ class Connection(StreamConnection):
             self._closing = True
             transport.abort()
             return
-        if isinstance(transport, PacedTransport):
-            self._paced = transport
-            transport.buffers = self
+        self._paced = transport.get_extra_info(PACED)
+        if self._paced is not None:
+            self._paced.buffers = self
         self.share = self._server.shares.join(self.peer if self._paced is None else self._paced.caller.name)
         if self._server.http1 is not None:
             self._streams_max = min(self._streams_max, _HTTP_STREAMS_MAX)

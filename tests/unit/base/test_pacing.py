@@ -8,28 +8,28 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from controlplane.base.pacing import Caller, Lane, Pacer
+from controlplane.base.pacing import Lane, PortCaller, TurnScheduler
 
 REQUEST = contextvars.ContextVar("request", default="")
 
 
 class Rig:
-    """A pacer that records the names of the sockets served in each iteration."""
+    """A scheduler that records the names of the sockets served in each iteration."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
         self.iterations: list[list[str]] = []
         self.served: list[str] = []
-        self.pacer = Pacer(self._end_iteration, lambda: self.now_s)
+        self.scheduler = TurnScheduler(self._end_iteration, lambda: self.now_s)
 
     def _end_iteration(self, now_s: float) -> None:
         self.iterations.append(self.served)
         self.served = []
 
     def queue(self, name: str, lane: Lane, count: int = 1, *, takes_s: float = 0.0011, starts_s: float = 0.0) -> None:
-        caller = Caller(name, lane, is_known=True)
+        caller = PortCaller(name, lane, is_known=True)
         for number in range(count):
-            self.pacer.ask(caller, Socket(self, f"{name}{number}", takes_s, starts_s))
+            self.scheduler.ask(caller, Socket(self, f"{name}{number}", takes_s, starts_s))
 
     async def iterate(self) -> list[str]:
         await asyncio.sleep(0)
@@ -50,7 +50,7 @@ class Socket:
 async def rig() -> AsyncIterator[Rig]:
     rig = Rig()
     yield rig
-    rig.pacer.close()
+    rig.scheduler.close()
 
 
 async def test_connections_beyond_the_budget_wait_for_later_iterations(rig: Rig) -> None:
@@ -79,7 +79,7 @@ async def test_nodes_go_first_but_cannot_starve_other_lanes(rig: Rig) -> None:
 
 async def test_handshakes_alternate_between_the_newest_and_the_oldest(rig: Rig) -> None:
     rig.queue("new", Lane.HANDSHAKES, 100)
-    assert await rig.iterate() == ["new99", "new0"]
+    assert await rig.iterate() == ["new99", "new0", "new98", "new1"]
 
 
 async def test_budgets_grow_with_long_iterations_up_to_a_limit(rig: Rig) -> None:
