@@ -15,6 +15,7 @@ from controlplane.api.flow.control import FlowControl
 from controlplane.api.flow.report import DUMP_PREFIX, DUMPS, dump
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
+from controlplane.base.http import name_caller
 from controlplane.base.identity import ADMINS
 from controlplane.base.limits import UNREAD_S_MAX
 from controlplane.kube.errors import ApiError
@@ -55,6 +56,7 @@ class HttpFlow:
         """
         traced, query = request[REQUEST], request.query
         user = _UNCHECKED if self._access is None else await self._access.flow_user(traced)
+        name_caller(request, user.name)
         operation, variant = parameters.path_attributes(request)[0], None
         if operation.url:  # any caller can invent paths, and each would be a class of its own
             operation = operation._replace(url="/".join(operation.url.split("/")[:4])[:128])
