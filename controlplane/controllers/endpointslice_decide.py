@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 
 from controlplane.base.cooperative import Parts
 from controlplane.controllers.ownership import controller_reference
+from controlplane.kube.names import check_label_key
 from controlplane.kube.objects import node_is_ready, pod_is_finished, pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service, ServicePort
 from controlplane.pb.k8s.discovery_v1_pb2 import Endpoint, EndpointPort, EndpointSlice
@@ -168,7 +169,9 @@ def _ports(service: Service, pod: Pod | None) -> _Ports:
     for port in service.spec.ports:
         number = _target_port(port, pod)
         if number is not None:
-            found.append((port.name, port.protocol or "TCP", number, port.appProtocol))
+            # Earlier releases stored any appProtocol. The API would refuse a slice with an invalid one.
+            application = port.appProtocol if port.appProtocol and not check_label_key(port.appProtocol) else ""
+            found.append((port.name, port.protocol or "TCP", number, application))
     return tuple(found)
 
 

@@ -68,6 +68,15 @@ def test_a_pod_on_a_suspect_node_is_used_only_if_no_other_pod_serves(other: Pod,
     assert {e.targetRef.name for e in created.endpoints if e.conditions.serving} == used
 
 
+@pytest.mark.parametrize(("stored", "copied"), [("kubernetes.io/h2c", "kubernetes.io/h2c"), ("HTTP/2", "")])
+def test_a_slice_gets_only_a_valid_app_protocol(stored: str, copied: str) -> None:
+    """Regression: the API refused the slices and Endpoints of a Service that an earlier release had accepted."""
+    made = service()
+    made.spec.ports[0].appProtocol = stored
+    (created,) = plan_for(made, [pod("p")]).create
+    assert created.ports[0].appProtocol == copied
+
+
 def test_a_slice_names_its_service_ports_and_pods() -> None:
     (created,) = plan_for(service(), [pod("p")]).create
     assert created.metadata.labels["kubernetes.io/service-name"] == "web"
