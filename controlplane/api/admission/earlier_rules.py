@@ -6,7 +6,7 @@ it would lose its pods one by one. So a new object is exempt from the rules that
 1. the caller is a controller of the cluster, and
 2. a stored owner of the object is older than today's rules, or breaks them itself.
 
-Clients cannot bring either about. The age of an owner is the revision at which the store created its key. An old
+Clients cannot create such an owner. The age of an owner is the revision at which the store created its key. An old
 replica may still accept an invalid owner during a rolling upgrade, which is why an invalid owner counts too.
 """
 
@@ -35,6 +35,12 @@ __all__ = ["EarlierRules"]
 _SINCE_KEY: Final = b"/quarterdeck/rules/2"
 #: The longest chain of owners: a claim's pod, its Job, and the Job's CronJob.
 _OWNERS_MAX: Final = 3
+#: For each kind of owner that is itself made from a template, the kinds that can hold that template.
+_TEMPLATE_OWNERS: Final = {
+    "Pod": ("DaemonSet", "Job", "ReplicaSet", "ReplicationController", "StatefulSet"),
+    "ReplicaSet": ("Deployment",),
+    "Job": ("CronJob",),
+}
 
 
 class EarlierRules:
@@ -61,6 +67,10 @@ class EarlierRules:
             kind, obj, created = owner
             if since is None or created < since or _is_invalid(kind, obj):
                 return True
+            # A client may have written the owner's own references, so they count only if they can lead to a template.
+            above = _controller_of(obj)
+            if above is None or above.kind not in _TEMPLATE_OWNERS.get(kind.kind, ()):
+                return False
         return False
 
     async def forgive(self, write: Write, sent: Any, error: InvalidError) -> None:
@@ -88,8 +98,7 @@ class EarlierRules:
 
     async def _owner(self, kind: Kind, obj: Any) -> tuple[Kind, Any, int] | None:
         """Find the stored object from which a controller made ``obj``: its kind, itself, and its first revision."""
-        meta = obj.metadata
-        reference = next((one for one in meta.ownerReferences if one.controller), None)
+        meta, reference = obj.metadata, _controller_of(obj)
         if reference is not None:
             owner_kind, name = built_in(reference.apiVersion, reference.kind), reference.name
         elif kind.qualified == "persistentvolumeclaims":
@@ -116,6 +125,10 @@ class EarlierRules:
                 if claim.rpartition("-")[0] == f"{at(template, 'metadata', 'name')}-{one.metadata.name}":
                     return str(one.metadata.name)
         return ""
+
+
+def _controller_of(obj: Any) -> Any:
+    return next((one for one in obj.metadata.ownerReferences if one.controller), None)
 
 
 def _is_controller(caller: AuthenticatedCaller) -> bool:

@@ -53,7 +53,8 @@ class PodPriorities:
         why = _contradiction(spec, found)
         if found is not None and not why:
             spec.priority, spec.preemptionPolicy = found
-        elif not await self._earlier_rules.apply_to(write):
+        elif (spec.priorityClassName and found is not None) or not await self._earlier_rules.apply_to(write):
+            # No release has admitted a pod that contradicts an existing class.
             raise write.forbidden(why)
 
     async def check_single_default(self, write: Write) -> None:

@@ -86,6 +86,24 @@ async def test_a_client_gains_nothing_by_naming_an_old_owner():
         await cluster.create(pod_of(replica_set))
 
 
+async def test_a_new_replica_set_gains_nothing_by_naming_an_old_owner_that_is_not_a_deployment():
+    cluster = Cluster()
+    other = await store_directly(cluster, "ReplicaSet", NOT_ADMITTED)
+    await cluster.start()
+    replica_set = replica_set_of(other)
+    replica_set.metadata.ownerReferences[0].kind = "ReplicaSet"
+    replica_set = await cluster.create(replica_set)
+    with pytest.raises(ApiError, match="the integer value of priority"):
+        await cluster.create(pod_of(replica_set))
+
+
+async def test_the_pods_of_an_old_deployment_may_not_contradict_their_priority_class():
+    cluster, deployment = await upgraded({"priorityClassName": "system-node-critical", "priority": 5})
+    replica_set = await cluster.create(replica_set_of(deployment))
+    with pytest.raises(ApiError, match="the integer value of priority"):
+        await cluster.create(pod_of(replica_set))
+
+
 async def test_an_owner_with_the_same_name_and_another_uid_does_not_count():
     cluster, deployment = await upgraded(INVALID)
     deployment.metadata.uid = "another"
