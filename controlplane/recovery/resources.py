@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -17,7 +17,9 @@ from typing import Any, Final, NamedTuple
 from controlplane.api.codec import from_dict, read_object, to_dict
 from controlplane.api.extension_servers import SETTINGS, is_automanaged
 from controlplane.api.kinds import BUILT_IN
+from controlplane.api.ownership.upgrade import has_unknown_owners
 from controlplane.api.registry import KINDS, Kind
+from controlplane.api.rules.batch import CONTROLLER_UID
 from controlplane.api.rules.core.pod_defaults import unmerge_label_keys
 from controlplane.api.stored.encrypted_store import open_values
 from controlplane.api.stored.encryption_at_rest import Encryption
@@ -25,6 +27,7 @@ from controlplane.api.stored.storage import REGISTRY, decode, is_at_old_place, n
 from controlplane.base.errors import Code
 from controlplane.client.interface import AlreadyExistsError, ApiClient, NotFoundError
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import ApiError
 from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.kube.names import check_path_segment
@@ -53,6 +56,8 @@ _DERIVED_KINDS: Final = frozenset({"Event", "EndpointSlice", "Lease", "Node"})
 _CHANGING_KINDS: Final = frozenset({"EndpointSlice", "Lease"})
 #: The label of Endpoints that a controller keeps.
 _ENDPOINTS_MANAGER: Final = "endpoints.kubernetes.io/managed-by"
+#: The labels in which the server puts the uid of a Job.
+_JOB_UID_LABELS: Final = (CONTROLLER_UID, "controller-uid")
 #: The order of creation. Namespaces come first, because other objects belong to them. Custom resources need their
 #: definition, and follow all of these kinds.
 _FIRST: Final = ("Namespace", "CustomResourceDefinition", "ConfigMap", "Secret", "Service", "Deployment")
@@ -184,6 +189,24 @@ def object_of(manifest: Mapping[str, Any]) -> tuple[ObjectId, Any]:
     return ObjectId(_kind_name(obj), obj.metadata.namespace, obj.metadata.name), obj
 
 
+def find_kind(contents: Contents, obj: Any) -> KindInfo | None:
+    """Return the client's kind information for the object of a manifest. None for a custom resource whose definition is
+    not among ``contents``."""
+    if not isinstance(obj, Unstructured):
+        return info_of(type(obj))
+    if kind := _BY_MANIFEST.get((obj.api_version, obj.kind)):
+        return KindInfo.of(kind)
+    group, _, version = obj.api_version.rpartition("/")
+    for which, definition in contents.objects.items():
+        if which.kind == "CustomResourceDefinition" and which.name.partition(".")[2] == group:
+            spec = fields_of(definition).get("spec")
+            if at(spec, "names", "kind") == obj.kind:
+                resource = f"{which.name.partition('.')[0]}.{version}.{group}"
+                namespaced = at(spec, "scope") == "Namespaced"
+                return KindInfo(Unstructured, obj.kind, obj.api_version, resource, "unstructured", namespaced)
+    return None
+
+
 def _id_of(kind: Kind, key: bytes) -> ObjectId:
     """Return the id of the object at a key. Raises ApiError if no object can have that name. Such a name could also
     lead out of the folder to which objects are exported."""
@@ -215,8 +238,8 @@ def _is_made_endpoints(obj: Any) -> bool:
 
 
 def without_server_fields(obj: Any) -> Any:
-    """Return a copy with only the fields that users set: without status, server metadata or the node chosen by the
-    scheduler."""
+    """Return a copy with only the fields that users set: without status, server metadata, the node chosen by the
+    scheduler, or the labels with a Job's uid."""
     copy = type(obj)()
     copy.CopyFrom(obj)
     for name in _SERVER_METADATA:
@@ -226,7 +249,25 @@ def without_server_fields(obj: Any) -> Any:
         copy.ClearField("status")
     if info_of(type(obj)).kind == "Pod":
         copy.spec.ClearField("nodeName")
+    elif _kind_name(obj) == "Job":
+        _take_uid_labels(copy, Unstructured())
     return copy
+
+
+def _take_uid_labels(job: Unstructured, source: Unstructured) -> None:
+    """Replace the generated labels with a Job's uid by those of ``source``, also in the selector and the template. The
+    server refuses a Job that has the uid of another one."""
+    fields, given = fields_of(job), fields_of(source)
+    if at(fields, "spec", "manualSelector"):
+        return
+    paths = ("spec", "selector", "matchLabels"), ("spec", "template", "metadata", "labels")
+    pairs: list[tuple[Any, Any]] = [(at(fields, *path), at(given, *path) or {}) for path in paths]
+    for ours, theirs in (*pairs, (job.metadata.labels, source.metadata.labels)):
+        for key in _JOB_UID_LABELS if isinstance(ours, MutableMapping) else ():
+            ours.pop(key, None)
+            if key in theirs:
+                ours[key] = theirs[key]
+    set_fields(job, fields)
 
 
 # -- comparison ------------------------------------------------------------------------------------------------------
@@ -370,6 +411,7 @@ async def put_back(
         try:
             if not dry_run:
                 await client.create(wanted)
+                await restore_field_owners(client, obj, info)
         except AlreadyExistsError:  # a controller created it first, such as the service account of a new namespace
             return await put_back(client, which, obj, dry_run=dry_run, info=info)
         return PutBack("created")
@@ -384,9 +426,26 @@ async def put_back(
             getattr(wanted.metadata, name).MergeFrom(getattr(live.metadata, name))
     if which.kind == "Pod":
         wanted.spec.nodeName = live.spec.nodeName
+    elif which.kind == "Job":
+        _take_uid_labels(wanted, live)
     changed = list(differences(Contents({which: live}), Contents({which: wanted})))
     if not changed:
         return PutBack("unchanged")
     if not dry_run:
         await client.update(wanted)
+        await restore_field_owners(client, obj, info)
     return PutBack("changed", changed[0].fields)
+
+
+async def restore_field_owners(client: ApiClient, obj: Any, info: KindInfo) -> None:
+    """Give the live object the ``managedFields`` of its saved copy ``obj``. Raises ApiError.
+
+    The client that restores an object becomes the owner of the fields that it writes. The next server-side apply of
+    Flux or Helm would then conflict with that client, and remove no field.
+    """
+    meta = obj.metadata
+    # The entries of an object from an earlier release may let an apply remove what controllers have set. The server
+    # prevents that only while the object has its old uid.
+    if meta.managedFields and not has_unknown_owners(obj, ()):
+        patch = {"metadata": {"managedFields": to_dict(obj)["metadata"]["managedFields"]}}
+        await client.patch(info.as_type, meta.name, patch, namespace=meta.namespace)

@@ -11,14 +11,24 @@ import click
 
 from controlplane.api.access.default_roles import OPEN_BINDING
 from controlplane.api.codec import to_dict
+from controlplane.api.rules.core.pod_defaults import unmerge_label_keys
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import Client, CommandError, coroutine, err, settings_of
 from controlplane.cli.kinds import label_of, row_of
 from controlplane.cli.manifests import read_manifests, refusal_text
 from controlplane.client import ApiError, NotFoundError, UnavailableError
 from controlplane.kube.kinds import KindInfo
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyResponse, Unstructured
-from controlplane.recovery.resources import Contents, ObjectId, is_derived, object_of, without_server_fields
+from controlplane.recovery.resources import (
+    Contents,
+    ObjectId,
+    find_kind,
+    is_derived,
+    object_of,
+    restore_field_owners,
+    without_server_fields,
+)
 
 _WORD = {ApplyResponse.CREATED: "created", ApplyResponse.CONFIGURED: "configured", ApplyResponse.UNCHANGED: "unchanged"}
 
@@ -41,7 +51,10 @@ async def import_(context: click.Context, folder: Path, dry_run: bool) -> None:
 
     Fields that the server sets are ignored. So are objects that the cluster creates itself: Events, Leases, Nodes,
     EndpointSlices, and objects that a controller owns, such as the pods of a Deployment. Existing objects that are not
-    in the manifests stay.
+    in the manifests stay. New objects get their saved field owners.
+
+    The server validates each object as a new one, so it may refuse an object that an earlier release accepted. Correct
+    that manifest, or restore the whole snapshot, which validates nothing.
 
     If a file is invalid, the others are still applied. A file may have 64 MiB, each document in it 4 MiB.
     """
@@ -50,15 +63,26 @@ async def import_(context: click.Context, folder: Path, dry_run: bool) -> None:
     has_definitions = any(which.kind == "CustomResourceDefinition" for which in contents.objects)
     #: Namespaces that a real run would have created by now. Used only in a dry run.
     to_come: set[str] = set()
+    #: The kind information, by apiVersion and kind.
+    infos: dict[tuple[str, str], KindInfo | None] = {}
     client = settings_of(context).client()
     try:
         for which in contents.ordered():
             obj = contents.objects[which]
             if is_derived(obj):
                 continue
-            manifest, label = to_dict(without_server_fields(obj)), label_of(row_of(obj), which.name)
+            wanted = without_server_fields(obj)
+            if which.kind == "Pod" and await _is_missing(client, which):
+                unmerge_label_keys(wanted.spec)
+            manifest, label = to_dict(wanted), label_of(row_of(obj), which.name)
             try:
                 response = await _apply(client, manifest, dry_run=dry_run, wait=has_definitions and not dry_run)
+                if response.outcome == ApplyResponse.CREATED and not dry_run:
+                    names = manifest["apiVersion"], manifest["kind"]
+                    if names not in infos:
+                        infos[names] = find_kind(contents, obj)
+                    if info := infos[names]:
+                        await restore_field_owners(client, obj, info)
             except UnavailableError:
                 raise
             except ApiError as error:
@@ -100,6 +124,16 @@ async def _apply(client: Client, manifest: dict[str, Any], *, dry_run: bool, wai
             if not tries_left or not error.message.startswith(_UNKNOWN_KIND):
                 raise
         await asyncio.sleep(_PAUSE_S)
+
+
+async def _is_missing(client: Client, pod: ObjectId) -> bool:
+    try:
+        await client.get(Pod, pod.name, namespace=pod.namespace)
+    except UnavailableError:
+        raise
+    except ApiError as error:  # the apply that follows reports other refusals
+        return isinstance(error, NotFoundError)
+    return False
 
 
 async def _is_more_open(client: Client, contents: Contents) -> bool:

@@ -52,3 +52,22 @@ def test_a_file_that_is_not_utf_8_is_named_and_the_others_are_imported(rig: Rig,
     assert (done.exit_code, done.stdout) == (1, "namespace/moved created\nconfigmap/kept created\n")
     assert done.stderr.startswith(f"cannot read {tmp_path}/default/a.yaml: it is not UTF-8 text: byte 0xe9 in line 8")
     assert rig.get(ConfigMap, "kept", "moved").data["is"] == "déjà vu"
+
+
+def test_a_pod_whose_label_keys_the_server_has_merged_is_imported_twice(rig: Rig, tmp_path: Path) -> None:
+    (tmp_path / "pod.yaml").write_text("""\
+apiVersion: v1
+kind: Pod
+metadata: {name: spread, labels: {track: a}}
+spec:
+  automountServiceAccountToken: false
+  containers: [{name: main, image: host}]
+  topologySpreadConstraints:
+  - maxSkew: 1
+    topologyKey: zone
+    whenUnsatisfiable: DoNotSchedule
+    matchLabelKeys: [track]
+    labelSelector: {matchExpressions: [{key: track, operator: In, values: [a]}]}
+""")
+    assert rig.ok("snapshot", "import", str(tmp_path)) == "pod/spread created\n"
+    rig.ok("snapshot", "import", str(tmp_path))
