@@ -45,20 +45,22 @@ class ControlGroups:
         return None
 
     def hold(self, container_id: str, pid: int, bytes_max: int) -> Path:
-        """Set or change the memory limit of a process and its descendants. Return their group. Raises OSError."""
+        """Set or change the memory limit of a process and its descendants. 0 removes the limit. Return their group.
+        Raises OSError."""
         group = self._parent / f"quarterdeck-{container_id}"
         is_new = not group.exists()
         group.mkdir(exist_ok=True)
+        limit = str(bytes_max or self._no_limit())
         try:
             if not is_new and not self._unified:
                 with contextlib.suppress(OSError):  # the kernel refuses a memory limit above the limit with swap
                     (group / "memory.memsw.limit_in_bytes").write_text("-1")
-            (group / ("memory.max" if self._unified else "memory.limit_in_bytes")).write_text(str(bytes_max))
+            (group / ("memory.max" if self._unified else "memory.limit_in_bytes")).write_text(limit)
             with contextlib.suppress(OSError):  # some kernels do not account for swap
                 if self._unified:
                     (group / "memory.swap.max").write_text("0")
                 else:
-                    (group / "memory.memsw.limit_in_bytes").write_text(str(bytes_max))
+                    (group / "memory.memsw.limit_in_bytes").write_text(limit)
             if self._unified:
                 (group / "memory.oom.group").write_text("1")
             if is_new:
@@ -71,11 +73,13 @@ class ControlGroups:
 
     def slow_down(self, container_id: str, pid: int, cpu_millis_max: int) -> Path:
         """Limit the processor time of a process and its descendants, in thousandths of a processor. With version 2,
-        this uses the same group as :meth:`hold`. Raises OSError."""
+        this uses the same group as :meth:`hold`. 0 removes the limit. Raises OSError."""
         group = self._parent / f"quarterdeck-{container_id}"
         is_new = not group.exists()
         group.mkdir(exist_ok=True)
-        quota_us = max(cpu_millis_max * _CPU_PERIOD_US // 1000, _CPU_QUOTA_US_MIN)
+        quota_us = (
+            max(cpu_millis_max * _CPU_PERIOD_US // 1000, _CPU_QUOTA_US_MIN) if cpu_millis_max else self._no_limit()
+        )
         try:
             if self._unified:
                 (group / "cpu.max").write_text(f"{quota_us} {_CPU_PERIOD_US}")
@@ -89,6 +93,9 @@ class ControlGroups:
                 group.rmdir()
             raise
         return group
+
+    def _no_limit(self) -> str:
+        return "max" if self._unified else "-1"
 
 
 def leave(group: Path) -> None:

@@ -228,6 +228,22 @@ def test_a_group_that_somebody_else_manages_is_not_divided(tmp_path: Path, unifi
     assert ControlGroups.find(_proc(tmp_path, mounted="/", own="/user.slice/session-1", unified=unified)) is None
 
 
+@pytest.mark.parametrize(
+    ("unified", "expected"),
+    [
+        (True, {"memory.max": "max", "cpu.max": "max 100000"}),
+        (False, {"memory.limit_in_bytes": "-1", "memory.memsw.limit_in_bytes": "-1", "cpu.cfs_quota_us": "-1"}),
+    ],
+)
+def test_a_resize_to_zero_removes_the_limit(tmp_path: Path, unified: bool, expected: dict[str, str]) -> None:
+    """Regression: the group got a limit of 0 bytes, with which the kernel kills the container."""
+    groups = ControlGroups(tmp_path, unified=unified)
+    (group := tmp_path / "quarterdeck-c1").mkdir()
+    groups.hold("c1", os.getpid(), 0)
+    groups.slow_down("c1", os.getpid(), 0)
+    assert {name: (group / name).read_text() for name in expected} == expected
+
+
 def test_what_systemd_delegated_is_divided(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     proc = _proc(tmp_path, mounted="/", own="/system.slice/qd.service/agent", unified=True)
     unit = tmp_path / "groups/system.slice/qd.service"
