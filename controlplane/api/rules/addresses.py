@@ -71,6 +71,8 @@ def _check_form(text: str, canonical: str) -> str | None:
 
 def form_warnings(path: str, text: str) -> Iterator[str]:
     """Warn about a valid address or network that is not in its canonical form."""
+    if ":" not in text and "/" not in text:  # a valid IPv4 address has only one form
+        return
     parsed = parse_cidr(text) if "/" in text else parse_ip(text)
     if parsed is not None and str(parsed) != text:
         yield f'{path}: "{text}" should be written as "{parsed}"'
