@@ -7,6 +7,14 @@
   kind: EndpointSlice|Role|CSINode
   name: ^owner
   path: ^(endpoints|ports|rules|spec\.drivers)$
+- deliberate: >-
+    A write of `scale` that does not change the replicas leaves their owner alone. Kubernetes splits that owner's entry
+    in two, and loses the part with the replicas at the next write.
+  mode: sequence
+  case: (PUT|merge-patch)/scale by
+  name: owner extra
+  path: ^spec\.(replicas|size\.count)$
+  quarterdeck: ^(alice|bob|operator)/Update/
 - deliberate: The `scale` of a custom resource without replicas shows 0. Kubernetes answers 500.
   mode: sequence|subresource
   kubernetes: ^500 .*the spec replicas field .* does not exist
