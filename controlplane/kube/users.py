@@ -1,4 +1,4 @@
-"""Users and their groups, under Kubernetes' names. This module does no I/O and reads no clock."""
+"""Users, their groups and the attributes of their requests, under Kubernetes' names."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from controlplane.base.identity import AUTHENTICATED, USERS
 
-__all__ = ["Attributes", "UserInfo", "service_account", "user_name", "user_named"]
+__all__ = ["AUTHENTICATED", "USERS", "Attributes", "UserInfo", "service_account", "user_name", "user_named"]
 
 
 #: Prefix of user names that stand for service accounts.
