@@ -72,6 +72,11 @@ _STRATEGY: Final = "spec.updateStrategy"
 #: The annotation of a DaemonSet that counts the changes of its pod template.
 _TEMPLATE_GENERATION: Final = "deprecated.daemonset.template.generation"
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,18}")
+#: Tools recognize this text, and then replace the StatefulSet.
+_IMMUTABLE_SPEC: Final = (
+    "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', "
+    "'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden"
+)
 #: The counts in a status that are a part of ``status.replicas``.
 _AMONG_REPLICAS: Final = (
     "availableReplicas", "currentReplicas", "fullyLabeledReplicas", "readyReplicas", "updatedReplicas",
@@ -311,11 +316,9 @@ def default_stateful_set(stateful_set: StatefulSet) -> None:
     if not strategy.type:
         strategy.type = "RollingUpdate"
         strategy.rollingUpdate.SetInParent()
-    if strategy.type == "RollingUpdate" and strategy.HasField("rollingUpdate"):
-        if not strategy.rollingUpdate.HasField("partition"):
-            strategy.rollingUpdate.partition = 0
-        if not strategy.rollingUpdate.HasField("maxUnavailable"):
-            strategy.rollingUpdate.maxUnavailable.CopyFrom(IntOrString(type=0, intVal=1))
+    rolling = strategy.rollingUpdate
+    if strategy.type == "RollingUpdate" and strategy.HasField("rollingUpdate") and not rolling.HasField("partition"):
+        rolling.partition = 0
     if not spec.HasField("revisionHistoryLimit"):
         spec.revisionHistoryLimit = _HISTORY
     kept = spec.persistentVolumeClaimRetentionPolicy
@@ -388,8 +391,11 @@ def validate_new_stateful_set(stateful_set: StatefulSet, faults: FieldErrors) ->
 def validate_stateful_set_update(new: StatefulSet, old: StatefulSet, faults: FieldErrors) -> None:
     complete = StatefulSet(spec=new.spec)
     default_stateful_set(complete)
+    changes = FieldErrors()
     for name in ("selector", "volumeClaimTemplates", "serviceName", "podManagementPolicy"):
-        immutable(f"spec.{name}", getattr(complete.spec, name), getattr(old.spec, name), faults)
+        immutable(name, getattr(complete.spec, name), getattr(old.spec, name), changes)
+    if changes.causes:
+        faults.forbidden("spec", _IMMUTABLE_SPEC)
 
 
 def stateful_set_warnings(new: StatefulSet, old: StatefulSet | None) -> Iterator[str]:

@@ -307,7 +307,7 @@ def validate_job_update(new: Job, old: Job, faults: FieldErrors) -> None:
         faults.invalid("spec.completions", spec.completions, "can only be modified in tandem with spec.parallelism")
     has_stopped = not old.status.HasField("startTime") or condition_of(old.status, "Suspended") is not None
     if stored.suspend and has_stopped and not old.status.active:
-        immutable("spec.template.spec", _without_placement(spec.template), _without_placement(stored.template), faults)
+        immutable("spec.template", _without_placement(spec.template), _without_placement(stored.template), faults)
     else:
         immutable("spec.template", spec.template, stored.template, faults)
 

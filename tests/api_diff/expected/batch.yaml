@@ -3,11 +3,6 @@
   name: too lax
   path: ^spec\.template$
   case: \.resources
-- version: errors about the template of a suspended Job name its spec
-  kind: ^Job$
-  name: other path
-  kubernetes: 'spec\.template: Invalid value'
-  quarterdeck: 'spec\.template\.spec: Invalid value: "\(changed\)": field is immutable'
 - deliberate: >-
     A new Job whose labels equal those of its pod template gets the generated labels too, like a Job without labels.
   kind: ^Job$

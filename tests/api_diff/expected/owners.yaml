@@ -28,8 +28,3 @@
   kind: ^Pod$
   name: owner extra
   path: ^status\.(conditions\[\]\.)?observedGeneration$
-- version: the rolling update of a StatefulSet has a default for maxUnavailable, so its owner keeps a field in it
-  mode: sequence
-  kind: ^StatefulSet$
-  name: ^owner
-  path: ^spec\.updateStrategy\.rollingUpdate(\.\.)?$

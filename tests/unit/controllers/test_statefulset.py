@@ -287,5 +287,5 @@ async def test_what_a_stateful_set_cannot_mean_is_refused(changes: dict[str, Any
 async def test_who_its_pods_are_never_changes() -> None:
     async with fleet(0) as f:
         await f.apply(SET)
-        with pytest.raises(InvalidError, match="field is immutable"):
+        with pytest.raises(InvalidError, match="updates to statefulset spec for fields other than 'replicas'"):
             await f.apply(SET, podManagementPolicy="Parallel")
