@@ -33,6 +33,8 @@ __all__ = [
     "wants_slices",
 ]
 
+#: A pod may report these addresses, but the API would refuse the whole slice for one of them.
+_NO_ENDPOINTS = ("0.0.0.0", "169.254.", "224.0.0.")
 ENDPOINTS_PER_SLICE = 100
 
 SERVICE_NAME = "kubernetes.io/service-name"
@@ -128,9 +130,9 @@ def _endpoints(
 def _endpoint(
     service: Service, pod: Pod, node_of: Callable[[str], Node | None], serves: Callable[[Node], bool]
 ) -> Endpoint | None:
-    """The endpoint for a pod, or None if the pod has no IPv4 address or is finished."""
+    """The endpoint for a pod, or None if the pod has no usable IPv4 address or is finished."""
     address = next((ip for ip in (pod.status.podIP, *(one.ip for one in pod.status.podIPs)) if ":" not in ip), "")
-    if not address or not pod.spec.nodeName or pod_is_finished(pod):
+    if not address or address.startswith(_NO_ENDPOINTS) or not pod.spec.nodeName or pod_is_finished(pod):
         return None
     node = node_of(pod.spec.nodeName)
     reachable = node is not None and serves(node)

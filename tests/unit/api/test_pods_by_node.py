@@ -113,7 +113,7 @@ async def test_a_cancelled_list_does_not_spoil_the_next_one(steps: int) -> None:
     ("selector", "node"),
     [
         ("spec.nodeName=n1", "n1"),
-        ("status.phase!=Failed, spec.nodeName == n1", "n1"),
+        ("status.phase!=Failed,spec.nodeName==n1", "n1"),
         ("spec.nodeName!=n1", ""),
         ("spec.nodeName=", ""),
         ("metadata.name=n1", ""),

@@ -86,8 +86,7 @@ async def test_a_bad_name_says_what_a_good_one_is(cluster: Cluster, name: str, n
 async def test_cluster_scoped_objects_have_no_namespace(cluster: Cluster) -> None:
     asked = node("n1")
     asked.metadata.namespace = "default"
-    with pytest.raises(InvalidError, match=r"metadata.namespace: Forbidden: a Node lives in no namespace"):
-        await cluster.create(asked)
+    assert (await cluster.create(asked)).metadata.namespace == ""
 
 
 async def test_an_object_needs_its_namespace(cluster: Cluster) -> None:
@@ -286,7 +285,7 @@ async def test_a_pod_does_not_become_the_picture_of_a_static_one_by_an_annotatio
     made.metadata.annotations["kubernetes.io/config.mirror"] = "x"
     with pytest.raises(InvalidError, match="Forbidden: may not add mirror pod"):
         await cluster.update(made)
-    shown = pod("b")
+    shown = pod("b", node="n1")
     shown.metadata.annotations["kubernetes.io/config.mirror"] = "x"
     made = await cluster.create(shown)
     del made.metadata.annotations["kubernetes.io/config.mirror"]

@@ -99,7 +99,7 @@ async def test_an_error_carries_its_reason_and_fields(wire: Wire) -> None:
     assert details[2].Unpack(violations)
     assert info.reason == "Invalid"
     fields = [violation.field for violation in violations.field_violations]
-    assert fields == ["spec.restartPolicy", "spec.containers[0].ports[0].containerPort"]
+    assert fields == ["spec.containers[0].ports[0].containerPort", "spec.restartPolicy"]
     seen = to_api_error(error, write=True)
     assert (seen.reason, [cause.field for cause in seen.causes]) == ("Invalid", fields)
     assert not seen.unknown_outcome

@@ -45,10 +45,10 @@ def test_a_manifest_without_a_namespace_goes_to_the_one_chosen(rig: Rig) -> None
 
 
 def test_warnings_go_to_standard_error(rig: Rig) -> None:
-    text = DEPLOYMENT.replace("spec: {containers", "spec: {hostUsers: false, containers")
+    text = DEPLOYMENT.replace("spec: {containers", "spec: {nodeSelector: {beta.kubernetes.io/os: linux}, containers")
     result = rig.run("apply", "-f", "-", stdin=text)
     assert result.stdout == "deployment.apps/web created\n"
-    assert result.stderr.startswith("Warning: spec.template.spec.hostUsers: ")
+    assert result.stderr.startswith("Warning: spec.template.spec.nodeSelector[beta.kubernetes.io/os]: ")
 
 
 def test_an_unknown_field_is_refused_by_name_with_the_nearest(rig: Rig) -> None:

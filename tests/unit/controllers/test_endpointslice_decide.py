@@ -166,7 +166,10 @@ def test_traffic_distribution_gives_endpoints_hints(distribution: str, zones: li
     assert ([one.name for one in hints.forZones], [one.name for one in hints.forNodes]) == (zones, nodes)
 
 
-@pytest.mark.parametrize(("ips", "addresses"), [(["fd00::1"], []), (["fd00::1", "10.0.0.1"], ["10.0.0.1"])])
+@pytest.mark.parametrize(
+    ("ips", "addresses"),
+    [(["fd00::1"], []), (["169.254.0.1"], []), (["0.0.0.0"], []), (["fd00::1", "10.0.0.1"], ["10.0.0.1"])],
+)
 def test_only_ipv4_addresses_of_pods_become_endpoints(ips: list[str], addresses: list[str]) -> None:
     """The API would refuse the whole slice for one address of another family."""
     made = pod("p", ip=ips[0])

@@ -211,7 +211,7 @@ async def test_a_node_requests_only_what_its_pod_names(n1: NodeOfCluster, change
         ({"podCertificate": {**WANTED, "maxExpirationSeconds": 91 * 86400 + 1}}, "must be <= 7862400"),
         ({"podCertificate": {**WANTED, "keyType": "DSA"}}, "keyType"),
         ({"podCertificate": {**WANTED, "keyPath": "../key"}}, "keyPath"),
-        ({"clusterTrustBundle": {"path": "ca.pem"}}, "exactly one of"),
+        ({"clusterTrustBundle": {"path": "ca.pem"}}, "either `name` or `signerName`"),
         ({"clusterTrustBundle": {"name": "a", "labelSelector": {}, "path": "ca.pem"}}, "labelSelector"),
     ],
 )

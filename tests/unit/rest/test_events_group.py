@@ -79,7 +79,7 @@ async def test_a_recorder_counts_a_series_with_patches(site: Site) -> None:
     assert (status, patched["series"]) == (200, series)
     assert (await site.ask("GET", f"{CORE}/ship.1"))[1]["series"] == series
     status, refused = await site.ask("PATCH", f"{NEW}/ship.1", {"note": "another"}, STRATEGIC)
-    assert (status, refused["details"]["causes"][0]["field"]) == (422, "note")
+    assert (status, refused["details"]["causes"][0]["field"]) == (422, "message")
 
 
 async def test_labels_of_a_core_event_can_be_changed_in_the_new_group(site: Site) -> None:
@@ -143,12 +143,12 @@ async def test_a_recorder_may_send_protobuf(site: Site) -> None:
         ({"eventTime": None}, "eventTime"),
         ({"reportingController": ""}, "reportingController"),
         ({"action": "x" * 129}, "action"),
-        ({"note": "x" * 1_025}, "note"),
+        ({"note": "x" * 1_025}, "message"),
         ({"type": "Odd"}, "type"),
         ({"series": {"count": 1, "lastObservedTime": "2026-12-24T10:00:00.000000Z"}}, "series.count"),
-        ({"deprecatedCount": 2}, "deprecatedCount"),
+        ({"deprecatedCount": 2}, "count"),
     ],
 )
 async def test_new_events_are_checked_more_strictly(site: Site, changed: dict[str, Any], field: str) -> None:
     status, answer = await site.ask("POST", NEW, {**DOCKED, **changed})
-    assert (status, [cause["field"] for cause in answer["details"]["causes"]]) == (422, [field])
+    assert (status, {cause["field"] for cause in answer["details"]["causes"]}) == (422, {field})

@@ -10,7 +10,9 @@ from typing import Any
 import pytest
 
 from controlplane.api.access.bootstrap_tokens import BootstrapToken
+from controlplane.api.registry import kind_of_resource
 from controlplane.api.request import Request
+from controlplane.api.stored import storage
 from controlplane.base import identity
 from controlplane.base.errors import StatusError
 from controlplane.kube.errors import ApiError
@@ -131,8 +133,10 @@ async def test_a_kubelet_creates_only_mirror_pods_that_refer_to_nothing(site: Ku
 async def test_a_status_update_cannot_turn_a_mirror_pod_into_a_pod_with_secrets(site: KubeletSite, who: str) -> None:
     mirror = pod("static", node="a")
     mirror.metadata.annotations[MIRROR_ANNOTATION] = "1"
-    mirror.spec.imagePullSecrets.add(name="theirs")
-    await site.gate.cluster.create(mirror)
+    mirror = await site.gate.cluster.create(mirror)
+    mirror.spec.imagePullSecrets.add(name="theirs")  # admission refuses this today, but earlier releases stored it
+    pods = kind_of_resource("pods")
+    await site.gate.cluster.put_raw(storage.storage_key(pods, "default", "static"), storage.encode(pods, mirror)[0])
     for name, value in (("static", None), ("mine", "1")):
         patch = {"metadata": {"annotations": {MIRROR_ANNOTATION: value}}}
         _, refusal = await site.ask(who, "PATCH", f"{PODS}/{name}/status", patch, **MERGE)

@@ -15,7 +15,11 @@ SERVICES = "/api/v1/namespaces/default/services"
 SCALERS = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers"
 TAINTS = "/apis/resource.k8s.io/v1/devicetaintrules"
 PORTS = {"ports": [{"port": 80}]}
-TO_ZERO = {"minReplicas": 0, "maxReplicas": 1, "scaleTargetRef": {"kind": "Deployment", "name": "a"}}
+TO_ZERO = {
+    "minReplicas": 0,
+    "maxReplicas": 1,
+    "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"},
+}
 QUEUE = {"type": "External", "external": {"metric": {"name": "queue"}, "target": {"type": "Value", "value": "1"}}}
 TAINT = {"key": "example.com/broken", "effect": "None"}
 

@@ -64,7 +64,7 @@ async def test_a_pods_address_is_one(rig: Rig) -> None:
     """Regression: one pod with an invalid address froze a Service's endpoints, including those on other nodes."""
     await rig.agent("n1").hello()
     mine = await rig.bound_pod("p", "n1")
-    for sequence, status in enumerate((PodStatus(podIP="::1"), PodStatus(podIPs=[{"ip": "nonsense"}])), start=1):  # type: ignore[list-item]
+    for sequence, status in enumerate((PodStatus(podIP="10.0.0.256"), PodStatus(podIPs=[{"ip": "nonsense"}])), start=1):  # type: ignore[list-item]
         report = node_pb2.PodStatusReport(namespace="default", name="p", uid=mine.metadata.uid, status=status)
         await rig.agents[0].report(sequence, report)
         assert (await rig.client.get(Pod, "p", namespace="default")) == mine

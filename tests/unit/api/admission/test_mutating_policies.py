@@ -190,7 +190,7 @@ async def test_a_policy_changes_an_autoscaler_in_the_version_that_it_names(clust
         value: object.spec.metrics[0].resource.target.averageUtilization / 2}]"""
     await bound(cluster, policy(halve, rules=rules), binding())
     spec = {
-        "scaleTargetRef": {"kind": "Deployment", "name": "a"},
+        "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"},
         "maxReplicas": 2,
         "targetCPUUtilizationPercentage": 60,
     }
