@@ -80,7 +80,11 @@ def raise_open_files_limit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES_MAX)
     if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        except (OSError, ValueError) as error:  # for example, the hard limit is above fs.nr_open
+            log = logging.getLogger("quarterdeck")
+            log.warning("event=open_files_limit_not_raised limit=%d error=%r", soft, str(error))
 
 
 _PACKAGES = ("controlplane", "node")

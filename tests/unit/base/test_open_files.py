@@ -27,3 +27,17 @@ def test_the_soft_limit_is_raised_to_a_million_at_most_and_never_lowered(
     monkeypatch.setattr(resource, "setrlimit", lambda _, limits: changes.append(limits))
     raise_open_files_limit()
     assert changes == ([] if raised is None else [(raised, hard)])
+
+
+def test_a_server_starts_even_if_it_may_not_change_the_limit(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Linux refuses every change if the hard limit is above ``fs.nr_open``."""
+
+    def refuse(*_: object) -> None:
+        raise ValueError("not allowed to raise maximum limit")
+
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (1_024, 2**30))
+    monkeypatch.setattr(resource, "setrlimit", refuse)
+    raise_open_files_limit()
+    assert "event=open_files_limit_not_raised limit=1024" in caplog.text
