@@ -89,9 +89,10 @@ class PacedPort:
         self._members: dict[PortCaller, dict[PacedTransport, None]] = {}
         self._handshakes: dict[PacedTransport, None] = {}
         self._count = 0
-        #: The bytes of each connection at the last audit, and since when they have not shrunk.
+        #: The bytes of each connection at the last audit, and for how long they have not shrunk.
         self._held: dict[PacedTransport, tuple[int, float]] = {}
-        self._audit_s = 0.0
+        #: The times of the last audit and of the next one.
+        self._audited_s = self._audit_s = 0.0
         self._logged_s = float("-inf")
         self._sweeper: asyncio.TimerHandle | None = None
         self._is_closed = False
@@ -228,7 +229,7 @@ class PacedPort:
         if self._sweeper is None:
             self._sweeper = self._loop.call_later(_SWEEP_S, self._sweep)
         if context is None and not self._detects_tls:
-            transport.establish()
+            transport.take_turn()  # creates the protocol at once, because the server may speak first
 
     def _make_room(self) -> bool:
         """Close a connection of the caller that has most. Return False if all callers have few."""
@@ -275,15 +276,17 @@ class PacedPort:
         """Add up the buffers of all connections, and close some if they are too large. This also happens
         automatically."""
         before, held = self._held, {}
+        # A longer interval means that this process was paused or busy, so its clients had nothing to read.
+        passed_s, self._audited_s = min(_SWEEP_S, now_s - self._audited_s), now_s
         for members in self._members.values():
             for transport in members:
                 if size := transport.held_bytes():
-                    last, since_s = before.get(transport, (0, now_s))
-                    held[transport] = size, since_s if size >= last else now_s
+                    last, stalled_s = before.get(transport, (0, 0.0))
+                    held[transport] = size, stalled_s + passed_s if 0 < last <= size else 0.0
         self._held = held
         sizes = {transport: size for transport, (size, _) in held.items()}
         if sum(sizes.values()) > _STALLED_BYTES_MAX:
-            stalled = {one: sizes[one] for one, (_, since_s) in held.items() if now_s - since_s >= _STALLED_S}
+            stalled = {one: sizes[one] for one, (_, stalled_s) in held.items() if stalled_s >= _STALLED_S}
             self._shed(stalled, _STALLED_BYTES_MAX)
             self._shed({one: sizes[one] for one in held}, _BYTES_MAX)  # without the connections that were just closed
 

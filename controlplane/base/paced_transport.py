@@ -219,13 +219,6 @@ class PacedTransport:
 
     # -- interface for the port and the scheduler
 
-    def establish(self) -> None:
-        """Create the protocol. Without TLS, the port calls this."""
-        self.deadline_s = None
-        self._has_spoken = True
-        self._protocol = cast(asyncio.Protocol, self._port.on_established(self))
-        self._protocol.connection_made(cast(Any, self))
-
     def evict(self) -> None:
         """Abort the connection, and tell its protocol at once. No method of that protocol may be running."""
         if not self._is_closed:
@@ -255,7 +248,7 @@ class PacedTransport:
             self._scheduler.ask(self.caller, self)
 
     def take_turn(self) -> float:
-        self.started_s = 0.0
+        self.started_s, self.is_waiting = 0.0, True
         try:
             if self._is_closed:
                 return 0.0
@@ -315,7 +308,7 @@ class PacedTransport:
 
     def _shake_hands(self) -> None:
         if self.context is None:
-            self.establish()
+            self._establish()
             return
         is_first = self.tls is None
         # A client that has given up costs no cryptography.
@@ -335,8 +328,14 @@ class PacedTransport:
                 self._port.on_handshake_begun(self)
             return
         self._send_tls_messages()
-        self.establish()
+        self._establish()
         self._is_readable = self._is_readable or self._incoming.pending > 0
+
+    def _establish(self) -> None:
+        self.deadline_s = None
+        self._has_spoken = True
+        self._protocol = cast(asyncio.Protocol, self._port.on_established(self))
+        self._protocol.connection_made(cast(Any, self))
 
     # -- reading
 

@@ -7,6 +7,7 @@ import random
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -142,6 +143,25 @@ async def test_a_bug_of_a_protocol_ends_only_its_connection(rig: Rig, caplog: py
     assert "event=connection_failed" in caplog.text
 
 
+async def test_a_failure_to_create_one_protocol_does_not_stop_the_accepting(caplog: pytest.LogCaptureFixture) -> None:
+    """The connection stayed open without a protocol, and those behind it waited until another client connected."""
+    made: asyncio.Queue[Served] = asyncio.Queue()
+    protocols = [Served(made)] * 2
+
+    def factory() -> Served:
+        protocol = protocols.pop()
+        if protocols:
+            raise RuntimeError("a bug")
+        return protocol
+
+    port, sockets = PacedPort("test", factory, connections_max=12, files_share=1.0), bind("127.0.0.1", 0)
+    address = sockets[0].getsockname()
+    with socket.create_connection(address), socket.create_connection(address), closing(port):
+        port.start(sockets, None)
+        await until(lambda: "a bug" in caplog.text and not made.empty())
+        assert [one.get_protocol() for one in port.connections()] == [made.get_nowait()]
+
+
 async def test_certificates_choose_the_lane(rig: Rig) -> None:
     lanes = [(await rig.connect(one)).transport.caller.lane for one in (node("n1"), member("r2"), ADMIN, ALICE, None)]
     assert lanes == [Lane.CLUSTER, Lane.CLUSTER, Lane.ADMINISTRATORS, Lane.CLIENTS, Lane.CLIENTS]
@@ -210,11 +230,21 @@ class Holding:
 async def test_only_stalled_connections_of_the_largest_caller_are_closed(rig: Rig) -> None:
     served = [await rig.connect(one) for one in (ALICE, ALICE, ALICE, BOB, ADMIN)]
     *_, reading = (Holding(one, size) for one, size in zip(served, (12, 11, 10, 20, 100), strict=True))
-    rig.port.limit_memory(0.0)
-    assert not any(one.is_lost for one in served)
-    reading.size -= 1
-    rig.port.limit_memory(3.0)
+    for now_s in (0.0, 1.0, 2.0):
+        assert not any(one.is_lost for one in served)
+        reading.size -= 1
+        rig.port.limit_memory(now_s)
     assert [one.is_lost for one in served] == [True, False, False, False, False]
+
+
+async def test_a_pause_of_the_server_does_not_make_its_clients_stalled(rig: Rig) -> None:
+    """Two clients lost their large lists because the server itself had not sent anything for some seconds."""
+    served = [await rig.connect(one) for one in (ALICE, BOB)]
+    for one in served:
+        Holding(one, 60, 60)
+    rig.port.limit_memory(0.0)
+    rig.port.limit_memory(5.0)
+    assert not any(one.is_lost for one in served)
 
 
 @pytest.mark.parametrize(("answer_mib", "is_closed"), [(1, True), (900, False)])
