@@ -150,8 +150,9 @@ async def test_a_quota_that_refuses_a_default_role_does_not_stop_the_leader(capl
     await cluster.api.delete(pb.DeleteRequest(resource="roles", namespace="kube-system", name=name))
     meta, hard = {"name": "none", "namespace": "kube-system"}, {"count/roles.rbac.authorization.k8s.io": "0"}
     await cluster.apply({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": meta, "spec": {"hard": hard}})
-    counted = {"status": {"hard": hard, "used": hard}}
-    await cluster.patch("resourcequotas", "none", counted, namespace="kube-system", subresource="status")
+    counted = json.dumps({"status": {"hard": hard, "used": hard}}).encode()
+    patch = pb.PatchRequest(resource="resourcequotas", type="MERGE", patch=counted, subresource="status", **meta)
+    await cluster.api.patch(patch)
     await cluster.api.bootstrap()
     assert f"event=default_role_refused name={name}" in caplog.text
 
