@@ -125,7 +125,10 @@ class KubernetesApi:
                     await self._flow.enter(request)
                 except ApiError as error:
                     return status.respond(status.failure(error))
-                return await route.handler(request)
+                response = await route.handler(request)
+                if isinstance(response, web.Response) and isinstance(response.body, bytes):
+                    request[REQUEST].answers_with(len(response.body))
+                return response
 
             async def handle(request: web.Request) -> web.StreamResponse:
                 try:

@@ -49,6 +49,9 @@ _BODY_COPIES: Final = 8
 _FLOW_BYTES_MAX: Final = 48 * MIB
 _BYTES_MAX: Final = 192 * MIB
 _SMALL_BYTES: Final = 128 * 1024
+#: For a quiet flow's request up to this size, no other flow counts with more than its limit. Otherwise one large list,
+#: which a client reads slowly, would stop the lists and watches of all clients.
+_MODEST_BYTES: Final = 8 * MIB
 #: The bodies of the waiting requests of one flow, and of all flows.
 _FLOW_WAITING_BYTES_MAX: Final = 32 * MIB
 _WAITING_BYTES_MAX: Final = 96 * MIB
@@ -74,6 +77,8 @@ class FlowControl:
         self.levels: dict[str, PriorityLevel] = {}
         #: The seats and the memory of all started requests.
         self._seats, self._bytes = 0.0, 0
+        #: The part of that memory by which flows exceed their limit.
+        self._excess_bytes = 0
         self._waiting_bytes = 0
         self._waiting_levels: dict[PriorityLevel, None] = {}
         self._virtual_s = 0.0
@@ -192,7 +197,8 @@ class FlowControl:
         if size < _SMALL_BYTES:
             return True
         if not flow.bytes:  # a request may be larger than the limits, and a quiet flow must not wait for noisy ones
-            return self._bytes < (2 * _BYTES_MAX if flow.level.limits.is_exempt else _BYTES_MAX)
+            held = self._bytes - (self._excess_bytes if size <= _MODEST_BYTES else 0)
+            return held < (2 * _BYTES_MAX if flow.level.limits.is_exempt else _BYTES_MAX)
         return flow.bytes + size <= _FLOW_BYTES_MAX and self._bytes + size <= _BYTES_MAX // 2
 
     def _has_seat(self, flow: Flow) -> bool:
@@ -209,21 +215,26 @@ class FlowControl:
         request_class.started += 1
         flow.executing += 1
         flow.seats += seats
-        flow.bytes += ticket.bytes
+        self._count_bytes(flow, ticket.bytes)
         level.seats += seats
         level.dispatched += 1
-        self._bytes += ticket.bytes
         self._seats += seats
         series.dispatched.value += 1
         series.executing.value += 1
         series.seats.value += seats
         series.waited.observe(now_s - ticket.arrived_s)
 
+    def _count_bytes(self, flow: Flow, change: int) -> None:
+        before = flow.bytes
+        flow.bytes += change
+        self._bytes += change
+        if before > _FLOW_BYTES_MAX or flow.bytes > _FLOW_BYTES_MAX:
+            self._excess_bytes += max(flow.bytes, _FLOW_BYTES_MAX) - max(before, _FLOW_BYTES_MAX)
+
     def _release(self, ticket: Ticket, seats: float, size_bytes: int) -> None:
         flow = ticket.request_class.flow
         ticket.bytes -= size_bytes
-        flow.bytes -= size_bytes
-        self._bytes -= size_bytes
+        self._count_bytes(flow, -size_bytes)
         if seats:
             ticket.seats = 0.0
             flow.executing -= 1

@@ -128,8 +128,12 @@ class _Index:
         is_urgent = bool(required_value(request.field_selector, "spec.nodeName"))
         if not (self._revision or self._updating.locked() or is_urgent or self._is_worth_building):
             return None
+        indexed = self._revision
         with kv_errors():
             moved, newest = await moved_at(self._kv, serializable=request.serializable)
+        if newest < indexed:  # an external etcd was restored to an older state, or its member lags
+            self._revision = 0
+            return None
         if self.kind.old_prefix and not moved:
             return None
         requirements = requirements_of(request.label_selector, request.field_selector)

@@ -200,3 +200,12 @@ async def test_the_report_and_the_dumps_name_the_noisy_caller(replica):
     assert levels[-1].replace(" ", "") == "workload-low,2,false,false,300,9,9,94,0,0"
     assert any(line.endswith(NOISY.name) and " 300," in line for line in queues)
     assert len(requests) == 301
+
+
+async def test_one_huge_list_does_not_stop_the_lists_of_others(replica) -> None:
+    (huge,) = replica.send(NOISY, LIST)
+    await replica.settle()
+    huge.result().answers_with(130 * MIB)
+    others = replica.send(POLITE, LIST) + replica.send(ADMIN, LIST)
+    await replica.settle()
+    assert len(started(others)) == 2
