@@ -24,6 +24,7 @@ def state():
         "hooks": (sys.excepthook, threading.excepthook, sys.unraisablehook),
     }
 
+import controlplane  # its import adds the finder of moved modules, for good
 before = state()
 import quarterdeck
 with quarterdeck.cluster() as cluster:
