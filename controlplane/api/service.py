@@ -232,8 +232,8 @@ class ResourceService:
             await access.check(request, asked, local=True)
             by_roles = (await access.caller(request)).limited
             reduce = reads_peers(request.identity, message)
-            begins_with_objects = message.resource_version in ("", "0")
-            if not begins_with_objects:
+            objects_left = 0
+            if message.resource_version not in ("", "0"):  # the watch does not begin with the existing objects
                 request.answers_with(0)
                 request.leave_flow_control()
 
@@ -244,7 +244,6 @@ class ResourceService:
                 if request.ticket is not None:
                     request.ticket.free_seats()
 
-            objects_left = 0
             async with self._api.watch_bytes(message, listed) as events:
                 # The headers tell the client that the watch is open, because the first event may come much later.
                 await stream.send_initial_metadata(())

@@ -221,7 +221,7 @@ class FlowControl:
         self._seats += seats
         series.dispatched.value += 1
         series.executing.value += 1
-        series.seats.value += seats
+        series.seats.value += math.ceil(seats)
         series.waited.observe(now_s - ticket.arrived_s)
 
     def _count_bytes(self, flow: Flow, change: int) -> None:
@@ -241,7 +241,7 @@ class FlowControl:
             flow.seats -= seats
             flow.level.seats -= seats
             flow.metrics.executing.value -= 1
-            flow.metrics.seats.value -= seats
+            flow.metrics.seats.value -= math.ceil(seats)
             self._seats -= seats
         if self._waiting_levels and self._turn_s is None:
             self._schedule_turn(self._now_s())
@@ -397,7 +397,8 @@ class FlowControl:
         return None
 
     def _next_of(self, level: PriorityLevel) -> Ticket | None:
-        heap, passed, found = level.waiting_flows, [], None
+        heap, found = level.waiting_flows, None
+        passed: list[Flow] = []
         while heap and found is None and len(passed) < _EXAMINED_MAX:
             flow = heapq.heappop(heap)[2]
             if not flow.waiting:
