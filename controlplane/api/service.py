@@ -358,8 +358,8 @@ class ResourceService:
         flow, user = self._api.flow, await self._api.access.flow_user(request)
         variant = None
         if operation.verb in ("list", "watch"):
-            is_partial = message.label_selector or message.field_selector or getattr(message, "limit", 0)
-            variant = bool(is_partial), getattr(message, "resource_version", "") in ("", "0")
+            is_partial = any(getattr(message, name, "") for name in ("label_selector", "field_selector", "limit"))
+            variant = is_partial, getattr(message, "resource_version", "") in ("", "0")
         request.begin_step("queue")
         size_bytes = 0 if message is None else message.ByteSize()
         request.ticket = await flow.enter(

@@ -12,7 +12,6 @@ import logging
 import resource
 import socket
 import ssl
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, cast
@@ -23,7 +22,7 @@ from controlplane.base.identity import ADMINS, MEMBERS, NODES
 from controlplane.base.limits import MIB
 from controlplane.base.listener import ACCEPT_PAUSE_S, Refusals, configure
 from controlplane.base.paced_transport import PacedTransport
-from controlplane.base.pacing import Lane, PortCaller, TurnScheduler
+from controlplane.base.pacing import SOCKET_CLOCK, Lane, PortCaller, TurnScheduler
 
 __all__ = ["PacedPort"]
 
@@ -160,7 +159,7 @@ class PacedPort:
 
     def on_handshake_begun(self, transport: PacedTransport) -> None:
         """Note that the server has answered a ClientHello. The rest of the handshake does not wait behind new ones."""
-        transport.deadline_s = time.monotonic() + _HANDSHAKE_S
+        transport.deadline_s = SOCKET_CLOCK.monotonic() + _HANDSHAKE_S
         self._move(transport, self._caller(Lane.HANDSHAKES, f"{transport.caller.name}, answered"))
         self._handshakes[transport] = None
         if len(self._handshakes) > _HANDSHAKES_MAX:
@@ -222,7 +221,7 @@ class PacedPort:
             return
         caller = self._caller(Lane.HANDSHAKES, address[0])
         transport = PacedTransport(self, self._scheduler, connection, address, caller, context)
-        transport.deadline_s = time.monotonic() + _HANDSHAKE_S
+        transport.deadline_s = SOCKET_CLOCK.monotonic() + _HANDSHAKE_S
         self._scheduler.add(connection.fileno(), transport)
         self._members[caller][transport] = None
         self._count += 1
@@ -243,7 +242,7 @@ class PacedPort:
 
     def _evict(self, transport: PacedTransport, reason: str) -> None:
         _EVICTED.labels(self._name, reason).inc()
-        if (now_s := time.monotonic()) - self._logged_s >= _LOG_S:
+        if (now_s := SOCKET_CLOCK.monotonic()) - self._logged_s >= _LOG_S:
             self._logged_s = now_s
             _log.warning(
                 "event=connection_evicted port=%s caller=%r limit=%s", self._name, transport.caller.name, reason
@@ -253,11 +252,11 @@ class PacedPort:
     def _after_turns(self, now_s: float) -> None:
         if now_s >= self._audit_s:
             self.limit_memory(now_s)
-            self._audit_s = now_s + min(_SWEEP_S, max(_AUDIT_S, (time.monotonic() - now_s) / _AUDIT_SHARE))
+            self._audit_s = now_s + min(_SWEEP_S, max(_AUDIT_S, (SOCKET_CLOCK.monotonic() - now_s) / _AUDIT_SHARE))
 
     def _sweep(self) -> None:
         self._sweeper = self._loop.call_later(_SWEEP_S, self._sweep) if self._count else None
-        now_s = time.monotonic()
+        now_s = SOCKET_CLOCK.monotonic()
         self.enforce_deadlines(now_s)
         self._after_turns(now_s)
 

@@ -12,13 +12,12 @@ import logging
 import select
 import socket
 import ssl
-import time
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final, Protocol, cast
 
-from controlplane.base.pacing import PortCaller, TurnScheduler
+from controlplane.base.pacing import SOCKET_CLOCK, PortCaller, TurnScheduler
 
 __all__ = ["HTTP_REQUEST_S", "PACED", "Buffers", "PacedTransport", "Port"]
 
@@ -210,7 +209,7 @@ class PacedTransport:
             return
         self._is_closing = True
         self._unread = b""
-        self.deadline_s = time.monotonic() + _FLUSH_S
+        self.deadline_s = SOCKET_CLOCK.monotonic() + _FLUSH_S
         if not self._buffered:
             self._shut_down()
 
@@ -447,7 +446,7 @@ class PacedTransport:
             self._is_paused = False
             self._protocol.resume_writing()
         if self._is_closing and not self._is_closed:
-            self.deadline_s = time.monotonic() + (_LINGER_S if self._is_lingering else _FLUSH_S)
+            self.deadline_s = SOCKET_CLOCK.monotonic() + (_LINGER_S if self._is_lingering else _FLUSH_S)
             if not self._buffered:
                 self._shut_down()
 
@@ -462,7 +461,7 @@ class PacedTransport:
         try:
             if not self._is_lingering:
                 self._is_lingering = True
-                self.deadline_s = time.monotonic() + _LINGER_S
+                self.deadline_s = SOCKET_CLOCK.monotonic() + _LINGER_S
                 with suppress(ssl.SSLError):  # OpenSSL would now wait for the peer's close_notify
                     self.tls.unwrap()
                 self._send_tls_messages()

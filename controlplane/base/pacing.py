@@ -13,13 +13,17 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import select
-import time
 from collections import deque
 from collections.abc import Callable
 from enum import IntEnum
 from typing import Final, Protocol
 
-__all__ = ["Lane", "Paced", "PortCaller", "TurnScheduler"]
+from controlplane.base.clock import SystemClock
+
+__all__ = ["SOCKET_CLOCK", "Lane", "Paced", "PortCaller", "TurnScheduler"]
+
+#: Sockets follow real time, also in a cluster whose clock a test controls.
+SOCKET_CLOCK: Final = SystemClock()
 
 
 class Lane(IntEnum):
@@ -75,7 +79,9 @@ class PortCaller:
 class TurnScheduler:
     """Schedules the turns of sockets. ``after_turns`` is called with the time after each iteration's turns."""
 
-    def __init__(self, after_turns: Callable[[float], None], now_s: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, after_turns: Callable[[float], None], now_s: Callable[[], float] = SOCKET_CLOCK.monotonic
+    ) -> None:
         self._after_turns = after_turns
         self._now_s = now_s
         self._loop = asyncio.get_running_loop()

@@ -113,6 +113,7 @@ async def test_a_replica_begins_only_a_few_writes_of_its_manager_in_one_iteratio
 
     async def counted(request: Any) -> Any:
         begun[-1] += 1
+        cluster.clock.advance(0.0005)  # the processor time of a creation
         return await create(request)
 
     monkeypatch.setattr(cluster.api, "create", counted)

@@ -94,7 +94,7 @@ async def test_a_slow_call_over_grpc_is_logged_alike(site: Site, caplog: pytest.
     await server.stop(None)
     created, missing = slow_lines(caplog)
     assert "operation='create configmaps default/a' code=200" in created
-    assert steps_of(created).keys() == {"authentication", "authorization", "admission", "commit", "answer"}
+    assert steps_of(created).keys() == {"authentication", "queue", "authorization", "admission", "commit", "answer"}
     assert "operation='get configmaps default/none' code=404" in missing
 
 

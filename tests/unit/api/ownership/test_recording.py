@@ -64,7 +64,9 @@ async def test_our_components_write_under_the_names_of_kubernetes(site):
     made = await site.cluster.create(pod("a", node="n1"))
     report = node_pb2.PodStatusReport(namespace="default", name="a", uid=made.metadata.uid)
     report.status.phase = "Running"
-    await PodStatusWriter(site.cluster.api.acting_as(manager=KUBELET), SystemClock()).store("n1", [report])
+    await PodStatusWriter(site.cluster.api.acting_as(manager=KUBELET), site.cluster.api.flow, SystemClock()).store(
+        "n1", [report]
+    )
     fields = await owners_of(site, "pods", "a")
     assert fields.keys() == {"kube-controller-manager", "kubelet/status"}
     assert ".status.phase" in fields["kubelet/status"]
