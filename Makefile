@@ -129,7 +129,7 @@ sim: setup-dev ## Simulate SEEDS seeds, or replay one: make sim SEED=7
 clients: setup-dev ## The Python clients of etcd (aetcd, etcd3, etcd3gw) run their own tests against us
 	@$(BIN)/python -m tests.clients
 
-api-diff: setup-dev ## Compare our answers with those of a real kube-apiserver, about 10 minutes; writes docs/kubernetes-api.md
+api-diff: setup-dev ## Compare our answers with those of a real kube-apiserver, about 15 minutes; writes docs/kubernetes-api.md
 	@$(BIN)/python -m tests.api_diff --cases 16000 --seed $(or $(SEED),1) --report docs/kubernetes-api.md
 
 # It is not put on PATH, where tests would find Kubernetes' other programs too.

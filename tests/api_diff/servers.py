@@ -220,6 +220,8 @@ class Pair:
         url = self.url(obj)
         if obj["kind"] in OWN_STATUS and all(answer.accepted for answer in created):
             theirs = self.servers[0].wait_for(url, _has_own_status)
+            if obj["kind"] == "FlowSchema":  # our controller also needs a moment
+                self.quarterdeck.wait_for(url, _has_own_status)
             answers = theirs, self.quarterdeck.send("GET", url)
         yield answers
         for server, answer in zip(self.servers, created, strict=True):

@@ -1,7 +1,5 @@
-- deliberate: >-
-    FlowSchemas get no condition Dangling. Quarterdeck limits requests with its own queues, so it never looks up their
-    priority levels.
+- deliberate: The condition Dangling of a FlowSchema has another message and another owner.
   kind: ^FlowSchema$
   name: other value|owner missing|owner extra
   path: ^status\.conditions(\.\.|\[\].*)?$
-  kubernetes: Dangling|^not so$
+  kubernetes: Dangling|^not so$|references the PriorityLevelConfiguration
