@@ -29,7 +29,6 @@ __all__ = [
     "rows",
     "serves",
     "subresources",
-    "verbs_of",
     "versions",
 ]
 
@@ -41,14 +40,9 @@ _ANSWERED: Final[tuple[tuple[Kind, tuple[str, ...]], ...]] = (
 )
 
 
-def verbs_of(kind: Kind) -> tuple[str, ...]:
-    """The verbs of a kind whose objects are stored. Namespaces can be deleted only one by one."""
-    return tuple(verb for verb in _VERBS if verb != "deletecollection") if kind.qualified == "namespaces" else _VERBS
-
-
 def rows(kinds: ServedKinds, api_version: str) -> list[tuple[Kind, tuple[str, ...]]]:
     """The kinds of one API version and their verbs, in the order in which ``kubectl get all`` shows them."""
-    rows = [*((kind, verbs_of(kind)) for kind in kinds), *_ANSWERED]
+    rows = [*((kind, _VERBS) for kind in kinds), *_ANSWERED]
     return sorted((row for row in rows if row[0].api_version == api_version), key=lambda row: row[0].resource)
 
 

@@ -584,7 +584,7 @@ def _method_of(http_method: str, verb: str, target: RequestTarget) -> _Serve:
         found = _OF_BINDINGS.get(http_method)
     elif target.name:
         found = _OF_ONE.get(http_method)
-    elif verb == "list" or (verb in discovery.verbs_of(kind) and kind.namespaced == bool(target.namespace)):
+    elif verb == "list" or kind.namespaced == bool(target.namespace):
         found = _OF_MANY.get(http_method)
     if found is None:
         raise status.no_such_method()
