@@ -40,7 +40,7 @@ __all__ = [
 _STATUS_METADATA: Final = ("labels", "annotations", "finalizers", "ownerReferences")
 #: The version name of unconverted kinds; see ``Kind.is_unconverted``. Validation refuses this name in definitions.
 UNCONVERTED: Final = "_stored"
-#: In ``Kind.desired``: all fields but the metadata, and but the status if that is a subresource.
+#: A value of ``Kind.desired`` that selects all fields except the metadata and a status subresource.
 EVERYTHING: Final = "*"
 #: The verbs of the subresource ``proxy``.
 PROXY_VERBS: Final = ("create", "delete", "get", "patch", "update")

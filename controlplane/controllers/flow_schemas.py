@@ -26,7 +26,7 @@ _DANGLING: Final = "Dangling"
 
 
 class FlowSchemas(Controller):
-    """There are few of these objects, so one key stands for all of them."""
+    """Reconciles all FlowSchemas and priority levels under one key, because there are few of them."""
 
     name = "flowschemas"
 

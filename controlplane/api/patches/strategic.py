@@ -122,7 +122,7 @@ def _delete_items(merged: dict[str, Any], name: str, deleted: Any) -> None:
 
 
 def _key_of(item: Any, merge_key: str) -> Hashable:
-    """What identifies an item: the value of its merge key, or the item itself in a list without a merge key."""
+    """Return the value of an item's merge key, or the item itself if the list has no merge key."""
     if merge_key:
         if not isinstance(item, dict) or merge_key not in item:
             raise bad_request(f"map: {item!r:.200} does not contain declared merge key: {merge_key}")

@@ -196,7 +196,7 @@ async def test_a_connection_beyond_the_limit_waits_for_the_end_of_another(
         assert (kubectl.refused, kubectl.said.get(second), kubectl.said.get(error)) == ([], b"second", b"")
 
 
-async def test_a_connection_that_finds_no_place_is_told_the_limit(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_connection_above_the_limit_gets_an_explanation(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: kubectl printed only "Stream reset"."""
     monkeypatch.setattr("controlplane.rest.forward._CONNECTIONS_MAX", 1)
     monkeypatch.setattr("controlplane.rest.forward._PLACE_S", 0.0)

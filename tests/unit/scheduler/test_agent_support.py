@@ -92,7 +92,7 @@ def test_an_unbound_claim_is_judged_by_its_provisioner(provisioner, is_supported
         ("kwok-v0.7.0", "fake", False),
     ],
 )
-def test_agents_are_told_from_kubelets_and_simulated_nodes(runtime, version, is_agent):
+def test_kubelets_and_simulated_nodes_are_not_agents(runtime, version, is_agent):
     assert runs_our_agent(with_runtime("n", runtime, version)) == is_agent
 
 

@@ -45,7 +45,7 @@ def test_min_domains_counts_only_eligible_domains():
     assert placed(nodes, *(spread(name, nodeTaintsPolicy="Honor", minDomains=2) for name in "pqr")) == 1
 
 
-def test_a_node_without_the_label_of_another_constraint_is_no_domain():
+def test_topology_spread_ignores_nodes_that_lack_any_topology_key():
     nodes = [node("a", labels={"zone": "a", "rack": "1"}), node("b", labels={"zone": "b"})]
     assert placed(nodes, *(spread(name, "zone", "rack") for name in "pqr")) == 3
 

@@ -133,7 +133,7 @@ def validate_app_armor(profile: core.AppArmorProfile, path: str, faults: FieldEr
 
 
 def validate_host_users(spec: core.PodSpec, path: str, faults: FieldErrors) -> None:
-    """With ``hostUsers: false``, refuse what a pod with a user namespace of its own cannot have."""
+    """Refuse the fields that a pod cannot have in its own user namespace (``hostUsers: false``)."""
     if spec.hostUsers:
         return
     why = "when `hostUsers` is false"

@@ -122,7 +122,7 @@ async def test_a_request_whose_client_has_given_up_never_starts(replica):
     assert (level.dispatched, level.rejected["cancelled"], level.waiting) == (7, 4, 0)
 
 
-async def test_refused_clients_are_told_to_wait_longer_while_the_queue_stays_full(replica):
+async def test_retry_after_grows_while_the_queue_stays_full(replica):
     replica.send(NOISY, LIST, 306)
     waits = []
     for _ in range(6):

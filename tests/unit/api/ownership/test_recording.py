@@ -40,7 +40,7 @@ async def owners_of(site: Site, resource: str, name: str, namespace: str = "defa
     return owned(await site.cluster.get(resource, name, namespace))
 
 
-async def test_the_creator_owns_the_defaults_but_not_what_admission_adds(site):
+async def test_the_creator_owns_defaults_but_no_fields_from_admission(site):
     fields = owned(await site.cluster.create(pod("a"), field_manager="tool"))["tool"]
     assert {".spec.dnsPolicy", '.spec.containers[name="main"].imagePullPolicy'} <= fields
     assert not [field for field in fields if field.startswith((".spec.tolerations", ".spec.serviceAccount", ".status"))]
