@@ -24,16 +24,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
-from controlplane.kube.encoding.config_file import read_settings_file
+from controlplane.kube.encoding.config_file import Section, read_settings
 
 __all__ = ["ChaosAgentConfig", "ProcessConfig"]
 
 _VERSION: Final = 1
-_DEPTH_MAX: Final = 16
 _KINDS: Final = ("replica", "node")
 _PROCESS_KEYS: Final = {"kind", "endpoint", "pid-file", "start", "data-dir", "failpoints-file", "state-dir"}
 
@@ -67,43 +66,32 @@ class ChaosAgentConfig:
         Raises:
             ConfigError: the file cannot be read, or a field is invalid; the message names the file and the field.
         """
-        raw = read_settings_file(path)
-        if raw.get("version") != _VERSION:
-            raise ConfigError(f"{path}: must be a mapping with version: {_VERSION}")
-        if unknown := set(raw) - {"version", "machine", "state-dir", "processes"}:
-            raise ConfigError(f"{path}: unknown fields: {', '.join(sorted(unknown))}")
-        processes = raw.get("processes")
-        if not isinstance(processes, dict) or not processes:
-            raise ConfigError(f"{path}: processes: must be a mapping with at least one name")
+        top = read_settings(path)
+        if top.integer("version") != _VERSION:
+            raise top.invalid(f"must be a mapping with version: {_VERSION}")
+        top.only("version", "machine", "state-dir", "processes")
+        processes = {name: _process(name, entry) for name, entry in top.section("processes").entries().items()}
+        if not processes:
+            raise top.invalid("must be a mapping with at least one name", "processes")
+        top.require("machine", "state-dir")
+        return cls(top.text("machine"), Path(top.text("state-dir")), processes)
+
+
+def _process(name: str, entry: Section) -> ProcessConfig:
+    kind = entry.only(*_PROCESS_KEYS).text("kind")
+    if kind not in _KINDS:
+        raise entry.invalid(f"must be {' or '.join(_KINDS)}", "kind")
+    start = entry.texts("start")
+    if not start:
+        raise entry.invalid("must be a list of strings, the command that starts the process", "start")
+    if kind == "replica":
         try:
-            found = {str(name): _process(str(name), fields) for name, fields in processes.items()}
-            return cls(str(raw["machine"]), Path(raw["state-dir"]), found)
-        except KeyError as error:
-            raise ConfigError(f"{path}: {error.args[0]} is missing") from error
-        except (TypeError, ConfigError) as error:
-            raise ConfigError(f"{path}: {error}") from error
-
-
-def _process(name: str, raw: Any) -> ProcessConfig:
-    where = f"processes.{name}"
-    if not isinstance(raw, dict):
-        raise ConfigError(f"{where}: must be a mapping")
-    if unknown := set(raw) - _PROCESS_KEYS:
-        raise ConfigError(
-            f"{where}: unknown fields: {', '.join(sorted(unknown))}; there are: {', '.join(sorted(_PROCESS_KEYS))}"
-        )
-    if raw.get("kind") not in _KINDS:
-        raise ConfigError(f"{where}.kind: {raw.get('kind')!r}: must be {' or '.join(_KINDS)}")
-    start = raw.get("start")
-    if not isinstance(start, list) or not start or not all(isinstance(word, str) for word in start):
-        raise ConfigError(f"{where}.start: must be a list of strings, the command that starts the process")
-    endpoint = str(raw.get("endpoint", ""))
-    if raw["kind"] == "replica":
-        split_address(endpoint)
-    if "pid-file" not in raw:
-        raise ConfigError(f"{where}.pid-file is missing")
-    paths = {key: Path(raw[key]) for key in ("data-dir", "failpoints-file", "state-dir") if key in raw}
+            split_address(entry.text("endpoint"))
+        except ConfigError as error:
+            raise entry.invalid(str(error), "endpoint") from error
+    entry.require("pid-file")
+    paths = {key: Path(entry.text(key)) for key in ("data-dir", "failpoints-file", "state-dir") if key in entry.values}
     return ProcessConfig(
-        name, raw["kind"], Path(raw["pid-file"]), tuple(start), endpoint,
+        name, kind, Path(entry.text("pid-file")), tuple(start), entry.text("endpoint"),
         paths.get("data-dir"), paths.get("failpoints-file"), paths.get("state-dir"),
     )  # fmt: skip

@@ -22,7 +22,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.programs import run_program
@@ -34,15 +34,15 @@ from controlplane.cloud.provider import (
     NodeGroup,
     NodeGroups,
 )
-from controlplane.kube.encoding.config_file import read_settings_file
+from controlplane.kube.encoding.config_file import Section, read_settings
 from controlplane.pb.k8s.core_v1_pb2 import LoadBalancerIngress, Node, Service
 
 __all__ = ["LocalProvider"]
 
 #: The default range for load balancers. It does not overlap with the default ranges of pods, Services and resolvers.
 _ADDRESSES: Final = "127.16.0.0/24"
+_REGION: Final = "local"
 _ZONES: Final = 3
-_FILE_BYTES_MAX: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,40 +166,44 @@ def _holds(network: ipaddress.IPv4Network, address: str) -> bool:
 
 def _read(path: Path | None) -> _Settings:
     """Read the settings. Raises CloudError if they are invalid. In that case, nothing is known about any instance."""
-    said: dict[str, Any] = {}
-    if path is not None:
-        said = _mapping(path)
-    if unknown := said.keys() - {"loadBalancers", "instances", "nodes", "region", "zones"}:
-        raise CloudError(f"{path}: unknown settings {', '.join(sorted(map(str, unknown)))}")
+    if path is None:
+        return _Settings(ipaddress.IPv4Network(_ADDRESSES), _REGION, _numbered_zones(_ZONES), None, None)
     try:
-        network = ipaddress.IPv4Network(str(said.get("loadBalancers", _ADDRESSES)))
-    except ValueError as error:
-        raise CloudError(f"{path}: loadBalancers: {error}; want a network such as {_ADDRESSES}") from error
-    instances, zone_count = None, _ZONES
-    if path is not None and "instances" in said:
-        plan = path.parent / str(said["instances"])
-        try:
-            found = _mapping(plan)
-            instances = tuple(str(node["name"]) for node in found["nodes"])
-            # Use the same zones as the experiments (``chaos.cluster.selectors``), where a replica
-            # and its nodes fail together.
-            zone_count = len(found["replicas"])
-        except (LookupError, TypeError) as error:
-            raise CloudError(f"{plan} is not the plan of a local cluster") from error
-    zones = said.get("zones", [f"zone-{number + 1}" for number in range(zone_count)])
-    if not isinstance(zones, list):
-        raise CloudError(f"{path}: zones: want a list of names")
-    sizes = said.get("nodes")
-    if sizes is not None:
-        try:
-            sizes = int(sizes["min"]), int(sizes["max"])
-        except (LookupError, TypeError, ValueError) as error:
-            raise CloudError(f"{path}: nodes: want {{min: 1, max: 5}}") from error
-    return _Settings(network, str(said.get("region", "local")), tuple(map(str, zones)), instances, sizes)
-
-
-def _mapping(path: Path) -> dict[str, Any]:
-    try:
-        return read_settings_file(path, bytes_max=_FILE_BYTES_MAX)
+        return _settings(read_settings(path), path.parent)
     except ConfigError as error:
         raise CloudError(str(error)) from error
+
+
+def _settings(top: Section, folder: Path) -> _Settings:
+    top.only("loadBalancers", "instances", "nodes", "region", "zones")
+    try:
+        network = ipaddress.IPv4Network(top.text("loadBalancers", _ADDRESSES))
+    except ValueError as error:
+        raise top.invalid(f"{error}; want a network such as {_ADDRESSES}", "loadBalancers") from error
+    instances, zone_count = None, _ZONES
+    if name := top.text("instances"):
+        plan = read_settings(folder / name, has_secrets=True).values
+        try:
+            instances = tuple(str(node["name"]) for node in plan["nodes"])
+            # Use the same zones as the experiments (``chaos.cluster.selectors``), where a replica
+            # and its nodes fail together.
+            zone_count = len(plan["replicas"])
+        except (LookupError, TypeError) as error:
+            raise top.invalid(f"{folder / name} is not the plan of a local cluster", "instances") from error
+    zones = tuple(top.texts("zones")) if "zones" in top.values else _numbered_zones(zone_count)
+    sizes = _sizes(top.section("nodes")) if "nodes" in top.values else None
+    return _Settings(network, top.text("region", _REGION), zones, instances, sizes)
+
+
+def _numbered_zones(count: int) -> tuple[str, ...]:
+    return tuple(f"zone-{number + 1}" for number in range(count))
+
+
+def _sizes(nodes: Section) -> tuple[int, int]:
+    nodes.only("min", "max").require("min", "max")
+    least, most = nodes.integer("min"), nodes.integer("max")
+    if least < 0:
+        raise nodes.invalid("must not be negative", "min")
+    if least > most:
+        raise nodes.invalid(f"min ({least}) must not be greater than max ({most})")
+    return least, most

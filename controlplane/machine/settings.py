@@ -26,7 +26,7 @@ import json
 import os
 import re
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Final, Self
@@ -36,7 +36,7 @@ import psutil
 from controlplane.base.errors import ConfigError
 from controlplane.base.pki import write_private
 from controlplane.config import DEFAULTS
-from controlplane.kube.encoding.config_file import read_settings_file
+from controlplane.kube.encoding.config_file import read_settings
 from controlplane.local.pki import FOLDER, Pki
 from controlplane.machine.cluster_settings import ClusterSettings
 from controlplane.transport.tls import TlsFiles
@@ -345,18 +345,8 @@ def read_file(path: Path, known: Mapping[str, type]) -> dict[str, Any]:
     Raises:
         ConfigError: the file cannot be read, or contains an unknown option.
     """
-    raw = read_settings_file(path, bytes_max=_FILE_BYTES_MAX)
-    found: dict[str, Any] = {}
-    for key, value in raw.items():
-        if key not in known:
-            raise ConfigError(f"{path}: {key!r} is not a setting; there are: {', '.join(known)}")
-        wanted = known[key]
-        if wanted is tuple and isinstance(value, list) and all(isinstance(one, str) for one in value):
-            value = tuple(value)
-        if type(value) is not wanted:
-            raise ConfigError(f"{path}: {key}: {value!r}: must be {_WORDS[wanted]}")
-        found[key.replace("-", "_")] = value
-    return found
-
-
-_WORDS: Final = {str: "a text", int: "a number", bool: "true or false", tuple: "a list of strings"}
+    top = read_settings(path, bytes_max=_FILE_BYTES_MAX).only(*known)
+    readers: Mapping[type, Callable[[str], Any]] = {
+        str: top.text, int: top.integer, bool: top.flag, tuple: lambda key: tuple(top.texts(key)),
+    }  # fmt: skip
+    return {key.replace("-", "_"): readers[known[key]](key) for key in top.values}

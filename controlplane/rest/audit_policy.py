@@ -5,18 +5,25 @@ See https://kubernetes.io/docs/tasks/debug/debug-cluster/audit/#audit-policy.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
 from typing import Final
 
-from controlplane.kube.encoding.config_file import Section, read_config
+from controlplane.kube.encoding.config_file import Section, nearest, read_config
 from controlplane.kube.users import Attributes, UserInfo
 
 __all__ = ["AuditPolicy", "AuditRule", "Level"]
 
+log = logging.getLogger("quarterdeck.audit")
+
 STAGES: Final = ("RequestReceived", "ResponseStarted", "ResponseComplete", "Panic")
+#: The keys that select the requests of a rule.
+_SELECTORS: Final = ("users", "userGroups", "verbs", "resources", "namespaces", "nonResourceURLs")
+_GROUP_SELECTORS: Final = ("group", "resources", "resourceNames")
+_OMISSIONS: Final = ("omitStages", "omitManagedFields")
 
 
 class Level(IntEnum):
@@ -94,8 +101,12 @@ class AuditPolicy:
 
     @classmethod
     def read(cls, file: Path) -> AuditPolicy:
-        """Read a policy file. Raises ConfigError with the file, the line and the reason."""
-        top = read_config(file, "audit.k8s.io/v1", "Policy")
+        """Read a policy file. Raises ConfigError with the file, the line and the reason.
+
+        Unknown keys are logged instead of refused, as by kube-apiserver: earlier releases ran with such files.
+        """
+        top = read_config(file, "audit.k8s.io/v1", "Policy", has_secrets=False)
+        top.expect("apiVersion", "kind", "metadata", "rules", *_OMISSIONS)
         rules = top.sections("rules")
         if not rules:
             raise top.invalid("Required value: a policy without rules records nothing", "rules")
@@ -115,7 +126,17 @@ def _stages(section: Section) -> frozenset[str]:
     return frozenset(found)
 
 
+def _has_unknown_selector(section: Section, selectors: Sequence[str], *others: str) -> bool:
+    """Log the unknown keys, and return whether one of them seems meant to select requests."""
+    return any(
+        nearest(key, (*selectors, *others)) not in others
+        and (nearest(key, selectors) is not None or isinstance(section.values.get(key), list))
+        for key in section.expect(*selectors, *others)
+    )
+
+
 def _rule(one: Section, omit_stages: frozenset[str], omit_managed_fields: bool) -> AuditRule:
+    is_doubtful = _has_unknown_selector(one, _SELECTORS, "level", *_OMISSIONS)
     level = one.text("level")
     if level not in _LEVELS:
         why = f'Unsupported value: "{level}": supported values: {", ".join(_LEVELS)}'
@@ -127,6 +148,12 @@ def _rule(one: Section, omit_stages: frozenset[str], omit_managed_fields: bool) 
         if url != "*" and (not url.startswith("/") or "*" in url[:-1]):
             why = f'Invalid value: "{url}": must begin with /, and may have a * at its end only'
             raise one.invalid(why, "nonResourceURLs", number)
+    doubtful_groups = [group for group in resources if _has_unknown_selector(group, _GROUP_SELECTORS)]
+    if (is_doubtful or doubtful_groups) and level != "Metadata":
+        # The rule matches more than its author meant. It must neither hide these requests nor record their Secrets.
+        why = "the rule has an unknown key and so matches too much; it records at the level Metadata until you fix it"
+        log.warning("event=audit_rule_changed reason=%r", str(one.invalid(why)))
+        level = "Metadata"
     return AuditRule(
         _LEVELS[level],
         omit_stages | _stages(one),

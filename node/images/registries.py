@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import ipaddress
 import os
-import re
 import ssl
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -29,8 +28,7 @@ from typing import Any, Final
 from yarl import URL
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.secret_files import syntax_error, unknown_key
-from controlplane.kube.encoding.documents import DocumentError, load_yaml_documents
+from controlplane.kube.encoding.config_file import Section, read_settings
 from node.images.archive import get
 from node.images.names import HUB
 
@@ -43,25 +41,8 @@ VARIABLE: Final = "QD_REGISTRIES"
 #: The address where Docker Hub serves images.
 HUB_HOST: Final = "registry-1.docker.io"
 _EVERY: Final = "*"
-_BYTES_MAX: Final = 1 << 20
-#: The keys in the entries of each section.
-_SECTIONS: Final[Mapping[str, Mapping[str, type]]] = {
-    "mirrors": {"endpoint": list, "fallback": bool},
-    "configs": {"auth": dict, "tls": dict},
-}
-_WANTED: Final[Mapping[type, str]] = {
-    bool: "true or false",
-    dict: "a mapping",
-    list: "a list of URLs, as https://HOST:PORT",
-    str: "text; put numbers in quotes",
-}
-#: Names of entries that errors may show.
-_REGISTRY: Final = re.compile(r"\*|(localhost|[a-z0-9-]+(\.[a-z0-9-]+)+)(:\d+)?")
-#: The keys in ``auth`` and ``tls``, and the types of their values.
-_CONFIG_KEYS: Final[Mapping[str, Mapping[str, type]]] = {
-    "auth": dict.fromkeys(("username", "password", "auth", "identitytoken"), str),
-    "tls": {**dict.fromkeys(("ca_file", "cert_file", "key_file"), str), "insecure_skip_verify": bool},
-}
+_AUTH_KEYS: Final = ("username", "password", "auth", "identity_token", "identitytoken")
+_TLS_FILES: Final = ("ca_file", "cert_file", "key_file")
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,51 +136,32 @@ def load(file: Path | None) -> Registries:
     places = (file, Path(os.environ[VARIABLE]) if os.environ.get(VARIABLE) else None, DEFAULT_FILE)
     try:
         path = next((one for one in places if one is not None and one.exists()), None)
-        if path is None:
-            return Registries()
-        with open(path, "rb") as opened:
-            text = opened.read(_BYTES_MAX + 1)
-    except OSError as error:  # exists() also raises this error, if the agent may not read the folder
+    except OSError as error:  # the agent may not read the folder
         raise ConfigError(f"{error.filename}: {error.strerror}") from error
-    if len(text) > _BYTES_MAX:
-        raise ConfigError(f"{path}: has more than {_BYTES_MAX >> 20} MiB")
-    try:
-        documents = load_yaml_documents(text)
-    except DocumentError as error:
-        raise ConfigError(f"{path}: {syntax_error(error.message)}") from None
-    if len(documents) > 1:
-        raise ConfigError(f"{path}: has {len(documents)} documents; want one")
-    return _checked(path, documents[0] if documents else {})
+    if path is None:
+        return Registries()
+    # Unknown keys are errors, because a mistyped key may be meant to stop requests to a registry.
+    top = read_settings(path, has_secrets=True).only("mirrors", "configs")
+    return Registries(
+        {name: _mirror(entry) for name, entry in top.section("mirrors").entries().items()},
+        {name: _config(entry) for name, entry in top.section("configs").entries().items()},
+    )
 
 
-def _checked(path: Path, value: Any) -> Registries:
-    """Validate the settings. Unknown keys are errors, because a mistyped key may be meant to stop requests to a
-    registry. A key without a value counts as empty."""
-    if not isinstance(value, dict) or not value.keys() <= _SECTIONS.keys():
-        raise ConfigError(f"{path}: want a mapping with the keys `mirrors` and `configs`")
-    for section, keys in _SECTIONS.items():
-        entries = value.get(section) or {}
-        if not isinstance(entries, dict) or not all(isinstance(one, dict | None) for one in entries.values()):
-            raise ConfigError(f"{path}: {section}: want a mapping from registries to their settings")
-        for number, (name, entry) in enumerate(entries.items(), start=1):
-            where = f"{path}: {section}: {name if _REGISTRY.fullmatch(name) else f'entry {number}'}"
-            _check_values(where, entry or {}, keys)
-            if not all(map(_is_url, get(entry, "endpoint", list))):
-                raise ConfigError(f"{where}: endpoint: want {_WANTED[list]}")
-            for part, types in _CONFIG_KEYS.items():
-                _check_values(f"{where}: {part}", get(entry, part, dict), types)
-    return Registries(value.get("mirrors") or {}, value.get("configs") or {})
+def _mirror(entry: Section) -> dict[str, Any]:
+    entry.only("endpoint", "fallback")
+    if not all(map(_is_url, entry.texts("endpoint"))):
+        raise entry.invalid("want a list of URLs, as https://HOST:PORT", "endpoint")
+    return {"endpoint": entry.texts("endpoint"), "fallback": entry.flag("fallback", True)}
 
 
-def _check_values(where: str, values: dict[str, Any], types: Mapping[str, type]) -> None:
-    """Raise ConfigError for unknown keys and for values of another type, and remove the keys without a value."""
-    for key, value in list(values.items()):
-        if key not in types:
-            raise ConfigError(f"{where}: {unknown_key(key, types)}")
-        if value is None:
-            del values[key]
-        elif not isinstance(value, types[key]):
-            raise ConfigError(f"{where}: {key}: want {_WANTED[types[key]]}")
+def _config(entry: Section) -> dict[str, Any]:
+    entry.only("auth", "tls")
+    auth, tls = entry.section("auth").only(*_AUTH_KEYS), entry.section("tls").only(*_TLS_FILES, "insecure_skip_verify")
+    return {
+        "auth": {key.replace("_", ""): auth.text(key) for key in auth.values},
+        "tls": {**{key: tls.text(key) for key in _TLS_FILES}, "insecure_skip_verify": tls.flag("insecure_skip_verify")},
+    }
 
 
 def _is_url(text: object) -> bool:

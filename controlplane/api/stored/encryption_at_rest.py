@@ -145,12 +145,17 @@ class Encryption:
 
     @classmethod
     def read(cls, file: Path) -> Encryption:
-        """Read a configuration file. Raises ConfigError with file, line and reason."""
+        """Read a configuration file. Raises ConfigError with file, line and reason.
+
+        Unknown keys are logged instead of refused, because earlier releases ran with such files.
+        """
         top = read_config(file, "apiserver.config.k8s.io/v1", "EncryptionConfiguration")
+        top.expect("apiVersion", "kind", "metadata", "resources")
         if top.is_cut:  # a truncated base64 key may still be valid, and values encrypted with it would be lost
-            raise ConfigError(f"{file}: its last line has no end: is it written completely?")
+            raise ConfigError(f"{file}: its last line has no end: if the file is complete, add a line break")
         rules: dict[tuple[str, str], tuple[_Key, ...]] = {}
         for entry in _some(top, "resources"):
+            entry.expect("resources", "providers")
             names = entry.texts("resources")
             if not names:
                 raise entry.invalid("Required value: at least one resource is required", "resources")
@@ -259,6 +264,7 @@ def _named(entry: Section, names: list[str], number: int) -> tuple[str, str]:
 
 def _keys(provider: Section) -> Iterable[_Key]:
     """The keys of one provider, in order."""
+    provider.expect(*_PROVIDERS, "identity", "kms")
     known = [name for name in (*_PROVIDERS, "identity", "kms") if name in provider]
     if len(known) > 1:
         why = "more than one provider specified in a single element, should split into different list elements"
@@ -274,10 +280,12 @@ def _keys(provider: Section) -> Iterable[_Key]:
         raise provider.invalid(f"Forbidden: {why}", name)
     make, sizes = _PROVIDERS[name]
     section = provider.section(name)
+    section.expect("keys")
     return [_key(one, name, make, sizes) for one in _some(section, "keys")]
 
 
 def _key(key: Section, provider: str, make: Callable[[bytes], Any], sizes: tuple[int, ...]) -> _Key:
+    key.expect("name", "secret")
     for field in ("name", "secret"):
         if not key.text(field):
             raise key.invalid(f"Required value: {field} is a mandatory field for a key", field)

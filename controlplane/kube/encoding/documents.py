@@ -267,13 +267,24 @@ for _tag, _pattern, _first in (
 _SettingsLoader.add_implicit_resolver("tag:yaml.org,2002:null", re.compile(r"^$"), [""])
 
 
-def load_settings(text: str) -> Any:
+class _TextLoader(_Loader):
+    """A loader that leaves all scalars as strings, except for null."""
+
+    yaml_implicit_resolvers = {  # noqa: RUF012 - PyYAML's interface
+        first: [(tag, pattern) for tag, pattern in resolvers if tag.endswith((":null", ":merge"))]
+        for first, resolvers in _SettingsLoader.yaml_implicit_resolvers.items()
+    }
+
+
+def load_settings(text: str, *, as_written: bool = False) -> Any:
     """Parse the only document of a settings file, in YAML or JSON. Return None for an empty file.
+
+    With ``as_written``, the numbers and booleans of YAML remain strings, so ``1.10`` keeps its zero.
 
     Raises:
         DocumentError: as for :func:`load_yaml_documents`, or the file has several documents.
     """
-    found = load_yaml_documents(text, _SettingsLoader)
+    found = load_yaml_documents(text, _TextLoader if as_written else _SettingsLoader)
     if len(found) > 1:
         raise DocumentError(f"there are {len(found)} documents: want one")
     return found[0] if found else None
@@ -311,7 +322,8 @@ def load_yaml_documents(
     except LookupError as error:  # PyYAML does not check that a value fits its explicit tag
         raise DocumentError(f"not valid YAML: a value does not fit its tag (!!int, !!bool): {error}") from error
     except (yaml.YAMLError, ValueError) as error:
-        if json_fault is not None and _JSON_KEY.match(text):
+        has_position = "duplicate key" in str(getattr(error, "problem", ""))  # the JSON parser gives none for this
+        if json_fault is not None and _JSON_KEY.match(text) and not (has_position and loader is not _Loader):
             comment = "; JSON has no // comments" if re.search(r"^[ \t]*//", text, re.MULTILINE) else ""
             raise DocumentError(f"not valid JSON: {json_fault}{comment}") from json_fault
         raise DocumentError(f"not valid YAML: {_place(error, text)}") from error

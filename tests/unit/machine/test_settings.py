@@ -86,12 +86,12 @@ def test_the_file_says_what_the_options_say(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("nam: m1", "'nam' is not a setting; there are: name"),
-        ("port: '7409'", "must be a number"),
-        ("port: true", "a number"),
-        ("port: 07410", "must be a number"),
-        ("name: m1\nname: m2", "line 2, column 1: duplicate key 'name'"),
-        ("node-arg: [1]", "a list of strings"),
+        ("nam: m1", "line 1: unknown key 'nam'; did you mean 'name'"),
+        ("port: 7,409", "must be a whole number"),
+        ("port: true", "a whole number"),
+        ("port: 07410", "leading zeros"),
+        ("name: m1\nname: m2", "line 2, column 1: the key 'name' is repeated"),
+        ("node-arg: [[1]]", "must be a string"),
         ("- a", "want names and values"),
         ("a: [", "machine.yaml"),
         ("#" * 70_000, "longer than 65536 bytes"),

@@ -365,7 +365,7 @@ async def test_what_is_not_its_to_do_is_refused(rig: Rig, wrong: pb.ChaosOrder, 
         ("version: 1\nmachine: m\nstate-dir: /tmp/x\nprocesses: {r1: {kind: pod}}", "must be replica or node"),
         (
             "version: 1\nmachine: m\nstate-dir: /tmp/x\nprocesses: {n: {kind: node, pidfile: x}}",
-            "unknown fields: pidfile",
+            "unknown key 'pidfile'; did you mean 'pid-file'",
         ),
         ("version: 1\nmachine: m\nprocesses: {n: {kind: node, pid-file: x, start: [y]}}", "state-dir is missing"),
     ],

@@ -35,7 +35,7 @@ def test_every_usual_encoding_and_line_end_reads_the_same(read, encoding, line_e
     ("data", "cause"),
     [
         (b"name: M\xfcller\n", "UTF-8"),
-        ("port: 1\nport: 2\n", "line 2, column 1: duplicate key 'port'"),
+        ("port: 1\nport: 2\n", "line 2, column 1: the key 'port' is repeated"),
         ("a:\n\xa0\xa0b: 1\n", "no-break space"),
         ("- 1\n", "want names and values"),
         ("a: 1\n---\nb: 2\n", "2 documents"),

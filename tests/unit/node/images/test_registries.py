@@ -31,11 +31,11 @@ def read(tmp_path):
         (f"{AUTH}password: !!int hush\n", "line 5"),
         (f"{AUTH}password: &hush [*hush]\n", "line 5"),
         (f"{AUTH}password:\n        hush\n        a: b\n", "line 7"),
-        (f"{AUTH}password:hush: x\n", "r.example.com: auth: unknown key; want auth, identitytoken"),
+        (f"{AUTH}password:hush: x\n", "line 5: configs.r.example.com.auth: unknown key; did you mean .password."),
         ("configs: {r.example.com: {auth: {password: a,hush}}}", "auth: unknown key; want"),
         ("configs: {r.example.com: {auth: {password: hush,hush,hush}}}", "a key is repeated"),
         ('{"configs": {"hush": 1, "hush": 2}}', "a key is repeated"),
-        ("configs: {'me:hush@r.example.com': {tls: 1}}", "configs: entry 1: tls: want a mapping"),
+        ("configs: {'me:hush@r.example.com': {tls: 1}}", r"configs.\(entry 1\).tls: .*must be a mapping"),
         ("mirrors: {docker.io: {endpoint: ['https://me:hush@r.example.com']}}", "endpoint: want a list of URLs"),
     ],
 )
@@ -47,7 +47,7 @@ def test_errors_do_not_quote_a_password(read, text, cause):
 
 def test_a_repeated_section_is_refused(read):
     """Regression: the second section replaced the first, and with it `fallback: false`."""
-    with pytest.raises(ConfigError, match="line 3, column 1: a key is repeated"):
+    with pytest.raises(ConfigError, match="line 3, column 1: the key 'mirrors' is repeated"):
         read("mirrors:\n  docker.io: {fallback: false}\nmirrors:\n  quay.io: {}\n")
 
 
