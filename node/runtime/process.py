@@ -66,6 +66,7 @@ from node.runtime.mounts import ImageRoot, MountNamespaces, ProcessStart, beside
 from node.runtime.pod_networks import PodNetworks, has_own_network
 from node.runtime.procs import ProcessIdentity
 from node.runtime.record import ContainerRecord
+from node.runtime.stdio import open_input, open_output, open_terminal, standard_streams
 
 __all__ = ["HOST_IMAGE", "ProcessRuntime"]
 
@@ -76,8 +77,6 @@ UNKNOWN_EXIT_CODE = 137
 #: The exit code of a command that cannot be started.
 START_ERROR_EXIT_CODE = 128
 
-_FOR_EVER_S = (1 << 31) - 1
-_TERMINAL_HELPER = Path(__file__).with_name("terminal_helper.py")
 _TMP = "/tmp"  # noqa: S108 - of containers
 #: The interval of memory checks for containers that have a memory limit, but no control group.
 _MEMORY_INTERVAL_S = 0.25
@@ -406,9 +405,9 @@ class ProcessRuntime:
         helper_pid = writer_pid = 0
         try:
             if config.tty:
-                given, helper_pid = _open_terminal(record, config)
+                given, helper_pid = open_terminal(record, config)
             elif config.stdin and config.stdin_once:
-                given, helper_pid = _open_input(record)
+                given, helper_pid = open_input(record)
             if namespaces is not None:
                 pid, told, writer_pid = self._spawn_in(namespaces, run, config, given, network)
             else:
@@ -479,10 +478,10 @@ class ProcessRuntime:
             image=run.root,
             network=network,
         )
-        with _streams(record, config, given) as (stdin, stdout):
+        with standard_streams(record, config, given) as (stdin, stdout):
             if run.root is None or config.tty:
                 return *namespaces.spawn(start, marks=marks, stdin=stdin, stdout=stdout, terminal=config.tty), 0
-            output, writer = _open_output(stdout, config.run_as)
+            output, writer = open_output(stdout, config.run_as)
             try:
                 return *namespaces.spawn(start, marks=marks, stdin=stdin, stdout=output), writer
             except OSError:
@@ -585,7 +584,7 @@ class ProcessRuntime:
 
     def open_stdin(self, container_id: str) -> int:
         record = self._running(container_id)
-        # The other end of the pipe is open in the container itself (_silence) or in a helper (_open_input).
+        # The other end of the pipe is open in the container itself or in a helper; see ``stdio``.
         end = f"{record.helper_pid}/fd/{0 if record.tty else 1}" if record.helper_pid else f"{record.pid}/fd/0"
         try:
             if record.helper_pid and not record.tty:
@@ -888,7 +887,7 @@ async def _read_all(descriptor: int) -> str:
 
 def _spawn(record: ContainerRecord, config: ContainerConfig, given: int) -> int:
     env = {**config.env, procs.MARKER: record.id}
-    with _streams(record, config, given) as (stdin, stdout):
+    with standard_streams(record, config, given) as (stdin, stdout):
         return procs.spawn(
             config.argv,
             env=env,
@@ -898,84 +897,6 @@ def _spawn(record: ContainerRecord, config: ContainerConfig, given: int) -> int:
             run_as=config.run_as,
             terminal=config.tty,
         )
-
-
-def _open_terminal(record: ContainerRecord, config: ContainerConfig) -> tuple[int, int]:
-    """Open a terminal for a container. Return the container's end, and the PID of the process that holds the other end.
-    Raises OSError."""
-    ours, theirs = os.openpty()
-    try:
-        if config.run_as and os.geteuid() == 0:
-            os.fchown(theirs, config.run_as[0], config.run_as[1])
-        argv = [sys.executable, "-IS", str(_TERMINAL_HELPER), str(ours)]
-        with _streams(record, config, -1) as (stdin, stdout):
-            return theirs, procs.spawn(argv, env=python_environment(), cwd="/", stdin=stdin, stdout=stdout, keep=[ours])
-    except OSError:
-        os.close(theirs)
-        raise
-    finally:
-        os.close(ours)
-
-
-def _open_output(log_file: int, owner: Sequence[int]) -> tuple[int, int]:
-    """Open a pipe to a log. Return its writing end, and the PID of the process that copies the data to the log.
-
-    The pipe is necessary because scripts in images open /dev/stderr by name. If it were the log file, this would
-    truncate the log. Raises OSError.
-    """
-    ours, theirs = os.pipe()
-    try:
-        if os.geteuid() != 0:
-            os.fchmod(theirs, 0o666)  # for subordinate IDs; other users of the host cannot reach the pipe
-        elif owner:
-            os.fchown(theirs, owner[0], owner[1])
-        argv = [sys.executable, "-IS", str(_TERMINAL_HELPER), str(ours)]
-        return theirs, procs.spawn(argv, env=python_environment(), cwd="/", stdout=log_file, keep=[ours])
-    except OSError:
-        os.close(theirs)
-        raise
-    finally:
-        os.close(ours)
-
-
-def _open_input(record: ContainerRecord) -> tuple[int, int]:
-    """Open a pipe for the input of a container. Return the container's end, and the PID of the process that holds the
-    other end. The input ends when this process ends. Raises OSError."""
-    theirs, ours = os.pipe()
-    # The first marker ends this process with the container. By the second one, it can be ended alone.
-    env = {"PATH": os.environ.get("PATH", os.defpath), procs.MARKER: record.id, procs.COMMAND_MARKER: record.id}
-    try:
-        return theirs, procs.spawn(("sleep", str(_FOR_EVER_S)), env=env, cwd="/", stdout=ours)
-    except OSError:
-        os.close(theirs)
-        raise
-    finally:
-        os.close(ours)
-
-
-@contextlib.contextmanager
-def _streams(record: ContainerRecord, config: ContainerConfig, given: int) -> Iterator[tuple[int, int]]:
-    """Yield the descriptors of a container's input and output. ``given`` is its terminal or its standard input; -1: the
-    container has neither."""
-    if given >= 0 and config.tty:
-        yield given, given
-        return
-    with contextlib.ExitStack() as opened:
-        if given < 0:
-            given = _silence(Path(record.log_path)) if config.stdin else os.open(os.devnull, os.O_RDONLY)
-            opened.callback(os.close, given)
-        yield given, opened.enter_context(open(record.log_path, "ab")).fileno()
-
-
-def _silence(beside: Path) -> int:
-    """Open an input that never has data and never ends. It is a pipe whose reader also holds the writing end."""
-    path = beside.with_suffix(".stdin")
-    path.unlink(missing_ok=True)
-    os.mkfifo(path, 0o600)
-    try:
-        return os.open(path, os.O_RDWR)
-    finally:
-        path.unlink()
 
 
 def _link(own_dir: Path, inside: str, links: Mapping[str, Path], *, mounted: bool) -> None:
