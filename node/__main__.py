@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import signal
 import sys
 from functools import partial
@@ -289,6 +290,7 @@ def main(
         sys.exit(2)
     setup_logging(log_level)
     raise_open_files_limit()
+    os.umask(0o022)  # containers of any user must read their volumes and images; private files have explicit modes
     procs.restore_child_signals()
     try:
         # asyncio's own loop: child processes are watched through pidfds, and nothing here is hot enough for another.
