@@ -1,12 +1,15 @@
 """The DNS server of this node's pods. It answers names of the cluster, and forwards all other names to the host's
 resolvers.
 
-The server listens on a loopback address. Pods can use this address because they share the host's network, and other
-machines cannot. The address depends only on the state directory. So a new agent with the same directory has the same
+The server listens on a loopback address. The node's pods can use this address, and other machines cannot.
+The address depends only on the state directory. So a new agent with the same directory has the same
 address, and running pods can still use it.
 
 The server needs port 53, because ``resolv.conf`` supports no other port. If the agent may not use this port, there is
 no DNS server, and pods use the host's resolvers.
+
+The server shares the agent's event loop, and answers at most one query in each iteration. So a flood of queries does
+not delay heartbeats. One client can fill only a part of the queue, and so can queries that wait for other resolvers.
 
 During an upgrade, the UDP socket stays open, and the next agent answers the queries that have arrived meanwhile.
 """
@@ -20,13 +23,16 @@ import logging
 import os
 import socket
 import struct
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from controlplane.base.low_ports import on_host
 from node import dns_message as dns
-from node.cluster_names import DOMAIN, TTL_S, ClusterNames, zone
+from node.cluster_names import DOMAIN, TTL_S, ClusterNames, ResolvedName, is_reverse_lookup, zone
 from node.socket_handover import leave_socket, take_socket
 
 __all__ = ["PORT", "DnsServer", "Upstream", "address_for"]
@@ -39,7 +45,11 @@ Upstream = tuple[str, int]
 
 #: By default, no Service or pod has an address in this range.
 _RANGE: Final = ipaddress.IPv4Network("127.32.0.0/11")
-_QUERIES_MAX: Final = 512
+#: The most unanswered datagrams, in all and of one address. Clients repeat the queries that are dropped.
+_QUERIES_MAX: Final = 2048
+_CLIENT_QUERIES_MAX: Final = 512
+#: The most queries that wait for other resolvers. Further ones fail.
+_FORWARDS_MAX: Final = 384
 _CONNECTIONS_MAX: Final = 64
 _IDLE_S: Final = 10.0
 #: The longest time that a query waits for the list of Services after a start.
@@ -91,6 +101,11 @@ class DnsServer:
         self._tcp: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._connections = 0
+        self._forwards = 0
+        #: The number of unanswered datagrams of each address.
+        self._waiting: Counter[str] = Counter()
+        self._turns = asyncio.Lock()
+        self._knows_services = False
         #: The reason why the server does not listen.
         self._refused = ""
 
@@ -170,13 +185,20 @@ class DnsServer:
                 data, client = udp.recvfrom(_MESSAGE_BYTES_MAX)
             except OSError:  # there is no other datagram, or a client has closed its port
                 return
-            if len(self._tasks) < _QUERIES_MAX:  # otherwise the client repeats its query
-                self._begin(self._answer_datagram(udp, data, client))
+            if len(self._tasks) < _QUERIES_MAX and self._waiting[client[0]] < _CLIENT_QUERIES_MAX:
+                self._begin(self._answer_datagram(udp, data, client), client[0])
 
-    def _begin(self, work: Awaitable[None]) -> None:
+    def _begin(self, work: Awaitable[None], client: str) -> None:
+        def end(task: asyncio.Task[None]) -> None:
+            self._tasks.discard(task)
+            self._waiting[client] -= 1
+            if not self._waiting[client]:
+                del self._waiting[client]
+
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._waiting[client] += 1
+        task.add_done_callback(end)
 
     async def _answer_datagram(self, udp: socket.socket, data: bytes, client: tuple[str, int]) -> None:
         answer = await self.answer(data, tcp=False)
@@ -216,61 +238,95 @@ class DnsServer:
 
     async def answer(self, data: bytes, *, tcp: bool) -> bytes:
         """Return the answer to a message. Empty if the message must not be answered."""
+        await self._wait_for_turn()
         try:
             question = dns.read_question(data)
         except dns.MessageError as error:
             return dns.refusal(data, error.code) if error.code else b""
-        bytes_max = _MESSAGE_BYTES_MAX if tcp else dns.UDP_BYTES_MAX
-        if (its := self._names.find_address(question.name, question.type)) is not None:
-            return dns.reply(question, its.code, its.records, bytes_max=bytes_max)
-        if question.name[-len(DOMAIN) :] != DOMAIN:
-            forwarded = await self._forward(data, tcp=tcp)
-            return forwarded or dns.reply(question, dns.SERVER_FAILURE, bytes_max=bytes_max)
+        bytes_max = _MESSAGE_BYTES_MAX if tcp else question.udp_bytes_max
+        if question.edns_version:
+            return dns.reply(question, dns.BAD_VERSION, bytes_max=bytes_max)
         try:
-            async with asyncio.timeout(_SYNC_S):
-                await self._synced()
-            code, found = await self._find(question)
+            found = await self._find(question)
+            if found is None:
+                return await self._forward(data, tcp=tcp) or dns.reply(
+                    question, dns.SERVER_FAILURE, bytes_max=bytes_max
+                )
+            is_denial = not found.records and question.name[-len(DOMAIN) :] == DOMAIN
+            records, authority = _rotated(found.records, question.id), [zone()] if is_denial else []
+            return dns.reply(question, found.code, records, authority, found.additional, bytes_max=bytes_max)
         except (TimeoutError, ValueError, struct.error) as error:  # a Service may contain invalid data
             log.debug("event=dns-failure name=%s why=%s", ".".join(question.name), error)
             return dns.reply(question, dns.SERVER_FAILURE, bytes_max=bytes_max)
-        return dns.reply(question, code, found, () if found else (zone(),), bytes_max=bytes_max)
 
-    async def _find(self, question: dns.Question) -> tuple[int, list[dns.DnsRecord]]:
-        """Return the records for a question. Follow aliases, because programs expect that from their resolver. Raises
-        ValueError."""
-        name, records = question.name, list[dns.DnsRecord]()
+    async def _wait_for_turn(self) -> None:
+        """Return in an iteration of the event loop in which no other query has its turn."""
+        async with self._turns:
+            await asyncio.sleep(0)
+
+    async def _wait_for_services(self) -> None:
+        """Return when the Services are known. Raises TimeoutError."""
+        if not self._knows_services:
+            async with asyncio.timeout(_SYNC_S):
+                await self._synced()
+            self._knows_services = True
+            await self._wait_for_turn()  # all queries that have waited wake up at once
+
+    async def _find(self, question: dns.Question) -> ResolvedName | None:
+        """Return the records for a question. None if other resolvers must answer it. Follow aliases, because programs
+        expect that from their resolver. Raises ValueError, TimeoutError."""
+        name, records = question.name, tuple[dns.DnsRecord, ...]()
+        if is_reverse_lookup(name):
+            with suppress(TimeoutError):  # most addresses do not belong to the cluster
+                await self._wait_for_services()
+            return self._names.find_address(name, question.type)
+        if name[-len(DOMAIN) :] != DOMAIN:
+            return None
+        await self._wait_for_services()
         for _ in range(_ALIASES_MAX):
-            found = self._names.find(name, question.type)
-            if found is None:
-                code, more = await self._find_elsewhere(name, question)
-                return code, [*records, *more]
+            found = self._names.find(name, question.type) or await self._find_elsewhere(name, question)
             records += found.records
             if not found.alias or question.type == dns.CNAME:
-                return found.code, records
+                return replace(found, records=records)
             name = found.alias
         raise ValueError("the aliases form a loop")
 
-    async def _find_elsewhere(self, name: dns.Labels, question: dns.Question) -> tuple[int, list[dns.DnsRecord]]:
+    async def _find_elsewhere(self, name: dns.Labels, question: dns.Question) -> ResolvedName:
         asked = dns.query(question.id, name, question.type)
         data = await self._forward(asked, tcp=False)
         if data and data[2] & 0x02:  # the answer is truncated
             data = await self._forward(asked, tcp=True)
         if not data:
-            return dns.SERVER_FAILURE, []
+            return ResolvedName(dns.SERVER_FAILURE)
         code, found = dns.addresses_in(data, question.type)
-        plain = question.type in (dns.A, dns.AAAA)  # other records may contain pointers into their message
-        return code, [dns.DnsRecord(name, question.type, min(ttl_s, TTL_S), one) for ttl_s, one in found if plain]
+        if question.type not in (dns.A, dns.AAAA, dns.TXT):  # other records may contain pointers into their message
+            return ResolvedName(code)
+        return ResolvedName(code, tuple(dns.DnsRecord(name, question.type, min(ttl, TTL_S), one) for ttl, one in found))
 
     async def _forward(self, data: bytes, *, tcp: bool) -> bytes:
         """Ask the host's resolvers one by one, and return the first answer. Empty if no resolver answers."""
+        if self._forwards >= _FORWARDS_MAX:
+            return b""
         others = [one for one in self._upstreams() if one != self._place]  # the host may use this server, too
-        for upstream in others[:_UPSTREAMS_MAX]:
-            try:
-                async with asyncio.timeout(_UPSTREAM_S):
-                    return await (_ask_by_tcp if tcp else _ask)(upstream, data)
-            except (OSError, TimeoutError, asyncio.IncompleteReadError) as error:
-                log.debug("event=dns-upstream address=%s:%d why=%r", *upstream, error)
-        return b""
+        self._forwards += 1
+        try:
+            for upstream in others[:_UPSTREAMS_MAX]:
+                try:
+                    async with asyncio.timeout(_UPSTREAM_S):
+                        return await (_ask_by_tcp if tcp else _ask)(upstream, data)
+                except (OSError, TimeoutError, asyncio.IncompleteReadError) as error:
+                    log.debug("event=dns-upstream address=%s:%d why=%r", *upstream, error)
+            return b""
+        finally:
+            self._forwards -= 1
+
+
+def _rotated(records: Sequence[dns.DnsRecord], steps: int) -> list[dns.DnsRecord]:
+    """Rotate the records after the aliases. Most clients use the first address, so this spreads them over the
+    endpoints of a headless Service. ``steps`` is the ID of the query, which clients choose at random."""
+    aliases = sum(one.type == dns.CNAME for one in records)
+    first = aliases + steps % max(len(records) - aliases, 1)
+    return [*records[:aliases], *records[first:], *records[aliases:first]]
 
 
 async def _ask(upstream: Upstream, data: bytes) -> bytes:

@@ -208,6 +208,7 @@ class PodNames:
     Args:
         agent: returns the current address of the node's DNS server; empty: there is none.
         etc: the directory of the host's files.
+        resolved: the file in which systemd-resolved lists the resolvers that it asks.
         services: returns the known Services; None: they are not known yet.
         own_network: the container runtime gives pods their own network, and also creates ``/etc/hostname``.
     """
@@ -220,7 +221,9 @@ class PodNames:
         services: Callable[[], Iterable[Service] | None] = tuple,
         *,
         own_network: bool = False,
+        resolved: Path = Path("/run/systemd/resolve/resolv.conf"),
     ) -> None:
+        self._resolved = resolved
         self._layout = layout
         self._agent = agent
         self._etc = etc
@@ -300,8 +303,28 @@ class PodNames:
         agent = self._agent()
         return agent if on_host(agent, PORT) == (agent, PORT) else ""
 
+    def _has_own_loopback(self, pod: Pod) -> bool:
+        if self._own_network:
+            return not pod.spec.hostNetwork
+        return self._layout.pod_network(pod.metadata.uid).exists()
+
+    def _host_resolver(self, pod: Pod) -> Resolver:
+        """Return the host's resolver settings, with name servers that the pod can reach.
+
+        A pod with its own network cannot reach a cache on the host's loopback interface, such as systemd-resolved. It
+        gets the resolvers behind that cache, as from kubeadm, or else the node's DNS server, which asks the cache.
+        """
+        host = host_resolver(self._etc / "resolv.conf")
+        if not self._has_own_loopback(pod):
+            return host
+        reachable = _not_on_loopback(host) or _not_on_loopback(host_resolver(self._resolved))
+        return replace(host, nameservers=reachable or _words([self._reached(pod)]) or host.nameservers)
+
     def _host_files(self, pod: Pod, ip: str) -> Iterator[tuple[str, str]]:
-        resolver = resolver_of(pod, host_resolver(self._etc / "resolv.conf"), self._on_usual_port())
+        host = self._host_resolver(pod)
+        resolver = resolver_of(pod, host, self._on_usual_port())
+        if resolver is None and self._has_own_loopback(pod):
+            resolver = host
         if resolver is not None:
             yield "resolv.conf", resolver.text()
             before = _read(self._etc / "nsswitch.conf")
@@ -312,7 +335,7 @@ class PodNames:
             yield "hostname", f"{hostname}\n"
 
     def _image_files(self, pod: Pod, ip: str) -> Iterator[tuple[str, str]]:
-        agent, host = self._reached(pod), host_resolver(self._etc / "resolv.conf")
+        agent, host = self._reached(pod), self._host_resolver(pod)
         resolver = resolver_of(pod, replace(host, nameservers=()), agent)
         if resolver is None or agent not in resolver.nameservers:
             resolver = resolver_of(pod, host, agent) or host
@@ -320,6 +343,10 @@ class PodNames:
         yield "hosts", self._hosts(pod, ip)
         if (hostname := hostname_of(pod)) and not self._own_network:
             yield "hostname", f"{hostname}\n"
+
+
+def _not_on_loopback(resolver: Resolver) -> tuple[str, ...]:
+    return tuple(one for one in resolver.nameservers if not one.startswith("127.") and one not in ("::1", "0.0.0.0"))
 
 
 def _write(path: Path, data: bytes) -> None:

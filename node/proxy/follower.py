@@ -30,6 +30,7 @@ log = logging.getLogger("quarterdeck.proxy")
 
 _BY_SERVICE: Final = "service"
 _BY_ADDRESS: Final = "address"
+_BY_NAMESPACE: Final = "in-namespace"
 _RETRY_S: Final = 5.0
 #: The interval of checks while nothing changes.
 _LOOK_S: Final = 30.0
@@ -62,8 +63,9 @@ class ServiceProxy(ABC):
         self._services = Informer(client, Service, clock=clock, rand=rand)
         self._slices = Informer(client, EndpointSlice, clock=clock, rand=rand)
         self._slices.add_index(_BY_SERVICE, lambda one: [key] if (key := service_key(one)) else [])
-        self._slices.add_index(_BY_ADDRESS, lambda one: {ip for its in one.endpoints for ip in its.addresses[:1]})
-        self._services.add_index(_BY_ADDRESS, lambda one: [one.spec.clusterIP])
+        self._slices.add_index(_BY_ADDRESS, lambda one: {ip for its in one.endpoints for ip in its.addresses})
+        self._services.add_index(_BY_ADDRESS, lambda one: {one.spec.clusterIP, *one.spec.clusterIPs})
+        self._services.add_index(_BY_NAMESPACE, lambda one: [one.metadata.namespace])
         self._table = ServiceTable(place)
         #: The keys of Services that have changed, or whose EndpointSlices have changed.
         self._changed: set[str] = set()
@@ -141,7 +143,7 @@ class ServiceProxy(ABC):
 
     def has_namespace(self, namespace: str) -> bool:
         """Return whether a namespace has a Service."""
-        return any(service.metadata.namespace == namespace for service in self._services.list())
+        return bool(self._services.by_index(_BY_NAMESPACE, namespace))
 
     # -- inside --------------------------------------------------------------------------------------------------------
 

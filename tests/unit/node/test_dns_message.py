@@ -74,12 +74,12 @@ def test_addresses_are_found_behind_compressed_names() -> None:
     assert dns.addresses_in(COMPRESSED, dns.A) == (dns.NO_ERROR, [(30, b"\x0a\0\0\1")])
 
 
-def test_an_answer_that_does_not_fit_says_so_and_is_empty() -> None:
+def test_an_answer_that_does_not_fit_says_so_and_has_the_records_that_fit() -> None:
     question = dns.read_question(ASKED)
     records = [dns.DnsRecord(question.name, dns.A, 5, bytes(4))] * 40
     short, whole = (dns.reply(question, dns.NO_ERROR, records, bytes_max=size) for size in (512, 65_535))
     assert short[2] & 0x02
-    assert dns.addresses_in(short, dns.A) == (dns.NO_ERROR, [])
+    assert len(dns.addresses_in(short, dns.A)[1]) == 30
     assert len(dns.addresses_in(whole, dns.A)[1]) == 40
 
 

@@ -247,3 +247,49 @@ def test_an_agent_keeps_its_address_and_shares_it_with_none(tmp_path: Path) -> N
     addresses = [address_for(folder) for folder in folders]
     assert addresses == [address_for(folder) for folder in folders]
     assert len(set(addresses)) == 50
+
+
+@pytest.mark.parametrize("tcp", [False, True])
+async def test_a_flood_of_queries_leaves_each_iteration_of_the_loop_to_heartbeats(node: Node, *, tcp: bool) -> None:
+    """Regression: all queries in the socket's buffer were answered before any other task could run."""
+    lookups, get = [0], node.known.get
+
+    def counted(name: str, namespace: str) -> object:
+        lookups[-1] += 1
+        return get(name, namespace)
+
+    node.known.get = counted  # type: ignore[assignment,method-assign]
+    asked = dns.query(1, WEB, dns.A)
+    with socket.socket(type=socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM) as flood:
+        flood.connect(node.place)
+        for _ in range(100):
+            flood.send(struct.pack("!H", len(asked)) + asked if tcp else asked)
+        async with asyncio.timeout(60):
+            while sum(lookups) < 100:
+                lookups.append(0)
+                await asyncio.sleep(0)
+    assert max(lookups) == 1
+
+
+async def test_queries_for_a_silent_resolver_leave_room_for_names_of_the_cluster(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dns_server, "_FORWARDS_MAX", 2)
+    monkeypatch.setattr(dns_server, "_CLIENT_QUERIES_MAX", 4)
+    await node.add_resolver(lambda _: [])
+    with socket.socket(type=socket.SOCK_DGRAM) as flood:
+        for _ in range(2):
+            flood.sendto(dns.query(1, ("www", "example"), dns.A), node.place)
+        assert await node.ask(("www", "example")) == (dns.SERVER_FAILURE, [])
+        assert await node.ask(WEB) == (dns.NO_ERROR, [bytes([127, 96, 0, 1])])
+
+
+async def test_one_client_cannot_fill_the_queue(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dns_server, "_QUERIES_MAX", 8)
+    monkeypatch.setattr(dns_server, "_CLIENT_QUERIES_MAX", 4)
+    await node.add_resolver(lambda _: [])
+    with socket.socket(type=socket.SOCK_DGRAM) as flood:
+        flood.bind(("127.0.0.2", 0))
+        for _ in range(20):
+            flood.sendto(dns.query(1, ("www", "example"), dns.A), node.place)
+        assert await node.ask(WEB) == (dns.NO_ERROR, [bytes([127, 96, 0, 1])])

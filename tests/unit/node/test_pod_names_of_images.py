@@ -122,3 +122,29 @@ def test_a_pod_of_an_agent_without_moved_ports_keeps_resolving_services(
     before = files(layout, etc, pod, "", own_network=False)
     assert "cart" in before["/etc/hosts"]
     assert files(layout, etc, pod, "127.40.1.1", own_network=False) == before
+
+
+@pytest.mark.parametrize(
+    ("host", "behind", "expected"),
+    [
+        ("127.0.0.53", "192.0.2.53", "192.0.2.53"),
+        ("127.0.0.1", "", "127.32.0.7"),
+        ("::1 192.0.2.1", "192.0.2.53", "192.0.2.1"),
+    ],
+)
+def test_a_pod_with_its_own_network_gets_no_resolver_on_the_hosts_loopback_interface(
+    layout: Layout, etc: Path, pod: Pod, host: str, behind: str, expected: str
+) -> None:
+    """Regression: with dnsPolicy Default, a pod on Ubuntu asked 127.0.0.53 in its own network."""
+    for path, addresses in ((etc / "resolv.conf", host), (etc / "resolved", behind)):
+        path.write_text("".join(f"nameserver {one}\n" for one in addresses.split()))
+    pod.spec.dnsPolicy = "Default"
+    names = PodNames(layout, lambda: "127.32.0.7", etc, resolved=etc / "resolved")
+
+    def resolvers() -> list[str]:
+        (mount,) = (one for one in names.make(pod, "127.1.0.5", (), has_image=True) if one.path == "/etc/resolv.conf")
+        return mount.source.read_text().split()[1::2]
+
+    assert resolvers() == host.split(), "on the host's network"
+    layout.pod_network("uid-a").touch()
+    assert resolvers() == [expected]
