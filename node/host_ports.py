@@ -44,12 +44,21 @@ class HostPorts:
         shared_ip: an address that several nodes of this machine share; empty: none. Such ports are also opened there if
             they are free.
         own_network: the container runtime gives pods their own network.
+        is_routed: returns whether the pod with this UID has its own network although it runs as processes.
         report: is called with (pod, reason, message) when a port cannot be opened.
     """
 
     def __init__(
-        self, host_ip: str, *, clock: Clock, report: _Report, own_network: bool = False, shared_ip: str = ""
+        self,
+        host_ip: str,
+        *,
+        clock: Clock,
+        report: _Report,
+        own_network: bool = False,
+        shared_ip: str = "",
+        is_routed: Callable[[str], bool] = lambda _uid: False,
     ) -> None:
+        self._is_routed = is_routed
         self._shared_ip = shared_ip if shared_ip != host_ip else ""
         self._host_ip = host_ip
         self._own_network = own_network
@@ -107,7 +116,8 @@ class HostPorts:
                 f"hostPort {port.hostPort} cannot be opened, because the protocol SCTP is not supported",
             )
             return
-        while not (self._own_network or _is_bound(kind, pod_ip, port.containerPort)):
+        own_network = self._own_network or self._is_routed(pod.metadata.uid)
+        while not (own_network or _is_bound(kind, pod_ip, port.containerPort)):
             await self._clock.sleep(_LOOK_S)
         balancer = Balancer()
         balancer.update(((pod_ip, port.containerPort),), 0)
@@ -118,7 +128,7 @@ class HostPorts:
                 await frontend.start()
                 break
             except OSError as error:
-                is_pods = not self._own_network and port.hostPort == port.containerPort
+                is_pods = not own_network and port.hostPort == port.containerPort
                 if is_pods and _is_bound(kind, _ANY, port.hostPort):
                     log.info("event=host-port-of-its-own pod=%s port=%d", pod.metadata.uid, port.hostPort)
                     return

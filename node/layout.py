@@ -136,6 +136,10 @@ class Layout:
     def pod_network(self, uid: str) -> Path:
         return self.pod(uid) / ".agent" / "network.json"
 
+    def routed_network(self, uid: str) -> Path:
+        """An empty file that exists if the pod has a network of ``routed_networks``."""
+        return self.pod(uid) / ".agent" / "routed-network"
+
     def records(self, uid: str) -> Path:
         return self.pod(uid) / ".agent" / "containers"
 

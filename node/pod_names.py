@@ -306,7 +306,8 @@ class PodNames:
     def _has_own_loopback(self, pod: Pod) -> bool:
         if self._own_network:
             return not pod.spec.hostNetwork
-        return self._layout.pod_network(pod.metadata.uid).exists()
+        uid = pod.metadata.uid
+        return self._layout.pod_network(uid).exists() or self._layout.routed_network(uid).exists()
 
     def _host_resolver(self, pod: Pod) -> Resolver:
         """Return the host's resolver settings, with name servers that the pod can reach.

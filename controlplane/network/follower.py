@@ -134,6 +134,18 @@ class PodNetwork:
         """The annotations that this machine's Node needs."""
         return {ADDRESS_ANNOTATION: str(self._plan.uplink.address)}
 
+    @property
+    def pod_mtu(self) -> int:
+        """The size of the largest packet of a pod."""
+        return self._plan.uplink.pod_mtu
+
+    async def prepare(self) -> None:
+        """Apply the settings that do not depend on the cluster. :meth:`run` repeats them, and reports a failure."""
+        try:
+            await asyncio.to_thread(self._machine.prepare, self._plan)
+        except (NetworkError, OSError) as error:
+            log.warning("event=pod-network-not-prepared reason=%s", error)
+
     def assign(self, pods: str, services: str) -> None:
         """Set the range of this node's pods, and the range of Services.
 

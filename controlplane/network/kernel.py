@@ -9,16 +9,15 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import socket
-import subprocess
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from ipaddress import IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.base.errors import ConfigError
+from controlplane.network.commands import NetworkError, run_command
+from controlplane.network.firewall import Firewall
 from controlplane.network.plan import (
     BRIDGE,
     FILTER_TABLE,
@@ -49,12 +48,6 @@ _PROTOCOL: Final = "113"
 _VXLAN_ID: Final = 7409
 _FORWARDING: Final = "/proc/sys/net/ipv4/ip_forward"
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
-_TIMEOUT_S: Final = 20.0
-_ERROR_CHARS_MAX: Final = 300
-
-
-class NetworkError(ConfigError):
-    """A setting of the network could not be read or changed. The message contains the command and its error."""
 
 
 class MachineNetwork:
@@ -70,6 +63,7 @@ class MachineNetwork:
         self._folder = folder.absolute()
         self._cni_file = cni_folder.absolute() / _CNI_FILE
         self._enter = enter
+        self._firewall = Firewall(enter)
         #: Contains the boot id if forwarding was off in that boot until this class turned it on.
         self._forwarding_record = self._folder / "enabled-forwarding"
         #: A link to the CNI file that this class has written.
@@ -90,7 +84,7 @@ class MachineNetwork:
 
     def apply(self, plan: NetworkPlan) -> list[str]:
         """Apply as much of the plan as possible. Return a message for each part that does not work."""
-        problems = []
+        problems, is_node = [], plan.services is not None or plan.containers
         if plan.containers and (other := self._other_cni()):
             yield_to_it = "run `qd uninstall`" if plan.kubelet else "give the agent an empty --pod-network="
             problems.append(
@@ -117,9 +111,8 @@ class MachineNetwork:
             problems.append(f"pods in other subnets are unreachable, because the VXLAN tunnel does not work: {error}")
             tunneled = []
         try:
-            if plan.services is not None or plan.containers:
-                self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-                self._enable_forwarding()
+            if is_node:
+                self.enable_forwarding()
             if plan.pods is not None and plan.containers:
                 addresses = self._folder / "addresses"
                 self._write_cni(cni_config(plan.pods, plan.uplink.pod_mtu, addresses, host_ports=plan.kubelet))
@@ -129,7 +122,23 @@ class MachineNetwork:
             self._set_routes(routes_of(plan, tunneled))
         except NetworkError as error:
             problems.append(f"routes are missing: {error}")
-        return problems
+        return [*problems, *(self._pass_firewall(plan.cluster) if is_node else ())]
+
+    def prepare(self, plan: NetworkPlan) -> None:
+        """Let pods connect to addresses outside the cluster before the Nodes are known. After a reboot, they may start
+        long before that. The rules of an earlier process stay. Raises NetworkError, OSError."""
+        if FILTER_TABLE not in self._run("nft", "list", "tables", "ip").split():
+            self._run("nft", "-f", "-", text=filter_rules(plan))
+        self.enable_forwarding()
+        self._firewall.admit(plan.cluster)
+
+    def enable_forwarding(self) -> None:
+        """Turn on ``net.ipv4.ip_forward``, which pods and node ports need. Raises NetworkError, OSError."""
+        self._folder.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        self._folder.mkdir(exist_ok=True, mode=0o700)
+        if self._run("cat", _FORWARDING).strip() == "0":
+            self._forwarding_record.write_text(_BOOT_ID.read_text())
+            self._run("tee", _FORWARDING, text="1")
 
     def check_tunnel(self) -> None:
         """Check that this machine can create a tunnel, in a network namespace that ends at once. Raises
@@ -147,6 +156,7 @@ class MachineNetwork:
         for selector in (f"exact {cluster}", f"table local type local dev lo root {cluster}"):
             self._run("ip", "-4", "route", "flush", *selector.split(), "proto", "boot")
         self.remove_tables([FILTER_TABLE])
+        self._firewall.remove()
         if self._forwarding_record.exists():
             if self._forwarding_record.read_text() == _BOOT_ID.read_text():
                 self._run("tee", _FORWARDING, text="0")
@@ -219,11 +229,12 @@ class MachineNetwork:
         stale = present - {(one.table, one.destination) for one in routes}
         self._batch("ip", [*commands, *(f"route delete {_route_key(*key)} proto {_PROTOCOL}" for key in stale)])
 
-    def _enable_forwarding(self) -> None:
-        """Containers need forwarding, and so do connections from other hosts to node ports."""
-        if self._run("cat", _FORWARDING).strip() == "0":
-            self._forwarding_record.write_text(_BOOT_ID.read_text())
-            self._run("tee", _FORWARDING, text="1")
+    def _pass_firewall(self, cluster: IPv4Network) -> list[str]:
+        try:
+            self._firewall.admit(cluster)
+            return self._firewall.problems(cluster)
+        except NetworkError as error:
+            return [f"the firewall may drop packets of pods, so let it forward {cluster}: {error}"]
 
     def _other_cni(self) -> Path | None:
         """Return the file of another program's CNI network, if the machine had one before ours."""
@@ -255,19 +266,7 @@ class MachineNetwork:
             self._run(program, "-force", "-batch", "-", text="".join(f"{command}\n" for command in commands))
 
     def _run(self, *command: str, text: str = "") -> str:
-        try:
-            done = subprocess.run(
-                [*self._enter, *command], input=text, capture_output=True, text=True, check=False, timeout=_TIMEOUT_S,
-                env={**os.environ, "LC_ALL": "C"},
-            )  # fmt: skip
-        except FileNotFoundError as error:
-            package = {"nft": "nftables", "unshare": "util-linux"}.get(command[0], "iproute2")
-            raise NetworkError(f"the program {command[0]} is missing; install the package {package}") from error
-        except (OSError, subprocess.TimeoutExpired) as error:
-            raise NetworkError(f"{' '.join(command)}: {error}") from error
-        if done.returncode != 0:
-            raise NetworkError(f"{' '.join(command)}: {' '.join(done.stderr.split())[:_ERROR_CHARS_MAX]}")
-        return done.stdout
+        return run_command(*command, text=text, enter=self._enter)
 
 
 def _route_key(table: str, destination: IPv4Network) -> str:

@@ -27,6 +27,8 @@ __all__ = [
     "ADDRESS_ANNOTATION",
     "BRIDGE",
     "FILTER_TABLE",
+    "MASQUERADE_MARK",
+    "POD_LINKS",
     "TUNNEL",
     "TUNNEL_PORT",
     "NetworkPeer",
@@ -47,6 +49,10 @@ __all__ = [
 ADDRESS_ANNOTATION: Final = "quarterdeck.dev/pod-network-address"
 TUNNEL: Final = "qd-tunnel"
 BRIDGE: Final = "qd-pods"
+#: The beginning of the names of the interfaces that lead to single pods.
+POD_LINKS: Final = "qdpod"
+#: The mark of packets whose source address must be replaced. It is kube-proxy's bit, which other programs do not use.
+MASQUERADE_MARK: Final = "0x4000"
 TUNNEL_PORT: Final = 7409
 #: The nftables table. The names of the Service proxies' tables contain no hyphen.
 FILTER_TABLE: Final = "quarterdeck-network"
@@ -102,7 +108,7 @@ class NetworkPlan:
         replicas: the addresses of the replicas.
         pods: the range that is routed to this machine; None: it is not known yet.
         services: the range of Services; None: the machine is no node.
-        containers: a container runtime connects the pods to a bridge. Otherwise pods bind addresses of this machine.
+        containers: a container runtime connects the pods to a bridge. Otherwise the range is local to this machine.
         kernel_proxy: nftables rules forward the connections to Services, so no process listens at their addresses.
         kubelet: a kubelet runs the pods. They expect DNS at :func:`dns_address`, and host ports from their CNI network.
     """
@@ -252,6 +258,7 @@ def filter_rules(plan: NetworkPlan) -> str:
     - Connections from pods to addresses outside the cluster get the address of the machine. Other connections into
       the tunnel get the tunnel's address.
     - A Service address is local, but it does not lead to programs of this machine that listen on all addresses.
+    - Pods reach DNS at a loopback address of the machine, but not the programs on its 127.0.0.1.
     """
     machines = ", ".join(map(str, plan.machines))
     refuse = ""
@@ -271,6 +278,7 @@ table ip {FILTER_TABLE} {{
   chain input {{
     type filter hook input priority filter
     udp dport {TUNNEL_PORT} ip saddr != @machines drop
+    iifname "{POD_LINKS}*" ip daddr 127.0.0.0/16 drop
 {refuse}  }}
   chain forward {{
     type filter hook forward priority filter

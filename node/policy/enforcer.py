@@ -47,7 +47,10 @@ _TIMEOUT_S: Final = 30.0
 def limitation(*, containers: bool) -> str:
     """Return which traffic of its pods this node cannot filter, as a text for users. Empty if it filters all."""
     if not containers:
-        return "the pod runs as a process, so only its incoming connections from other machines are filtered"
+        return (
+            "the pod runs as a process with its machine's addresses, so only its incoming connections from other "
+            "machines are filtered; an agent with --pod-network gives new pods their own"
+        )
     if _BRIDGE_FILTER.exists() and _BRIDGE_FILTER.read_text().strip() == "1":
         return ""
     return (
@@ -62,6 +65,7 @@ class PolicyEnforcer:
     Args:
         report: is called once for an isolated pod whose policies are not fully enforced, with the reason.
         limitation: returns which traffic the node cannot filter.
+        is_routed: returns whether the pod with this UID has a routed network, to which no limitation applies.
         enter: a prefix for commands. Tests use it to filter on another host.
     """
 
@@ -76,7 +80,9 @@ class PolicyEnforcer:
         report: Callable[[Pod, str], None],
         limitation: Callable[[], str],
         enter: Sequence[str] = (),
+        is_routed: Callable[[str], bool] = lambda _uid: False,
     ) -> None:
+        self._is_routed = is_routed
         self._client = client
         self._node = node
         self._record = state_dir / _RECORD
@@ -142,10 +148,10 @@ class PolicyEnforcer:
             rules, problems = await asyncio.to_thread(self._rules, self._policies.list(), pods.list(), labels)
             try:
                 await self._load(rules.text)
-                why = self._limitation()
+                why, affected = self._limitation(), [x for x in rules.isolated if not self._is_routed(x.metadata.uid)]
             except OSError as error:
-                why = f"the node cannot load the rules: {error}"
-            self._tell(rules.isolated, why, problems)
+                why, affected = f"the node cannot load the rules: {error}", list(rules.isolated)
+            self._tell(affected, why, problems)
             await self._clock.sleep(_PAUSE_S)
             await wait_event(self._changed, self._clock, _RELOAD_S)
 

@@ -5,7 +5,7 @@ and then drops the packet. Ingress and egress have separate base chains, so a co
 run after Service addresses are translated, and before source addresses are replaced.
 
 As in Kubernetes, replies and traffic between a pod and its own node are always allowed. Pods that run as processes
-send from the node's addresses. So only their incoming connections from other machines are filtered.
+without a routed network send from the node's addresses. So only their incoming connections from elsewhere are filtered.
 
 All values from objects are parsed and formatted again, so no text from users is passed to ``nft``. An invalid peer or
 port allows nothing.
@@ -24,7 +24,7 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 from controlplane.kube.labels import Labels, compile_selector
-from controlplane.network.plan import policy_table
+from controlplane.network.plan import POD_LINKS, policy_table
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 from controlplane.pb.k8s.networking_v1_pb2 import (
@@ -106,6 +106,8 @@ def ruleset(
         lines = [f"type filter hook {hook} priority filter", "ct state established,related accept", 'iif "lo" accept']
         if hook == "input":  # a pod's status may wrongly name the machine's address, which must stay reachable
             lines.append("fib daddr . iif type local accept")
+        elif direction == "Egress":  # a pod must not send with the address of another one
+            lines.insert(1, f'iifname "{POD_LINKS}*" fib saddr . iif oif missing drop')
         if targets := ", ".join(f"{ip} : goto {direction}/{ip}" for ip in sorted(jumps[direction])):
             lines.append(f"ip {_ADDRESSES[direction][0]} vmap {{ {targets} }}")
         chains[f"{hook}_{direction}"] = lines

@@ -10,10 +10,10 @@ connection passes these rules. The kernel remembers the result for the others.
 - Without endpoints, connections are refused, as by a closed port.
 - Connections to addresses for external clients get this node's address as their source, so that answers return through
   this node. Under the policy Local, the endpoint is on this node, and sees the client's address.
-- Connections between pods of this node also get this node's address, and so do all connections that leave through the
-  interface on which they arrived. Otherwise a pod could not connect to itself, and a network bridge would send answers
-  directly to the client. The second rule does not need the pod range, because a container runtime may have its own
-  range.
+- Connections between containers of this node also get this node's address, and so do all connections that leave through
+  the interface on which they arrived. Otherwise a pod could not connect to itself, and a network bridge would send
+  answers directly to the client. The second rule does not need the pod range, because a container runtime may have its
+  own range.
 
 All values from objects are parsed and formatted again, so no text from users is passed to ``nft``.
 """
@@ -24,6 +24,7 @@ import ipaddress
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
+from controlplane.network.plan import MASQUERADE_MARK as _MARK
 from controlplane.network.plan import proxy_table as table_name
 from node.proxy.table import Frontend, ServicePort, is_ipv4
 
@@ -32,8 +33,6 @@ __all__ = ["Change", "change", "full_table", "hairpin_rule", "look", "remove_tab
 #: A frontend, its previous port and its new port; None: it has none.
 Change = tuple[Frontend, ServicePort | None, ServicePort | None]
 
-#: The mark of packets whose source address must be replaced. It is kube-proxy's bit, which other programs do not use.
-_MARK: Final = "0x4000"
 #: The maximum number of clients that an endpoint keeps with session affinity.
 _CLIENTS_MAX: Final = 65_536
 _KEY: Final = "type ipv4_addr . inet_proto . inet_service"

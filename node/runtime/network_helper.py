@@ -46,7 +46,7 @@ import socket
 import struct
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -183,7 +183,7 @@ def sysctl_path(name: str) -> str:
     return f"/proc/sys/{path}" if _OF_NAMESPACES.fullmatch(path) else ""
 
 
-def _set_sysctls(sysctls: dict[str, str]) -> list[str]:
+def set_sysctls(sysctls: Mapping[str, str]) -> list[str]:
     """Set a pod's sysctls, and return the problems. The calling thread must be in the pod's network namespace."""
     if any(sysctl_path(name) and not name.startswith("net") for name in sysctls):
         _check(_libc.unshare(_NEWIPC), "unshare")
@@ -674,7 +674,7 @@ class _Network:
             raise OSError(errno.EINVAL, "the pod has the host's network, which must not be changed")
         self.device = self._thread.submit(_make_device, address).result()
         sysctls = {} if joined else json.loads(os.environ.get("QD_SYSCTLS", "{}"))
-        self.sysctl_problems = self._thread.submit(_set_sysctls, sysctls).result()
+        self.sysctl_problems = self._thread.submit(set_sysctls, sysctls).result()
         self._sockets = self._thread.submit(socket.socket, socket.AF_NETLINK, socket.SOCK_RAW, _SOCK_DIAG).result()
 
     def _enter(self, joined: int) -> None:

@@ -28,7 +28,7 @@ from node.runtime.base import HOST_IMAGE, NO_SANDBOX, ContainerRuntimeError, Tel
 from node.runtime.mounts import python_environment
 from node.runtime.procs import ProcessIdentity
 
-__all__ = ["PodNetworks", "has_own_network"]
+__all__ = ["PodNetworks", "has_own_network", "open_network"]
 
 log = logging.getLogger("quarterdeck.runtime")
 
@@ -238,7 +238,7 @@ class PodNetworks:
         Raises OSError."""
         loop = asyncio.get_running_loop()
         with ExitStack() as opened:
-            joined = [_open_network(program)] if program is not None else []
+            joined = [open_network(program)] if program is not None else []
             for descriptor in joined:
                 opened.callback(os.close, descriptor)
             ours, theirs = os.pipe()
@@ -338,7 +338,7 @@ def _open(identity: ProcessIdentity) -> int:
     return -1
 
 
-def _open_network(program: ProcessIdentity) -> int:
+def open_network(program: ProcessIdentity) -> int:
     """Return a descriptor of the network namespace of a process.
 
     Raises:
@@ -348,4 +348,4 @@ def _open_network(program: ProcessIdentity) -> int:
     if procs.is_alive(program):
         return descriptor
     os.close(descriptor)
-    raise ProcessLookupError(errno.ESRCH, "the program in the network has ended")
+    raise ProcessLookupError(errno.ESRCH, f"process {program.pid}, which holds the pod's network namespace, has exited")
