@@ -18,6 +18,7 @@ MOVED: Final = {
     "api.rules.users": ("kube.users",),
     "api.stored.byte_limited_cache": ("base.byte_limited_cache",),
     "base.cron": ("kube.cron",),
+    "cli.diagnosis": ("diagnosis.cluster", "diagnosis.replicas"),
     "client.api_service": ("kube.api_service",),
     "client.codec": ("kube.encoding.documents", "kube.encoding.config_file", "api.codec"),
     "client.ingresses": ("kube.ingresses",),

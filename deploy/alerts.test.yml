@@ -79,6 +79,18 @@ tests:
         eval_time: 1m
         exp_samples: [{labels: "{}", value: 1}]
 
+  - name: QuarterdeckProblem
+    interval: 15s
+    input_series:
+      - {series: 'quarterdeck_problems{cluster="c",instance="r1",cause="pod_network",severity="warning"}', values: '2x20'}
+      - {series: 'quarterdeck_problems{cluster="c",instance="r2",cause="pod_network",severity="warning"}', values: '2x20'}
+      - {series: 'quarterdeck_problems{cluster="c",instance="r1",cause="learner",severity="warning"}', values: '1 1 stale'}
+      - {series: 'quarterdeck_problems{cluster="c",instance="r1",cause="archive_gap",severity="warning"}', values: '1x20'}
+    promql_expr_test:
+      - expr: count by (cause, severity) (ALERTS{alertstate="firing", alertname="QuarterdeckProblem"})
+        eval_time: 2m
+        exp_samples: [{labels: '{cause="pod_network",severity="warning"}', value: 1}]
+
   - name: QuarterdeckReplicaDown
     interval: 15s
     input_series:

@@ -3,7 +3,23 @@
 #
 # Two thresholds depend on your settings: that of QuarterdeckSnapshotOld on --archive-snapshot-every, and that of
 # QuarterdeckArchiveBehind on --archive-interval-ms.
+#
+# Replicas export the diagnosis of qd status as quarterdeck_problems, and QuarterdeckProblem fires for each of its
+# causes. A cause has a rule of its own if a replica cannot report it, or if agents or older releases have it too.
 groups:
+  - name: quarterdeck-diagnosis
+    rules:
+      - alert: QuarterdeckProblem
+        expr: max by (cluster, cause, severity) (quarterdeck_problems{
+          cause!~"no_leader|states_differ|store_nearly_full|replica_slow|requests_refused|inbox_drops",
+          cause!~"archive_behind|archive_gap|certificate_expires|certificate_refused|nodes_silent"}) > 0
+        for: 1m
+        # A new leader needs some seconds to examine nodes and pods.
+        keep_firing_for: 30s
+        annotations:
+          summary: The cluster {{ $labels.cluster }} has the problem {{ $labels.cause }}.
+          action: qd status and qd console show where it is, why, and how to solve it.
+
   - name: quarterdeck-control-plane
     rules:
       - alert: QuarterdeckNoMajority

@@ -54,6 +54,10 @@ class OperatorService(operator_pb2_grpc.OperatorServicer):
         self, request: operator_pb2.StatusRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> operator_pb2.StatusResponse:
         """The current status of this replica. It needs no other replica, so it is available without a quorum."""
+        return self.status()
+
+    def status(self) -> operator_pb2.StatusResponse:
+        """The answer to ``Status``."""
         raft, store = self._raft.status(), self._store
         status = operator_pb2.StatusResponse(
             name=raft.name,

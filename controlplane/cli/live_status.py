@@ -25,6 +25,7 @@ _PERIOD_PIPED_S: Final = 1.0
 _BARS: Final = "▁▂▃▄▅▆▇█"
 #: Length of the displayed curves, in seconds.
 _SECONDS: Final = 60
+_PROBLEMS_MAX: Final = 5
 
 
 async def follow(settings: CliSettings) -> None:
@@ -69,6 +70,9 @@ def screen(sections: Mapping[str, Any]) -> str:
         answer = (f"{trouble['kind']}: {trouble['says']}", *answer)
     parts = [
         "\n".join(map(printable, answer)),
+        "\n".join(
+            printable(f"! {row['text']}") for row in sections.get("problems", {}).get("rows", ())[:_PROBLEMS_MAX]
+        ),
         f"writes/s   {_curve(curves['writes'])}\npause      {_curve(curves['pause_s'])}",
         table(
             ["REPLICA", "ROLE", "TERM", "BEHIND"],

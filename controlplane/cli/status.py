@@ -7,10 +7,7 @@ import asyncio
 import json
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
-from http.client import HTTPException
-from urllib.error import HTTPError
-from urllib.request import Request, urlopen
+from dataclasses import asdict, dataclass, field, replace
 
 import click
 import yaml
@@ -19,13 +16,19 @@ from rich.console import Console
 from controlplane.api.columns import node_status
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StatusError
+from controlplane.base.text import printable
 from controlplane.cli.common import EXIT_REFUSED, CliSettings, coroutine, settings_of
-from controlplane.cli.diagnosis import ReplicaAnswer, diagnose
 from controlplane.cli.tables import table
 from controlplane.client import GrpcClient, OperatorClient
-from controlplane.client.operator_client import leader_of
+from controlplane.client.operator_client import disk_problem, leader_of
+from controlplane.diagnosis import workload
+from controlplane.diagnosis.cluster import LocalFacts, diagnose
+from controlplane.diagnosis.finding import ClusterFinding
+from controlplane.diagnosis.replicas import ReplicaAnswer, busiest_callers
+from controlplane.kube.objects import pod_is_ready, queue_key
 from controlplane.local import etcdctl
 from controlplane.local.cluster import LocalCluster
+from controlplane.local.facts import facts_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 from controlplane.transport.channel import Credentials
@@ -33,6 +36,10 @@ from controlplane.transport.channel import Credentials
 __all__ = ["ClusterStatus", "NodeRow", "ReplicaRow", "gather", "render", "status"]
 
 _ASK_TIMEOUT_MS = 1_500
+#: The table output shows this many problems, and this many of the busiest callers.
+_PROBLEMS_MAX, _CALLERS_MAX = 30, 3
+#: Callers with a smaller share of a processor are not worth a line.
+_LOAD_MIN = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +91,17 @@ class StoreRow:
 
 
 @dataclass(frozen=True, slots=True)
+class CallerRow:
+    """The requests of one caller with one operation, per second. ``load`` is their share of a processor."""
+
+    caller: str
+    operation: str
+    started: float
+    refused: float
+    load: float
+
+
+@dataclass(frozen=True, slots=True)
 class ClusterStatus:
     """The state of the whole cluster. ``leader`` is None if no majority agrees on a leader. ``store`` is empty if the
     replicas hold the state themselves."""
@@ -93,12 +111,24 @@ class ClusterStatus:
     replicas: list[ReplicaRow]
     nodes: list[NodeRow]
     store: list[StoreRow]
+    #: Number of pods by phase. Pods that need attention count under their status, such as CrashLoopBackOff.
     pods: dict[str, int]
     pods_ready: int
     #: One or two sentences for each problem, with its solution.
     problems: list[str]
     #: Age of the oldest write that the leader has not archived. None if it does not archive, or there is no leader.
     archive_lag_seconds: float | None
+    #: The problems in parts.
+    findings: list[ClusterFinding] = field(default_factory=list)
+    callers: list[CallerRow] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class _Workload:
+    nodes: list[NodeRow] = field(default_factory=list)
+    pods: dict[str, int] = field(default_factory=dict)
+    ready: int = 0
+    findings: list[ClusterFinding] = field(default_factory=list)
 
 
 async def gather(settings: CliSettings) -> ClusterStatus:
@@ -120,35 +150,28 @@ async def gather(settings: CliSettings) -> ClusterStatus:
     if members and local is None and not settings.endpoints:
         # The saved addresses of a machine may include replicas that were removed or have moved since.
         answers = {endpoint: answer for endpoint, answer in answers.items() if answer or endpoint in members}
-    replicas = sorted((_row(e, a, members.get(e), local) for e, a in answers.items()), key=lambda r: _natural(r.name))
+    replicas = sorted(
+        (_row(e, a, members.get(e), local) for e, a in answers.items()), key=lambda r: workload.natural(r.name)
+    )
     heard = [answer for answer in answers.values() if answer]
-    leader, term = leader_of(heard, len(replicas))
-    reachable = [endpoint for endpoint, answer in answers.items() if answer]
-    nodes, pods, ready = await _workload(reachable, local, credentials) if reachable else ([], {}, 0)
     store = next((_store(answer) for answer in heard if answer.store_members), [])
+    # On an etcd cluster, one replica is enough. Learners do not vote.
+    voters = len(heard) if store else len(replicas) - len({m.id for m in members.values() if m.learner})
+    leader, term = leader_of(heard, voters)
+    # Ask the leader first, because a replica that is cut off has old objects.
+    reachable = sorted((e for e, answer in answers.items() if answer), key=lambda e: heard_of[e].name != leader)
+    objects = await _workload(reachable, local, credentials) if reachable else _Workload()
     named = [replace(heard_of[r.client_endpoint], name=r.name) for r in replicas]
     silent = [r.metrics_endpoint if found.status is None else "" for r, found in zip(replicas, named, strict=True)]
-    said = await asyncio.gather(*(asyncio.to_thread(_closed, endpoint) for endpoint in silent))
-    problems = diagnose([replace(f, closed=text) for f, text in zip(named, said, strict=True)], leader)
+    said = await asyncio.gather(*map(disk_problem, silent))
+    named = [replace(found, closed=text) for found, text in zip(named, said, strict=True)]
+    findings = diagnose(named, leader, objects.findings, facts_of(local) if local else LocalFacts())
     lag_s = next((a.archive_lag_seconds for a in heard if a.HasField("archive_lag_seconds")), None)
-    return ClusterStatus(leader, term, replicas, nodes, store, pods, ready, problems, lag_s)
-
-
-def _closed(endpoint: str) -> str:
-    """Return the problem that a closed replica reports on its HTTP port while its disk does not accept writes. Empty if
-    there is none."""
-    if not endpoint:
-        return ""
-    request = Request(f"http://{endpoint}/readyz/disk")
-    try:
-        with urlopen(request, timeout=_ASK_TIMEOUT_MS / 1000):  # noqa: S310
-            return ""
-    except HTTPError as error:
-        with error:
-            text = error.read(4_096).decode(errors="replace")
-        return text.partition("[-]disk failed: ")[2].partition("\n")[0]
-    except (OSError, HTTPException):
-        return ""
+    callers = [CallerRow(c.caller, c.operation, c.started, c.refused, c.load) for c in busiest_callers(heard)]
+    return ClusterStatus(
+        leader, term, replicas, objects.nodes, store, objects.pods, objects.ready, [*map(str, findings)], lag_s,
+        findings, callers,
+    )  # fmt: skip
 
 
 def _store(answer: operator_pb2.StatusResponse) -> list[StoreRow]:
@@ -204,15 +227,14 @@ def _row(
     return ReplicaRow(name, endpoint, metrics, pid, "unreachable" if pid else "down", False, 0, 0, 0, "")
 
 
-async def _workload(
-    endpoints: list[str], local: LocalCluster | None, credentials: Credentials | None
-) -> tuple[list[NodeRow], dict[str, int], int]:
+async def _workload(endpoints: list[str], local: LocalCluster | None, credentials: Credentials | None) -> _Workload:
     client = GrpcClient(endpoints, credentials=credentials)
     try:
         nodes = await client.list(Node, serializable=True)
         pods = await client.list(Pod, serializable=True)
-    except StatusError:
-        return [], {}, 0
+    except StatusError as error:
+        what = f"the state of nodes and pods is unknown, because they cannot be read: {error.message}"
+        return _Workload(findings=[ClusterFinding("workload_unknown", what, "Try again, as a user who may list them")])
     finally:
         await client.close()
     on_node = Counter(pod.spec.nodeName for pod in pods.items)
@@ -224,16 +246,13 @@ async def _workload(
             local.processes.pid(node.metadata.name) if local else None,
             on_node[node.metadata.name],
         )
-        for node in sorted(nodes.items, key=lambda n: _natural(n.metadata.name))
+        for node in sorted(nodes.items, key=lambda n: workload.natural(n.metadata.name))
     ]
-    phases = Counter(pod.status.phase or "Pending" for pod in pods.items)
-    ready = sum(1 for pod in pods.items for c in pod.status.conditions if c.type == "Ready" and c.status == "True")
-    return rows, dict(sorted(phases.items())), ready
-
-
-def _natural(name: str) -> tuple[str, int]:
-    head = name.rstrip("0123456789")
-    return head, int(name[len(head) :] or 0)
+    now_ms = SystemClock().wall_ms()
+    findings = [*workload.of_nodes(nodes.items), *workload.of_pods(pods.items, now_ms)]
+    troubles = {pod: finding.status for finding in findings for pod in finding.pods}
+    states = Counter(troubles.get(queue_key(pod)) or pod.status.phase or "Pending" for pod in pods.items)
+    return _Workload(rows, dict(sorted(states.items())), sum(map(pod_is_ready, pods.items)), findings)
 
 
 def _condition(node: Node, kind: str) -> str:
@@ -278,8 +297,9 @@ def render(found: ClusterStatus, console: Console) -> None:
         _print(console, f"version: {'; '.join(said)}")
     if managers := _managers(found.replicas):
         _print(console, managers)
-    for problem in found.problems:
-        _print(console, f"! {problem}")
+    for one in [one for one in found.callers if one.refused or one.load >= _LOAD_MIN][:_CALLERS_MAX]:
+        rates = f"{one.started:.0f} requests a second, {one.refused:.0f} refused, {one.load:.0%} of a processor"
+        _print(console, printable(f"busy caller: {one.caller} ({one.operation}): {rates}"))
     if found.archive_lag_seconds is not None:
         _print(console, f"archive: {found.archive_lag_seconds:.1f} s behind")
     if found.store:
@@ -301,6 +321,12 @@ def render(found: ClusterStatus, console: Console) -> None:
     console.print()
     phases = ", ".join(f"{count} {phase}" for phase, count in found.pods.items()) or "none"
     _print(console, f"pods: {phases}; {found.pods_ready} ready")
+    if found.problems:
+        console.print()
+    for problem in found.problems[:_PROBLEMS_MAX]:
+        _print(console, f"! {printable(problem)}")
+    if len(found.problems) > _PROBLEMS_MAX:
+        _print(console, f"! and {len(found.problems) - _PROBLEMS_MAX} more problems: qd status -o yaml")
 
 
 def _managers(replicas: Sequence[ReplicaRow]) -> str:
@@ -324,15 +350,21 @@ def _print(console: Console, text: str) -> None:
 @click.option(
     "--watch", "-w", is_flag=True, help="Update until Ctrl-C, and show the write interruptions that clients notice."
 )
+@click.option("--check", is_flag=True, help="Exit with 1 if there is any problem.")
 @click.pass_context
 @coroutine
-async def status(context: click.Context, output: str, watch: bool) -> None:
-    """Show replicas (leader marked with *), nodes and pods. Exit code 1 when no leader is known."""
+async def status(context: click.Context, output: str, watch: bool, check: bool) -> None:
+    """Show replicas (leader marked with *), nodes, pods, and problems (marked with !) with their remedies.
+
+    The exit code is 1 if no leader is known.
+    """
     if watch:
         from controlplane.cli.live_status import follow
 
         if output != "table":
             raise click.UsageError("--watch prints text: leave out --output")
+        if check:
+            raise click.UsageError("--watch never ends by itself: leave out --check")
         await follow(settings_of(context))
         return
     found = await gather(settings_of(context))
@@ -350,4 +382,6 @@ async def status(context: click.Context, output: str, watch: bool) -> None:
     if found.leader is None:
         if why := await settings_of(context).obstacle():
             click.echo(why, err=True)
+        context.exit(EXIT_REFUSED)
+    if check and found.problems:
         context.exit(EXIT_REFUSED)

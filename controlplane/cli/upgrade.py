@@ -250,9 +250,8 @@ class _Run:
     # -- the state of the cluster ------------------------------------------------------------------------------------
 
     async def _look(self) -> tuple[list[MachineState], list[str]]:
-        """Return the state of all machines, and the problems of the cluster. Raises StatusError if there is no
-        quorum.
-        """
+        """Return the state of all machines, and the problems that make an upgrade unsafe. Raises StatusError if there
+        is no quorum."""
         found = await gather(self.settings)
         learners = {member.name for member in await self.members.members() if member.isLearner}
         # A kubelet reports the version of Kubernetes, so it would never count as upgraded.
@@ -273,7 +272,8 @@ class _Run:
                     applied=replica.applied_index if replica else 0,
                 )
             )
-        return parts, found.problems
+        # The plan has its own rule for silent replicas.
+        return parts, [str(one) for one in found.findings if one.blocks_upgrade and one.cause != "replica_down"]
 
     async def _plan(self) -> UpgradePlan:
         parts, problems = await self._look()

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
-from typing import Any, Self
+from http.client import HTTPException
+from typing import Any, Final, Self
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, build_opener
 
 import grpc
 
@@ -14,7 +18,9 @@ from controlplane.pb.quarterdeck.v1 import operator_pb2
 from controlplane.pb.quarterdeck.v1.operator_pb2_grpc import OperatorStub
 from controlplane.transport.channel import Credentials, new_channel
 
-__all__ = ["OperatorClient", "leader_of"]
+__all__ = ["OperatorClient", "disk_problem", "leader_of"]
+
+_HTTP_TIMEOUT_S: Final = 1.0
 
 
 def leader_of(answers: Sequence[operator_pb2.StatusResponse], size: int) -> tuple[str | None, int]:
@@ -25,6 +31,25 @@ def leader_of(answers: Sequence[operator_pb2.StatusResponse], size: int) -> tupl
         if votes > size // 2:
             return name, term
     return None, term
+
+
+async def disk_problem(metrics_endpoint: str) -> str:
+    """Return the problem that a closed replica reports on its HTTP port while its disk does not accept writes. Empty if
+    there is none, or if the endpoint is empty."""
+
+    def ask() -> str:
+        try:
+            with build_opener(ProxyHandler({})).open(f"http://{metrics_endpoint}/readyz/disk", timeout=_HTTP_TIMEOUT_S):
+                return ""
+        except HTTPError as error:
+            with error:
+                text = error.read(4_096).decode(errors="replace")
+            return text.partition("[-]disk failed: ")[2].partition("\n")[0]
+
+    try:
+        return await asyncio.to_thread(ask) if metrics_endpoint else ""
+    except (OSError, HTTPException):  # the process does not run
+        return ""
 
 
 class OperatorClient:

@@ -18,9 +18,13 @@ from controlplane.client import ApiClient
 from controlplane.console.history import WINDOW_S, ConsoleHistory
 from controlplane.console.machine import FolderCluster
 from controlplane.console.objects import ReadableObjects
+from controlplane.console.problems import WorkloadProblems, problems_view
 from controlplane.console.replicas import ReplicaMonitor
 from controlplane.console.workload import EVERYTHING, KINDS, Selection, workload_view
 from controlplane.console.writer import PERIOD_S, SteadyWriter
+from controlplane.diagnosis.cluster import LocalFacts
+from controlplane.diagnosis.workload import CrashOnsets
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 __all__ = ["LiveSections"]
 
@@ -47,6 +51,7 @@ class _View:
     """The view of the objects for one selection."""
 
     sections: dict[str, Any]
+    problems: WorkloadProblems
     changes: int
     not_before_s: float
     not_after_s: float
@@ -82,6 +87,7 @@ class LiveSections:
         #: Number of changes of objects so far.
         self._changes = 0
         self._views: dict[Selection, _View] = {}
+        self._onsets = CrashOnsets()
         #: The last time when there was a sign that the cluster has a majority.
         self._current_at_s: float | None = None
         self._processes: dict[str, Any] | None = None
@@ -144,8 +150,13 @@ class LiveSections:
     def sections(self, selection: Selection = EVERYTHING) -> dict[str, Any]:
         """All current sections, with the selected objects."""
         self._objects.name(selection.namespace)
+        workload, machine = self._workload(selection), self._processes
+        local = None if machine is None else LocalFacts(machine["processes"], machine["broken"])
+        answers, leader = self._replicas.latest, self._replicas.view.get("leader")
         return {
-            **self._workload(selection),
+            **workload.sections,
+            # Until the replicas have been asked, a stopped replica would look like any other process.
+            "problems": problems_view(answers, leader, workload.problems, local if answers else None),
             "access": self._access(),
             "serving": self._serving(),
             "replicas": self._replicas.view,
@@ -153,21 +164,23 @@ class LiveSections:
             "machine": self._processes,
         }
 
-    def _workload(self, selection: Selection) -> dict[str, Any]:
+    def _workload(self, selection: Selection) -> _View:
         began_s = self._clock.monotonic()
         view = self._views.get(selection)
         if view is None or (
             began_s >= view.not_before_s and (view.changes != self._changes or began_s >= view.not_after_s)
         ):
-            changes, found = self._changes, workload_view(self._objects, self._clock.wall_ms(), selection)
+            changes, found, now_ms = self._changes, workload_view(self._objects, selection), self._clock.wall_ms()
+            onsets = self._onsets.update(self._objects.list(Pod), now_ms)
+            problems = WorkloadProblems.find(self._objects, selection, now_ms, onsets)
             ended_s = self._clock.monotonic()
             # Limit how often the view is computed, because thousands of pods would otherwise delay the regular write.
-            view = _View(found, changes, ended_s + _SHARE * (ended_s - began_s), ended_s + _JUDGE_AGAIN_S)
+            view = _View(found, problems, changes, ended_s + _SHARE * (ended_s - began_s), ended_s + _JUDGE_AGAIN_S)
             self._views.pop(selection, None)
             while len(self._views) >= _VIEWS_MAX:
                 del self._views[next(iter(self._views))]
             self._views[selection] = view
-        return view.sections
+        return view
 
     def _access(self) -> dict[str, Any]:
         """The state of the cached objects. ``loading`` is True until the first lists have arrived. ``as_of_ms`` is the

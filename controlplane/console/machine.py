@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol, TypeVar
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.local.cluster import LocalCluster
+from controlplane.local.facts import facts_of
 from controlplane.local.unhealed import broken, refuse_broken
 
 __all__ = ["ChaosRunView", "FolderCluster", "LinkSwitch"]
@@ -73,15 +74,13 @@ class FolderCluster:
         """The state of the cluster. ``processes`` maps names to runs, frozen or stopped. ``broken`` describes each
         fault that chaos has caused. ``links`` has the links that are cut (``cut``) and the reason if links cannot be
         cut (``missing``). ``run`` is the chaos run."""
-        cluster = self._open()
-        states = {name: cluster.state(name) for name in self._names(cluster)}
-        words = {name: {"gone": "stopped", "T": "frozen"}.get(state, "runs") for name, state in states.items()}
-        view: dict[str, Any] = {"processes": words, "run": self._run.view()}
+        facts = facts_of(self._open())
         try:
             cut = [[one, other] for one, other, _ in self._cuts.now()]
-            return {**view, "broken": broken(self._root), "links": {"missing": self._uncuttable, "cut": cut}}
-        except ConfigError as error:
-            return {**view, "broken": [str(error)], "links": {"missing": self._uncuttable, "cut": []}}
+        except ConfigError:  # the list of faults cannot be read, which the facts say
+            cut = []
+        links = {"missing": self._uncuttable, "cut": cut}
+        return {"processes": facts.processes, "broken": facts.faults, "links": links, "run": self._run.view()}
 
     async def kill(self, name: str) -> str:
         """Kill a process without warning. If it is a node, its pods are killed too, as when a machine fails. Returns a

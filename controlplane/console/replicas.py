@@ -9,8 +9,9 @@ from typing import Any, Final
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.client import OperatorClient
-from controlplane.client.operator_client import leader_of
+from controlplane.client.operator_client import disk_problem, leader_of
 from controlplane.console.history import ConsoleHistory
+from controlplane.diagnosis.replicas import ReplicaAnswer, busiest_callers
 from controlplane.pb.quarterdeck.v1.operator_pb2 import MemberStatus, StatusResponse
 from controlplane.transport.channel import Credentials
 
@@ -21,6 +22,7 @@ _PERIOD_S: Final = 0.5
 _ASK_TIMEOUT_MS: Final = 1_000
 #: If the answers took longer than this, this process was suspended, and they say nothing about the replicas.
 _LOOK_S_MAX: Final = 3.0
+_CALLERS_MAX: Final = 5
 _REFUSED: Final = (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
 
 #: Finds out why no replica answers. Returns ``certificate`` or ``unreachable``, and a message that says how to solve
@@ -35,10 +37,11 @@ class ReplicaMonitor:
         explain: called when no replica answers. If it is None, the last error of a replica is shown.
 
     Attributes:
-        view: the result of :func:`replicas_view`. Each row of a silent replica also has ``since_ms``, the time of its
-            last answer, or None if it has never answered this console. ``trouble`` says why no replica answers:
-            ``kind`` is ``refused``, ``certificate`` or ``unreachable``, and ``says`` is the message. It is None if a
-            replica answers.
+        view: the result of :func:`replicas_view`, and ``trouble``, which says why no replica answers: ``kind`` is
+            ``refused``, ``certificate`` or ``unreachable``, and ``says`` is the message. It is None if a replica
+            answers.
+        latest: the latest answers, for the diagnosis. Empty if no replica answers, because the cause may be this
+            console's.
     """
 
     def __init__(
@@ -64,6 +67,7 @@ class ReplicaMonitor:
         #: Endpoint → time of the last answer, in milliseconds of the wall clock, rounded to whole seconds.
         self._heard_ms: dict[str, int] = {}
         self.view: dict[str, Any] = {}
+        self.latest: Sequence[ReplicaAnswer] = ()
 
     async def run(self) -> None:
         """Ask until cancelled."""
@@ -82,7 +86,8 @@ class ReplicaMonitor:
     async def _look(self) -> None:
         began_s = self._clock.monotonic()
         endpoints = [member.client_endpoint for member in self._members if member.client_endpoint] or self._endpoints
-        heard = await asyncio.gather(*(self._ask(endpoint) for endpoint in endpoints))
+        timed = await asyncio.gather(*(self._ask_with_clock(endpoint) for endpoint in endpoints))
+        heard = [answer for answer, _ in timed]
         if self._clock.monotonic() - began_s > _LOOK_S_MAX:
             return
         answers = [answer for answer in heard if isinstance(answer, StatusResponse)]
@@ -101,8 +106,8 @@ class ReplicaMonitor:
         view = replicas_view(by_endpoint, self._members, newest_before=self._newest, external=self._external)
         now_ms = self._clock.wall_ms() // 1000 * 1000
         self._heard_ms |= {endpoint: now_ms for endpoint, answer in by_endpoint.items() if answer is not None}
-        for row in view["rows"]:
-            row["since_ms"] = None if row["role"] else self._heard_ms.get(row["endpoint"])
+        facts = await asyncio.gather(*(self._facts(at, *one) for at, one in zip(endpoints, timed, strict=True)))
+        self.latest = facts if answers else ()
         errors = [answer for answer in heard if isinstance(answer, StatusError)]
         view["trouble"] = None if answers else await self._trouble(errors)
         self.view = view
@@ -111,6 +116,22 @@ class ReplicaMonitor:
             if led not in (None, self._led):
                 self._history.mark(self._clock.monotonic(), f"{view['leader']} leads")
         self._newest = max((answer.applied_index for answer in answers), default=self._newest)
+
+    async def _facts(self, endpoint: str, answer: StatusResponse | StatusError, clock_s: float) -> ReplicaAnswer:
+        if isinstance(answer, StatusResponse):
+            return ReplicaAnswer(answer.name, answer, clock_s)
+        member = next((one for one in self._members if one.client_endpoint == endpoint), MemberStatus())
+        # A replica that is closed because of its disk refuses connections. After a timeout, asking again would take as
+        # long.
+        closed = "" if answer.code is Code.DEADLINE_EXCEEDED else await disk_problem(member.metrics_endpoint)
+        return ReplicaAnswer(member.name or endpoint, None, 0.0, answer.message, closed, self._heard_ms.get(endpoint))
+
+    async def _ask_with_clock(self, endpoint: str) -> tuple[StatusResponse | StatusError, float]:
+        """Return a replica's answer, and how far its clock is ahead in seconds."""
+        asked_ms = self._clock.wall_ms()
+        answer = await self._ask(endpoint)
+        middle_ms = (asked_ms + self._clock.wall_ms()) / 2
+        return answer, (answer.wall_ms - middle_ms) / 1000 if isinstance(answer, StatusResponse) else 0.0
 
     async def _trouble(self, errors: Sequence[StatusError]) -> dict[str, str]:
         refusal = next((error for error in errors if error.code in _REFUSED), None)
@@ -152,7 +173,7 @@ def replicas_view(
         ``voters`` is the number of voting replicas, and ``answering`` is the number of those that answer. Writes need
         ``needed`` of them.
         ``spare`` is the number of further members that may fail before writes stop. It is negative if there is no
-        majority.
+        majority. ``callers`` are the busiest callers, with their requests per second.
     """
     heard = [answer for answer in answers.values() if answer is not None]
     names = {member.client_endpoint: member.name for member in members}
@@ -184,4 +205,14 @@ def replicas_view(
         "spare": spare,
         "external": external,
         "rows": rows,
+        "callers": [
+            {
+                "caller": one.caller,
+                "operation": one.operation,
+                "started": round(one.started, 1),
+                "refused": round(one.refused, 1),
+                "percent": round(100 * one.load),
+            }
+            for one in busiest_callers(heard)[:_CALLERS_MAX]
+        ],
     }

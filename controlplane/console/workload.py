@@ -1,24 +1,23 @@
-"""The workload of the cluster for the page: problems, nodes with their pods, Services with their endpoints, and events.
+"""The workload of the cluster for the page: nodes with their pods, Services with their endpoints, and events.
 
 All functions are pure. Names and messages were written by users, so the page shows them as plain text. Lists have
 limits, because nobody can read thousands of pods, and the omitted rows are counted. Problems come first in each list.
-Pods that fail for the same reason share a row, so that no problem is omitted.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from controlplane.api.columns import node_status, pod_status
+from controlplane.diagnosis.workload import natural
 from controlplane.kube.objects import node_serves, pod_is_finished, pod_is_ready, queue_key
-from controlplane.kube.pod_states import unready_containers
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 
-__all__ = ["EVERYTHING", "KINDS", "Selection", "event_rows", "workload_view"]
+__all__ = ["EVERYTHING", "KINDS", "KnownObjects", "Selection", "event_rows", "workload_view"]
 
 #: The kinds to list and watch.
 KINDS: Final = (Node, Pod, Service, EndpointSlice, Event)
@@ -29,15 +28,6 @@ _SERVICES_MAX: Final = 50
 _TARGETS_MAX: Final = 20
 _EVENTS_MAX: Final = 40
 _MESSAGE_CHARS_MAX: Final = 300
-_REASON_CHARS_MAX: Final = 1_000
-#: Maximum number of pods that a problem names.
-_ALIKE_MAX: Final = 10
-#: A pod may take this long to start, or to end after its grace period, before it counts as a problem.
-_PATIENCE_MS: Final = 20_000
-#: A failed pod that its controller replaces counts as a problem for this long.
-_REPLACED_MS: Final = 3_600_000
-#: The normal statuses of a pod that is starting or ending.
-_PASSING: Final = ("Pending", "ContainerCreating", "PodInitializing", "Running", "Terminating", "SchedulingGated")
 #: The label of an EndpointSlice that contains the name of its Service.
 _SERVICE_LABEL: Final = "kubernetes.io/service-name"
 
@@ -60,14 +50,19 @@ class Selection:
         wanted = self.search.lower()
         return self.namespace in ("", namespace) and (not wanted or any(wanted in text.lower() for text in texts))
 
+    def pods(self, pods: Sequence[Pod]) -> Sequence[Pod]:
+        """The selected pods."""
+        if self == EVERYTHING:
+            return pods
+        return [p for p in pods if self.takes(p.metadata.namespace, queue_key(p), pod_status(p), p.spec.nodeName)]
+
 
 EVERYTHING: Final = Selection()
 
 
-def workload_view(objects: KnownObjects, now_ms: int, selection: Selection = EVERYTHING) -> dict[str, Any]:
+def workload_view(objects: KnownObjects, selection: Selection = EVERYTHING) -> dict[str, Any]:
     """The sections of the page, by name."""
-    all_pods = objects.list(Pod)
-    pods = all_pods if selection == EVERYTHING else [pod for pod in all_pods if _takes_pod(selection, pod)]
+    pods = selection.pods(objects.list(Pod))
     nodes = objects.list(Node)
     slices: defaultdict[str, list[EndpointSlice]] = defaultdict(list)
     for one in objects.list(EndpointSlice):
@@ -83,106 +78,11 @@ def workload_view(objects: KnownObjects, now_ms: int, selection: Selection = EVE
         for event in objects.list(Event)
         if selection.takes(event.metadata.namespace, _about(event), event.reason, event.message)
     ]
-    problems = _pod_problems(pods, now_ms)
-    elsewhere = _count(_pod_problems(all_pods, now_ms)) - _count(problems) if selection != EVERYTHING else 0
     return {
-        "problems": {"rows": [*_node_problems(nodes), *problems], "elsewhere": elsewhere},
         "nodes": _nodes(nodes, pods, selection),
         "services": {"rows": services[:_SERVICES_MAX], "more": max(0, len(services) - _SERVICES_MAX)},
         "events": event_rows(events),
     }
-
-
-def _takes_pod(selection: Selection, pod: Pod) -> bool:
-    return selection.takes(pod.metadata.namespace, queue_key(pod), pod_status(pod), pod.spec.nodeName)
-
-
-# -- problems ---------------------------------------------------------------------------------------------------------
-
-
-def _count(problems: Iterable[dict[str, Any]]) -> int:
-    """The number of pods in these rows."""
-    return sum(len(row["pods"]) + row["more"] for row in problems)
-
-
-def _node_problems(nodes: Iterable[Node]) -> Iterator[dict[str, Any]]:
-    for node in sorted(nodes, key=lambda node: _natural(node.metadata.name)):
-        if node_serves(node):
-            continue
-        conditions = {condition.type: condition for condition in node.status.conditions}
-        suspect, ready = conditions.get("Suspect"), conditions.get("Ready")
-        cause = suspect if suspect is not None and suspect.status == "True" else ready
-        yield {
-            "id": f"node {node.metadata.name}",
-            "about": f"Node {node.metadata.name}",
-            "status": node_status(node),
-            "reason": "" if cause is None else cause.message or cause.reason,
-            "since_ms": None if cause is None else cause.lastTransitionTime.seconds * 1000 or None,
-            "pods": [],
-            "more": 0,
-        }
-
-
-def _pod_problems(pods: Iterable[Pod], now_ms: int) -> list[dict[str, Any]]:
-    """One row for all pods that have the same controller and the same status. Pods that will never run again come
-    last."""
-    alike: defaultdict[tuple[bool, str, str, str], list[Pod]] = defaultdict(list)
-    for pod in pods:
-        if _is_wrong(pod, now_ms):
-            owner = next((f"{one.kind} {one.name}" for one in pod.metadata.ownerReferences if one.controller), "")
-            about = owner or f"Pod {pod.metadata.name}"
-            alike[pod_is_finished(pod), pod.metadata.namespace, about, _status(pod)].append(pod)
-    return [_pod_problem(*key, alike[key]) for key in sorted(alike)]
-
-
-def _pod_problem(_finished: bool, namespace: str, about: str, status: str, pods: list[Pod]) -> dict[str, Any]:
-    pods.sort(key=queue_key)
-    times = [since_ms for pod in pods if (since_ms := _since_ms(pod))]
-    return {
-        "id": f"{namespace} {about} {status}",
-        "about": f"{about} in {namespace}",
-        "status": status,
-        "reason": _reason(pods[0])[:_REASON_CHARS_MAX],
-        "since_ms": min(times, default=None),
-        "pods": [queue_key(pod) for pod in pods[:_ALIKE_MAX]],
-        "more": max(0, len(pods) - _ALIKE_MAX),
-    }
-
-
-def _is_wrong(pod: Pod, now_ms: int) -> bool:
-    """Whether the pod needs attention: it has failed, does not become ready, or does not end."""
-    if pod_is_ready(pod) and not pod.metadata.HasField("deletionTimestamp"):
-        return False
-    since_ms = _since_ms(pod) or 0
-    if pod_is_finished(pod):
-        replaced = any(one.controller for one in pod.metadata.ownerReferences)
-        return pod.status.phase == "Failed" and (not replaced or since_ms > now_ms - _REPLACED_MS)
-    status = pod_status(pod)
-    passing = status in _PASSING or (status.startswith("Init:") and "/" in status)
-    return not passing or _is_refused_by_scheduler(pod) or since_ms < now_ms - _PATIENCE_MS
-
-
-def _is_refused_by_scheduler(pod: Pod) -> bool:
-    return any(c.type == "PodScheduled" and c.reason == "Unschedulable" for c in pod.status.conditions)
-
-
-def _status(pod: Pod) -> str:
-    status = pod_status(pod)
-    return "not ready" if status == "Running" and not pod_is_ready(pod) else status
-
-
-def _since_ms(pod: Pod) -> int | None:
-    """When the pod stopped being ready or should have ended, or else when it was created."""
-    if pod.metadata.HasField("deletionTimestamp"):
-        return pod.metadata.deletionTimestamp.seconds * 1000
-    ready = next((c.lastTransitionTime.seconds for c in pod.status.conditions if c.type == "Ready"), 0)
-    return (ready or pod.metadata.creationTimestamp.seconds) * 1000 or None
-
-
-def _reason(pod: Pod) -> str:
-    unscheduled = [c.message for c in pod.status.conditions if c.type == "PodScheduled" and c.status != "True"]
-    unmet = [c.message for c in pod.status.conditions if c.type == "Ready" and c.status != "True"]
-    return "; ".join(filter(None, (pod.status.message, *unscheduled, *unready_containers(pod)))) or "; ".join(unmet)
 
 
 # -- nodes and their pods ---------------------------------------------------------------------------------------------
@@ -210,7 +110,7 @@ def _nodes(nodes: Sequence[Node], pods: Sequence[Pod], selection: Selection) -> 
         if name not in known
     ]
     waiting = _pods(on_node[""])
-    rows.sort(key=lambda row: (row["serves"] is not False, not row["pods"]["wrong"], _natural(row["name"])))
+    rows.sort(key=lambda row: (row["serves"] is not False, not row["pods"]["wrong"], natural(row["name"])))
     return {
         "rows": rows[:_NODES_MAX],
         "more": max(0, len(rows) - _NODES_MAX),
@@ -218,12 +118,6 @@ def _nodes(nodes: Sequence[Node], pods: Sequence[Pod], selection: Selection) -> 
         "pods": sum(not pod_is_finished(pod) for pod in pods),
         "ready": sum(row["pods"]["ready"] for row in rows) + waiting["ready"],
     }
-
-
-def _natural(name: str) -> tuple[str, int]:
-    """A sort key with which node-2 comes before node-10."""
-    head = name.rstrip("0123456789")
-    return head, int(name[len(head) :] or 0)
 
 
 def _pods(pods: Iterable[Pod]) -> dict[str, Any]:

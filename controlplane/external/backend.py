@@ -79,6 +79,8 @@ class ExternalBackend:
         self.ready_checks: Mapping[str, Check] = {}
         self.live_checks: Mapping[str, Check] = {}
         self.describe: Callable[[operator_pb2.StatusResponse], None] = lambda _: None
+        self._operator = ExternalOperator(self.group, clock, lambda status: self.describe(status))
+        self.status: Callable[[], operator_pb2.StatusResponse] = self._operator.status
         self.log_index: Callable[[], int] | None = None
         self.isolation_ms = config.lease_ttl_s * 1000 + _FAILOVER_MS
         self.has_data = False
@@ -98,8 +100,7 @@ class ExternalBackend:
         """Add the gRPC services of this process. The etcd API is not among them, because clients can use the etcd
         cluster directly."""
         peers_pb2_grpc.add_PeersServicer_to_server(self.group.peers, server)
-        operator = ExternalOperator(self.group, self._clock, lambda status: self.describe(status))
-        operator_pb2_grpc.add_OperatorServicer_to_server(operator, server)
+        operator_pb2_grpc.add_OperatorServicer_to_server(self._operator, server)
 
     async def start(self) -> None:
         """Start to take part. If etcd cannot be reached, this continues in the background until it can."""
@@ -308,6 +309,10 @@ class ExternalOperator(operator_pb2_grpc.OperatorServicer):
     ) -> operator_pb2.StatusResponse:
         """Return the last known status, without sending requests. Key counts and state hashes are available only from
         etcd."""
+        return self.status()
+
+    def status(self) -> operator_pb2.StatusResponse:
+        """The answer to ``Status``."""
         status, store = self._group.status(), self._group.store_members
         answer = operator_pb2.StatusResponse(
             name=status.name,

@@ -74,7 +74,7 @@ def plan(
     """Plan how this machine, which has a replica, gets the build.
 
     Args:
-        problems: the problems that ``qd status`` marks with ``!``.
+        problems: the problems of ``qd status`` that make the restart of a replica unsafe.
         unready: see :func:`describe_missing`. Needed if an earlier run has started to replace the replica.
     """
     own = next((part for part in parts if part.name == here), None)

@@ -73,6 +73,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2_grpc, operator_pb2
 from controlplane.raft.membership import Founding
 from controlplane.server.backend import EmbeddedBackend, certificate_behind, make_backend
 from controlplane.server.custom_kinds import CustomKinds
+from controlplane.server.diagnosis import ReplicaDiagnosis
 from controlplane.server.flow_schemas import follow_flow_schemas
 from controlplane.server.member import find_founding
 from controlplane.server.pending_connections import PendingConnections
@@ -257,6 +258,11 @@ class App:
         follow_flow_schemas(self.flow, self.informers)
         self.api.limits.may_have = self.api.priorities.may_have = presence_in(self.informers)
         self.recorder = EventRecorder(self.client, component="quarterdeck", host=config.name, clock=clock, rand=rand)
+        self.diagnosis = ReplicaDiagnosis(
+            self.backend, self.informers, self.caller_loads, registry,
+            heartbeat_s=config.heartbeat_ms / 1000, clock=machine_clock, api_clock=clock,
+        )  # fmt: skip
+        self.backend.describe = self.diagnosis.add_to
         self._rand = rand
         #: The term in which this replica leads, according to Raft. None: another replica leads.
         self._led_term: int | None = None
@@ -325,7 +331,7 @@ class App:
         grpc_server.listen(self._server, client, self.tls, accept_tokens=self._config.accept_tokens)
         self._http_socket = bind_http(*split_address(self._config.listen_metrics or self._config.me.metrics))
         await self.backend.start()
-        for collector in (*self.backend.collectors, etcd_metrics.ClientBytes(self._server)):
+        for collector in (*self.backend.collectors, etcd_metrics.ClientBytes(self._server), self.diagnosis):
             self._collect(collector)
         await self._server.start()
         await self._health.set_serving(True)
@@ -339,6 +345,7 @@ class App:
         self._spawn(self.sessions.run(), "sessions")
         self._spawn(self.recorder.run(), "events")
         self._spawn(self.caller_loads.run(), "caller-loads")
+        self._spawn(self.diagnosis.run(), "diagnosis")
         self._spawn(self._follow_leadership(), "leadership")
         self._spawn(self._start_later(), "start-later")
 
@@ -446,7 +453,7 @@ class App:
         def describe(status: operator_pb2.StatusResponse) -> None:
             manager.describe(status)
             status.problems.extend(map(quarantine_problem, appointer.quarantined))
-            status.problems.extend(self.caller_loads.problems())
+            self.diagnosis.add_to(status)
 
         self.backend.describe = describe
         # The leader's manager starts at once. The other managers wait until the cluster serves.

@@ -119,6 +119,8 @@ class Backend(Protocol):
 
     #: Adds information about the surrounding process to the status of this replica.
     describe: Callable[[operator_pb2.StatusResponse], None]
+    #: Returns the status of this replica.
+    status: Callable[[], operator_pb2.StatusResponse]
 
     def add_services(self, server: grpc.aio.Server) -> None:
         """Add the gRPC services of the store and for the other replicas."""
@@ -258,6 +260,8 @@ class EmbeddedBackend:
         #: Not part of ``/readyz``, because reads still work.
         self.warnings: Mapping[str, Check] = {"NOSPACE": self._check_space}
         self.describe: Callable[[operator_pb2.StatusResponse], None] = lambda _: None
+        self._operator = OperatorService(self.raft, self.store, clock, self.restoring, describe=self._describe)
+        self.status: Callable[[], operator_pb2.StatusResponse] = self._operator.status
         self.log_index: Callable[[], int] | None = lambda: self.store.applied_index
         self.isolation_ms = 1_500
         self.collectors = (
@@ -282,8 +286,7 @@ class EmbeddedBackend:
             FanOutRegistrar(server, self._gateway_table), self.kv, self.raft, self.store, clock=self._clock,
             election_timeout_ms=self._config.election_ms_max, tls=self._config.tls is not None,
         )  # fmt: skip
-        operator = OperatorService(self.raft, self.store, self._clock, self.restoring, describe=self._describe)
-        operator_pb2_grpc.add_OperatorServicer_to_server(operator, server)
+        operator_pb2_grpc.add_OperatorServicer_to_server(self._operator, server)
 
     async def start(self) -> None:
         """Recover the state, and take part in the cluster. Raises CorruptStateError, StorageError."""

@@ -16,7 +16,6 @@ __all__ = ["DUMPS", "DUMP_PREFIX", "CallerLoad", "CallerLoads", "dump"]
 DUMP_PREFIX: Final = "/debug/api_priority_and_fairness/"
 #: The loads of callers are summed over this many periods.
 _PERIOD_S, _PERIODS = 5.0, 6
-_NAMED_MAX: Final = 3
 
 
 @dataclass(slots=True)
@@ -62,15 +61,6 @@ class CallerLoads:
             total.refused += part.refused / seconds
             total.load += part.load / seconds
         return sorted(sums.values(), key=lambda one: (-one.refused, -one.load))[:count]
-
-    def problems(self) -> list[str]:
-        """Describe the callers with the most refused requests, for ``qd status``."""
-        return [
-            f"{one.caller[:200]!r} sends too many requests ({one.operation!r}); FlowSchema {one.flow_schema} "
-            "refuses some. Stop that program, or give it a FlowSchema with more room"
-            for one in self.noisiest(_NAMED_MAX)
-            if one.refused
-        ]
 
     def _counted(self) -> Iterator[CallerLoad]:
         for one in self._control.classes():

@@ -82,27 +82,27 @@ function showLeader({ rows, leader, term, trouble, answering, voters, needed }) 
   else tile("leader", "Nobody", "No majority of the replicas agrees on one.", "bad");
 }
 
-/** Show all problems with their reason and start time: first those of replicas, then of nodes, then of pods. */
-function showProblems({ problems, replicas, machine, access }) {
-  const silent = (replicas.trouble ? [] : (replicas.rows ?? [])).filter((row) => !row.role).map((row) => ({
-    id: `replica ${row.name}`, about: `Replica ${row.name}`, status: silence(row, machine), reason: "",
-    since_ms: row.since_ms, unseen: row.since_ms === null, pods: [], more: 0, isCurrent: true,
-  }));
-  const rows = [...silent, ...stoppedNodes({ problems, machine, replicas }), ...problems.rows];
+/** Show all problems with their reason, remedy and start time. */
+function showProblems({ problems, access }) {
+  const { rows } = problems;
   const asOf = access.as_of_ms;
   at("problems").hidden = rows.length === 0 && problems.elsewhere === 0;
   sync(at("problems").querySelector("ul"), rows, {
     key: (row) => row.id,
-    create: () => make("li", {}, make("b"), " ", make("span"), " ", make("time"), " ", make("span", { class: "who" })),
+    create: () => make(
+      "li", {}, make("b"), " ", make("span"), " ", make("time"), " ", make("span", { class: "who" }),
+      make("div", { class: "remedy" }),
+    ),
     update: (item, row) => {
       const count = row.pods.length + row.more;
-      const isOld = asOf !== null && !row.isCurrent;
+      const isOld = asOf !== null && row.cached;
       item.toggleAttribute("data-old", isOld);
       const was = isOld ? `at ${clock(asOf)} ` : "";
-      say(item.querySelector("b"), `${count > 1 ? `${count} pods of ` : ""}${row.about}: ${was}${row.status}`);
+      const heading = `${count > 1 ? `${count} pods of ` : ""}${row.about}: ${was}${row.status}`;
+      say(item.querySelector("b"), row.about ? heading : "");
       say(item.querySelector("span"), row.reason);
-      const since = row.since_ms ? `since ${clock(row.since_ms)}` : row.unseen ? "since before this page opened" : "";
-      say(item.querySelector("time"), since);
+      say(item.querySelector("time"), row.since_ms ? `since ${clock(row.since_ms)}` : "");
+      say(item.querySelector(".remedy"), row.remedy);
       const who = item.querySelector(".who");
       sync(who, row.pods, {
         key: (pod) => pod,
@@ -114,16 +114,6 @@ function showProblems({ problems, replicas, machine, access }) {
   });
   const { elsewhere } = problems;
   say(at("problems").lastElementChild, elsewhere ? `${elsewhere} more outside this namespace or search.` : "");
-}
-
-/** Local processes, except replicas, that are not running. The cluster may not have noticed this yet. */
-function stoppedNodes({ problems, machine, replicas }) {
-  const told = new Set([...problems.rows.map((row) => row.id), ...(replicas.rows ?? []).map((row) => `node ${row.name}`)]);
-  return Object.entries(machine?.processes ?? {})
-    .filter(([name, state]) => state !== "runs" && replicas.rows && !told.has(`node ${name}`))
-    .map(([name, status]) => ({
-      id: `process ${name}`, about: `Process ${name}`, status, reason: "", since_ms: null, pods: [], more: 0, isCurrent: true,
-    }));
 }
 
 /** A button that opens the details of a pod. */
@@ -311,6 +301,20 @@ function showReplicas({ replicas, machine }) {
   });
 }
 
+/** Show the callers with the most refused requests, then those with the highest load. */
+function showCallers({ replicas }) {
+  const callers = replicas.callers ?? [];
+  at("busiest").hidden = callers.length === 0;
+  sync(at("callers"), [...callers.entries()], {
+    key: ([n]) => `${n}`,
+    create: () => make("tr", {}, ...["", "", "number", "number", "number"].map((name) => make("td", { class: name }))),
+    update: (line, [, { caller, operation, started, refused, percent }]) => {
+      [caller, operation, started, refused, `${percent} %`].forEach((text, n) => say(line.children[n], `${text}`));
+      line.dataset.state = refused ? "bad" : "";
+    },
+  });
+}
+
 /** Show the other local processes: members of etcd if it is the store, and processes that have not joined yet. */
 function showOthers({ machine, replicas, nodes }) {
   const shown = new Set([...(replicas.rows ?? []), ...nodes.rows].map((row) => row.name));
@@ -396,8 +400,8 @@ function showServices({ services, access }) {
 }
 
 const SECTIONS = [
-  showServing, showProblems, showAccess, showActions, showLinks, showRun, showCurves, showReplicas, showOthers, showNodes,
-  showServices, ({ events }) => showEvents(at("events"), events),
+  showServing, showProblems, showAccess, showActions, showLinks, showRun, showCurves, showReplicas, showCallers, showOthers,
+  showNodes, showServices, ({ events }) => showEvents(at("events"), events),
 ];
 
 function draw() {

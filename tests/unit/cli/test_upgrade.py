@@ -102,7 +102,7 @@ async def test_a_kubelet_is_no_machine_to_upgrade(tmp_path: Path, monkeypatch: p
     of_kubelets = {"volumes.kubernetes.io/controller-managed-attach-detach": "true"}
     await api.create(Node(metadata={"name": "k1", "annotations": of_kubelets}))
     await api.create(Node(metadata={"name": "m4"}))
-    status = SimpleNamespace(replicas=[], problems=[], leader="")
+    status = SimpleNamespace(replicas=[], findings=[], leader="")
     monkeypatch.setattr(upgrade, "gather", lambda _: asyncio.sleep(0, status))
     monkeypatch.setattr(run, "api", api)
     monkeypatch.setattr(run, "members", SimpleNamespace(members=lambda: asyncio.sleep(0, [])))

@@ -14,9 +14,11 @@ from controlplane.base.rand import SeededRand
 from controlplane.console.history import ConsoleHistory
 from controlplane.console.live import LiveSections
 from controlplane.console.server import ConsoleServer
+from controlplane.diagnosis.replicas import ReplicaAnswer
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.v1.api_pb2 import LogsRequest
+from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from tests.fakes.api import FakeApi
 
 __all__ = ["MARKUP", "FakeMachine", "Rig", "console", "crashing", "event", "node", "pod", "service"]
@@ -40,14 +42,17 @@ class FakeReplicas:
                 "role": "leader" if name == leader else "follower",
                 "term": term,
                 "behind": 0,
-                "since_ms": None,
             }
             if name in names
-            else {"name": name, "role": "", "term": None, "behind": None, "since_ms": None}
+            else {"name": name, "role": "", "term": None, "behind": None}
             for name in ("r1", "r2", "r3")
         ]
         votes = {"needed": 2, "answering": len(names), "voters": 3, "spare": len(names) - 2}
         self.view = {"leader": leader, "term": term, "external": False, "rows": rows, "trouble": None, **votes}
+        self.view["callers"] = [{"caller": MARKUP, "operation": "list pods", "started": 9, "refused": 5, "percent": 7}]
+        self.latest = [
+            ReplicaAnswer(name, StatusResponse(name=name) if name in names else None) for name in ("r1", "r2", "r3")
+        ]
 
     async def run(self) -> None:
         await asyncio.Event().wait()

@@ -88,6 +88,9 @@ def _check_problems(window: Browser) -> None:
     assert "Pod db-1 in default: CrashLoopBackOff" in problems
     assert "ended with exit code 3" in problems
     assert " since " in problems
+    assert "`qd logs db-1 -n default --previous` shows why it ended" in problems
+    callers = "return [...document.querySelectorAll('#callers td')].map((cell) => cell.textContent)"
+    assert window.run(callers) == [MARKUP, "list pods", "9", "5", "7 %"]
     window.click("#problems [data-key='default/db-1']")
     window.until("return document.querySelectorAll('#pod pre').length === 2")
     said = window.run("return document.querySelector('#pod').innerText")

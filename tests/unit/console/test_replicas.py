@@ -77,8 +77,7 @@ async def test_since_when_a_replica_is_silent_is_unknown_if_it_never_answered() 
     clock.advance(10)
     del cluster.answers["h2:1"]
     await cluster._look()
-    since = {row["endpoint"]: row["since_ms"] for row in cluster.view["rows"]}
-    assert since == {"h1:1": None, "h2:1": heard_ms, "h3:1": None}
+    assert [answer.heard_ms for answer in cluster.latest] == [None, heard_ms, None]
 
 
 async def test_access_denied_a_wrong_certificate_and_an_unreachable_cluster_are_told_apart() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from controlplane.console.problems import WorkloadProblems, problems_view
 from controlplane.console.workload import EVERYTHING, Selection, workload_view
 from tests.unit.console.rig import crashing, event, node, pod, service
 
@@ -15,7 +16,8 @@ def view(*objects: Any, selection: Selection = EVERYTHING) -> dict[str, Any]:
         def list(self, kind: type[Any]) -> list[Any]:
             return [one for one in objects if isinstance(one, kind)]
 
-    return workload_view(Objects(), NOW_S * 1000, selection)
+    problems = WorkloadProblems.find(Objects(), selection, NOW_S * 1000, {})
+    return {**workload_view(Objects(), selection), "problems": problems_view([], None, problems, None)}
 
 
 def test_what_fails_comes_first_among_many_healthy_pods() -> None:

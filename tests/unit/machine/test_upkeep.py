@@ -13,7 +13,7 @@ from controlplane.base import identity
 from controlplane.base.pki import read_certificate
 from controlplane.cli import server, status
 from controlplane.cli.common import CliSettings
-from controlplane.cli.diagnosis import ReplicaAnswer
+from controlplane.diagnosis.replicas import ReplicaAnswer
 from controlplane.local.pki import Pki
 from controlplane.machine.cluster import ClusterClient, JoinedReplica
 from controlplane.machine.running import MachineProcesses, certificate
@@ -112,7 +112,7 @@ async def test_status_does_not_count_a_removed_replica(folder: Path, monkeypatch
         return ReplicaAnswer(endpoint, answer if endpoint == MACHINE.client else None)
 
     async def workload(*_: object) -> object:
-        return [], {}, 0
+        return status._Workload()
 
     monkeypatch.setattr(status, "_ask", ask)
     monkeypatch.setattr(status, "_workload", workload)

@@ -38,8 +38,9 @@ async def test_a_refused_write_has_no_effect_and_its_caller_is_named() -> None:
         level.limits = limits
         control._scale_levels()
         assert (await site.ask("GET", f"{MAPS}/a"))[0] == 404
-        (problem,) = loads.problems()
-        assert problem.startswith("'system:unsecured' sends too many requests ('create configmaps')")
+        noisiest = loads.noisiest(1)[0]
+        assert (noisiest.caller, noisiest.operation) == ("system:unsecured", "create configmaps")
+        assert noisiest.refused > 0
 
 
 async def test_a_caller_cannot_open_more_watches_than_the_limit(monkeypatch) -> None:

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n-controlplane/pb/quarterdeck/v1/operator.proto\x12\x0equarterdeck.v1\"\x0f\n\rStatusRequest\"\x95\x01\n\x0cMemberStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\x04\x12\x14\n\x0cpeer_address\x18\x03 \x01(\t\x12\x17\n\x0f\x63lient_endpoint\x18\x04 \x01(\t\x12\x18\n\x10metrics_endpoint\x18\x05 \x01(\t\x12\x11\n\tunreached\x18\x06 \x01(\t\x12\x0f\n\x07learner\x18\x07 \x01(\x08\"\xf7\x04\n\x0eStatusResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tmember_id\x18\x02 \x01(\x04\x12\x12\n\ncluster_id\x18\x03 \x01(\x04\x12\x0c\n\x04role\x18\x04 \x01(\t\x12\x0e\n\x06leader\x18\x05 \x01(\t\x12\x0c\n\x04term\x18\x06 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x07 \x01(\x04\x12\x15\n\rapplied_index\x18\x08 \x01(\x04\x12\x10\n\x08revision\x18\t \x01(\x03\x12\x18\n\x10\x63ompact_revision\x18\n \x01(\x03\x12-\n\x07members\x18\x0b \x03(\x0b\x32\x1c.quarterdeck.v1.MemberStatus\x12\r\n\x05ready\x18\x0c \x01(\x08\x12\x0c\n\x04keys\x18\r \x01(\x03\x12\x12\n\nsize_bytes\x18\x0e \x01(\x03\x12\x0f\n\x07version\x18\x0f \x01(\t\x12\x0b\n\x03pid\x18\x10 \x01(\x03\x12\x12\n\nstate_hash\x18\x11 \x01(\t\x12\x16\n\x0euptime_seconds\x18\x12 \x01(\x01\x12\x12\n\ntorn_bytes\x18\x13 \x01(\x03\x12\x10\n\x08problems\x18\x14 \x03(\t\x12\x0f\n\x07wall_ms\x18\x15 \x01(\x03\x12\x12\n\njoin_flags\x18\x16 \x03(\t\x12\x10\n\x08\x61rchives\x18\x17 \x01(\x08\x12 \n\x13\x61rchive_lag_seconds\x18\x18 \x01(\x01H\x00\x88\x01\x01\x12\x10\n\x08\x63ompiled\x18\x19 \x01(\x08\x12\x0f\n\x07manager\x18\x1a \x01(\t\x12\x13\n\x0bmanager_pid\x18\x1b \x01(\x03\x12\x32\n\rstore_members\x18\x1e \x03(\x0b\x32\x1b.quarterdeck.v1.StoreMemberB\x16\n\x14_archive_lag_seconds\"z\n\x0bStoreMember\x12\x10\n\x08\x65ndpoint\x18\x01 \x01(\t\x12\x11\n\treachable\x18\x02 \x01(\x08\x12\x0f\n\x07version\x18\x03 \x01(\t\x12\x0e\n\x06leader\x18\x04 \x01(\x08\x12\x11\n\traft_term\x18\x05 \x01(\x04\x12\x12\n\nsize_bytes\x18\x06 \x01(\x03\"\x11\n\x0fSnapshotRequest\"/\n\rSnapshotChunk\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x10\n\x08revision\x18\x02 \x01(\x03\"\xe2\x01\n\x0eRestoreRequest\x12\n\n\x02id\x18\x01 \x01(\x0c\x12-\n\x05\x62\x65gin\x18\x02 \x01(\x0b\x32\x1c.quarterdeck.v1.RestoreBeginH\x00\x12-\n\x05\x63hunk\x18\x03 \x01(\x0b\x32\x1c.quarterdeck.v1.RestoreChunkH\x00\x12/\n\x06\x63ommit\x18\x04 \x01(\x0b\x32\x1d.quarterdeck.v1.RestoreCommitH\x00\x12-\n\x05\x61\x62ort\x18\x05 \x01(\x0b\x32\x1c.quarterdeck.v1.RestoreAbortH\x00\x42\x06\n\x04step\"l\n\x0cRestoreBegin\x12\x0e\n\x06header\x18\x01 \x01(\x0c\x12\x13\n\x0b\x66ile_sha256\x18\x02 \x01(\x0c\x12\x13\n\x0btotal_bytes\x18\x03 \x01(\x04\x12\x13\n\x0bstate_bytes\x18\x04 \x01(\x04\x12\r\n\x05\x66orce\x18\x05 \x01(\x08\"/\n\x0cRestoreChunk\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0f\n\x07records\x18\x02 \x01(\x0c\"\x1f\n\rRestoreCommit\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\"\x0e\n\x0cRestoreAbort\"_\n\x0fRestoreResponse\x12\x0c\n\x04next\x18\x01 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x03\x12\x0c\n\x04keys\x18\x04 \x01(\x03\x12\x0e\n\x06\x61\x62sent\x18\x05 \x03(\t\"\x14\n\x12\x43utSnapshotRequest\"\x7f\n\x13\x43utSnapshotResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x10\n\x08revision\x18\x04 \x01(\x03\x12\x12\n\nsize_bytes\x18\x05 \x01(\x03\x12\x17\n\x0flog_first_index\x18\x06 \x01(\x04\x32\xc5\x02\n\x08Operator\x12G\n\x06Status\x12\x1d.quarterdeck.v1.StatusRequest\x1a\x1e.quarterdeck.v1.StatusResponse\x12L\n\x08Snapshot\x12\x1f.quarterdeck.v1.SnapshotRequest\x1a\x1d.quarterdeck.v1.SnapshotChunk0\x01\x12J\n\x07Restore\x12\x1e.quarterdeck.v1.RestoreRequest\x1a\x1f.quarterdeck.v1.RestoreResponse\x12V\n\x0b\x43utSnapshot\x12\".quarterdeck.v1.CutSnapshotRequest\x1a#.quarterdeck.v1.CutSnapshotResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n-controlplane/pb/quarterdeck/v1/operator.proto\x12\x0equarterdeck.v1\"\x0f\n\rStatusRequest\"\x95\x01\n\x0cMemberStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\x04\x12\x14\n\x0cpeer_address\x18\x03 \x01(\t\x12\x17\n\x0f\x63lient_endpoint\x18\x04 \x01(\t\x12\x18\n\x10metrics_endpoint\x18\x05 \x01(\t\x12\x11\n\tunreached\x18\x06 \x01(\t\x12\x0f\n\x07learner\x18\x07 \x01(\x08\"\xcf\x05\n\x0eStatusResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tmember_id\x18\x02 \x01(\x04\x12\x12\n\ncluster_id\x18\x03 \x01(\x04\x12\x0c\n\x04role\x18\x04 \x01(\t\x12\x0e\n\x06leader\x18\x05 \x01(\t\x12\x0c\n\x04term\x18\x06 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x07 \x01(\x04\x12\x15\n\rapplied_index\x18\x08 \x01(\x04\x12\x10\n\x08revision\x18\t \x01(\x03\x12\x18\n\x10\x63ompact_revision\x18\n \x01(\x03\x12-\n\x07members\x18\x0b \x03(\x0b\x32\x1c.quarterdeck.v1.MemberStatus\x12\r\n\x05ready\x18\x0c \x01(\x08\x12\x0c\n\x04keys\x18\r \x01(\x03\x12\x12\n\nsize_bytes\x18\x0e \x01(\x03\x12\x0f\n\x07version\x18\x0f \x01(\t\x12\x0b\n\x03pid\x18\x10 \x01(\x03\x12\x12\n\nstate_hash\x18\x11 \x01(\t\x12\x16\n\x0euptime_seconds\x18\x12 \x01(\x01\x12\x12\n\ntorn_bytes\x18\x13 \x01(\x03\x12\x10\n\x08problems\x18\x14 \x03(\t\x12\x0f\n\x07wall_ms\x18\x15 \x01(\x03\x12\x12\n\njoin_flags\x18\x16 \x03(\t\x12\x10\n\x08\x61rchives\x18\x17 \x01(\x08\x12 \n\x13\x61rchive_lag_seconds\x18\x18 \x01(\x01H\x00\x88\x01\x01\x12\x10\n\x08\x63ompiled\x18\x19 \x01(\x08\x12\x0f\n\x07manager\x18\x1a \x01(\t\x12\x13\n\x0bmanager_pid\x18\x1b \x01(\x03\x12\x32\n\rstore_members\x18\x1e \x03(\x0b\x32\x1b.quarterdeck.v1.StoreMember\x12)\n\x08\x66indings\x18\x1f \x03(\x0b\x32\x17.quarterdeck.v1.Finding\x12+\n\x07\x63\x61llers\x18  \x03(\x0b\x32\x1a.quarterdeck.v1.CallerLoadB\x16\n\x14_archive_lag_seconds\"\x91\x01\n\x07\x46inding\x12\r\n\x05\x63\x61use\x18\x01 \x01(\t\x12\x0c\n\x04what\x18\x02 \x01(\t\x12\x0e\n\x06remedy\x18\x03 \x01(\t\x12\r\n\x05\x61\x62out\x18\x04 \x01(\t\x12\x0e\n\x06status\x18\x05 \x01(\t\x12\x10\n\x08since_ms\x18\x06 \x01(\x03\x12\x10\n\x08\x63ritical\x18\x07 \x01(\x08\x12\x16\n\x0e\x62locks_upgrade\x18\x08 \x01(\x08\"2\n\x08\x46indings\x12&\n\x05items\x18\x01 \x03(\x0b\x32\x17.quarterdeck.v1.Finding\"t\n\nCallerLoad\x12\x0e\n\x06\x63\x61ller\x18\x01 \x01(\t\x12\x11\n\toperation\x18\x02 \x01(\t\x12\x13\n\x0b\x66low_schema\x18\x03 \x01(\t\x12\x0f\n\x07started\x18\x04 \x01(\x01\x12\x0f\n\x07refused\x18\x05 \x01(\x01\x12\x0c\n\x04load\x18\x06 \x01(\x01\"z\n\x0bStoreMember\x12\x10\n\x08\x65ndpoint\x18\x01 \x01(\t\x12\x11\n\treachable\x18\x02 \x01(\x08\x12\x0f\n\x07version\x18\x03 \x01(\t\x12\x0e\n\x06leader\x18\x04 \x01(\x08\x12\x11\n\traft_term\x18\x05 \x01(\x04\x12\x12\n\nsize_bytes\x18\x06 \x01(\x03\"\x11\n\x0fSnapshotRequest\"/\n\rSnapshotChunk\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x10\n\x08revision\x18\x02 \x01(\x03\"\xe2\x01\n\x0eRestoreRequest\x12\n\n\x02id\x18\x01 \x01(\x0c\x12-\n\x05\x62\x65gin\x18\x02 \x01(\x0b\x32\x1c.quarterdeck.v1.RestoreBeginH\x00\x12-\n\x05\x63hunk\x18\x03 \x01(\x0b\x32\x1c.quarterdeck.v1.RestoreChunkH\x00\x12/\n\x06\x63ommit\x18\x04 \x01(\x0b\x32\x1d.quarterdeck.v1.RestoreCommitH\x00\x12-\n\x05\x61\x62ort\x18\x05 \x01(\x0b\x32\x1c.quarterdeck.v1.RestoreAbortH\x00\x42\x06\n\x04step\"l\n\x0cRestoreBegin\x12\x0e\n\x06header\x18\x01 \x01(\x0c\x12\x13\n\x0b\x66ile_sha256\x18\x02 \x01(\x0c\x12\x13\n\x0btotal_bytes\x18\x03 \x01(\x04\x12\x13\n\x0bstate_bytes\x18\x04 \x01(\x04\x12\r\n\x05\x66orce\x18\x05 \x01(\x08\"/\n\x0cRestoreChunk\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0f\n\x07records\x18\x02 \x01(\x0c\"\x1f\n\rRestoreCommit\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\"\x0e\n\x0cRestoreAbort\"_\n\x0fRestoreResponse\x12\x0c\n\x04next\x18\x01 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x03\x12\x0c\n\x04keys\x18\x04 \x01(\x03\x12\x0e\n\x06\x61\x62sent\x18\x05 \x03(\t\"\x14\n\x12\x43utSnapshotRequest\"\x7f\n\x13\x43utSnapshotResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x10\n\x08revision\x18\x04 \x01(\x03\x12\x12\n\nsize_bytes\x18\x05 \x01(\x03\x12\x17\n\x0flog_first_index\x18\x06 \x01(\x04\x32\xc5\x02\n\x08Operator\x12G\n\x06Status\x12\x1d.quarterdeck.v1.StatusRequest\x1a\x1e.quarterdeck.v1.StatusResponse\x12L\n\x08Snapshot\x12\x1f.quarterdeck.v1.SnapshotRequest\x1a\x1d.quarterdeck.v1.SnapshotChunk0\x01\x12J\n\x07Restore\x12\x1e.quarterdeck.v1.RestoreRequest\x1a\x1f.quarterdeck.v1.RestoreResponse\x12V\n\x0b\x43utSnapshot\x12\".quarterdeck.v1.CutSnapshotRequest\x1a#.quarterdeck.v1.CutSnapshotResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,29 +36,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MEMBERSTATUS']._serialized_start=83
   _globals['_MEMBERSTATUS']._serialized_end=232
   _globals['_STATUSRESPONSE']._serialized_start=235
-  _globals['_STATUSRESPONSE']._serialized_end=866
-  _globals['_STOREMEMBER']._serialized_start=868
-  _globals['_STOREMEMBER']._serialized_end=990
-  _globals['_SNAPSHOTREQUEST']._serialized_start=992
-  _globals['_SNAPSHOTREQUEST']._serialized_end=1009
-  _globals['_SNAPSHOTCHUNK']._serialized_start=1011
-  _globals['_SNAPSHOTCHUNK']._serialized_end=1058
-  _globals['_RESTOREREQUEST']._serialized_start=1061
-  _globals['_RESTOREREQUEST']._serialized_end=1287
-  _globals['_RESTOREBEGIN']._serialized_start=1289
-  _globals['_RESTOREBEGIN']._serialized_end=1397
-  _globals['_RESTORECHUNK']._serialized_start=1399
-  _globals['_RESTORECHUNK']._serialized_end=1446
-  _globals['_RESTORECOMMIT']._serialized_start=1448
-  _globals['_RESTORECOMMIT']._serialized_end=1479
-  _globals['_RESTOREABORT']._serialized_start=1481
-  _globals['_RESTOREABORT']._serialized_end=1495
-  _globals['_RESTORERESPONSE']._serialized_start=1497
-  _globals['_RESTORERESPONSE']._serialized_end=1592
-  _globals['_CUTSNAPSHOTREQUEST']._serialized_start=1594
-  _globals['_CUTSNAPSHOTREQUEST']._serialized_end=1614
-  _globals['_CUTSNAPSHOTRESPONSE']._serialized_start=1616
-  _globals['_CUTSNAPSHOTRESPONSE']._serialized_end=1743
-  _globals['_OPERATOR']._serialized_start=1746
-  _globals['_OPERATOR']._serialized_end=2071
+  _globals['_STATUSRESPONSE']._serialized_end=954
+  _globals['_FINDING']._serialized_start=957
+  _globals['_FINDING']._serialized_end=1102
+  _globals['_FINDINGS']._serialized_start=1104
+  _globals['_FINDINGS']._serialized_end=1154
+  _globals['_CALLERLOAD']._serialized_start=1156
+  _globals['_CALLERLOAD']._serialized_end=1272
+  _globals['_STOREMEMBER']._serialized_start=1274
+  _globals['_STOREMEMBER']._serialized_end=1396
+  _globals['_SNAPSHOTREQUEST']._serialized_start=1398
+  _globals['_SNAPSHOTREQUEST']._serialized_end=1415
+  _globals['_SNAPSHOTCHUNK']._serialized_start=1417
+  _globals['_SNAPSHOTCHUNK']._serialized_end=1464
+  _globals['_RESTOREREQUEST']._serialized_start=1467
+  _globals['_RESTOREREQUEST']._serialized_end=1693
+  _globals['_RESTOREBEGIN']._serialized_start=1695
+  _globals['_RESTOREBEGIN']._serialized_end=1803
+  _globals['_RESTORECHUNK']._serialized_start=1805
+  _globals['_RESTORECHUNK']._serialized_end=1852
+  _globals['_RESTORECOMMIT']._serialized_start=1854
+  _globals['_RESTORECOMMIT']._serialized_end=1885
+  _globals['_RESTOREABORT']._serialized_start=1887
+  _globals['_RESTOREABORT']._serialized_end=1901
+  _globals['_RESTORERESPONSE']._serialized_start=1903
+  _globals['_RESTORERESPONSE']._serialized_end=1998
+  _globals['_CUTSNAPSHOTREQUEST']._serialized_start=2000
+  _globals['_CUTSNAPSHOTREQUEST']._serialized_end=2020
+  _globals['_CUTSNAPSHOTRESPONSE']._serialized_start=2022
+  _globals['_CUTSNAPSHOTRESPONSE']._serialized_end=2149
+  _globals['_OPERATOR']._serialized_start=2152
+  _globals['_OPERATOR']._serialized_end=2477
 # @@protoc_insertion_point(module_scope)

@@ -103,6 +103,8 @@ class StatusResponse(_message.Message):
     MANAGER_FIELD_NUMBER: _builtins.int
     MANAGER_PID_FIELD_NUMBER: _builtins.int
     STORE_MEMBERS_FIELD_NUMBER: _builtins.int
+    FINDINGS_FIELD_NUMBER: _builtins.int
+    CALLERS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     member_id: _builtins.int
     cluster_id: _builtins.int
@@ -142,7 +144,7 @@ class StatusResponse(_message.Message):
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberStatus]: ...
     @_builtins.property
     def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What is wrong and what to do about it, for people, a sentence or two each."""
+        """What is wrong and what to do about it, for people, a sentence or two each. These problems block upgrades."""
 
     @_builtins.property
     def join_flags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -151,6 +153,14 @@ class StatusResponse(_message.Message):
     @_builtins.property
     def store_members(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreMember]:
         """The members of the external etcd, when the state lives there; empty: it lives in the replicas."""
+
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
+        """Further problems that this replica knows. Releases before 0.5 show only the field problems."""
+
+    @_builtins.property
+    def callers(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallerLoad]:
+        """The callers with the most refused requests, then those with the highest load."""
 
     def __init__(
         self,
@@ -183,16 +193,120 @@ class StatusResponse(_message.Message):
         manager: _builtins.str = ...,
         manager_pid: _builtins.int = ...,
         store_members: _abc.Iterable[Global___StoreMember] | None = ...,
+        findings: _abc.Iterable[Global___Finding] | None = ...,
+        callers: _abc.Iterable[Global___CallerLoad] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_archive_lag_seconds", b"_archive_lag_seconds", "archive_lag_seconds", b"archive_lag_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_archive_lag_seconds", b"_archive_lag_seconds", "applied_index", b"applied_index", "archive_lag_seconds", b"archive_lag_seconds", "archives", b"archives", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "compact_revision", b"compact_revision", "compiled", b"compiled", "join_flags", b"join_flags", "keys", b"keys", "leader", b"leader", "manager", b"manager", "manager_pid", b"manager_pid", "member_id", b"member_id", "members", b"members", "name", b"name", "pid", b"pid", "problems", b"problems", "ready", b"ready", "revision", b"revision", "role", b"role", "size_bytes", b"size_bytes", "state_hash", b"state_hash", "store_members", b"store_members", "term", b"term", "torn_bytes", b"torn_bytes", "uptime_seconds", b"uptime_seconds", "version", b"version", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_archive_lag_seconds", b"_archive_lag_seconds", "applied_index", b"applied_index", "archive_lag_seconds", b"archive_lag_seconds", "archives", b"archives", "callers", b"callers", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "compact_revision", b"compact_revision", "compiled", b"compiled", "findings", b"findings", "join_flags", b"join_flags", "keys", b"keys", "leader", b"leader", "manager", b"manager", "manager_pid", b"manager_pid", "member_id", b"member_id", "members", b"members", "name", b"name", "pid", b"pid", "problems", b"problems", "ready", b"ready", "revision", b"revision", "role", b"role", "size_bytes", b"size_bytes", "state_hash", b"state_hash", "store_members", b"store_members", "term", b"term", "torn_bytes", b"torn_bytes", "uptime_seconds", b"uptime_seconds", "version", b"version", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__archive_lag_seconds: _TypeAlias = _typing.Literal["archive_lag_seconds"]  # noqa: Y015
     _WhichOneofArgType__archive_lag_seconds: _TypeAlias = _typing.Literal["_archive_lag_seconds", b"_archive_lag_seconds"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__archive_lag_seconds) -> _WhichOneofReturnType__archive_lag_seconds | None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class Finding(_message.Message):
+    """One problem; see controlplane/diagnosis/finding.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAUSE_FIELD_NUMBER: _builtins.int
+    WHAT_FIELD_NUMBER: _builtins.int
+    REMEDY_FIELD_NUMBER: _builtins.int
+    ABOUT_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    CRITICAL_FIELD_NUMBER: _builtins.int
+    BLOCKS_UPGRADE_FIELD_NUMBER: _builtins.int
+    cause: _builtins.str
+    what: _builtins.str
+    remedy: _builtins.str
+    about: _builtins.str
+    status: _builtins.str
+    since_ms: _builtins.int
+    critical: _builtins.bool
+    blocks_upgrade: _builtins.bool
+    def __init__(
+        self,
+        *,
+        cause: _builtins.str = ...,
+        what: _builtins.str = ...,
+        remedy: _builtins.str = ...,
+        about: _builtins.str = ...,
+        status: _builtins.str = ...,
+        since_ms: _builtins.int = ...,
+        critical: _builtins.bool = ...,
+        blocks_upgrade: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "blocks_upgrade", b"blocks_upgrade", "cause", b"cause", "critical", b"critical", "remedy", b"remedy", "since_ms", b"since_ms", "status", b"status", "what", b"what"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Finding: _TypeAlias = Finding  # noqa: Y015
+
+@_typing.final
+class Findings(_message.Message):
+    """The value of a key below /quarterdeck/findings/."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]: ...
+    def __init__(
+        self,
+        *,
+        items: _abc.Iterable[Global___Finding] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Findings: _TypeAlias = Findings  # noqa: Y015
+
+@_typing.final
+class CallerLoad(_message.Message):
+    """The requests of one caller with one operation, as an average of the last half minute."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CALLER_FIELD_NUMBER: _builtins.int
+    OPERATION_FIELD_NUMBER: _builtins.int
+    FLOW_SCHEMA_FIELD_NUMBER: _builtins.int
+    STARTED_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
+    LOAD_FIELD_NUMBER: _builtins.int
+    caller: _builtins.str
+    operation: _builtins.str
+    flow_schema: _builtins.str
+    started: _builtins.float
+    """Requests per second."""
+    refused: _builtins.float
+    load: _builtins.float
+    """The estimated share of a processor."""
+    def __init__(
+        self,
+        *,
+        caller: _builtins.str = ...,
+        operation: _builtins.str = ...,
+        flow_schema: _builtins.str = ...,
+        started: _builtins.float = ...,
+        refused: _builtins.float = ...,
+        load: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "flow_schema", b"flow_schema", "load", b"load", "operation", b"operation", "refused", b"refused", "started", b"started"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CallerLoad: _TypeAlias = CallerLoad  # noqa: Y015
 
 @_typing.final
 class StoreMember(_message.Message):

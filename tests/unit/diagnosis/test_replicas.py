@@ -5,10 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from controlplane.cli.diagnosis import ReplicaAnswer, diagnose
-from controlplane.pb.quarterdeck.v1.operator_pb2 import MemberStatus, StatusResponse
+from controlplane.diagnosis import cluster
+from controlplane.diagnosis.replicas import ReplicaAnswer, of_one_replica
+from controlplane.pb.quarterdeck.v1.operator_pb2 import CallerLoad, MemberStatus, StatusResponse
 
 NAMES = ("r1", "r2", "r3")
+
+
+def diagnose(replicas: list[ReplicaAnswer], leader: str | None, **local: Any) -> list[str]:
+    return [str(finding) for finding in cluster.diagnose(replicas, leader, local=cluster.LocalFacts(**local))]
 
 
 def up(
@@ -25,9 +30,40 @@ def down(name: str, error: str = "refused", closed: str = "") -> ReplicaAnswer:
 
 def test_a_healthy_cluster_has_nothing_to_say() -> None:
     assert diagnose([up(n) for n in NAMES], "r1") == []
-    # The status table already shows a replica that is merely down.
+
+
+def test_a_dead_replica_is_a_problem_although_the_others_serve() -> None:
+    """Regression: `qd status` had no `!` with a dead replica."""
     dead = {"r3": "refused"}
-    assert diagnose([up("r1", unreached=dead), up("r2", unreached=dead), down("r3")], "r1") == []
+    answers = [up("r1", unreached=dead), up("r2", unreached=dead), down("r3")]
+    (said,) = diagnose(answers, "r1")
+    assert said.startswith("Replica r3: does not answer")
+    assert "qd member remove r3" in said
+    assert diagnose(answers, "r1", processes={"r3": "stopped"})[0].endswith("Run `qd local start r3`")
+    assert diagnose(answers, "r1", processes={"r3": "frozen"})[0].endswith("Run `qd local kill r3 --signal CONT`")
+
+
+def test_the_refusals_of_all_replicas_are_added_up_and_do_not_block_an_upgrade() -> None:
+    def load(caller: str, started: float, refused: float) -> CallerLoad:
+        return CallerLoad(caller=caller, operation="list pods", flow_schema="all", started=started, refused=refused)
+
+    answers = [up("r1", callers=[load("noisy", 10, 60)]), up("r2", callers=[load("noisy", 30, 0), load("calm", 5, 0)])]
+    (found,) = cluster.diagnose(answers, "r1")
+    assert found.what == "'noisy' sends too many requests ('list pods'); FlowSchema all refuses 60% of them"
+    assert not found.blocks_upgrade
+
+
+def test_on_an_etcd_cluster_a_silent_member_of_etcd_is_named() -> None:
+    for reachable, critical in (((True, True, False), False), ((True, False, False), True)):
+        members = [{"endpoint": f"e{n}:1", "reachable": one} for n, one in enumerate(reachable)]
+        (found,) = cluster.diagnose([up(name, store_members=members) for name in NAMES], "r1")
+        assert (found.cause, "e2:1" in found.what, found.critical) == ("etcd_member_down", True, critical)
+
+
+def test_a_replica_finds_a_cut_link_and_a_missing_leader_in_its_own_status() -> None:
+    assert of_one_replica(up("r1", leader="r2").status) == []
+    found = of_one_replica(up("r1", unreached={"r2": "refused"}).status)
+    assert [one.cause for one in found] == ["no_leader", "link_down"]
 
 
 def test_a_replica_that_was_founded_with_another_token_is_named() -> None:
@@ -40,7 +76,7 @@ def test_a_replica_that_was_founded_with_another_token_is_named() -> None:
 
 def test_a_lost_majority_is_named_with_both_ways_out() -> None:
     """Regression: a lost majority was shown only as "down"."""
-    (said,) = diagnose([up("r1", unreached={"r2": "refused", "r3": "refused"}), down("r2"), down("r3")], None)
+    said, *_ = diagnose([up("r1", unreached={"r2": "refused", "r3": "refused"}), down("r2"), down("r3")], None)
     assert said.startswith("no majority: 1 of 3 members answer, but writes need 2")
     assert "Start r2 and r3 again" in said
     assert "qd recover" in said
@@ -49,9 +85,8 @@ def test_a_lost_majority_is_named_with_both_ways_out() -> None:
 def test_a_closed_peer_port_is_named_by_who_meets_it() -> None:
     """Regression: if a firewall closed a peer port, the status was "link up", and there was never a leader."""
     closed = "no answer from 10.0.0.3:7412 in 1 s; it reaches us, so its peer port seems closed by a firewall"
-    assert diagnose([up("r1", unreached={"r3": closed}), up("r2"), up("r3")], "r1") == [
-        f"r1 cannot connect to r3: {closed}"
-    ]
+    (said,) = diagnose([up("r1", unreached={"r3": closed}), up("r2"), up("r3")], "r1")
+    assert said.startswith(f"r1 cannot connect to r3: {closed}. Check the network")
 
 
 def test_a_clock_an_hour_off_is_named_whosever_it_is() -> None:
@@ -91,6 +126,5 @@ def test_a_replica_that_reads_its_state_back_is_catching_up_and_says_how_far_it_
     assert said.startswith("r3 has started and counts for the majority, but does not serve clients yet")
     ahead: Any = {"commit_index": 10_000, "applied_index": 10_000}
     behind = up("r3", commit_index=10_000, applied_index=2_500)
-    assert diagnose([up("r1", **ahead), up("r2", **ahead), behind], "r1") == [
-        "r3 is catching up: it has applied 2,500 of 10,000 log entries (25%)"
-    ]
+    (said,) = diagnose([up("r1", **ahead), up("r2", **ahead), behind], "r1")
+    assert said.startswith("r3 is catching up: it has applied 2,500 of 10,000 log entries (25%)")

@@ -1,0 +1,18 @@
+"""Finds the problems of a cluster, each with its cause and remedy.
+
+``qd status`` and the console call ``cluster.diagnose``. Replicas run the same rules on what they know, and export the
+result as the metric ``quarterdeck_problems`` for the alert rules (``controlplane.server.diagnosis``).
+
+==============  ===============================================================================================
+module          content
+==============  ===============================================================================================
+``finding``     one problem; start here
+``cluster``     all rules together
+``replicas``    problems in the statuses of the replicas
+``readings``    problems that a replica finds in its own metrics
+``workload``    problems of nodes and pods
+``published``   problems that other programs store in the cluster, such as a failed backup
+==============  ===============================================================================================
+
+All modules except ``published`` are pure.
+"""

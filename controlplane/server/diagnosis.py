@@ -1,0 +1,145 @@
+"""Runs the diagnosis inside a replica: for the replica's status, and for the metric that the alert rules use."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from prometheus_client import CollectorRegistry, Metric
+from prometheus_client.core import GaugeMetricFamily
+
+from controlplane.api.flow.report import CallerLoads
+from controlplane.base.clock import Clock
+from controlplane.base.errors import Code, StatusError
+from controlplane.client.shared import SharedInformers
+from controlplane.diagnosis import published, readings, workload
+from controlplane.diagnosis.finding import ClusterFinding
+from controlplane.diagnosis.replicas import of_one_replica
+from controlplane.pb.etcd.rpc_pb2 import RangeResponse
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
+from controlplane.server.backend import CHANNEL, Backend, EmbeddedBackend
+
+__all__ = ["ReplicaDiagnosis"]
+
+_CALLERS_MAX: Final = 10
+_NAME_CHARS_MAX: Final = 200
+_TIMEOUT_MS: Final = 1_000
+#: A link is judged by this many round trips.
+_ROUND_TRIPS: Final = 4
+#: Number of objects that are examined in one step of the event loop.
+_OBJECTS_PER_STEP: Final = 250
+
+
+class ReplicaDiagnosis:
+    """The problems that one replica sees while :meth:`run` runs. This is a metrics collector.
+
+    Args:
+        clock: the machine's clock.
+        api_clock: the clock of the times in objects.
+
+    Attributes:
+        sources: return further findings for the replica's status. They must not block.
+    """
+
+    def __init__(
+        self,
+        backend: Backend,
+        informers: SharedInformers,
+        callers: CallerLoads,
+        registry: CollectorRegistry,
+        *,
+        heartbeat_s: float,
+        clock: Clock,
+        api_clock: Clock,
+    ) -> None:
+        self._backend = backend
+        self._nodes, self._pods = informers.of(Node), informers.of(Pod)
+        self._callers = callers
+        self._registry = registry
+        self._heartbeat_s = heartbeat_s
+        self._clock, self._api_clock = clock, api_clock
+        self._readings: deque[readings.Reading] = deque(maxlen=readings.READINGS_KEPT)
+        self._round_trips_s: dict[str, deque[float]] = {}
+        self._published = RangeResponse()
+        self._workload: Counter[tuple[str, str]] = Counter()
+        self.sources: list[Callable[[], Iterable[ClusterFinding]]] = []
+
+    async def run(self) -> None:
+        """Update the facts until cancelled."""
+        while True:
+            self._readings.append(readings.reading_of(self._registry.restricted_registry(readings.METRICS).collect()))
+            await self._clock.sleep(readings.PERIOD_S)
+            await asyncio.gather(self._read_published(), self._time_links(), self._examine_workload())
+
+    def add_to(self, status: StatusResponse) -> None:
+        """Add the findings and the busiest callers to the replica's status."""
+        status.wall_ms = now_ms = self._clock.wall_ms()
+        found = [*readings.of_readings(status.name, self._readings, now_ms / 1000)]
+        for peer, times_s in self._round_trips_s.items():
+            if len(times_s) == _ROUND_TRIPS:
+                found += readings.of_link(status.name, peer, times_s, self._heartbeat_s)
+        found += published.published_in(self._published, now_ms)
+        found += [finding for source in self.sources for finding in source()]
+        status.findings.extend(finding.to_message() for finding in found)
+        for one in self._callers.noisiest(_CALLERS_MAX):
+            status.callers.add(
+                caller=one.caller[:_NAME_CHARS_MAX], operation=one.operation[:_NAME_CHARS_MAX],
+                flow_schema=one.flow_schema, started=one.started, refused=one.refused, load=one.load,
+            )  # fmt: skip
+
+    def describe(self) -> Iterator[Metric]:
+        """Yield the metric without values. Called by the registry."""
+        yield _metric()
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the number of problems of each cause. Called by the registry at each scrape."""
+        counts = self._workload + Counter((one.cause, one.severity) for one in of_one_replica(self._backend.status()))
+        metric = _metric()
+        for labels, count in sorted(counts.items()):
+            metric.add_metric(labels, count)
+        yield metric
+
+    async def _read_published(self) -> None:
+        try:
+            self._published = await self._backend.kv.range(published.READ_ALL, timeout_ms=_TIMEOUT_MS)
+        except StatusError:
+            return  # the last answer stays, and other findings say why the store does not answer
+
+    async def _time_links(self) -> None:
+        if not isinstance(self._backend, EmbeddedBackend):
+            return
+        raft = self._backend.raft
+        status = raft.status()
+        peers = [m.name for m in status.members if m.name and m.id != status.member_id and m.id not in raft.unreached]
+        before, kept = self._round_trips_s, {}
+        for peer in peers:
+            began_s = self._clock.monotonic()
+            try:
+                await raft.call(peer, CHANNEL, b"", timeout_ms=_TIMEOUT_MS)
+            except StatusError as error:
+                if error.code is not Code.DEADLINE_EXCEEDED and self._clock.monotonic() - began_s < _TIMEOUT_MS / 2000:
+                    continue  # the link has just closed, or the peer's release lacks the channel
+            kept[peer] = before.get(peer, deque(maxlen=_ROUND_TRIPS))
+            kept[peer].append(self._clock.monotonic() - began_s)
+        self._round_trips_s = kept
+
+    async def _examine_workload(self) -> None:
+        """Count the problems of nodes and pods. Only the leader does so, because only its caches are current."""
+        counts: Counter[tuple[str, str]] = Counter()
+        if self._backend.group.status().role == "leader":
+            nodes, pods, now_ms = self._nodes.list(), self._pods.list(), self._api_clock.wall_ms()
+            for start in range(0, max(len(nodes), len(pods)), _OBJECTS_PER_STEP):
+                part = slice(start, start + _OBJECTS_PER_STEP)
+                for one in (*workload.of_nodes(nodes[part]), *workload.of_pods(pods[part], now_ms)):
+                    counts[one.cause, one.severity] += len(one.pods) or 1
+                await asyncio.sleep(0)
+        self._workload = counts
+
+
+def _metric() -> GaugeMetricFamily:
+    return GaugeMetricFamily(
+        "quarterdeck_problems", "Problems that this replica sees, as in qd status.", labels=["cause", "severity"]
+    )
