@@ -12,6 +12,7 @@ from chaos.bench.api import api
 from chaos.bench.apiserver import of_replicas, working
 from chaos.bench.budget import check_perf_rounds
 from chaos.bench.context import BenchContext
+from chaos.bench.envtest import envtest
 from chaos.bench.faults import cut_links, gaps
 from chaos.bench.figures import percentile
 from chaos.bench.goals import TLS_CHECK_PERF
@@ -160,10 +161,13 @@ CASES: Final[Mapping[str, Callable[[BenchContext], Awaitable[None]]]] = {
     "cut-links": cut_links,
     "check-perf-tls": check_perf_with_tls,
     "idle": idle,
+    "envtest": envtest,
     "pods": large.pods,
     "nodes": large.nodes,
     "growth": growth,
     "sizes": sizes,
 }
 #: Cases that start their own clusters. They run while no other cluster is running.
-OWN_CLUSTERS: Final = frozenset({"stalls", "cut-links", "check-perf-tls", "idle", "pods", "nodes", "growth", "sizes"})
+OWN_CLUSTERS: Final = frozenset(
+    {"stalls", "cut-links", "check-perf-tls", "idle", "envtest", "pods", "nodes", "growth", "sizes"}
+)

@@ -9,11 +9,16 @@ from typing import Final, Literal, TypedDict
 from chaos.bench.budget import BenchSettings
 from chaos.bench.figures import Result, number
 
-__all__ = ["GET_S", "IDLE", "NODES_KEPT", "TLS_CHECK_PERF", "GoalRow", "goal_rows", "goal_table", "pods_figure"]
+__all__ = [
+    "ENVTEST_MEMORY", "ENVTEST_READY", "GET_S", "IDLE", "NODES_KEPT", "TLS_CHECK_PERF", "GoalRow", "goal_rows",
+    "goal_table", "pods_figure",
+]  # fmt: skip
 
 #: Every GET should be faster than this.
 GET_S: Final = 0.1
 #: Names of figures.
+ENVTEST_READY: Final = "started by envtest: ready"
+ENVTEST_MEMORY: Final = "started by envtest: memory"
 IDLE: Final = "idle cluster: processor use"
 NODES_KEPT: Final = f"KWOK nodes with heartbeats in time and GETs below {GET_S:g} s"
 TLS_CHECK_PERF: Final = "etcdctl check perf with TLS, load l"
@@ -90,6 +95,8 @@ def _goals(settings: BenchSettings) -> list[_Goal]:
               then=lambda _ours, _ratio: False),
         _Goal("idle `make cluster`", "idle", IDLE, f"{_STOCK}, no nodes",
               "≤ 5 %", lambda percent: percent <= 5, relative=False),
+        _Goal("`qd envtest`: start", "envtest", ENVTEST_READY, "envtest", "ratio ≤ 0.5", lambda ratio: ratio <= 0.5),
+        _Goal("`qd envtest`: memory", "envtest", ENVTEST_MEMORY, "envtest", "ratio ≤ 0.5", lambda ratio: ratio <= 0.5),
     ]  # fmt: skip
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 from controlplane.api import lifecycle
 from controlplane.api.access.gate import Access, attributes_of
 from controlplane.api.access.permissions import make_default_roles
+from controlplane.api.access.settings import AccessSettings
 from controlplane.api.access.tokens import ServiceAccountTokens
 from controlplane.api.admission.addresses import DEFAULT_SERVICE_CIDR, ServiceAddresses
 from controlplane.api.admission.chain import AdmissionChain
@@ -69,6 +70,7 @@ class ApiServer:
         service_cidr: the address range of Services. It must be the same on all replicas.
         agents: the connection to the nodes' agents. With None, requests that only an agent can answer are refused.
         certificates: whether callers must present a client certificate; see ``access.gate``.
+        access: how callers are authenticated and authorized. None: as in every cluster.
         disabled_plugins: the admission plugins that do not run; see ``admission.chain``.
         flow: the flow control of the replica, which its other APIs share. None: a new one.
     """
@@ -82,6 +84,7 @@ class ApiServer:
         service_cidr: str = DEFAULT_SERVICE_CIDR,
         agents: AgentCalls | None = None,
         certificates: bool = False,
+        access: AccessSettings | None = None,
         disabled_plugins: Collection[str] = (),
         flow: FlowControl | None = None,
     ) -> None:
@@ -92,15 +95,16 @@ class ApiServer:
         self._store = ObjectStore(kv, rand)
         self._indexes = SelectorIndexes(kv, self._store.converter, self._clock)
         self._shared_watches = SharedWatches(kv, self._clock)
-        self._addresses = ServiceAddresses(kv, rand, service_cidr)
+        self.addresses = ServiceAddresses(kv, rand, service_cidr)
         self.served_kinds = kinds = ServedKinds()
-        tokens = ServiceAccountTokens(self._store, self._clock, rand)
-        self.access = Access(self._store, kinds, self._clock, tokens, certificates=certificates)
+        access = access or AccessSettings()
+        tokens = ServiceAccountTokens(self._store, self._clock, rand, access.issuer, access.audiences)
+        self.access = Access(self._store, kinds, self._clock, tokens, certificates=certificates, settings=access)
         self.admission = Admission(self._store, kinds, self._clock, rand, disabled_plugins)
         self.admission.policies.why = self.access.why
         self.chain = AdmissionChain(self._store, kinds, self.access, self._clock, rand, disabled_plugins)
         self.limits, self.priorities = self.chain.limits, self.chain.priorities
-        self._writes = Writes(self._store, self._addresses, self.admission, self.chain, self._clock, rand)
+        self._writes = Writes(self._store, self.addresses, self.admission, self.chain, self._clock, rand)
         self.running = RunningPods(self._store, agents)
         #: The caller of writes without an origin, whether webhooks review them, and their usual field manager.
         self._own: tuple[AuthenticatedCaller, bool, str] = (CONTROL_PLANE, True, CONTROLLER_MANAGER)
@@ -132,9 +136,9 @@ class ApiServer:
         manager = options.field_manager or manager_of(origin.headers)
         return FieldWriter(manager, self._now_s(), origin.operation.subresource or subresource)
 
-    async def bootstrap(self) -> None:
-        """Create the objects that every cluster has: the protected namespaces with their default service accounts, the
-        default roles, a StorageClass, and the keys that reserve node ports. Idempotent; the leader calls it."""
+    async def bootstrap(self, *, defaults: bool = True) -> None:
+        """Create the protected namespaces and the keys that reserve node ports. With ``defaults``, also create the
+        default service accounts, roles and classes. Idempotent; the leader calls it."""
         api = self.acting_as(is_reviewed=False, manager=API_SERVER)
         await self.chain.earlier_rules.end()
         for name in lifecycle.PROTECTED_NAMESPACES:
@@ -142,16 +146,21 @@ class ApiServer:
             namespace.metadata.name = name
             account = api_pb2.Unstructured(api_version="v1", kind="ServiceAccount")
             account.metadata.name, account.metadata.namespace = "default", name
-            for wrapped in (api_pb2.Object(namespace=namespace), api_pb2.Object(unstructured=account)):
+            accounts = [api_pb2.Object(unstructured=account)] if defaults else []
+            for wrapped in (api_pb2.Object(namespace=namespace), *accounts):
                 with suppress(AlreadyExistsError):
                     await api.create(api_pb2.CreateRequest(object=wrapped))
+        if defaults:
+            await self._make_roles_and_classes(api)
+        await self.addresses.reserve_stored_ports()
+
+    async def _make_roles_and_classes(self, api: ApiServer) -> None:
         await make_default_roles(api, self._store, now_s=self._now_s(), rand=self._rand)
         await make_local_class(
             self._store, self.served_kinds.of_resource("storageclasses"), now_s=self._now_s(), rand=self._rand
         )
         ingresses = self.served_kinds.of_resource("ingresses")
         await self.chain.ingress_classes.make_built_in(ingresses, now_s=self._now_s(), rand=self._rand)
-        await self._addresses.reserve_stored_ports()
 
     # -- reads ----------------------------------------------------------------------------------------------------
 

@@ -10,7 +10,6 @@ from aiohttp import web
 
 from controlplane.api.access.gate import Access
 from controlplane.api.access.token_keys import RS256
-from controlplane.api.access.tokens import ISSUER
 from controlplane.base.http import json_response
 from controlplane.rest.parameters import REQUEST
 
@@ -29,7 +28,7 @@ async def answer(access: Access, request: web.Request) -> web.Response:
         return web.Response(body=body, headers={"Content-Type": "application/jwk-set+json"})
     return json_response(
         {
-            "issuer": ISSUER,
+            "issuer": access.tokens.issuer,
             # The name of the issuer resolves only in pods, but every client reaches the address that it has used.
             "jwks_uri": f"{request.scheme}://{request.host}{_KEYS}",
             "response_types_supported": ["id_token"],

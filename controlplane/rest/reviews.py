@@ -16,7 +16,7 @@ from typing import Any, Final
 from controlplane.api.access.gate import Access, forbidden
 from controlplane.api.access.node_authorizer import node_of
 from controlplane.api.access.token_keys import LIFE_S_MAX
-from controlplane.api.access.tokens import ISSUER, LIFE_S, LIFE_S_MIN
+from controlplane.api.access.tokens import LIFE_S, LIFE_S_MIN
 from controlplane.api.kind import invalid
 from controlplane.api.ownership.managers import manager_of
 from controlplane.api.ownership.recording import FieldWriter, record_create
@@ -162,7 +162,7 @@ async def _oneself(question: _Question, review: authentication.SelfSubjectReview
 async def _token(question: _Question, review: authentication.TokenRequest) -> None:
     access, target, meta, spec = question.access, question.target, review.metadata, review.spec
     if not spec.audiences:
-        spec.audiences.append(ISSUER)
+        spec.audiences.extend(access.tokens.audiences)
     faults = FieldErrors()
     if meta.name not in ("", target.name):
         faults.invalid("metadata.name", meta.name, "must match the service account name if specified")
@@ -191,7 +191,7 @@ async def _restrict_node(question: _Question, spec: authentication.TokenRequestS
             service_account=target.name,
             for_pod=bound.name if bound.kind == "Pod" else "",
             pod_uid=bound.uID,
-            audiences=() if spec.audiences == [ISSUER] else spec.audiences,
+            audiences=() if spec.audiences == question.access.tokens.audiences else spec.audiences,
         )
         if why := await question.access.nodes.why_no_token(node, asked):
             text = f'serviceaccounts "{target.name}" is forbidden: {why}'
@@ -202,7 +202,7 @@ async def _whose(question: _Question, review: authentication.TokenReview) -> Non
     if not review.spec.token:
         raise bad_request("token is required for TokenReview in authentication")
     try:
-        user, audiences = await question.access.tokens.user_of(review.spec.token, review.spec.audiences or (ISSUER,))
+        user, audiences = await question.access.user_of_token(review.spec.token, review.spec.audiences)
     except ApiError as error:
         if error.code is not Code.UNAUTHENTICATED:
             raise

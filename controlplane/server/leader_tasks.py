@@ -11,7 +11,7 @@ module (``tests/unit/server/test_start_imports.py``).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -80,6 +80,7 @@ def leader_controllers(
     replicas: ApiReplicas,
     service_cidr: str,
     tls: bool,
+    ports: Sequence[int] = (),
     ca: Path | None = None,
     more: Iterable[ControllerFactory] = (),
     indexes: Callable[[Caches], None] = add_leader_indexes,
@@ -96,6 +97,7 @@ def leader_controllers(
         sessions: the sessions of all nodes.
         replica_grace_s: see LifecycleConfig.
         replicas, service_cidr, tls: describe the Service ``kubernetes``.
+        ports: the ports that this Service may have. Empty: those on which agents can listen.
         ca: the path of the CA certificate. If the CA key is in the same directory, the leader signs approved
             certificate requests.
         more: additional controllers that run in the leading replica.
@@ -103,7 +105,7 @@ def leader_controllers(
     """
     lifecycle = LifecycleConfig(replica_grace_s=replica_grace_s)
     leases = NodeLeases(kv, clock, rand)
-    ports = service_ports()
+    ports = ports or service_ports()
     if ca is not None:
         more = (*more, partial(CertificateSigner, authority=partial(Authority.load, ca, ca.with_suffix(".key"))))
     if choice is not None and not choice.includes(NodeLifecycle.name):

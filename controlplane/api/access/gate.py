@@ -16,7 +16,8 @@ request arrived.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import lru_cache
 from typing import Any, Final
 
@@ -24,8 +25,9 @@ from controlplane.api.access import bootstrap_tokens
 from controlplane.api.access.node_authorizer import NodeAuthorizer, is_replica_at_kubelet, node_of
 from controlplane.api.access.node_restriction import why_restricted
 from controlplane.api.access.permissions import Permissions
+from controlplane.api.access.settings import AccessSettings
 from controlplane.api.access.signers import signer_permissions
-from controlplane.api.access.tokens import ServiceAccountTokens, has_own_issuer, unauthorized
+from controlplane.api.access.tokens import ServiceAccountTokens, unauthorized
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.manifests import applied
 from controlplane.api.registry import Kind
@@ -97,6 +99,15 @@ def _certified(identity: Identity) -> AuthenticatedCaller:
     return AuthenticatedCaller(user, identity.kind is not IdentityKind.NODE, str(identity))
 
 
+@lru_cache(maxsize=4_096)
+def _certified_exactly(identity: Identity) -> AuthenticatedCaller:
+    """Return the user that a certificate identifies, with only the groups that Kubernetes would give it."""
+    caller = _certified(identity)
+    return caller._replace(
+        user=UserInfo(caller.user.name, tuple(dict.fromkeys((*identity.organizations, AUTHENTICATED))))
+    )
+
+
 def _token(header: str) -> str:
     """Return the bearer token of an Authorization header, or an empty string."""
     scheme, _, token = header.partition(" ")
@@ -119,7 +130,10 @@ class Access:
         tokens: ServiceAccountTokens,
         *,
         certificates: bool = False,
+        settings: AccessSettings | None = None,
     ) -> None:
+        self._settings = settings = settings or AccessSettings()
+        self._certified = _certified if settings.implied_groups else _certified_exactly
         self._store = store
         self._kinds = kinds
         self._clock = clock
@@ -157,7 +171,7 @@ class Access:
         await self._recent(local)
         if self._may_everything(caller.user):
             request.caller = free = caller._replace(limited=False)
-            if identity is not None and caller is _certified(identity):
+            if identity is not None and caller is self._certified(identity):
                 self._permissions.unlimited[identity] = free
             return
         for attributes in asked:
@@ -174,7 +188,7 @@ class Access:
     async def check_user(self, request: Request) -> None:
         """Check the operation of a request that only users and service accounts may make. Raises as :meth:`check`."""
         if request.identity is not None and request.identity.kind is not IdentityKind.USER:
-            raise forbidden(_certified(request.identity).user, request.operation)
+            raise forbidden(self._certified(request.identity).user, request.operation)
         await self.check(request, (request.operation,))
 
     async def may_everything(self, identity: Identity, *, local: bool) -> bool:
@@ -183,7 +197,7 @@ class Access:
             await self._recent(local)
         except UnavailableError:  # without a quorum, permissions cannot change either
             await self._recent(local=True)
-        return identity in self._permissions.unlimited or self._may_everything(_certified(identity).user)
+        return identity in self._permissions.unlimited or self._may_everything(self._certified(identity).user)
 
     async def caller(self, request: Request) -> AuthenticatedCaller:
         """Return the caller of a request, after impersonation.
@@ -208,7 +222,7 @@ class Access:
     def holder_of(self, identity: Identity | None) -> UserInfo:
         """Return the user of a caller that has no token: the holder of its certificate, if it has one."""
         if identity is not None:
-            return _certified(identity).user
+            return self._certified(identity).user
         return (_ANONYMOUS if self.certificates else _UNSECURED).user
 
     async def authenticated(self, request: Request) -> AuthenticatedCaller:
@@ -216,27 +230,35 @@ class Access:
         identity = request.identity
         token = next((_token(value) for name, value in request.headers if name == "authorization"), "")
         # Ignore a token from another issuer if a certificate identifies the caller or no identification is required.
-        if token and (has_own_issuer(token) or (identity is None and self.certificates)):
+        if token and (self.tokens.has_own_issuer(token) or (identity is None and self.certificates)):
             return await self._holder(token)
         return self._plain(identity)
 
     def _plain(self, identity: Identity | None) -> AuthenticatedCaller:
         """Return the caller of a request without a token, identified by the certificate alone."""
         if identity is not None:
-            return _certified(identity)
-        if self.certificates:
+            return self._certified(identity)
+        if not self.certificates:
+            return _UNSECURED
+        if not self._settings.anonymous:
             raise unauthorized()
-        return _UNSECURED
+        return _ANONYMOUS
+
+    async def user_of_token(self, token: str, audiences: Sequence[str] = ()) -> tuple[UserInfo, list[str]]:
+        """Return the user of a static token or a service account token, as ``ServiceAccountTokens.user_of`` does."""
+        user = self._settings.static_tokens.get(token)
+        own = [one for one in self.tokens.audiences if not audiences or one in audiences]
+        return (user, own) if user is not None and own else await self.tokens.user_of(token, audiences)
 
     async def _holder(self, token: str) -> AuthenticatedCaller:
         now_s = self._clock.monotonic()
         known = self._good.get(token)
         if known is not None and now_s < known[1]:
             return known[0]
-        if bootstrap_tokens.is_bootstrap_token(token):
+        if bootstrap_tokens.is_bootstrap_token(token) and token not in self._settings.static_tokens:
             user = await self._bootstrapper(token)
         else:
-            user, _ = await self.tokens.user_of(token)
+            user, _ = await self.user_of_token(token)
         if len(self._good) >= _TOKENS_MAX:
             self._good.clear()
         caller = AuthenticatedCaller(user, True, f"user {user.name}")
@@ -276,6 +298,8 @@ class Access:
                 note_denied("user", str(caller), "impersonate", f"cannot be {one.name}")
                 raise forbidden(caller.user, one)
         user = user_named(name, groups)
+        if not self._settings.implied_groups:
+            user = replace(user, groups=tuple(group for group in user.groups if group != USERS))
         return AuthenticatedCaller(
             user, ADMINS not in user.groups, f"{name} (asked by {caller.record or caller.user.name})"
         )
@@ -288,7 +312,7 @@ class Access:
         """
         if ADMINS in user.groups:
             return f"{ADMINS} may do everything"
-        if (node := node_of(user)) and await self.nodes.allows(node, attributes):
+        if "Node" in self._settings.modes and (node := node_of(user)) and await self.nodes.allows(node, attributes):
             return "the node authorizer allows it"
         if is_replica_at_kubelet(user, attributes):
             return "replicas may call kubelets"
@@ -313,15 +337,19 @@ class Access:
         return self._permissions.policy.rules_of(user, namespace)
 
     def _needs_no_role(self, user: UserInfo) -> bool:
-        """Return whether the user may do everything because roles are not in force yet.
+        """Return whether the user may do everything, because every user may or because roles are not in force yet.
 
-        This does not include service accounts, which did not exist before roles.
+        The latter does not include service accounts, which did not exist before roles.
         """
-        return not self._permissions.in_force and USERS in user.groups
+        return "AlwaysAllow" in self._settings.modes or (not self._permissions.in_force and USERS in user.groups)
 
     def _why(self, user: UserInfo, attributes: Attributes) -> str:
         if self._needs_no_role(user):
-            return "roles do not decide yet"
+            return (
+                "roles do not decide yet"
+                if "AlwaysAllow" not in self._settings.modes
+                else "every user may do everything"
+            )
         return self._permissions.policy.why(user, attributes)
 
     def _may_everything(self, user: UserInfo) -> bool:

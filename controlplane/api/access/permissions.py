@@ -32,7 +32,7 @@ from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.kv import KVStore
 
-__all__ = ["Permissions", "make_default_roles"]
+__all__ = ["Permissions", "enforce_roles", "make_default_roles"]
 
 _log = logging.getLogger("quarterdeck.api")
 
@@ -76,6 +76,11 @@ async def make_default_roles(calls: ResourceCalls, store: ObjectStore, *, now_s:
         value, _ = storage.encode(kind, opened)
         binding = put_op(storage.storage_key(kind, "", opened.metadata.name), value)
         await store.commit({_IN_FORCE_KEY: 0}, [binding, put_op(_IN_FORCE_KEY, b"1")])
+
+
+async def enforce_roles(store: ObjectStore) -> None:
+    """Let roles decide from now on, without the binding that allows users everything. Raises ApiError."""
+    await store.commit({_IN_FORCE_KEY: 0}, [put_op(_IN_FORCE_KEY, b"1")])
 
 
 async def _read_all(kv: KVStore, ranges: list[etcd.RangeRequest]) -> tuple[list[list[KeyValue]], int]:

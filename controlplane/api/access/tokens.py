@@ -26,9 +26,9 @@ from controlplane.kube.names import check_path_segment
 from controlplane.kube.users import UserInfo, user_name, user_named
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
-__all__ = ["ISSUER", "LIFE_S", "LIFE_S_MIN", "ServiceAccountTokens", "has_own_issuer", "unauthorized"]
+__all__ = ["ISSUER", "LIFE_S", "LIFE_S_MIN", "ServiceAccountTokens", "unauthorized"]
 
-#: Issuer of the tokens, and their default audience: this API.
+#: The usual issuer of the tokens, and their default audience: this API.
 ISSUER: Final = "https://kubernetes.default.svc.cluster.local"
 
 #: The lifetime of tokens in Secrets. They become invalid when their Secret is deleted.
@@ -49,9 +49,13 @@ def unauthorized() -> ApiError:
 
 
 class ServiceAccountTokens:
-    """Issues and verifies service account tokens."""
+    """Issues and verifies service account tokens. ``audiences`` are the names of this API; by default, the issuer."""
 
-    def __init__(self, store: ObjectStore, clock: Clock, rand: Rand) -> None:
+    def __init__(
+        self, store: ObjectStore, clock: Clock, rand: Rand, issuer: str = ISSUER, audiences: Sequence[str] = ()
+    ) -> None:
+        self.issuer = issuer
+        self.audiences = list(audiences or (issuer,))
         self._store = store
         self._clock = clock
         self._rand = rand
@@ -77,7 +81,7 @@ class ServiceAccountTokens:
             ApiError: the service account does not exist, or the spec is invalid.
         """
         account = (await self._store.require(self._accounts, namespace, name)).message()
-        audiences, life_s = spec.get("audiences") or [ISSUER], spec.get("expirationSeconds") or LIFE_S
+        audiences, life_s = spec.get("audiences") or self.audiences, spec.get("expirationSeconds") or LIFE_S
         if not LIFE_S_MIN <= life_s <= LIFE_S_MAX:
             text = f"must be between {LIFE_S_MIN} and {LIFE_S_MAX} seconds"
             raise bad_request(f"spec.expirationSeconds: Invalid value: {life_s}: {text}")
@@ -91,14 +95,14 @@ class ServiceAccountTokens:
 
         Raises ApiError.
         """
-        return await self._signed(account, {"secret": {"name": secret}}, [ISSUER], _LASTING_S)
+        return await self._signed(account, {"secret": {"name": secret}}, self.audiences, _LASTING_S)
 
     async def _signed(self, account: ObjectMeta, own: Mapping[str, Any], audiences: list[str], life_s: int) -> str:
         """Create a signed token. ``own`` names the object that the token is bound to."""
         now_s = self.now_s()
         holder = {"namespace": account.namespace, "serviceaccount": {"name": account.name, "uid": account.uid}}
         claims = {
-            "iss": ISSUER, "sub": user_name(account.namespace, account.name), "aud": audiences, "iat": now_s,
+            "iss": self.issuer, "sub": user_name(account.namespace, account.name), "aud": audiences, "iat": now_s,
             "nbf": now_s, "exp": now_s + life_s, "jti": new_uuid(self._rand),
             "kubernetes.io": {**holder, **own},
         }  # fmt: skip
@@ -120,8 +124,8 @@ class ServiceAccountTokens:
             raise ConflictError(Code.ABORTED, text, reason="Conflict", subject=ErrorSubject(kind.kind, name))
         return {claim: {"name": name, "uid": holder.metadata.uid}}
 
-    async def user_of(self, token: str, audiences: Sequence[str] = (ISSUER,)) -> tuple[UserInfo, list[str]]:
-        """Verify a token. Return its user, and which of ``audiences`` the token is valid for.
+    async def user_of(self, token: str, audiences: Sequence[str] = ()) -> tuple[UserInfo, list[str]]:
+        """Verify a token. Return its user, and which of ``audiences`` (default: this API's) it is valid for.
 
         Raises:
             ApiError: the token is invalid or has expired (Unauthorized), or the store does not answer.
@@ -133,7 +137,7 @@ class ServiceAccountTokens:
         if key is None or not key.verifies(signed.encode(), _decoded(signature)):
             raise unauthorized()
         valid_for = set(claims["aud"])
-        asked_for = [one for one in audiences if one in valid_for]
+        asked_for = [one for one in audiences or self.audiences if one in valid_for]
         now_s = self._clock.wall_ms() / 1000
         if not claims["nbf"] - _SKEW_S <= now_s < claims["exp"] or not asked_for:
             raise unauthorized()
@@ -150,6 +154,13 @@ class ServiceAccountTokens:
         for claim in bound.keys() - {"secret"}:
             extra |= {f"authentication.kubernetes.io/{claim}-{name}": (own[claim][name],) for name in ("name", "uid")}
         return replace(user_named(claims["sub"]), uid=account["uid"], extra=extra), asked_for
+
+    def has_own_issuer(self, token: str) -> bool:
+        """Return whether a token names this API as its issuer. This does not verify the signature."""
+        try:
+            return _unpacked(token.partition(".")[2].partition(".")[0]).get("iss") == self.issuer
+        except ApiError:
+            return False
 
     async def _holds(self, namespace: str, name: str, token: str) -> bool:
         """Return whether a Secret contains this token."""
@@ -182,11 +193,3 @@ def _unpacked(part: str) -> dict[str, Any]:
     if not isinstance(values, dict):
         raise unauthorized()
     return values
-
-
-def has_own_issuer(token: str) -> bool:
-    """Return whether a token names this API as its issuer. This does not verify the signature."""
-    try:
-        return _unpacked(token.partition(".")[2].partition(".")[0]).get("iss") == ISSUER
-    except ApiError:
-        return False

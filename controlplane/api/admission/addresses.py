@@ -121,6 +121,8 @@ class ServiceAddresses:
             raise ConfigError(f"service_cidr: {cidr!r} has no room: at least a /30 is needed")
         self._kv = kv
         self._rand = rand
+        #: The ports from which Services get their node ports.
+        self.node_ports = NODE_PORTS
 
     async def plan(self, new: Service | None, old: Service | None, *, dry_run: bool = False) -> AddressPlan:
         """Plan which addresses and ports to allocate and release when ``old`` becomes ``new``.
@@ -143,7 +145,8 @@ class ServiceAddresses:
             if old is not None:
                 carry_over_node_ports(new, old)
             if has_node_ports(new):
-                pool = _NodePortPool(plan, new, await self._used_ports(new, old, dry_run=dry_run), self._rand, dry_run)
+                used = await self._used_ports(new, old, dry_run=dry_run)
+                pool = _NodePortPool(plan, new, self.node_ports, used, self._rand, dry_run)
                 ports = pool.assign(old)
         if old is not None:
             for port in sorted(_node_ports(old) - ports):
@@ -230,7 +233,10 @@ class ServiceAddresses:
 class _NodePortPool:
     """Assigns the node ports of one service, and adds them to a plan. ``used`` are those of all services."""
 
-    def __init__(self, plan: AddressPlan, service: Service, used: set[int], rand: Rand, dry_run: bool) -> None:
+    def __init__(
+        self, plan: AddressPlan, service: Service, ports: range, used: set[int], rand: Rand, dry_run: bool
+    ) -> None:
+        self._ports = ports
         self._plan = plan
         self._service = service
         self._used = used
@@ -280,8 +286,8 @@ class _NodePortPool:
             port, path = self._any_free(), ""
         elif port in self._taken or (self._dry_run and port in self._used):
             _refuse(self._service, path, port, _PORT_TAKEN)
-        elif port not in NODE_PORTS and not self._dry_run:
-            valid = f"{NODE_PORTS[0]}-{NODE_PORTS[-1]}"
+        elif port not in self._ports and not self._dry_run:
+            valid = f"{self._ports[0]}-{self._ports[-1]}"
             why = f"provided port is not in the valid range. The range of valid ports is {valid}"
             _refuse(self._service, path, port, why)
         self._taken.add(port)
@@ -290,7 +296,7 @@ class _NodePortPool:
 
     @cached_property
     def _free(self) -> list[int]:
-        return sorted(set(NODE_PORTS) - self._used - _node_ports(self._service))
+        return sorted(set(self._ports) - self._used - _node_ports(self._service))
 
     def _any_free(self) -> int:
         if not self._free:

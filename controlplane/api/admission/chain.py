@@ -137,6 +137,12 @@ class AdmissionChain:
             Step("ResourceQuota"),  # a part of the transaction: see ``charge``
         )
 
+    def plug_in(self, step: Step) -> None:
+        """Replace the step of the same plugin, or else add a step before the webhooks. Call this before any write."""
+        names = [one.plugin for one in self.steps]
+        at = names.index(step.plugin if step.plugin in names else "")
+        self.steps = (*self.steps[:at], step, *self.steps[at + (step.plugin in names) :])
+
     async def mutate(self, write: Write) -> None:
         """Run the mutating actions. Raises ApiError."""
         for action in self._actions_of(write)[0]:
