@@ -55,6 +55,7 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "snapshot": ("controlplane.cli.snapshot", "snapshot", "Save, verify and restore snapshots of the whole state"),
     "certs": ("controlplane.cli.certs", "certs", "Make, renew and show certificates"),
     "local": ("controlplane.cli.local", "local", "Run a whole cluster on this machine"),
+    "envtest": ("controlplane.envtest.cli", "envtest", "Run the tests of an operator on a control plane of their own"),
     "chaos": ("chaos.cli", "chaos", "Inject faults and check what happened"),
     "verify": ("chaos.verify", "verify", "Check a recorded history, also one of another store"),
     "examples": ("controlplane.cli.examples", "examples", "Write the example manifests"),

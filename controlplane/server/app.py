@@ -80,6 +80,7 @@ from controlplane.server.pending_connections import PendingConnections
 from controlplane.server.presence import presence_in
 from controlplane.server.quarantined_objects import quarantine_problem, tell_quarantined
 from controlplane.server.remote_managers import RemoteManagers
+from controlplane.server.stand_in import StandIn
 from controlplane.server.standby_metrics import standby_metrics
 from controlplane.server.supervision import health_port, supervise
 from controlplane.server.webhooks import WebhookConfigurations
@@ -178,6 +179,7 @@ class App:
         registry: CollectorRegistry = REGISTRY,
         agents: AgentCalls | None = None,
         alone: bool = True,
+        stand_in: StandIn | None = None,
     ) -> None:
         """Create the parts of a replica.
 
@@ -189,14 +191,16 @@ class App:
             agents: sends requests to agents. None: use the agents' gRPC ports.
             alone: whether the process runs only this replica. Then the replica tunes the garbage collector and has a
                 separate manager process. Otherwise, controllers and scheduler run in this process.
+            stand_in: given if the replica takes the place of a test's kube-apiserver.
         """
         self._config = config
+        self._stand_in = stand_in
         machine_clock, rand = SystemClock(), SystemRand()
         self._clock = clock = clock or machine_clock
         self._registry = registry
         self._alone = alone
         self.tls = Reloader(config.tls, clock=machine_clock) if config.tls is not None else None
-        if self.tls is not None and self.tls.identity != member(config.name):
+        if self.tls is not None and stand_in is None and self.tls.identity != member(config.name):
             raise ConfigError(
                 f"{self.tls.files.cert} is the certificate of {self.tls.identity}, but this replica is named "
                 f"{config.name}"
@@ -219,6 +223,7 @@ class App:
             service_cidr=config.service_cidr,
             agents=self._nodes,
             certificates=self.tls is not None,
+            access=None if stand_in is None else stand_in.access,
             disabled_plugins=parse_plugins(config.disable_admission_plugins),
             flow=self.flow,
         )
@@ -385,9 +390,12 @@ class App:
         if self._alone:
             self._start_manager(later, forwarding)
             indexes = later.add_leader_indexes
-        else:
+        elif self._stand_in is None or self._stand_in.manage is None:
             self._start_workers(forwarding)
             indexes = _no_indexes
+        else:
+            self._manage = self._stand_in.manage
+            indexes = later.add_leader_indexes
         self._controllers = controllers = later.leader_controllers(
             self.client,
             self.informers,
@@ -399,6 +407,7 @@ class App:
             replicas=later.ApiReplicas(self.group, lambda: self._stopping),
             service_cidr=self._config.service_cidr,
             tls=self.tls is not None,
+            ports=() if self._stand_in is None else (443,),  # no agent listens there
             ca=None if self._config.tls is None else self._config.tls.ca,
             more=forwarding.controllers(self.kinds.refresh, self._authorities),
             indexes=indexes,
@@ -472,7 +481,7 @@ class App:
             read_extension=forwarding.aggregator.read_path,
             agents=self._nodes,
             cluster_id=lambda: self.sessions.cluster_id,
-            authorities=self._authorities,
+            authorities=self._authorities if self._stand_in is None else self._own_certificate,
             leading=lambda: self._led_term is not None,
             cloud=(self._config.cloud_provider, self._config.cloud_config),
             choice=ControllerChoice.parse(self._config.controllers),
@@ -488,6 +497,10 @@ class App:
     def _authorities(self) -> bytes:
         return self.tls.authorities if self.tls is not None else b""
 
+    def _own_certificate(self) -> bytes:
+        """Return what clients of a stand-in can trust, because only the test knows who has signed its certificate."""
+        return self.tls.files.cert.read_bytes() if self.tls is not None else b""
+
     async def _serve_http(
         self,
         server: type[ObservabilityServer],
@@ -500,6 +513,7 @@ class App:
         tls = self.tls.server("http/1.1") if self.tls is not None else None
         if tls is not None and self._config.accept_tokens:
             tls.verify_mode = ssl.CERT_OPTIONAL
+        started = {} if self._stand_in is None else {"started": self._stand_in.check_started}
         http = server(
             self._config.me.metrics,
             routes=routes,
@@ -513,8 +527,9 @@ class App:
                 "linearizable_read": self._check_read,
                 "caches": self._check_caches,
                 **self.backend.ready_checks,
+                **started,
             },
-            live={"store": self._check_store, **self.backend.live_checks},
+            live={"store": self._check_store, **self.backend.live_checks, **started},
             warnings=self.backend.warnings if isinstance(self.backend, EmbeddedBackend) else {},
             outcomes=(KUBERNETES, etcd_metrics.HEALTH),
             tls=tls,
@@ -688,7 +703,9 @@ class App:
         Other refusals come from what users have stored or deleted, so they must not stop the leader. The next bootstrap
         creates the missing objects."""
         try:
-            await self.api.bootstrap()
+            await self.api.bootstrap(defaults=self._stand_in is None)
+            if self._stand_in is not None:
+                await self._stand_in.create_first_objects()
         except StatusError as error:
             if error.code not in WAITED_OUT:
                 log.error("event=bootstrap-incomplete reason=%s", error.message)
