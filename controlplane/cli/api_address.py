@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Final
 
 import click
@@ -12,7 +13,9 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.cli.common import coroutine, err, fail, settings_of
 from controlplane.client import EtcdClient
-from controlplane.machine.api_address import device_for, is_movable, load_address, store_address
+from controlplane.client.members_client import MembersClient
+from controlplane.machine.api_address import cannot_hold, is_movable, load_address, store_address
+from controlplane.machine.cluster import JoinedReplica
 from controlplane.machine.settings import MachineSettings
 from controlplane.transport.tls import Reloader
 
@@ -58,7 +61,7 @@ async def api_address(context: click.Context, host: str | None, remove: bool) ->
         chosen = MachineSettings("api", host, port - 1)
         chosen.validate()
         if is_movable(chosen.client) and chosen.client != before:
-            await _check_free(host, port)
+            await _check_free(host, port, endpoints, credentials)
         await store_address(client, chosen.client)
         if is_movable(chosen.client):
             err.print(f"waiting up to {_SERVED_S:.0f} s for the leader's machine to take {host}")
@@ -83,9 +86,18 @@ def _warn_of_kubelets(before: str) -> None:
         err.print(f"kubelets that use {before} are cut off: change `server` in their /etc/kubernetes/kubelet.conf")
 
 
-async def _check_free(host: str, port: int) -> None:
-    """Raise ConfigError if the address is in another network, or if a host answers there."""
-    device_for(host)
+async def _check_free(host: str, port: int, endpoints: Sequence[str], credentials: Reloader) -> None:
+    """Raise ConfigError if a replica is outside the network of the address, or if a host answers there."""
+    members = MembersClient(endpoints, credentials=credentials)
+    try:
+        replicas = [JoinedReplica.of(one).peer for one in await members.members()]
+    finally:
+        await members.close()
+    if outside := await asyncio.to_thread(cannot_hold, host, replicas):
+        raise ConfigError(
+            f"the replica at {', '.join(outside)} is outside the network of {host}, so the address would be gone while "
+            "that replica leads. Give `qd api-address` a name that you point at all replicas, or at a load balancer"
+        )
     try:
         async with asyncio.timeout(_CONNECT_S):
             _, writer = await asyncio.open_connection(host, port)

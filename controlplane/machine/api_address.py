@@ -18,7 +18,7 @@ import socket
 import ssl
 import struct
 import subprocess
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from ipaddress import IPv4Address, IPv4Network, ip_address
 from pathlib import Path
 from typing import Any, Final, Protocol
@@ -36,6 +36,8 @@ from controlplane.pb.etcd import rpc_pb2
 
 __all__ = [
     "AddressHolder",
+    "AddressKeys",
+    "cannot_hold",
     "device_for",
     "follow_leader",
     "host_of",
@@ -126,13 +128,43 @@ def is_movable(address: str) -> bool:
 
 def device_for(host: str) -> str:
     """Return the interface in whose network an IPv4 address is free for a host. Raises ConfigError if there is none."""
-    wanted = IPv4Address(host)
+    return _link_for(host)[0]
+
+
+def cannot_hold(host: str, replicas: Iterable[str]) -> list[str]:
+    """Return the hosts among the replicas (``host:port``) that are outside the network of the IPv4 address ``host``, so
+    that the address would be gone while they lead. Blocks.
+
+    Only this machine's interfaces are known. If the replicas talk to each other in another of its networks, a replica
+    in that network is assumed to have the same interfaces.
+
+    Raises:
+        ConfigError: this machine is outside the network of the address, or a name has no address.
+    """
+    addresses = {}
+    for name in (split_address(replica)[0] for replica in replicas):
+        try:
+            addresses[name] = IPv4Address(socket.gethostbyname(name))
+        except OSError as error:
+            raise ConfigError(f"the replica at {name} has no IPv4 address: {error.strerror}") from error
+    networks = [_link_for(host)[1]]
+    if not any(ip in networks[0] for ip in addresses.values()):
+        networks = [network for _, network in _links()]
+    return [name for name, ip in addresses.items() if not any(ip in network for network in networks)]
+
+
+def _links() -> Iterator[tuple[str, IPv4Network]]:
     for device, addresses in psutil.net_if_addrs().items():
         for one in addresses:
-            if one.family == socket.AF_INET and one.netmask and not wanted.is_loopback:
-                network = IPv4Network(f"{one.address}/{one.netmask}", strict=False)
-                if network.network_address < wanted < network.broadcast_address:
-                    return device
+            if one.family == socket.AF_INET and one.netmask:
+                yield device, IPv4Network(f"{one.address}/{one.netmask}", strict=False)
+
+
+def _link_for(host: str) -> tuple[str, IPv4Network]:
+    wanted = IPv4Address(host)
+    for device, network in _links():
+        if network.network_address < wanted < network.broadcast_address and not wanted.is_loopback:
+            return device, network
     raise ConfigError(f"{host} is in no network of this machine: choose a free address in the replicas' network")
 
 

@@ -13,6 +13,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand
 from controlplane.client import EtcdClient, GrpcClient, NotFoundError, OperatorClient
 from controlplane.client.members_client import MembersClient
+from controlplane.machine.address_watch import AddressWatch
 from controlplane.machine.api_address import load_address
 from controlplane.machine.names import claim, release
 from controlplane.machine.tokens import JoinToken, JoinTokens, StoredToken
@@ -134,6 +135,10 @@ class ClusterClient:
     async def api_address(self) -> str:
         """Return the address of ``qd api-address``, or an empty string."""
         return await load_address(self._etcd)
+
+    def address_watch(self, name: str) -> AddressWatch:
+        """Return the check of that address for the machine with this name."""
+        return AddressWatch(self._etcd, name)
 
     async def leads(self, name: str) -> bool:
         """Whether the replica with this name is the leader."""

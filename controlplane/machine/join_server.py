@@ -41,7 +41,7 @@ from controlplane.base.http import ObservabilityServer
 from controlplane.base.identity import IdentityKind
 from controlplane.base.options import split_address
 from controlplane.base.pki import Authority, read_certificate
-from controlplane.machine.api_address import host_of
+from controlplane.machine.api_address import cannot_hold, host_of, is_movable
 from controlplane.machine.backups import BACKUP_KEY, read_outbox, without_default_backups
 from controlplane.machine.cluster import JoinableCluster
 from controlplane.machine.routes import is_loopback
@@ -275,6 +275,7 @@ class JoinServer:
                 409,
             )
         if there is None:  # otherwise an earlier request was interrupted
+            await self._check_api_address(machine)
             async with self._changing:
                 await self._add(machine.peer)
         # The operator's copy of this key must still open the backups when the new replica is the only one.
@@ -284,6 +285,22 @@ class JoinServer:
             "backup_key": backup_key.read_text() if backup_key.is_file() else "",
             "cluster_flags": without_default_backups(await self._cluster.flags(), self._folder),
         }
+
+    async def _check_api_address(self, machine: MachineSettings) -> None:
+        """Refuse a replica that could not hold the cluster's address while it leads."""
+        address = await self._cluster.api_address()
+        if not is_movable(address):
+            return
+        host = host_of(address)
+        try:
+            outside = await asyncio.to_thread(cannot_hold, host, [self._machine.peer, machine.peer])
+        except ConfigError:  # this machine does not know that network; `qd status` tells if the address is missing
+            return
+        if machine.address in outside:
+            raise RefusedError(
+                f"{machine.address} is outside the network of the cluster's API address {host}, which would be gone "
+                "while this replica leads. Join with --node, or first give `qd api-address` a name instead"
+            )
 
     async def _add(self, peer: str) -> None:
         try:

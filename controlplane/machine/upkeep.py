@@ -30,6 +30,7 @@ __all__ = ["NodeUpkeep", "ReplicaUpkeep", "entrances_of"]
 log = logging.getLogger("quarterdeck.machine")
 
 _MEMBERS_S: Final = 2.0
+_ADDRESS_S: Final = 4.0
 _NODE_S: Final = 20.0
 _BACKUPS_S: Final = 15.0
 _CERTIFICATES_S: Final = 60.0
@@ -52,6 +53,7 @@ class ReplicaUpkeep:
         await run_until_first(
             _repeat(self.follow_members, _MEMBERS_S, "members_unknown", clock),
             _repeat(self.certify_api_address, _MEMBERS_S, "api_address_not_certified", clock),
+            _repeat(self._cluster.address_watch(self._machine.name).check, _ADDRESS_S, "api_address_unknown", clock),
             _repeat(self.complete_backups, _BACKUPS_S, "backup_incomplete", clock),
             _repeat(self.renew_certificates, _CERTIFICATES_S, "not_renewed", clock),
         )

@@ -444,3 +444,14 @@ async def test_a_port_in_use_is_named_before_anybody_is_asked(tmp_path: Path, to
     async with await asyncio.start_server(lambda _r, w: w.close(), SECOND, PORT + 3):
         with pytest.raises(ConfigError, match=f"{SECOND}:{PORT + 3} is in use"):
             await join(None, token, MachineSettings("m2", SECOND), tmp_path / "m2", rand=SeededRand(1))  # type: ignore[arg-type]
+
+
+@pytest.mark.usefixtures("entrance")
+async def test_a_replica_that_could_not_hold_the_api_address_is_refused(
+    cluster: Cluster, token: JoinToken, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.address = "192.0.2.100:7410"
+    monkeypatch.setattr("controlplane.machine.join_server.cannot_hold", lambda *_: [SECOND])
+    with pytest.raises(JoinError, match="outside the network of the cluster's API address"):
+        await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
+    assert cluster.added == []
