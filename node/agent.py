@@ -31,38 +31,30 @@ from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.interface import ApiError
 from controlplane.kube.ingresses import PROXY_ANNOTATION
-from controlplane.pb.k8s.core_v1_pb2 import Node, Service
+from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, Goodbye, Hello, PodStatusReport, Welcome
 from controlplane.transport.tls import Reloader
 from node import metrics
+from node.agent_network import AgentNetwork
 from node.api_variables import ApiVariables
-from node.cluster_names import ClusterNames
 from node.config import AgentConfig
 from node.container_config import ContainerConfigs
-from node.dns_server import PORT, DnsServer, address_for
 from node.eviction import Evictions
 from node.host_ports import HostPorts
 from node.image_server import ImageServer
 from node.images.peers import PeersOfCluster
 from node.images.store import ImageStore
-from node.ingress.process import IngressProcess, server_argv
 from node.layout import Layout
 from node.memory_volumes import can_mount_memory
 from node.node_object import node_object, resources_of, why_not_ready
 from node.persistent_volumes import PersistentVolumes
 from node.pod_certificates import PodCertificates
-from node.pod_names import PodNames, host_resolver
-from node.pod_routes import make_local, pod_network_of
+from node.pod_names import PodNames
 from node.pod_scope import WorkerDeps
 from node.pod_sources import ApiSources
 from node.podips import PodIPs, RuntimeIPs
 from node.pods import NodePods
-from node.policy.enforcer import PolicyEnforcer, limitation
 from node.probes import RealProber
-from node.proxy import nftables
-from node.proxy.follower import ServiceProxy
-from node.proxy.table import ZONE_LABEL, ProxyLocation
-from node.proxy.userspace import UserspaceProxy
 from node.runtime.base import Runtime
 from node.runtime.cri.runtime import CriRuntime
 from node.runtime.process import ProcessRuntime
@@ -112,6 +104,9 @@ class Agent:
             config.endpoints, field_manager="kubelet", credentials=self._tls, clock=clock, rand=rand
         )
         self._images = config.runtime == "cri"
+        self._events = EventRecorder(self._client, "kubelet", host=config.name, clock=clock, rand=rand)
+        self._ips = (RuntimeIPs if self._images else PodIPs)(self._layout.root / "podips.json")
+        self._network = AgentNetwork(config, self._client, self._ips, self._events, clock=clock, rand=rand)
         if runtime is None and self._images:
             runtime = CriRuntime(config.cri_socket, self._layout, clock=clock, pod_logs=config.pod_logs)
         images = self._image_store(rand) if runtime is None else None
@@ -121,13 +116,13 @@ class Agent:
         self._image_server: ImageServer | None = None
         if images is not None:
             self._image_server = ImageServer(config.name, self._layout.root, images, self._users_of_images)
-        self._events = EventRecorder(self._client, "kubelet", host=config.name, clock=clock, rand=rand)
         self._prober = RealProber(self.runtime)
-        self._ips = (RuntimeIPs if self._images else PodIPs)(self._layout.root / "podips.json")
         self.session = AgentSession(
             config.endpoints, self, clock=clock, rand=rand, credentials=self._tls, discover=config.discover
         )
-        self._names = PodNames(self._layout, self._resolver, services=self._known_services, own_network=self._images)
+        self._names = PodNames(
+            self._layout, self._network.resolver, services=self._network.known_services, own_network=self._images
+        )
         host_ip = _resolved(config.host_ip)
         configs = ContainerConfigs(
             self._layout,
@@ -166,6 +161,7 @@ class Agent:
             report=lambda pod, reason, why: self._events.event(pod, "Warning", reason, why),
             own_network=self._images,
             shared_ip=split_address(config.api_listen)[0] if config.api_listen else "",
+            is_routed=self._network.is_routed,
         )
         self._static = StaticPods(config.manifests, config.name)
         self._node_uid = ""
@@ -187,27 +183,12 @@ class Agent:
         self._node_http = self._http
         if config.metrics_on_node_address:
             self._node_http = ObservabilityServer(f"{config.host_ip}:0", {"session": self._session_check})
-        self._network = pod_network_of(config, self._client, clock=clock, rand=rand)
-        self._proxy: ServiceProxy | None = None
-        self._dns: DnsServer | None = None
-        self._ingress = IngressProcess(self._client, config.host_ip, server_argv(config), clock=clock, rand=rand)
-        if config.proxy:
-            self._proxy = proxy = self._make_proxy(rand)
-            self._dns = DnsServer(
-                ClusterNames(proxy),
-                (config.dns_address or config.host_ip) if self._images else address_for(config.state_dir),
-                synced=proxy.wait_synced,
-                upstreams=lambda: [(address, PORT) for address in host_resolver().nameservers],
-                handover=self._layout.root / "dns.sock" if proxy.works_alone else None,
-            )
-        self._policies = self._make_enforcer(rand)
         self._stop = asyncio.Event()
         self._told_to_stop = False
         self._leave_pods = config.leave_pods
         #: Whether another agent replaces this one at once.
         self._replaced = False
         self._adopted = False
-        self._warned = False
 
     def _users_of_images(self) -> Mapping[str, str]:
         """Return the digests of the images that containers use, each with the name of a pod."""
@@ -232,7 +213,7 @@ class Agent:
         node = node_object(self._config, self.runtime, agent_port=self._server.port, pressures=self.pressures())
         node.metadata.annotations["quarterdeck.dev/http-port"] = str(self._node_http.port)
         node.metadata.annotations[PROXY_ANNOTATION] = "true" if self._config.proxy else "false"
-        node.metadata.annotations.update(self._network.annotations if self._network is not None else {})
+        node.metadata.annotations.update(self._network.annotations)
         return Hello(
             node_name=self._config.name,
             boot_id=self._boot_id,
@@ -247,15 +228,11 @@ class Agent:
     def welcomed(self, welcome: Welcome) -> None:
         self._node_uid = welcome.node_uid
         self._volumes.cluster_id = welcome.cluster_id
+        if self._config.discover:
+            self._client.pool.add(welcome.endpoints)
         if welcome.pod_cidr:
             try:
-                if self._network is not None:  # first, because it refuses a range that must get no route
-                    self._network.assign(welcome.pod_cidr, welcome.service_cidr)
-                self._ips.set_cidr(welcome.pod_cidr)
-                self._route_pods()
-                if self._proxy is not None:
-                    self._proxy.look_again()
-                self._warn_of_unreachable_pods()
+                self._network.assign(welcome.pod_cidr, welcome.service_cidr)
             except (ValueError, OSError) as error:
                 log.error("cannot use the pod range cidr=%s why=%s", welcome.pod_cidr, error)
 
@@ -270,7 +247,7 @@ class Agent:
         return why_not_ready(self.runtime.trouble, shutting_down=self._stop.is_set() and not self._leave_pods)
 
     def network_problem(self) -> str:
-        return self._network.problem if self._network is not None else ""
+        return self._network.problem
 
     # -- running --------------------------------------------------------------------------------------------------
 
@@ -304,7 +281,7 @@ class Agent:
         """
         try:
             self._lock()
-            self._route_pods()
+            await self._network.prepare()
             await self._server.start(self._config.listen)
             await self._http.start()
             if self._node_http is not self._http:
@@ -312,8 +289,7 @@ class Agent:
             async with standing_by(self.runtime, self.session, self._stop, self._clock) as has_started:
                 if not has_started:
                     return
-                if self._dns is not None:  # start DNS first, because containers get its address when they start
-                    await self._dns.start()
+                await self._network.open_dns()  # first, because containers get its address when they start
                 await asyncio.to_thread(self._static.look)
                 await self.pods.adopt()
                 self.pods.set_static(self._static)
@@ -326,11 +302,8 @@ class Agent:
                     self.runtime.name,
                     self._layout.root,
                 )
-                if self._proxy is not None:
-                    await self._proxy.start()
+                await self._network.start()
             self._adopted = True
-            if self._policies is None:
-                log.info("event=policies-not-enforced reason='NetworkPolicies need --proxy-mode nftables'")
             if self._image_server is not None:
                 await self._image_server.start()
             await self._work()
@@ -349,10 +322,8 @@ class Agent:
                 self._evictions.run(),
                 self._keep_static(),
                 self._events.run(),
-                self._ingress.run() if self._config.proxy else self._stop_asked(),
                 self._keep_certificate(),
-                *([self._network.run()] if self._network is not None else []),
-                *([self._policies.run()] if self._policies is not None else []),
+                self._network.run(),
                 self._stop_asked(),
             )
             await self._end_pods(session)
@@ -373,6 +344,8 @@ class Agent:
         if self._leave_pods:
             log.info("agent is stopping, and its pods keep running pods=%d", len(self.pods.running_uids()))
             await self.pods.abandon()
+            if self._replaced:
+                await self._network.call_stand_in()
         else:
             log.info("agent is stopping its pods pods=%d", len(self.pods.workers))
             drained = await self.pods.shut_down(self._config.shutdown_grace_s, self._config.shutdown_periods)
@@ -390,8 +363,7 @@ class Agent:
             metrics.RELIST_INTERVAL_SECONDS.observe(began_s - last_s)
             last_s = began_s
             await self.pods.housekeep()
-            if self._dns is not None:
-                await self._dns.start()  # another process may have released the port meanwhile
+            await self._network.open_dns()
             self._names.follow([(worker.pod, worker.ip) for worker in self.pods.workers.values()])
             await self.runtime.rotate_logs(self._config.log_bytes_max, self._config.log_files_max)
             metrics.SESSION_CONNECTED.set(1 if self.session.connected else 0)
@@ -426,87 +398,16 @@ class Agent:
         ]
         if self._image_server is not None:
             await self._image_server.stop()
-        await self._ingress.stop(leave=self._replaced)
         await self._host_ports.stop()
-        if self._dns is not None:
-            await self._dns.stop(hand_over=self._replaced)
-        if self._proxy is not None:
-            await self._proxy.stop(leave=self._leave_pods)
-        if self._policies is not None:  # an agent that failed to start must not remove the table of running pods
-            await self._policies.stop(leave=self._leave_pods or not (self._adopted and self._stop.is_set()))
+        has_failed = not (self._adopted and self._stop.is_set())
+        await self._network.stop(leave_pods=self._leave_pods, replaced=self._replaced, keep_policies=has_failed)
         for closer in closers:
             await closer
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1
 
-    def _make_proxy(self, rand: Rand) -> ServiceProxy:
-        """Create the proxy for Services. Raises ConfigError: this machine does not support the configured mode."""
-        config = self._config
-        place = ProxyLocation(config.host_ip, config.name, config.labels.get(ZONE_LABEL, ""), config.api_listen)
-        if config.proxy_mode == "userspace":
-            return UserspaceProxy(self._client, clock=self._clock, rand=rand, report=self._report_service, place=place)
-        if (why := nftables.missing()) is not None:
-            raise ConfigError(f"--proxy-mode nftables {why}")
-        return nftables.NftablesProxy(
-            self._client,
-            clock=self._clock,
-            rand=rand,
-            report=self._report_service,
-            place=place,
-            pods=lambda: self._ips.cidr,
-            containers=self._images,
-        )
-
-    def _make_enforcer(self, rand: Rand) -> PolicyEnforcer | None:
-        """Create the enforcer of NetworkPolicies. None if this agent does not use nftables."""
-        if not self._config.proxy or self._config.proxy_mode != "nftables":
-            return None
-        return PolicyEnforcer(
-            self._client,
-            self._config.name,
-            self._layout.root,
-            clock=self._clock,
-            rand=rand,
-            report=lambda pod, why: self._events.event(pod, "Warning", "NetworkPolicyNotEnforced", why),
-            limitation=lambda: limitation(containers=self._images),
-        )
-
     # -- inside --------------------------------------------------------------------------------------------------
-
-    def _resolver(self) -> str:
-        """Return the address at which pods can use the node's DNS server. Empty if there is none."""
-        return self._dns.address if self._dns is not None else ""
-
-    def _known_services(self) -> Sequence[Service] | None:
-        """Return the Services that the proxy knows. None if the proxy has not received them yet."""
-        if self._proxy is None:
-            return ()
-        return self._proxy.all() if self._proxy.is_known else None
-
-    def _route_pods(self) -> None:
-        """Route the pod range to this host. This is called before pods are adopted, and whenever a replica sends the
-        range. Raises ConfigError."""
-        if (self._config.pod_routes or (self._network is not None and not self._images)) and self._ips.cidr:
-            make_local(self._ips.cidr)
-
-    def _warn_of_unreachable_pods(self) -> None:
-        """Warn once if the pods have loopback addresses, but the agent has not. Then there are probably agents on other
-        machines, which cannot connect to these pods."""
-        if (
-            self._warned
-            or self._images
-            or self._config.host_ip.startswith("127.")
-            or not self._ips.cidr.startswith("127.")
-        ):
-            return
-        self._warned = True
-        log.warning(
-            "event=pods-on-loopback pod_cidr=%s: other machines cannot connect to these pods, and Services forward "
-            "only to pods on the same machine. For several machines on one network, start the replicas with "
-            "--cluster-cidr and a range outside 127.0.0.0/8, and the agents with --pod-routes",
-            self._ips.cidr,
-        )
 
     def _lock(self) -> None:
         try:
@@ -535,9 +436,6 @@ class Agent:
     def _pod_gone(self, uid: str) -> None:
         self._host_ports.forget(uid)
         self.session.drop(uid)
-
-    def _report_service(self, service: Service, reason: str, message: str) -> None:
-        self._events.event(service, "Warning", reason, message)
 
 
 async def _never_ends(task: asyncio.Task[None]) -> None:

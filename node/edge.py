@@ -2,6 +2,8 @@
 
 The process runs a node's Service proxy. So clients on this machine can connect to Services in the same way as clients
 on a node. The process reads Services from the API with a node's certificate.
+
+It also stands in for an agent that is being replaced; see ``controlplane.network.stand_in``.
 """
 
 from __future__ import annotations
@@ -25,20 +27,20 @@ from controlplane.client.grpc_client import GrpcClient
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.transport.tls import Reloader, TlsFiles
 from node.proxy.table import ProxyLocation
-from node.proxy.userspace import UserspaceProxy
+from node.proxy.userspace import DRAIN_S, UserspaceProxy
 
 __all__ = ["main"]
 
 log = logging.getLogger("quarterdeck.edge")
 
 
-async def _serve(endpoints: list[str], files: TlsFiles | None, api_listen: str) -> None:
+async def _serve(endpoints: list[str], files: TlsFiles | None, place: ProxyLocation, drain_s: float) -> None:
     clock, rand = SystemClock(), SystemRand()
     tls = Reloader(files, clock=clock) if files is not None else None
     stop = asyncio.Event()
-    on_signals({signal.SIGTERM: stop.set, signal.SIGINT: stop.set}, limit_s=STOP_S)
+    on_signals({signal.SIGTERM: stop.set, signal.SIGINT: stop.set}, limit_s=STOP_S + drain_s)
     async with GrpcClient(endpoints, field_manager="edge", credentials=tls, clock=clock, rand=rand) as client:
-        proxy = UserspaceProxy(client, clock=clock, rand=rand, report=_report, place=ProxyLocation(api=api_listen))
+        proxy = UserspaceProxy(client, clock=clock, rand=rand, report=_report, place=place, drain_s=drain_s)
         renewal = asyncio.create_task(tls.run()) if tls is not None else None
         await proxy.start()
         log.info("edge started endpoints=%s", ",".join(endpoints))
@@ -68,15 +70,34 @@ def _report(service: Service, reason: str, message: str) -> None:
 @click.option(
     "--api-listen", default="", metavar="HOST:PORT", help="Also serve the Service of the API at this address."
 )
+@click.option("--node", default="", envvar="QD_EDGE_NODE", help="Follow the traffic policies of this node.")
+@click.option("--address", default="", envvar="QD_EDGE_ADDRESS", help="Also serve node ports at this address.")
+@click.option(
+    "--drain",
+    "drain_s",
+    default=DRAIN_S,
+    show_default=True,
+    envvar="QD_EDGE_DRAIN",
+    help="Time for connections to end after SIGTERM, in seconds.",
+)
 @click.option("--log-level", default="info", show_default=True, type=click.Choice(LEVELS))
 def main(
-    endpoints: str, tls_ca: Path | None, tls_cert: Path | None, tls_key: Path | None, api_listen: str, log_level: str
+    endpoints: str,
+    tls_ca: Path | None,
+    tls_cert: Path | None,
+    tls_key: Path | None,
+    api_listen: str,
+    log_level: str,
+    node: str = "",
+    address: str = "",
+    drain_s: float = DRAIN_S,
 ) -> None:
     """Serve the Service addresses of the cluster at ENDPOINTS on this machine, which is no node of it."""
     setup_logging(log_level)
     raise_open_files_limit()
+    place = ProxyLocation(address, node, api=api_listen)
     try:
-        asyncio.run(_serve(parse_endpoints(endpoints), TlsFiles.of(tls_ca, tls_cert, tls_key), api_listen))
+        asyncio.run(_serve(parse_endpoints(endpoints), TlsFiles.of(tls_ca, tls_cert, tls_key), place, drain_s))
     except ConfigError as error:
         click.echo(f"Error: {error}", err=True)
         sys.exit(2)

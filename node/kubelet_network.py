@@ -5,14 +5,19 @@ no pods and has no session. ``qd join --kubelet`` starts it in place of an agent
 
 The kubelet's pods outlive this process. So routes, Services and policies stay in the kernel when it ends, and only DNS
 stops. ``qd uninstall`` removes them.
+
+The process must reach the cluster whenever its kubelet does, or the node would be Ready with outdated Services. So it
+also uses replicas that have joined later, and the server in the kubelet's kubeconfig.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import signal
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import IPv4Network
@@ -27,11 +32,13 @@ from controlplane.base.http import ObservabilityServer
 from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.base.signals import STOP_S, on_signals
-from controlplane.client.endpoints import parse_endpoints
+from controlplane.client.endpoints import EndpointPool, parse_endpoints
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.informer import Informer
-from controlplane.client.interface import ApiClient
+from controlplane.client.interface import ApiClient, ApiError
+from controlplane.client.replicas import follow_replicas
+from controlplane.kube.network_condition import set_network_condition
 from controlplane.network.follower import PodNetwork
 from controlplane.network.kernel import CNI_FOLDER, STATE_FOLDER, MachineNetwork
 from controlplane.network.plan import dns_address
@@ -50,6 +57,11 @@ log = logging.getLogger("quarterdeck.network")
 
 #: The interval between attempts to open the DNS port, which another program may use.
 _DNS_RETRY_S: Final = 5.0
+#: The interval at which the Node's condition and the kubelet's server are checked.
+_LOOK_S: Final = 2.0
+_KUBECONFIG: Final = Path("/etc/kubernetes/kubelet.conf")
+_KUBECONFIG_BYTES_MAX: Final = 64 * 1024
+_SERVER: Final = re.compile(r"""\bserver["']?:\s*["']?https://([\w.-]+:\d+)""", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +83,7 @@ class KubeletNetwork:
         self, settings: KubeletNetworkSettings, client: ApiClient, machine: MachineNetwork, *, clock: Clock, rand: Rand
     ) -> None:
         self._settings = settings
+        self._client = client
         self._clock = clock
         #: The range of the node's pods; empty: the Node has none yet.
         self._pods = ""
@@ -114,9 +127,8 @@ class KubeletNetwork:
         """Serve until cancelled. Call :meth:`stop` afterwards."""
         self._node.on_change(self._node_changed)
         await self._proxy.start()
-        await run_until_first(
-            self._node.run(), self._network.run(), self._policies.run(), self._events.run(), self._serve_dns()
-        )
+        parts = self._node, self._network, self._policies, self._events
+        await run_until_first(*(part.run() for part in parts), self._serve_dns(), self._show_problem())
 
     async def stop(self, *, replaced: bool) -> None:
         """Close the ports. If another process replaces this one at once, it answers the DNS queries that wait."""
@@ -136,11 +148,36 @@ class KubeletNetwork:
         self._pods = pods
         self._proxy.look_again()
 
+    async def _show_problem(self) -> None:
+        """Keep the Node's condition PodNetworkDegraded up to date. The kubelet does not remove it."""
+        said = ""
+        while True:
+            await self._clock.sleep(_LOOK_S)
+            if (stored := self._node.get(self._settings.name)) is None:
+                continue
+            wanted = Node()
+            wanted.CopyFrom(stored)
+            set_network_condition(wanted.status, self._network.problem, self._clock.wall_ms())
+            try:
+                if wanted.status.conditions != stored.status.conditions:
+                    await self._client.update_status(wanted)
+            except ApiError as error:
+                if str(error) != said:
+                    log.warning("event=condition_not_written reason=%r", said := str(error))
+
     async def _serve_dns(self) -> None:
         await self._network.wait_applied()  # the route of the Services makes the address local
         while True:
             await self._dns.start()
             await self._clock.sleep(_DNS_RETRY_S)
+
+
+async def follow_kubelet(pool: EndpointPool, clock: Clock, kubeconfig: Path = _KUBECONFIG) -> None:
+    """Add the kubelet's server to a pool, until cancelled. After a restore, it may be the only replica that is left."""
+    while True:
+        with suppress(FileNotFoundError, PermissionError), kubeconfig.open(errors="replace") as file:
+            pool.add(_SERVER.findall(file.read(_KUBECONFIG_BYTES_MAX))[:1])
+        await clock.sleep(_LOOK_S)
 
 
 async def _serve(
@@ -151,6 +188,7 @@ async def _serve(
     stopped, replaced = asyncio.Event(), asyncio.Event()
     on_signals({signal.SIGTERM: stopped.set, signal.SIGINT: stopped.set, signal.SIGUSR1: replaced.set}, limit_s=STOP_S)
     machine = MachineNetwork(settings.state_dir / STATE_FOLDER, cni_folder=cni_folder)
+    machine.enable_forwarding()  # kubeadm checks this before the Node exists
     manager = f"node/{settings.name}"
     async with GrpcClient(endpoints, field_manager=manager, credentials=tls, clock=clock, rand=rand) as client:
         network = KubeletNetwork(settings, client, machine, clock=clock, rand=rand)
@@ -160,7 +198,14 @@ async def _serve(
             "event=kubelet-network-started node=%s: pods get a network once a kubelet has this name", settings.name
         )
         try:
-            await run_until_first(network.run(), stopped.wait(), replaced.wait(), *([tls.run()] if tls else []))
+            await run_until_first(
+                network.run(),
+                follow_replicas(client, client.pool, clock=clock, rand=rand),
+                follow_kubelet(client.pool, clock),
+                stopped.wait(),
+                replaced.wait(),
+                *([tls.run()] if tls else []),
+            )
         finally:
             await network.stop(replaced=replaced.is_set())
             await server.stop()

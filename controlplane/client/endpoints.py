@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import grpc
@@ -56,6 +56,10 @@ def parse_endpoints(text: str) -> list[str]:
     return endpoints
 
 
+#: The most endpoints that a pool learns. A cluster has a few replicas, but may replace them many times.
+_ENDPOINTS_MAX = 64
+
+
 class EndpointPool:
     """The channels to all replicas, which are created on first use, and the current endpoint."""
 
@@ -93,6 +97,12 @@ class EndpointPool:
     def endpoints(self) -> Sequence[str]:
         """All endpoints, in the order in which they are tried."""
         return tuple(self._endpoints)
+
+    def add(self, endpoints: Iterable[str]) -> None:
+        """Also use these endpoints from now on. Endpoints beyond the limit of the pool are ignored."""
+        for endpoint in endpoints:
+            if endpoint not in self._endpoints and len(self._endpoints) < _ENDPOINTS_MAX:
+                self._endpoints.append(endpoint)
 
     def channel(self, endpoint: str) -> grpc.aio.Channel:
         """The channel to an endpoint of this pool. Call this on the event loop that will use the channel."""

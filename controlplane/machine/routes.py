@@ -19,20 +19,26 @@ from typing import Final
 
 import psutil
 
+from controlplane.base import identity
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import ConfigError
+from controlplane.base.options import split_address
 from controlplane.base.rand import SystemRand
 from controlplane.client.grpc_client import GrpcClient
-from controlplane.machine.settings import MachineSettings, pki_of
+from controlplane.machine.cluster_settings import USERSPACE
+from controlplane.machine.settings import MachineSettings, flag_value, pki_of
 from controlplane.network.follower import PodNetwork
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
 from controlplane.network.plan import policy_table, proxy_table
+from controlplane.network.stand_in import StandIn
 from controlplane.transport.tls import Reloader
 
 __all__ = [
     "LOOPBACK_PODS",
+    "call_stand_in",
     "check_tunnel",
     "default_pods",
+    "enable_forwarding",
     "is_loopback",
     "may_configure_network",
     "network_flags",
@@ -91,6 +97,29 @@ def check_tunnel(folder: Path, address: str, other: str) -> str:
     except (NetworkError, OSError) as error:
         return f"pods cannot reach other subnets, because this machine cannot create a VXLAN tunnel: {error}"
     return ""
+
+
+def enable_forwarding(folder: Path) -> None:
+    """Turn on ``net.ipv4.ip_forward`` until :func:`remove_network`. Blocks. Raises ConfigError."""
+    try:
+        _network_of(folder).enable_forwarding()
+    except OSError as error:
+        raise ConfigError(f"cannot write {error.filename}: {error.strerror}") from error
+
+
+def call_stand_in(folder: Path, machine: MachineSettings) -> None:
+    """Let another process serve the Services of the running agent, if the machine has the userspace proxy. Call this
+    before the agent is replaced, because agents of earlier releases do not do it themselves. Blocks."""
+    mode = flag_value(machine.node_args, "--proxy-mode") or machine.cluster.proxy_mode
+    if machine.kubelet or mode != USERSPACE or "--no-proxy" in machine.node_args:
+        return
+    try:
+        socket.create_connection(split_address(machine.agent_http), _LOOK_S).close()
+    except OSError:  # the agent has not come far enough to serve anything
+        return
+    tls = pki_of(folder).files(identity.node(machine.name)).absolute()
+    address = split_address(machine.agent)[0]
+    StandIn(folder / "node", cwd=folder).start(machine.replicas, tls, machine.name, address)
 
 
 async def watch_network(folder: Path, machine: MachineSettings, say: Callable[[str], None], clock: Clock) -> None:

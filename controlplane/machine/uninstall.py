@@ -37,7 +37,7 @@ _OURS: Final = (
 )  # fmt: skip
 #: The time that the command needs to stop, in addition to the time of its agent.
 _STOP_S: Final = 30.0
-_HELPERS: Final = frozenset({("-m", "controlplane.manager"), ("-m", "node.ingress")})
+_HELPERS: Final = frozenset({("-m", "controlplane.manager"), ("-m", "node.ingress"), ("-m", "node.edge")})
 _HELPERS_S: Final = 5.0
 _CLEANUP_S: Final = 300.0
 

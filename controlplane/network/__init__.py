@@ -2,4 +2,5 @@
 
 ``plan`` decides what a machine needs, ``kernel`` applies and removes it, and ``follower`` keeps it up to date.
 ``firewall`` lets the packets of pods pass the rules of other programs, and ``commands`` runs ``ip`` and ``nft``.
+``stand_in`` serves Services while an agent is replaced.
 """

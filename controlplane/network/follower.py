@@ -146,6 +146,11 @@ class PodNetwork:
         except (NetworkError, OSError) as error:
             log.warning("event=pod-network-not-prepared reason=%s", error)
 
+    async def open_services(self) -> None:
+        """Stop refusing connections to the range of Services, because a userspace proxy will listen there."""
+        if self._applied_once.is_set():
+            await asyncio.to_thread(self._machine.apply, replace(self._plan, kernel_proxy=False))
+
     def assign(self, pods: str, services: str) -> None:
         """Set the range of this node's pods, and the range of Services.
 

@@ -20,6 +20,7 @@ from controlplane.base.signals import STOP_S, on_signals
 from controlplane.client.endpoints import parse_endpoints
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
+from controlplane.client.replicas import follow_replicas
 from controlplane.transport.tls import Reloader, TlsFiles
 from node.ingress.process import LINGER
 from node.ingress.server import IngressServer
@@ -32,7 +33,7 @@ _LINGER_S: Final = 30.0
 _OOM_SCORE_ADJUSTMENT: Final = "500"
 
 
-async def _serve(name: str, address: str, endpoints: list[str], files: TlsFiles | None) -> None:
+async def _serve(name: str, address: str, endpoints: list[str], files: TlsFiles | None, *, discover: bool) -> None:
     clock, rand, loop = SystemClock(), SystemRand(), asyncio.get_running_loop()
     tls = Reloader(files, clock=clock) if files is not None else None
     stop, lingers, orphaned = asyncio.Event(), asyncio.Event(), asyncio.Event()
@@ -56,13 +57,15 @@ async def _serve(name: str, address: str, endpoints: list[str], files: TlsFiles 
             rand=rand,
         )
         renewal = [tls.run()] if tls is not None else []
-        await run_until_first(server.run(), events.run(), end_with_agent(), stop.wait(), *renewal)
+        replicas = [follow_replicas(client, client.pool, clock=clock, rand=rand)] if discover else []
+        await run_until_first(server.run(), events.run(), end_with_agent(), stop.wait(), *renewal, *replicas)
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--name", required=True, help="The node's name.")
 @click.option("--address", required=True, help="The node's IP address.")
 @click.option("--endpoints", required=True, help="HOST:PORT of every replica, separated by commas.")
+@click.option("--discover/--no-discover", default=True, help="Also use the replicas that join later.")
 @click.option("--tls-ca", type=click.Path(path_type=Path), help="Certificate authority (PEM); turns TLS on.")
 @click.option("--tls-cert", type=click.Path(path_type=Path), help="The node's certificate.")
 @click.option("--tls-key", type=click.Path(path_type=Path), help="Private key of --tls-cert.")
@@ -75,6 +78,7 @@ def main(
     tls_cert: Path | None,
     tls_key: Path | None,
     log_level: str,
+    discover: bool = True,
 ) -> None:
     """Serve the Ingresses of a node, until the standard input is closed."""
     setup_logging(log_level)
@@ -82,7 +86,8 @@ def main(
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     with suppress(OSError):  # the score is higher already, or /proc is read-only
         Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE_ADJUSTMENT)
-    uvloop.run(_serve(name, address, parse_endpoints(endpoints), TlsFiles.of(tls_ca, tls_cert, tls_key)))
+    files = TlsFiles.of(tls_ca, tls_cert, tls_key)
+    uvloop.run(_serve(name, address, parse_endpoints(endpoints), files, discover=discover))
 
 
 if __name__ == "__main__":

@@ -41,6 +41,7 @@ def server_argv(config: AgentConfig) -> list[str]:
     return [
         sys.executable, "-m", "node.ingress", "--name", config.name, "--address", config.host_ip,
         "--endpoints", ",".join(config.endpoints), "--log-level", config.log_level,
+        *([] if config.discover else ["--no-discover"]),
         *(["--tls-ca", str(tls.ca), "--tls-cert", str(tls.cert), "--tls-key", str(tls.key)] if tls else []),
     ]  # fmt: skip
 

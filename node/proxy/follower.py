@@ -70,6 +70,7 @@ class ServiceProxy(ABC):
         #: The keys of Services that have changed, or whose EndpointSlices have changed.
         self._changed: set[str] = set()
         self._dirty = asyncio.Event()
+        self._serving = asyncio.Event()
         self._health_checks = HealthChecks(self._table.place.ip)
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -117,6 +118,10 @@ class ServiceProxy(ABC):
         """Return when the Services and endpoints are known."""
         await self._services.wait_synced()
         await self._slices.wait_synced()
+
+    async def wait_serving(self) -> None:
+        """Return after the first attempt to serve all Services."""
+        await self._serving.wait()
 
     @property
     def is_known(self) -> bool:
@@ -175,6 +180,7 @@ class ServiceProxy(ABC):
             except Exception:  # an error with one Service must not stop the others
                 log.exception("event=sync-failed")
                 done = False
+            self._serving.set()
             await wait_event(self._dirty, self._clock, _LOOK_S if done else _RETRY_S)
 
     async def _take_changes(self) -> set[Frontend]:

@@ -36,11 +36,19 @@ DRAIN_S = 0.5
 
 
 class UserspaceProxy(ServiceProxy):
-    """Serves all Service addresses in this process."""
+    """Serves all Service addresses in this process. When it stops, connections get ``drain_s`` seconds to end."""
 
     def __init__(
-        self, client: ApiClient, *, clock: Clock, rand: Rand, report: Reporter, place: ProxyLocation | None = None
+        self,
+        client: ApiClient,
+        *,
+        clock: Clock,
+        rand: Rand,
+        report: Reporter,
+        place: ProxyLocation | None = None,
+        drain_s: float | None = None,
     ) -> None:
+        self._drain_s = DRAIN_S if drain_s is None else drain_s
         super().__init__(client, clock=clock, rand=rand, report=report, place=place)
         self._frontends: dict[Frontend, TcpFrontend | UdpFrontend] = {}
         self._refused: dict[Frontend, str] = {}
@@ -64,8 +72,8 @@ class UserspaceProxy(ServiceProxy):
         return not self._refused
 
     async def close(self) -> None:
-        """Close all listeners. Close each connection when it has ended, or after :data:`DRAIN_S` seconds."""
-        await asyncio.gather(*(self._close(frontend, DRAIN_S) for frontend in list(self._frontends)))
+        """Close all listeners. Close each connection when it has ended, or after the time to drain."""
+        await asyncio.gather(*(self._close(frontend, self._drain_s) for frontend in list(self._frontends)))
 
     # -- inside --------------------------------------------------------------------------------------------------------
 

@@ -32,6 +32,7 @@ from controlplane.kube.errors import (
     UnreadableError,
 )
 from controlplane.kube.names import check_name_subdomain
+from controlplane.kube.network_condition import set_network_condition
 from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.k8s.resource_pb2 import Quantity
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
@@ -44,9 +45,6 @@ log = logging.getLogger("quarterdeck.sessions")
 _RESTRICTED: Final = ".node-restriction.kubernetes.io"
 #: Number of attempts to update a Node that others keep changing.
 _ROUNDS_MAX: Final = 10
-#: Kubernetes' NetworkUnavailable would keep new pods away. That is wrong here, because one node behind a firewall makes
-#: all other nodes report a problem.
-_NETWORK_CONDITION: Final = "PodNetworkDegraded"
 _PROBLEM_CHARS_MAX: Final = 1024
 
 
@@ -140,7 +138,7 @@ class NodeRegistration:
         if not any(condition.type == "Ready" for condition in status.conditions):
             _add_ready(status, self._clock.wall_ms())
         set_pressure_conditions(status, pressures_of(said), self._clock.wall_ms())
-        _set_network_condition(status, hello.network_problem[:_PROBLEM_CHARS_MAX], self._clock.wall_ms())
+        set_network_condition(status, hello.network_problem[:_PROBLEM_CHARS_MAX], self._clock.wall_ms())
         if same(wanted, stored):
             return stored
         return (await self._api.update_status(api_pb2.UpdateRequest(object=api_pb2.Object(node=wanted)))).node
@@ -175,21 +173,6 @@ def _give_range(node: core_v1_pb2.Node, cidr: str) -> None:
     node.spec.podCIDR = cidr
     del node.spec.podCIDRs[:]
     node.spec.podCIDRs.append(cidr)
-
-
-def _set_network_condition(status: core_v1_pb2.NodeStatus, problem: str, wall_ms: int) -> None:
-    """Show the problem of the node's pod network. A node that never had a problem has no such condition."""
-    condition = next((one for one in status.conditions if one.type == _NETWORK_CONDITION), None)
-    if condition is None:
-        if not problem:
-            return
-        condition = status.conditions.add(type=_NETWORK_CONDITION)
-    value = "True" if problem else "False"
-    if condition.status != value:
-        condition.lastHeartbeatTime.seconds = condition.lastTransitionTime.seconds = wall_ms // 1000
-    condition.status = value
-    condition.reason = "PodsUnreachable" if problem else "NoProblemFound"
-    condition.message = problem or "the agent has found no problem in the pod network"
 
 
 def _add_ready(status: core_v1_pb2.NodeStatus, wall_ms: int) -> None:

@@ -11,14 +11,19 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from controlplane.base.clock import ManualClock
+from controlplane.base.clock import ManualClock, run_until_first
 from controlplane.base.rand import SeededRand
+from controlplane.client.endpoints import EndpointPool
+from controlplane.client.replicas import follow_replicas
 from controlplane.network.plan import filter_rules
+from controlplane.pb.k8s.core_v1_pb2 import Node
 from node.dns_server import DnsServer
-from node.kubelet_network import KubeletNetwork, KubeletNetworkSettings, main
+from node.kubelet_network import KubeletNetwork, KubeletNetworkSettings, follow_kubelet, main
 from tests.fakes.api import FakeApi
 from tests.unit.network.test_follower import FakeMachine
 from tests.unit.network.test_plan import CLUSTER, node
+from tests.unit.node.proxy.test_table import endpoint_slice
+from tests.unit.node.support import eventually
 
 
 class Rig:
@@ -92,3 +97,37 @@ async def test_a_range_outside_the_cluster_gets_no_route(rig: Rig) -> None:
 def test_an_unusable_range_is_refused(text: str) -> None:
     done = CliRunner().invoke(main, ["--service-cidr", text])
     assert (done.exit_code, "Invalid value for '--service-cidr'" in done.output) == (2, True)
+
+
+async def test_the_nodes_condition_shows_a_problem_until_it_ends(rig: Rig) -> None:
+    async def conditions() -> list[tuple[str, str]]:
+        for _ in range(3):
+            await rig.live()
+        return [(one.status, one.message) for one in (await rig.api.get(Node, "m1")).status.conditions[1:]]
+
+    await rig.api.delete(Node, "m2")  # it would not answer probes
+    rig.machine.problems = ["firewalld rejects the packets of pods"]
+    await rig.api.create(node(1, "10.0.1.1/24"))
+    assert await conditions() == [("True", "firewalld rejects the packets of pods")]
+    rig.machine.problems = []
+    assert [status for status, _ in await conditions()] == ["False"]
+
+
+async def test_the_process_learns_of_later_replicas_and_of_the_kubelets_server(tmp_path: Path) -> None:
+    """Regression: after a restore, the kubelet was Ready while this process asked only the dead replicas."""
+    api, clock, pool = FakeApi(), ManualClock(), EndpointPool(["10.0.1.9:7410"], rand=SeededRand(1))
+    later = endpoint_slice(("10.0.1.8", True), owner="kubernetes", port=7410)
+    other = endpoint_slice(("10.0.1.7", True), owner="web")
+    for name, one in (("kubernetes", later), ("web", other)):
+        one.metadata.name, one.addressType = name, "IPv4"
+        await api.create(one)
+    kubeconfig = tmp_path / "kubelet.conf"
+    parts = follow_replicas(api, pool, clock=clock, rand=SeededRand(1)), follow_kubelet(pool, clock, kubeconfig)
+    running = asyncio.create_task(run_until_first(*parts))
+    await eventually(lambda: len(pool.endpoints) == 2)
+    kubeconfig.write_text("clusters:\n- cluster:\n    server: https://api.example:7410\n  name: default-cluster\n")
+    clock.advance(60)
+    await eventually(lambda: len(pool.endpoints) == 3)
+    assert pool.endpoints == ("10.0.1.9:7410", "10.0.1.8:7410", "api.example:7410")
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)

@@ -1,0 +1,253 @@
+"""The parts of an agent that connect its pods: routes, the proxy for Services, DNS, NetworkPolicies and Ingresses.
+
+Pods outlive their agent, so these parts must also serve while one agent replaces another. The kernel keeps routes and
+nftables tables, a stand-in replaces the userspace proxy, and DNS queries wait in a socket that is handed over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from ipaddress import IPv4Network
+from pathlib import Path
+
+from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.errors import ConfigError
+from controlplane.base.rand import Rand
+from controlplane.client.events import EventRecorder
+from controlplane.client.interface import ApiClient
+from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
+from controlplane.network.plan import policy_table, proxy_table
+from controlplane.network.stand_in import StandIn
+from controlplane.pb.k8s.core_v1_pb2 import Service
+from node.cluster_names import ClusterNames
+from node.config import AgentConfig
+from node.dns_server import PORT, DnsServer, address_for
+from node.ingress.process import IngressProcess, server_argv
+from node.layout import Layout
+from node.pod_names import host_resolver
+from node.pod_routes import make_local, pod_network_of
+from node.podips import PodIPs
+from node.policy.enforcer import PolicyEnforcer, limitation
+from node.proxy import nftables
+from node.proxy.follower import ServiceProxy
+from node.proxy.table import ZONE_LABEL, ProxyLocation
+from node.proxy.userspace import UserspaceProxy
+from node.runtime.routed_networks import Routing
+
+__all__ = ["AgentNetwork"]
+
+log = logging.getLogger("quarterdeck.agent")
+
+
+class AgentNetwork:
+    """The network of one agent. The constructor raises ConfigError if the machine does not support the settings."""
+
+    def __init__(
+        self, config: AgentConfig, client: ApiClient, ips: PodIPs, events: EventRecorder, *, clock: Clock, rand: Rand
+    ) -> None:
+        self._config = config
+        self._layout = Layout(config.state_dir)
+        self._ips = ips
+        self._events = events
+        self._containers = config.runtime == "cri"
+        self._has_nftables = nftables.missing() is None
+        self._machines = pod_network_of(config, client, clock=clock, rand=rand)
+        self._ingress = IngressProcess(client, config.host_ip, server_argv(config), clock=clock, rand=rand)
+        self._stand_in = StandIn(config.state_dir)
+        #: Exists if an agent with this state directory has used nftables.
+        self._tables_record = config.state_dir / "proxy-table"
+        self._proxy: ServiceProxy | None = None
+        self._dns: DnsServer | None = None
+        self._policies: PolicyEnforcer | None = None
+        self._warned = False
+        if not config.proxy:
+            return
+        self._proxy = proxy = self._make_proxy(client, clock, rand)
+        self._dns = DnsServer(
+            ClusterNames(proxy),
+            (config.dns_address or config.host_ip) if self._containers else address_for(config.state_dir),
+            synced=proxy.wait_synced,
+            upstreams=lambda: [(address, PORT) for address in host_resolver().nameservers],
+            handover=config.state_dir / "dns.sock",
+        )
+        if proxy.works_alone:
+            self._policies = PolicyEnforcer(
+                client,
+                config.name,
+                config.state_dir,
+                clock=clock,
+                rand=rand,
+                report=lambda pod, why: events.event(pod, "Warning", "NetworkPolicyNotEnforced", why),
+                limitation=lambda: limitation(containers=self._containers),
+                is_routed=self.is_routed,
+            )
+
+    def _make_proxy(self, client: ApiClient, clock: Clock, rand: Rand) -> ServiceProxy:
+        config = self._config
+        place = ProxyLocation(config.host_ip, config.name, config.labels.get(ZONE_LABEL, ""), config.api_listen)
+        if config.proxy_mode == "userspace":
+            return UserspaceProxy(client, clock=clock, rand=rand, report=self._report_service, place=place)
+        if (why := nftables.missing()) is not None:
+            raise ConfigError(f"--proxy-mode nftables {why}")
+        return nftables.NftablesProxy(
+            client,
+            clock=clock,
+            rand=rand,
+            report=self._report_service,
+            place=place,
+            pods=lambda: self._ips.cidr if self._containers else "",  # only pods on a bridge must be masqueraded
+            containers=self._containers,
+        )
+
+    def _report_service(self, service: Service, reason: str, message: str) -> None:
+        self._events.event(service, "Warning", reason, message)
+
+    # -- facts for the other parts of the agent ------------------------------------------------------------------------
+
+    @property
+    def annotations(self) -> dict[str, str]:
+        """The annotations that the Node needs."""
+        return self._machines.annotations if self._machines is not None else {}
+
+    @property
+    def problem(self) -> str:
+        """Why pods cannot reach each other, and what to do. Empty if they can."""
+        return self._machines.problem if self._machines is not None else ""
+
+    def resolver(self) -> str:
+        """Return the address at which pods can use the node's DNS server. Empty if there is none."""
+        return self._dns.address if self._dns is not None else ""
+
+    def known_services(self) -> Sequence[Service] | None:
+        """Return the Services that the proxy knows. None if the proxy has not received them yet."""
+        if self._proxy is None:
+            return ()
+        return self._proxy.all() if self._proxy.is_known else None
+
+    def routing(self) -> Routing | None:
+        """Return the settings of routed pod networks. None if pods get none: they need the pod network, and nftables to
+        reach addresses outside the cluster."""
+        if self._machines is None or not self._has_nftables or not self._ips.cidr:
+            return None
+        return Routing(IPv4Network(self._ips.cidr)[1], self._machines.pod_mtu)
+
+    def is_routed(self, uid: str) -> bool:
+        """Return whether a pod has a routed network."""
+        return self._layout.routed_network(uid).exists()
+
+    # -- the steps of the agent's life ---------------------------------------------------------------------------------
+
+    async def prepare(self) -> None:
+        """Set up the machine before pods are adopted. Raises ConfigError."""
+        self._route_pods()
+        if self._machines is not None and self._has_nftables:
+            await self._machines.prepare()
+
+    async def open_dns(self) -> None:
+        """Start the DNS server unless it runs. Call this again later, because its port may have been in use."""
+        if self._dns is not None:
+            await self._dns.start()
+
+    async def start(self) -> None:
+        """Start to serve Services."""
+        if self._proxy is not None:
+            await self._proxy.start()
+        if self._policies is None:
+            log.info("event=policies-not-enforced reason='NetworkPolicies need --proxy-mode nftables'")
+        else:
+            with suppress(OSError):  # the disk may be full, and the agent must run even so
+                self._tables_record.touch()
+
+    def assign(self, pods: str, services: str) -> None:
+        """Use the ranges that a replica has sent. Raises ValueError, OSError."""
+        if self._machines is not None:  # first, because it refuses a range that must get no route
+            self._machines.assign(pods, services)
+        self._ips.set_cidr(pods)
+        self._route_pods()
+        if self._proxy is not None:
+            self._proxy.look_again()
+        self._warn_of_unreachable_pods()
+
+    async def run(self) -> None:
+        """Follow the cluster until cancelled."""
+        parts = (self._machines, self._policies, self._ingress if self._config.proxy else None)
+        await run_until_first(self._take_over(), *(part.run() for part in parts if part is not None))
+
+    async def call_stand_in(self) -> None:
+        """Let another process serve the Services until the next agent does, unless the kernel serves them."""
+        config = self._config
+        if self._proxy is not None and self._proxy.is_known and not self._proxy.works_alone:
+            await asyncio.to_thread(self._stand_in.start, config.endpoints, config.tls, config.name, config.host_ip)
+
+    async def stop(self, *, leave_pods: bool, replaced: bool, keep_policies: bool) -> None:
+        """Stop all parts.
+
+        Args:
+            leave_pods: the pods keep running, so the rules of the kernel stay.
+            replaced: another agent follows at once.
+            keep_policies: pods may still run although ``leave_pods`` is false, because the agent failed.
+        """
+        # A release from before the pod network would never update our tables, and they would hide its own proxy.
+        keep_tables = _is_installed("policy/enforcer.py")
+        takes_dns = _is_installed("agent_network.py") or (keep_tables and self._policies is not None)
+        await self._ingress.stop(leave=replaced)
+        if self._dns is not None:
+            await self._dns.stop(hand_over=replaced and takes_dns)
+        if self._proxy is not None:
+            await self._proxy.stop(leave=leave_pods and keep_tables)
+        if self._policies is not None:
+            await self._policies.stop(leave=(leave_pods or keep_policies) and keep_tables)
+        if not (leave_pods or keep_policies):
+            self._stand_in.stop()
+        if self._machines is not None and not keep_tables:
+            await self._machines.open_services()
+
+    # -- inside --------------------------------------------------------------------------------------------------------
+
+    async def _take_over(self) -> None:
+        """Remove what has served in place of this agent, once this agent serves. Then wait until cancelled."""
+        if self._proxy is not None:
+            await self._proxy.wait_serving()
+        self._stand_in.stop()
+        if self._policies is None and self._has_nftables:
+            await self._remove_earlier_tables()
+        await asyncio.Event().wait()
+
+    async def _remove_earlier_tables(self) -> None:
+        """Remove the tables of an earlier agent with another ``--proxy-mode``. Their names could also belong to a node
+        of another cluster on this machine, but only one cluster can have a pod network."""
+        if self._machines is None and not self._tables_record.exists():
+            return
+        tables = proxy_table(self._config.name), policy_table(self._config.name)
+        try:
+            await asyncio.to_thread(MachineNetwork(self._layout.root / STATE_FOLDER).remove_tables, tables)
+            self._tables_record.unlink(missing_ok=True)
+        except (NetworkError, OSError) as error:
+            log.warning("event=earlier_tables_kept reason=%s", error)
+
+    def _route_pods(self) -> None:
+        """Route the pod range to this host. Raises ConfigError."""
+        if (self._config.pod_routes or (self._machines is not None and not self._containers)) and self._ips.cidr:
+            make_local(self._ips.cidr)
+
+    def _warn_of_unreachable_pods(self) -> None:
+        """Warn once if the pods have loopback addresses, but the agent has not. Then there are probably agents on other
+        machines, which cannot connect to these pods."""
+        is_alone = self._config.host_ip.startswith("127.")
+        if self._warned or self._containers or is_alone or not self._ips.cidr.startswith("127."):
+            return
+        self._warned = True
+        log.warning(
+            "event=pods-on-loopback pod_cidr=%s: other machines cannot connect to these pods, and Services forward "
+            "only to pods on the same machine. For several machines on one network, start the replicas with "
+            "--cluster-cidr and a range outside 127.0.0.0/8, and the agents with --pod-routes",
+            self._ips.cidr,
+        )
+
+
+def _is_installed(name: str) -> bool:
+    """Return whether the installed release has this file of the package. After a downgrade, it may not."""
+    return (Path(__file__).parent / name).exists()
