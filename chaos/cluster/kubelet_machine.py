@@ -62,7 +62,7 @@ for key in vm/overcommit_memory vm/panic_on_oom kernel/panic kernel/panic_on_oop
 done
 mkdir -p /etc/kubernetes/manifests
 mount --make-rshared /
-echo 1 > /proc/sys/net/ipv4/ip_forward
+echo "$2" > /proc/sys/net/ipv4/ip_forward
 containerd --config containerd.toml > containerd.log 2>&1 &
 touch booted
 while :; do sleep 86400 & wait; done
@@ -129,7 +129,8 @@ class KubeletMachine:
 
     def boot(self, *, bridge: bool = True) -> None:
         """Start the machine, and return when its containerd has the image ``containerd_image.IMAGE``. Without
-        ``bridge``, containerd has no network for pods until another program configures one."""
+        ``bridge``, the machine is fresh: it has no network for pods and forwards no packets, until a program
+        changes that."""
         _write_files(self.folder, cgroup=self._namespace, bridge=bridge)
         for top in _hierarchies():
             (top / self._namespace).mkdir(exist_ok=True)
@@ -146,6 +147,7 @@ class KubeletMachine:
             _BOOT,
             "sh",
             self._name,
+            "1" if bridge else "0",
         ]
         pid = int(self._execute(boot).stdout)
         stat = stat_of(pid)

@@ -22,11 +22,11 @@ from controlplane.machine.discovery import locate, save_moved
 from controlplane.machine.newcomer import JoinError, ask_replicas, entrance_at, verify_machine
 from controlplane.machine.newcomer import join as ask_to_join
 from controlplane.machine.removed import MachineRemovedError, is_removed
-from controlplane.machine.routes import check_tunnel
-from controlplane.machine.running import MachineProcesses
+from controlplane.machine.routes import check_tunnel, enable_forwarding
+from controlplane.machine.running import COMMAND, MAKE_ROOM, MachineProcesses, processes_of
 from controlplane.machine.settings import MachineSettings, own_name, pki_of, split_options
 from controlplane.machine.tokens import JoinToken, authority_digest
-from controlplane.machine.unit import check_unit, install
+from controlplane.machine.unit import check_unit, install, is_installed
 
 __all__ = ["continue_as", "join", "survives"]
 
@@ -52,7 +52,7 @@ async def join(
     """Join the cluster of the machine at ADDRESS, and run a replica and a node here.
 
     If this machine has already joined, only run it, as `qd server` does. Then it needs no token, and ADDRESS
-    tells it where its cluster has moved.
+    tells it where its cluster has moved or was restored. A machine without a replica need not be stopped for that.
     """
     folder, words = read_machine_settings(config, options)
     if kubelet and only is False:
@@ -61,6 +61,9 @@ async def join(
         check_unit(folder)
     shown = JoinToken.parse(token) if token is not None else None
     log_what_matters()
+    changes_nothing_else = not words and (not installs or is_installed(folder))
+    if where is not None and changes_nothing_else and await _redirect_running(folder, where, shown):
+        return
     with MachineProcesses(folder, say=err.print) as running:
         machine = MachineSettings.load(folder)
         if machine is not None:
@@ -80,10 +83,28 @@ async def join(
             machine = await until_stopped(_join(where, shown, kubelet or only, own, folder))
             if machine is None:
                 fail("interrupted before this machine had joined; run the same command again", EXIT_INTERRUPTED)
+            if kubelet:  # `kubeadm join` comes next, and checks this
+                enable_forwarding(folder)
             if not installs:
                 await run(running, machine, _greet_newcomer)
     if installs:
         install(folder, err.print)
+
+
+async def _redirect_running(folder: Path, where: str, token: JoinToken | None) -> bool:
+    """Give a running machine without a replica the address of its cluster. Its pods keep running. Return False if no
+    such machine runs, or if it knows the address. Raises like :func:`continue_as`."""
+    before, processes = MachineSettings.load(folder), processes_of(folder)
+    if before is None or before.replica or processes.pid(COMMAND) is None:
+        return False
+    machine = await continue_as(before, folder, where, token)
+    if machine == before:
+        return False
+    machine.save(folder)
+    if not processes.signal(COMMAND, MAKE_ROOM):
+        return False
+    err.print(f"the running machine {machine.name} continues with the replicas at {', '.join(machine.endpoints)}")
+    return True
 
 
 async def continue_as(

@@ -20,7 +20,9 @@ from controlplane.cli.server import join_command
 from controlplane.cli.tables import table
 from controlplane.client import EtcdClient
 from controlplane.machine.api_address import host_of, load_address, uncertified
+from controlplane.machine.settings import default_folder
 from controlplane.machine.tokens import NODE, REPLICA, TTL_S, JoinTokens
+from controlplane.machine.unit import is_installed
 
 __all__ = ["token"]
 
@@ -80,7 +82,9 @@ async def create(context: click.Context, role: str, pod_network: bool, ttl_s: fl
         raise ConfigError("--pod-network needs --kubelet: our own agents always have the pod network")
     authorities = files.ca.read_bytes()
     if role != _KUBELET:
-        click.echo(await _qd_join(settings, authorities, role, ttl_s))
+        # Without a service, the new machine would end with its user's session.
+        flag = " --install" if is_installed(settings.folder or default_folder()) else ""
+        click.echo(f"{await _qd_join(settings, authorities, role, ttl_s)}{flag}")
         return
     endpoint = await _endpoint_for_kubelets(settings)
     async with _kubelet_tokens(settings) as tokens:

@@ -22,6 +22,7 @@ __all__ = [
     "NAME",
     "check_unit",
     "install",
+    "is_installed",
     "is_shutting_down",
     "remove_unit",
     "renew",
@@ -114,6 +115,15 @@ def check_unit(folder: Path, *, units: Path = _UNITS) -> None:
             f"{path} already runs the machine in {found}: use --data-dir {found}, or remove that machine (systemctl "
             f"disable --now {NAME}, and remove the file)"
         )
+
+
+def is_installed(folder: Path, *, units: Path = _UNITS) -> bool:
+    """Return whether the machine in this folder has a unit."""
+    try:
+        check_unit(folder, units=units)
+    except ConfigError:
+        return False
+    return (units / NAME).exists()
 
 
 def install(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS, booted: Path = _BOOTED) -> bool:

@@ -92,7 +92,13 @@ def booted(machines: Machines, name: str, *, bridge: bool = True) -> Iterator[Ku
 
 
 def in_background(machine: KubeletMachine, command: str) -> None:
-    """Run a command of `qd token create` without systemd, and wait until the machine has joined."""
-    words = command.strip().removeprefix("qd ").removesuffix(" --install")
-    machine.ok(f"{QD} {words} >> $MACHINE/qd.log 2>&1 & echo $! > /run/qd.pid")
+    """Run a command of `qd token create` as it was printed, and wait until the machine has joined. The machine has no
+    systemd, so this function starts the command of an installed unit."""
+    path = f"PATH={QD.parent}:$PATH"
+    if "--install" in command.split():
+        machine.ok(f"{path}; {command}")
+        if "--kubelet" in command.split():  # the next printed command checks this
+            assert machine.ok("cat /proc/sys/net/ipv4/ip_forward") == "1\n"
+        command = machine.ok("sed -n 's/^ExecStart=//p' /etc/systemd/system/quarterdeck.service").strip()
+    machine.ok(f"{path}; {command} >> $MACHINE/qd.log 2>&1 & echo $! > /run/qd.pid")
     wait_until(lambda: machine.run("grep -q ' runs: ' $MACHINE/qd.log").returncode == 0, PATIENCE_S)

@@ -162,6 +162,8 @@ def release(folder: Path, source: Path = REPOSITORY) -> Path:
 def machines_on(folder: Path, names: Sequence[str], *, network: int) -> Iterator[Machines]:
     """Machines with these names. At the end, they are removed with all their processes."""
     with Hosts(names, network=network, owner=str(folder)) as hosts:
+        for name in names:  # a namespace inherits this setting, but a fresh machine does not forward packets
+            subprocess.run([*hosts.enter(name), "sysctl", "-qw", "net.ipv4.ip_forward=0"], check=True)
         made = Machines(folder, hosts)
         try:
             yield made

@@ -57,7 +57,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MixedCluster]:
         machines.type("m1", "server")
         c1, k1, k2 = (stack.enter_context(booted(machines, name, bridge=False)) for name in NODES[1:])
         _, as_node = machines.join_commands("m1")
-        in_background(c1, f"{' '.join(as_node)} --node-arg=--runtime=cri")
+        in_background(c1, f"qd {' '.join(as_node)} --node-arg=--runtime=cri")
         network, kubeadm = machines.qd("m1", "token", "create", "--kubelet", "--pod-network").splitlines()
         in_background(k1, network)
         in_background(k2, network.replace("--kubelet", "--kubelet --node-arg=--always-tunnel"))
@@ -113,12 +113,21 @@ def test_a_policy_admits_only_the_selected_pod(cluster: MixedCluster, isolate, s
     wait_for(cluster, {(stranger, server): False, (friend, server): True})
 
 
-def test_a_process_pod_is_admitted_by_the_address_of_its_node(cluster: MixedCluster, isolate) -> None:
-    isolate("on-k1", ingress=[{"from": [app("on-m1"), app("on-c1")]}])
-    wait_for(cluster, {("on-m1", "on-k1"): False, ("on-c1", "on-k1"): True})
-    address = cluster.get("node m1")["status"]["addresses"][0]["address"]
-    isolate("on-k1", ingress=[{"from": [{"ipBlock": {"cidr": f"{address}/32"}}]}])
+def test_a_process_pod_is_admitted_by_its_labels_and_not_as_its_node(cluster: MixedCluster, isolate) -> None:
+    isolate("on-k1", ingress=[{"from": [app("on-m1")]}])
     wait_for(cluster, {("on-m1", "on-k1"): True, ("on-c1", "on-k1"): False})
+    address = cluster.get("node m1")["status"]["addresses"][0]["address"]
+    isolate("on-k1", ingress=[{"from": [{"ipBlock": {"cidr": f"{address}/32"}}, app("on-c1")]}])
+    wait_for(cluster, {("on-m1", "on-k1"): False, ("on-c1", "on-k1"): True})
+
+
+def test_a_firewall_on_a_kubelets_machine_is_shown_on_its_node(cluster: MixedCluster) -> None:
+    cluster.k1.ok("nft 'table inet own { chain pass { type filter hook forward priority 0; policy drop; }; }'")
+    try:
+        cluster.kubectl(f"wait node/k1 --for=condition=PodNetworkDegraded {WAIT}")
+    finally:
+        cluster.k1.ok("nft delete table inet own")
+    cluster.kubectl(f"wait node/k1 --for=condition=PodNetworkDegraded=false {WAIT}")
 
 
 def test_a_policy_limits_the_connections_of_a_kubelets_pod_also_after_a_restart(cluster: MixedCluster, isolate) -> None:

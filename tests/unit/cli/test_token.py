@@ -48,6 +48,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
     settings = SimpleNamespace(
         resolve_endpoints=lambda: ["192.0.2.1:7410", "192.0.2.2:7410"],
         tls_files=lambda: admin,
+        folder=tmp_path,
         credentials=lambda: Reloader(admin),
     )
     replaced: dict[str, Any] = {
@@ -100,3 +101,10 @@ async def test_a_replica_is_uncertified_if_its_certificate_lacks_the_address(
     async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=tls) as server:
         replica = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         assert await uncertified([replica], host, Reloader(pki.admin).client, JumpingClock()) == [replica] * refused
+
+
+@pytest.mark.parametrize("installed", [True, False])
+def test_a_machine_that_systemd_runs_prints_a_command_that_installs_too(cluster, monkeypatch, installed) -> None:
+    monkeypatch.setattr(command, "is_installed", lambda _: installed)
+    printed = qd("token", "create", "--node").output
+    assert printed == f"qd join 192.0.2.1 --token TOKEN --node{' --install' * installed}\n"
