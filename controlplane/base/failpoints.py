@@ -9,6 +9,7 @@ logs a warning. While they are off, a :data:`hit` costs nothing.
 ``kill``           the process sends itself SIGKILL at the first hit
 ``kill@3``         the same, at the third hit
 ``spin``           an endless loop at the first hit, which simulates a bug
+``delay:500``      every hit waits for this number of milliseconds
 ``error:EIO``      StorageError with this errno, at every hit
 ``error:ENOSPC@2`` StorageError with this errno, only at the second hit
 =================  ====================================================================
@@ -29,6 +30,7 @@ import errno
 import logging
 import os
 import signal
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -43,6 +45,7 @@ __all__ = [
     "arm",
     "arm_from_environment",
     "arm_from_file",
+    "delays",
     "disarm",
     "hit",
 ]
@@ -51,6 +54,7 @@ _log = logging.getLogger("quarterdeck.failpoints")
 
 VARIABLE: Final = "QUARTERDECK_FAILPOINTS"
 FILE_VARIABLE: Final = "QUARTERDECK_FAILPOINTS_FILE"
+_DELAY_MS_MAX: Final = 60_000
 
 #: Describes the moment of each failpoint, by name.
 FAILPOINTS: Final[Mapping[str, str]] = {
@@ -114,6 +118,7 @@ class _Armed:
     act: Callable[[str], None]
     at: int  # the hit at which to act, or 0 for every hit
     hits: int = 0
+    waits: bool = False
 
 
 _armed: dict[str, _Armed] = {}
@@ -123,6 +128,8 @@ _armed: dict[str, _Armed] = {}
 #: armed, this is a C function that does nothing, because every write passes nine failpoints. Always call it as
 #: ``failpoints.hit``, since the variable changes.
 hit: Callable[[str], object] = bool
+#: Whether an armed failpoint waits. The log then writes in its thread: a slow disk does not block the event loop.
+delays = False
 
 
 def _fire(name: str) -> None:
@@ -159,6 +166,10 @@ def _failing(code: int) -> Callable[[str], None]:
     return act
 
 
+def _delaying(delay_s: float) -> Callable[[str], None]:
+    return lambda _name: time.sleep(delay_s)
+
+
 def arm(spec: str) -> None:
     """Arm the failpoints of a specification, and disarm all others.
 
@@ -177,8 +188,13 @@ def arm(spec: str) -> None:
             armed[name] = _Armed(_ACTIONS[what], int(count or 1))
         elif what.startswith("error:") and isinstance(code := getattr(errno, what.removeprefix("error:"), None), int):
             armed[name] = _Armed(_failing(code), int(count or 0))
+        elif what.startswith("delay:") and (ms := what.removeprefix("delay:")).isdecimal() and int(ms) <= _DELAY_MS_MAX:
+            armed[name] = _Armed(_delaying(int(ms) / 1000), int(count or 0), waits=True)
         else:
-            raise ConfigError(f"{VARIABLE}: {part!r}: want NAME=kill, NAME=spin or NAME=error:EIO, each also with @N")
+            raise ConfigError(
+                f"{VARIABLE}: {part!r}: want NAME=kill, NAME=spin, NAME=error:EIO or NAME=delay:MS with at most "
+                f"{_DELAY_MS_MAX} ms, each also with @N"
+            )
     _arm(armed)
     if armed:
         _log.critical("FAILPOINTS ARMED: this process will fail on purpose; for tests only spec=%s", spec)
@@ -208,7 +224,8 @@ def disarm() -> None:
 
 
 def _arm(armed: Mapping[str, _Armed]) -> None:
-    global hit
+    global hit, delays
     _armed.clear()
     _armed.update(armed)
     hit = _fire if armed else bool
+    delays = any(one.waits for one in armed.values())

@@ -768,7 +768,7 @@ class Wal:
         loop = asyncio.get_running_loop()
         # A small write goes to the page cache and does not wait for the disk, unless the disk is already slow.
         small = flush.new_segment is None and len(flush.data) <= _SMALL_BYTES and self._sync_s < _SLOW_S
-        if not (small and self._file.syncs_beside):
+        if not (small and self._file.syncs_beside) or failpoints.delays:
             return loop.run_in_executor(thread, self.write_and_sync, flush)
         saved: asyncio.Future[None] = loop.create_future()
         started = self._clock.monotonic()

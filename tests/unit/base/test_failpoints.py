@@ -42,11 +42,24 @@ def test_an_error_comes_at_every_hit_or_at_the_one_named() -> None:
     failpoints.hit("apply.before")
 
 
+def test_a_delay_waits_at_every_hit_until_it_is_disarmed(monkeypatch: pytest.MonkeyPatch) -> None:
+    waits_s: list[float] = []
+    monkeypatch.setattr("controlplane.base.failpoints.time.sleep", waits_s.append)
+    failpoints.arm("wal.sync.before=delay:500")
+    assert failpoints.delays
+    for name in ("wal.sync.before", "wal.sync.after", "wal.sync.before"):
+        failpoints.hit(name)
+    assert waits_s == [0.5, 0.5]
+    failpoints.disarm()
+    assert not failpoints.delays
+
+
 @pytest.mark.parametrize(
     ("spec", "message"),
     [
         ("wal.nowhere=kill", "no failpoint 'wal.nowhere'"),
         ("apply.after=explode", "'apply.after=explode': want NAME=kill"),
+        ("apply.after=delay:60001", "at most 60000 ms"),
         ("apply.after=error:EWHAT", "want NAME=kill"),
         ("apply.after=kill@0", "want @N with N 1 or more"),
     ],
