@@ -8,7 +8,6 @@ the file, the path of the field (``method[2].provider.func``) and the most simil
 
 from __future__ import annotations
 
-import difflib
 import json
 import os
 import re
@@ -24,7 +23,8 @@ from chaos.judge.budgets import TrialBudgets
 from chaos.judge.claims import CLAIMS
 from chaos.workload.load import PARTS
 from controlplane.base.errors import ConfigError
-from controlplane.kube.encoding.config_file import read_settings_file
+from controlplane.kube.encoding.config_file import Section, nearest
+from controlplane.kube.encoding.config_file import read_settings as read_file
 
 __all__ = [
     "RANDOM_FAULTS",
@@ -46,10 +46,14 @@ __all__ = [
 class _Reader:
     """Reads parts of one file. Every method raises ConfigError for an invalid value and names its place."""
 
-    def __init__(self, file: str) -> None:
+    def __init__(self, file: str, source: Section | None) -> None:
         self._file = file
+        self._source = source
 
     def refuse(self, where: str, why: str) -> Any:
+        if self._source is not None:  # it adds the line
+            steps = re.findall(r"\[(\d{1,9})\]|([^.[]+)", where)
+            raise self._source.invalid(why, *(key or int(index) for index, key in steps))
         raise ConfigError(f"{self._file}: {f'{where}: ' if where else ''}{why}")
 
     def mapping(self, value: Any, where: str) -> dict[str, Any]:
@@ -101,8 +105,8 @@ class _Reader:
 
 def near(name: str, among: Iterable[str]) -> str:
     found = list(among)
-    close = difflib.get_close_matches(name, found, n=1)
-    return f"; did you mean {close[0]!r}?" if close else f"; there are: {', '.join(found) or 'none'}"
+    close = nearest(name, found)
+    return f"; did you mean {close!r}?" if close else f"; there are: {', '.join(found) or 'none'}"
 
 
 def kind(value: Any) -> str:
@@ -195,13 +199,14 @@ def read(name_or_file: str, catalogue: Catalogue) -> Experiment:
     if "/" in name_or_file or name_or_file.endswith((".yaml", ".yml", ".json")):
         path = Path(name_or_file)
     elif not path.is_file():
-        near = difflib.get_close_matches(name_or_file, names(), n=1)
+        near = nearest(name_or_file, names())
         raise ConfigError(
-            f"no experiment {name_or_file!r}{f'; did you mean {near[0]!r}?' if near else ''}; there are: "
+            f"no experiment {name_or_file!r}{f'; did you mean {near!r}?' if near else ''}; there are: "
             f"{', '.join(names())}; or give a file"
         )
-    raw = read_settings_file(path, bytes_max=_FILE_BYTES_MAX)
-    return parse(raw, path.stem, str(path), catalogue)
+    source = read_file(path, bytes_max=_FILE_BYTES_MAX)
+    tags = {"tags": source.texts("tags")} if "tags" in source.values else {}
+    return parse(source.values | tags, path.stem, str(path), catalogue, source)
 
 
 def parse_schedule(arguments: Mapping[str, Any], catalogue: Catalogue) -> FaultSchedule:
@@ -209,9 +214,10 @@ def parse_schedule(arguments: Mapping[str, Any], catalogue: Catalogue) -> FaultS
     return _ExperimentReader(RANDOM_FAULTS, catalogue).schedule(arguments, "arguments")
 
 
-def parse(raw: Any, name: str, file: str, catalogue: Catalogue) -> Experiment:
-    """Check everything that can be checked without a cluster, and return the experiment. Raises ConfigError."""
-    reader = _ExperimentReader(file, catalogue)
+def parse(raw: Any, name: str, file: str, catalogue: Catalogue, source: Section | None = None) -> Experiment:
+    """Check everything that can be checked without a cluster, and return the experiment. Raises ConfigError, with the
+    line in ``source``."""
+    reader = _ExperimentReader(file, catalogue, source)
     top = reader.mapping(raw, "")
     if "schedule" in top:
         reader.refuse(
@@ -229,7 +235,7 @@ def parse(raw: Any, name: str, file: str, catalogue: Catalogue) -> Experiment:
         name=name,
         title=reader.text(top["title"], "title"),
         description=reader.text(top["description"], "description"),
-        tags=tuple(str(tag) for tag in top.get("tags") or ()),
+        tags=tuple(reader.text(tag, f"tags[{n}]") for n, tag in enumerate(reader.items(top.get("tags"), "tags"))),
         hypothesis=reader.activities(hypothesis.get("probes"), "steady-state-hypothesis.probes", tolerance=True),
         method=method,
         rollbacks=reader.activities(top.get("rollbacks"), "rollbacks"),
@@ -245,8 +251,8 @@ def parse(raw: Any, name: str, file: str, catalogue: Catalogue) -> Experiment:
 class _ExperimentReader(_Reader):
     """Reads the parts of an experiment."""
 
-    def __init__(self, file: str, catalogue: Catalogue) -> None:
-        super().__init__(file)
+    def __init__(self, file: str, catalogue: Catalogue, source: Section | None = None) -> None:
+        super().__init__(file, source)
         self._catalogue = catalogue
         self._configuration: dict[str, Any] = {}
 
@@ -411,7 +417,7 @@ def arguments_of(written: Mapping[str, JSON]) -> dict[str, JSON]:
 BUDGETS: Final = (
     "write_gap_s", "read_gap_s", "leader_s", "replaced_s", "controllers_s", "converged_s", "first_write_s",
     "requests_failed", "operations_failed", "operations_unknown", "leases_failed", "pods_restarted", "elections",
-    "steady_gap_s", "downtime",
+    "steady_gap_s", "downtime", "api_failed", "api_p99_s", "load_recovered_s", "sessions_lost", "memory_mib",
 )  # fmt: skip
 _SETTINGS: Final = (
     "name", "budgets", "workload", "proves", "allow-quorum-loss", "repeatable", "steady_s", "store", "replicas_min",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -164,6 +165,29 @@ def test_what_is_wrong_is_refused_by_its_place(change: Callable[[dict[str, Any]]
     assert str(refused.value).startswith("mine.yaml: ")
 
 
+def with_tags(folder: Path, tags: str) -> str:
+    text = (FOLDER / "leader-kill.yaml").read_text()
+    (folder / "mine.yaml").write_text(re.sub("tags: .*", f"tags: {tags}", text))
+    return str(folder / "mine.yaml")
+
+
+@pytest.mark.parametrize(("written", "tags"), [("demo", ("demo",)), ("[a, 2025, no]", ("a", "2025", "no")), ("", ())])
+def test_tags_are_a_list_or_one_word(tmp_path: Path, written: str, tags: tuple[str, ...]) -> None:
+    assert read(with_tags(tmp_path, written), KNOWN).tags == tags
+
+
+@pytest.mark.parametrize("written", ["2025", "a, b", "{a: b}", "[[a]]"])
+def test_other_tags_are_refused_with_their_line(tmp_path: Path, written: str) -> None:
+    with pytest.raises(ConfigError, match=r"mine\.yaml, line \d+: tags.*must be a"):
+        read(with_tags(tmp_path, written), KNOWN)
+
+
+def test_an_error_in_a_file_names_its_line(tmp_path: Path) -> None:
+    (tmp_path / "mine.yaml").write_text("title: a\ndescription: b\nmethod:\n  - type: action\n    nmae: c\n")
+    with pytest.raises(ConfigError, match=r"line 5: method\[0\]\.nmae: unknown field; did you mean 'name'"):
+        read(str(tmp_path / "mine.yaml"), KNOWN)
+
+
 def test_a_file_that_is_not_there_or_no_yaml_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot read"):
         read(str(tmp_path / "none.yaml"), KNOWN)
@@ -201,5 +225,5 @@ def test_a_billion_laughs_are_refused_before_anything_is_made_of_them(tmp_path: 
     text = "title: &a0 [x, x]\n" + "".join(f"x{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]\n" for n in range(1, 30))
     path = tmp_path / "laughs.yaml"
     path.write_text(text)
-    with pytest.raises(ConfigError, match=r"laughs.yaml: .*line 6, column 25: the aliases expand to more"):
+    with pytest.raises(ConfigError, match=r"laughs.yaml: .*line 6, column 25: its aliases expand to too many"):
         read(str(path), KNOWN)
