@@ -23,8 +23,8 @@ from chaos.cluster.cluster import NAMESPACE, WORKLOAD
 from chaos.cluster.remote import RemoteCluster
 from chaos.experiment import file as experiments
 from chaos.experiment.file import Experiment
+from chaos.experiment.slack import eased
 from chaos.history import load
-from chaos.judge.budgets import with_slack
 from chaos.judge.findings import Verdict, worst
 from chaos.judge.verdict import Report, judge_history
 from chaos.report import as_dict, matrix, render, render_repeats, targets_met, write_all
@@ -52,8 +52,8 @@ from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 __all__ = ["chaos", "reached", "running"]
 
 _EXAMPLE: Final = Path("examples/web.yaml")
-_DEMO: Final = ("leader-kill", "node-kill", "scaling", "disaster")
-_DEMO_ON_ETCD: Final = ("leader-kill", "store-leader-kill", "node-kill", "scaling", "disaster")
+_DEMO: Final = ("leader-kill", "node-kill", "scaling", "noisy-program", "disaster")
+_DEMO_ON_ETCD: Final = ("leader-kill", "store-leader-kill", "node-kill", "scaling", "noisy-program", "disaster")
 _DEMO_PODS: Final = 6
 #: Tag of the experiments that `make chaos` runs.
 _SET: Final = "set"
@@ -81,7 +81,7 @@ def _slack(function: Callable[..., Any]) -> Callable[..., Any]:
         default=1.0,
         show_default=True,
         type=click.FloatRange(min=1, max=100),
-        help="Multiply budgets and client timeouts by this number, for a busy machine.",
+        help="Multiply budgets and client timeouts by this number, and divide floods by it, for a busy machine.",
     )(function)
 
 
@@ -141,7 +141,7 @@ async def _started(settings: CliSettings, **wanted: Any) -> LocalCluster:
 async def demo(
     context: click.Context, /, rate: float, slack: float, seed: int | None, output: str, **wanted: Any
 ) -> None:
-    """Run four experiments: kill the leader, kill a node, scale up, and lose the whole control plane.
+    """Run five experiments: kill the leader, kill a node, scale up, flood the API, and lose the whole control plane.
 
     Starts a cluster if none is running here, and leaves it running.
     """
@@ -199,20 +199,11 @@ async def run_all(
 
 
 def _patient(chosen: Iterable[Experiment], slack: float) -> list[Experiment]:
-    """Return the same experiments with time limits that are ``slack`` times as long. Their descriptions, and so their
-    reports, mention it."""
+    """Adapt the experiments to a busy machine, and say so."""
     if slack == 1:
         return list(chosen)
-    told = f"Used --slack {slack:g}: budgets and client timeouts were multiplied by this number."
-    err.print(told)
-    return [
-        replace(
-            e,
-            settings=replace(e.settings, budgets=with_slack(e.settings.budgets, slack)),
-            raw={**e.raw, "description": f"{e.description.rstrip()} {told}"},
-        )
-        for e in chosen
-    ]
+    err.print(f"Used --slack {slack:g}: budgets and client timeouts were multiplied by this number.")
+    return [eased(experiment, slack) for experiment in chosen]
 
 
 def _rates(writes: float, slack: float) -> Rates:

@@ -57,7 +57,7 @@ __all__ = [
 
 FORMAT_VERSION: Final = 1
 
-Kind = Literal["put", "get", "http", "delete", "txn", "grant", "keepalive", "revoke", "compact"]
+Kind = Literal["put", "get", "http", "delete", "txn", "grant", "keepalive", "revoke", "compact", "api"]
 #: Operations on keys, and the subset of them that may write.
 KEYED: Final = frozenset({"put", "get", "delete", "txn"})
 WRITES: Final = frozenset({"put", "delete", "txn"})
@@ -111,6 +111,8 @@ class Op:
     ``member`` and ``term`` come from the reply's header. ``lease`` is the lease that was granted, renewed, revoked or
     attached to the key. ``ttl_s`` is its remaining time to live according to the reply; 0 means that the lease no
     longer exists. ``asked`` is the revision that a compaction requested.
+
+    The kind ``api`` is a request of a bystander. Its part is ``renewal``, ``admin`` or ``dns``.
     """
 
     id: int
@@ -189,9 +191,9 @@ class Mark:
     The verdict reads marks with these names and details:
 
     - ``begin``: title, seed, budgets, workload, proves.
-    - ``fault``: id, fault, victims, says, excused.
+    - ``fault``: id, fault, victims, says, excused. With ``prepares``, it only sets the scene.
     - ``healed``: id, proof. If ``proof.bit`` is false, the fault had no effect.
-    - ``recovered``, ``observed``, ``restored``, ``run-ended``.
+    - ``recovered``, ``observed``, ``restored``, ``load-recovered``, ``run-ended``.
     - ``impossible``: reason.
     - ``deviated``: what, text.
     - ``proved``: what, seen. If ``seen`` is empty, no evidence was found.

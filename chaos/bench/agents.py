@@ -31,7 +31,7 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, Heartbeat, Hel
 from node.outbox import StatusOutbox
 from node.session import MOVE_JITTER_S
 
-__all__ = ["CAPACITY", "PROCESS", "SimulatedAgent", "room_for", "start_agents"]
+__all__ = ["CAPACITY", "PROCESS", "SimulatedAgent", "hold_session", "room_for", "start_agents"]
 
 log = logging.getLogger(__name__)
 
@@ -126,7 +126,7 @@ def start_agents(ours: BenchCluster, numbers: range, process: str = PROCESS) -> 
     cluster.processes.start(process, argv, env=programs.environment(), cwd=Path(__file__).parents[2])
 
 
-async def _hold_session(agent: SimulatedAgent, endpoint: str, tls: ssl.SSLContext | None) -> None:
+async def hold_session(agent: SimulatedAgent, endpoint: str, tls: ssl.SSLContext | None) -> None:
     """Run one session until it breaks. Raises OSError if the replica cannot be reached."""
     ended: list[str | None] = []
     with closing(await connect(endpoint, tls)) as client:
@@ -149,7 +149,7 @@ async def _keep_session(agent: SimulatedAgent, endpoints: Sequence[str], tls: ss
     while True:
         for endpoint in random.sample(endpoints, len(endpoints)):
             try:
-                await _hold_session(agent, endpoint, tls)
+                await hold_session(agent, endpoint, tls)
             except OSError as error:
                 log.warning("%s cannot reach %s: %s", agent.name, endpoint, error)
             await asyncio.sleep(random.random() * MOVE_JITTER_S)  # noqa: S311

@@ -17,6 +17,7 @@ from typing import Final, cast
 __all__ = ["Done", "Http1Client", "connect"]
 
 _LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
+_RETRY_AFTER: Final = re.compile(rb"\r\nretry-after: *(\d+)", re.IGNORECASE)
 _LAST_CHUNK: Final = b"\r\n0\r\n\r\n"
 
 #: Callback for the end of a request, with (status, or 0 if the connection broke; number of bytes in the body).
@@ -34,6 +35,8 @@ class Http1Client(asyncio.Protocol):
         self._on_events: Callable[[int], None] | None = None
         self._received = b""
         self._status = 0
+        #: The pause that the last failed request was asked to make, or 0.
+        self.retry_after_s = 0
         #: State of the body: number of received bytes, expected length (-1 if it is chunked), and the last received
         #: bytes.
         self._count, self._length, self._last = 0, 0, b""
@@ -77,6 +80,9 @@ class Http1Client(asyncio.Protocol):
             if not separator:
                 return
             self._status = int(head[9:12])
+            if self._status >= 400:
+                pause = _RETRY_AFTER.search(head)
+                self.retry_after_s = 0 if pause is None else int(pause[1])
             length = _LENGTH.search(head)
             self._length = -1 if length is None else int(length[1])
             self._count, self._last = 0, b"\r\n"
@@ -88,6 +94,8 @@ class Http1Client(asyncio.Protocol):
             events = data.count(b"\n") - data.count(b"\r")
             if events > 0:
                 self._on_events(events)
+            if data.endswith(_LAST_CHUNK[2:]) and self._transport is not None:
+                self._transport.close()  # the server has ended the watch
             return
         self._count += len(data)
         self._last = (self._last + data[-len(_LAST_CHUNK) :])[-len(_LAST_CHUNK) :]

@@ -11,6 +11,7 @@ from chaos.cluster.remote import RemoteCluster
 from chaos.faults import (
     clocks,
     disks,
+    floods,
     kubelets,
     managers,
     members,
@@ -42,6 +43,7 @@ REGISTRY: Final[Mapping[str, Fault]] = {
         poison,
         state,
         kubelets,
+        floods,
     )
     for fault in module.FAULTS
 }
@@ -63,6 +65,7 @@ _NOT_BY_AGENTS: Final[Mapping[str, str]] = {
         _START,
     ),
     **dict.fromkeys(("kubelet-add", "kubelet-kill", "kubelet-cut-off"), _START),
+    **dict.fromkeys(("tenant", "flood", "dns-flood", "crowd", "disconnect"), "chaos agents do not generate load"),
     "lose-control-plane": "chaos agents do not destroy data",
     **dict.fromkeys(
         ("kill-manager", "pause-manager", "kill-binding", "spin-binding"), "chaos agents do not send signals to "

@@ -1,5 +1,5 @@
-"""Faults of a replica's disk: it is full, returns errors, loses unsynced writes, keeps only a part of them, or changes
-bits.
+"""Faults of a replica's disk: it is full or slow, returns errors, loses unsynced writes, keeps only a part of them, or
+changes bits.
 
 How each fault is made:
 
@@ -7,6 +7,7 @@ How each fault is made:
   then filled completely. Without root, a failpoint at every write of the log returns "no space left on device".
 - ``disk-error``: a failpoint at the log's write or sync returns the error. The same code then runs as after an error of
   a real device.
+- ``disk-delay``: a failpoint waits before each sync of the log.
 - ``lose-unsynced``, ``tear``: the replica is killed (SIGKILL) between the write and the sync of its log. Then all or a
   part of the unsynced frame is removed from the file. A power cut can do exactly this and no more, because one frame is
   written per sync.
@@ -22,6 +23,7 @@ import os
 import shutil
 import signal
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -42,6 +44,7 @@ __all__ = ["FAULTS", "DiskFault", "armed", "until_dead"]
 
 _DIES_S: Final = 60.0
 _POLL_S: Final = 0.02
+_LOG_LINES, _LOG_BYTES = 10_000, 2_000_000
 _FULL_SPEC: Final = "wal.write.before=error:ENOSPC,wal.open.write.after=error:ENOSPC"
 
 
@@ -155,6 +158,32 @@ class DiskError(DiskFault):
         for name in injection.victims:
             armed(cluster, name, await run_in_thread(cluster.local.arm, name, injection.args["spec"]))
         return {"means": "failpoint"}
+
+
+class DiskDelay(DiskFault):
+    """Every sync of a replica's log is slow. The replica stays in service."""
+
+    name = "disk-delay"
+    doc = "delay every fsync of a replica's log (a failpoint), until healed"
+    params: Mapping[str, str] = {"ms": "delay in milliseconds, 500 by default"}
+
+    def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
+        known(self.name, params, self.params)
+        delay_ms = integer(self.name, params, "ms", 500, 1, 10_000)
+        says = f"every sync of the log of {', '.join(targets)} takes {delay_ms} ms longer (a failpoint)"
+        planned = self._planned(cluster, targets, {}, [{"name": name} for name in targets], says)
+        return replace(planned, args={"spec": f"wal.sync.before=delay:{delay_ms}"}, quorum_lost=False)
+
+    async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+        for name in injection.victims:
+            armed(cluster, name, await run_in_thread(cluster.local.arm, name, injection.args["spec"]))
+        return {"means": "failpoint"}
+
+    async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+        """Report whether all victims have logged that they armed the failpoint. Earlier releases refuse it."""
+        logged = f"spec={injection.args['spec']}"
+        logs = (cluster.local.processes.log_tail(name, _LOG_LINES, _LOG_BYTES) for name in injection.victims)
+        return {"bit": all(logged in log for log in logs)}
 
 
 class LoseUnsynced(DiskFault):
@@ -349,7 +378,7 @@ def _write_note(note: Path, text: str) -> None:
     temporary.replace(note)  # the file is replaced atomically, even if this process is killed
 
 
-FAULTS: Final[tuple[Fault, ...]] = (DiskFull(), DiskError(), LoseUnsynced(), Tear(), Flip())
+FAULTS: Final[tuple[Fault, ...]] = (DiskFull(), DiskError(), DiskDelay(), LoseUnsynced(), Tear(), Flip())
 
 
 def armed(cluster: TestCluster, name: str, heard: bool) -> None:

@@ -40,6 +40,8 @@ class Fault(Protocol):
     kills_containers: bool = False
     #: Pods that may disappear when the fault is undone: none, its victims, or some that cannot be named in advance.
     pods_leave: Literal["none", "victims", "some"] = "none"
+    #: The fault only sets the scene for another one, so an incident does not begin with it.
+    prepares: bool = False
 
     def missing(self, cluster: TestCluster) -> str | None:
         """Return the reason why the fault cannot be injected on this cluster (no root, no namespaces), or None if it

@@ -1,6 +1,6 @@
 """The budgets of an experiment: how long service may be interrupted, and how many operations may fail.
 
-A budget that is None is not judged. Times are in seconds; the other budgets are counts for each trial.
+A budget that is None is not judged. Times are in seconds and memory is in MiB; the others are counts for each trial.
 """
 
 from __future__ import annotations
@@ -28,6 +28,10 @@ class TrialBudgets:
         leases_failed: grants, renewals and revocations of leases that failed or were not answered.
         elections: new terms of Raft.
         steady_gap_s: longest time for which a steady-state probe was out of its tolerance while a fault was active.
+        api_failed, api_p99_s: failed requests of each bystander, and their 99th percentile during the incident.
+        load_recovered_s: from the end of the trigger until all clients are served as before.
+        sessions_lost: sessions that each node agent may lose.
+        memory_mib: growth of a replica's resident memory.
         downtime: a loss of service is expected. Write gaps, failed and unanswered operations are then only judged if
             the experiment sets their budgets.
     """
@@ -47,6 +51,11 @@ class TrialBudgets:
     pods_restarted: int | None = 0
     steady_gap_s: float | None = None
     downtime: bool = False
+    api_failed: int | None = 0
+    api_p99_s: float | None = None
+    load_recovered_s: float | None = None
+    sessions_lost: int | None = None
+    memory_mib: float | None = None
 
     @classmethod
     def of(cls, given: Mapping[str, Any]) -> Self:
@@ -68,7 +77,9 @@ class TrialBudgets:
                 raise ConfigError(f"budget {name} is {value!r}, must be a number >= 0, or null to ignore it")
         base = cls()
         if given.get("downtime"):
-            base = replace(base, write_gap_s=None, operations_failed=None, operations_unknown=None, leases_failed=None)
+            base = cls(
+                write_gap_s=None, operations_failed=None, operations_unknown=None, leases_failed=None, api_failed=None
+            )
         return replace(base, **given)
 
 

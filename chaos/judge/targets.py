@@ -33,6 +33,7 @@ _NUMBERS: Final[Mapping[str, Callable[[TrialReport], float | None]]] = {
     "write gap": lambda trial: _gap_of(trial.served),
     "replaced": lambda trial: trial.observed.get("replaced_s"),
     "first write": lambda trial: trial.observed.get("first_write_s"),
+    "p99": lambda trial: trial.observed.get("api_p99_s"),
 }
 
 
@@ -41,7 +42,8 @@ class TimeTarget:
     """A number that should be at most ``limit_s`` seconds.
 
     ``number`` is the longest gap between acknowledged writes, the time from the fault until the pods are Ready on other
-    nodes, or the time from the loss of the control plane to the first write. ``statistic`` is computed over all trials.
+    nodes, the time from the loss of the control plane to the first write, or the 99th percentile of the bystanders'
+    requests. ``statistic`` is computed over all trials.
     """
 
     number: str
@@ -74,6 +76,7 @@ TARGETS: Final[Mapping[str, tuple[TimeTarget, ...]]] = {
     # here would also be missed there.
     "disaster": (TimeTarget("first write", "worst", 1.4),),
     "restore-drill": (TimeTarget("first write", "worst", 1.4),),
+    **dict.fromkeys(("noisy-program", "list-flood", "etcd-flood"), (TimeTarget("p99", "worst", 0.25),)),
 }
 
 

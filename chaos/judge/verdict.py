@@ -9,10 +9,11 @@ after the fault. Such a trial is INCONCLUSIVE and never passes.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final
 
-from chaos.history import KEYED, History, Mark
+from chaos.history import KEYED, History, Mark, Op
 from chaos.judge.availability import AvailabilitySecond, ClientResults, Timeline, Window, per_second, served
 from chaos.judge.budgets import TrialBudgets, budgets_of_old
 from chaos.judge.checks import check_all
@@ -20,6 +21,9 @@ from chaos.judge.checks.pods import check_evictions, pauses, reasons
 from chaos.judge.claims import claim_findings
 from chaos.judge.findings import Finding, Verdict, judge, worst
 from chaos.judge.limits import check_history, check_trials
+from chaos.judge.observed import observed_findings
+from chaos.judge.overload import bystander_findings, incident_of, slowest_p99_s, strain_findings
+from chaos.judge.stalls import doubted, longest_stall_s, spoiled_by_stall
 from controlplane.base.errors import ConfigError
 from controlplane.base.process import uncollected
 
@@ -166,19 +170,30 @@ class _Trial:
         self._once = history.header.store == "embedded"
 
     def report(self) -> TrialReport:
-        ops = self._timeline.touching(self.window)
-        found = served(ops, self.window, self._history.stalls)
+        ops, stalls = self._timeline.touching(self.window), self._history.stalls
+        found = served(ops, self.window, stalls)
         observed = self._last["observed"].detail if "observed" in self._last else {}
         findings = self._went_through()
         steady = [finding.verdict for finding in findings if finding.rule in _STEADY_RULES] == [Verdict.PASS] * 2
-        findings += self._served_findings(found, steady=steady)
+        findings += self._gap_findings(found, steady=steady)
+        certain = served(self._unspoiled(ops), self.window)
+        findings += [
+            doubted(finding, without.verdict is not Verdict.FAIL)
+            for finding, without in zip(self._failure_findings(found), self._failure_findings(certain), strict=True)
+        ]
+        incident = incident_of(self._marks, self.window)
+        findings += bystander_findings(ops, self._workload, incident, self._budgets, stalls)
+        starts_ns = [mark.at_ns for mark in (*self._faults, *self._healed)]
         try:
-            findings += observed_findings(observed, self._budgets)
+            findings += observed_findings(observed, self._budgets, partial(longest_stall_s, stalls, starts_ns))
+            findings += strain_findings(observed, self._healed, self._budgets)
         except KeyError as error:
             raise ConfigError(f"the mark 'observed' of {self.name} is damaged: it has no {error}") from error
         findings += self._elections()
         findings += self._evictions()
         findings += self._claimed()
+        if "api" in self._workload and self._faults:
+            observed = {**observed, "api_p99_s": round(slowest_p99_s(ops, incident), 4)}
         detail = self._begin.detail
         return TrialReport(
             self._experiment, self._n, (self.window.end_ns - self.window.begin_ns) / 1e9, found, observed, findings,
@@ -190,6 +205,10 @@ class _Trial:
             seconds=per_second(ops, self.window),
             store=self._history.header.store,
         )  # fmt: skip
+
+    def _unspoiled(self, ops: Sequence[Op]) -> list[Op]:
+        """Return the operations as if those had succeeded whose failure a stall of the load explains."""
+        return [replace(op, outcome="ok") if spoiled_by_stall(op, self._history.stalls) else op for op in ops]
 
     def _went_through(self) -> list[Finding]:
         """Check that the trial injected a fault under load and was not cut short."""
@@ -285,7 +304,8 @@ class _Trial:
 
     def _steady(self, when: str, window: Window) -> Finding:
         """Check that there was enough load. Without load, a fault could not disturb anything."""
-        seen = served(self._timeline.touching(window), window)
+        ops = self._timeline.touching(window)
+        seen = served(ops, window)
         enough, said = True, []
         if {"kv", "txn"} & set(self._workload):
             enough &= seen.writes_acknowledged >= STEADY_ACKS_MIN
@@ -296,11 +316,11 @@ class _Trial:
             said.append(f"{seen.http_requests} requests")
             broken = [f"{seen.http_requests_failed} requests failed"] if seen.http_requests_failed else []
         note = f"{', '.join(said)} in {(window.end_ns - window.begin_ns) / 1e9:.1f} s"
-        return judge(f"steady load {when}", int(enough and bool(said)), broken, note=note)
+        finding = judge(f"steady load {when}", int(enough and bool(said)), broken, note=note)
+        return doubted(finding, bool(broken) and not served(self._unspoiled(ops), window).http_requests_failed)
 
-    def _served_findings(self, found: ClientResults, *, steady: bool) -> list[Finding]:
-        """Judge the service that clients received. Without a steady load a gap proves nothing, because there may have
-        been no writes."""
+    def _gap_findings(self, found: ClientResults, *, steady: bool) -> list[Finding]:
+        """Judge the longest gaps. Without a steady load a gap proves nothing, because there may have been no writes."""
         budgets, findings = self._budgets, []
         if budgets.write_gap_s is not None:
             rule, seen = f"writes acknowledged again within {budgets.write_gap_s:g} s", found.writes_acknowledged
@@ -310,7 +330,11 @@ class _Trial:
             rule, seen = f"reads answered again within {budgets.read_gap_s:g} s", found.reads_answered
             gap_s, stalled_s = found.longest_read_gap_s, found.read_gap_stalled_s
             findings.append(_gap_finding(rule, seen if steady else 0, gap_s, stalled_s, budgets.read_gap_s))
-        findings.append(self._operations(found))
+        return findings
+
+    def _failure_findings(self, found: ClientResults) -> list[Finding]:
+        """Judge the operations and requests that failed."""
+        budgets, findings = self._budgets, [self._operations(found)]
         if found.leases_asked:
             findings.append(self._leases(found))
         if "http" in self._workload and budgets.requests_failed is not None:
@@ -361,158 +385,3 @@ class _Trial:
         broken = [f"{count} of {found.leases_asked} failed"] if most is not None and count > most else []
         rule = "no lease operation failed" if most == 0 else "no more lease operations failed than allowed"
         return judge(rule, found.leases_asked, broken, note=f"{count} failed" if count and not broken else "")
-
-
-# -- observations ------------------------------------------------------------------------------------------------------
-# The ``observed`` mark of a trial determines which rules are checked. A time that has a budget but was not observed is
-# INCONCLUSIVE.
-
-
-def observed_findings(observed: Mapping[str, Any], budgets: TrialBudgets) -> list[Finding]:
-    """Check all rules for which the observations have data."""
-    if not observed:
-        return []
-    findings = []
-    if "pods_watched" in observed and budgets.pods_restarted is not None:
-        findings.append(_untouched(observed, int(budgets.pods_restarted)))
-    if "containers_killed" in observed:
-        findings.append(_started_again(observed))
-    if "states" in observed:
-        findings.append(_agreed(observed["states"]))
-    if "during" in observed:
-        findings.append(_during(observed["during"], budgets.steady_gap_s))
-    if "leader_before" in observed and "leader_after" in observed:
-        findings.append(_new_leader(observed))
-    if budgets.leader_s is not None:
-        findings.append(_within("another replica leads", "leader_s", budgets.leader_s, observed))
-    if "replaced_s" in observed:
-        findings.append(_replaced(observed, budgets.replaced_s))
-    elif budgets.replaced_s is not None:
-        findings.append(_within("pods Ready elsewhere", "replaced_s", budgets.replaced_s, observed))
-    if "pods_on_new_nodes" in observed:
-        findings.append(_scaled(observed))
-    if "snapshot_hash" in observed:
-        findings.append(_restored(observed))
-    if observed.get("left_out"):
-        findings.append(_left_out(observed["left_out"]))
-    if budgets.controllers_s is not None:
-        findings.append(_within("controllers and scheduler at work", "controllers_s", budgets.controllers_s, observed))
-    if budgets.first_write_s is not None:
-        findings.append(_within("a write acknowledged", "first_write_s", budgets.first_write_s, observed))
-    if budgets.converged_s is not None:
-        findings.append(_within("everything as it should be", "converged_s", budgets.converged_s, observed))
-    return findings
-
-
-def _within(what: str, name: str, budget_s: float, observed: Mapping[str, Any]) -> Finding:
-    """Judge a measured time. If the value is None, the awaited event never happened. If the name is missing, the time
-    was not observed."""
-    took_s = observed.get(name)
-    broken = []
-    if name in observed and took_s is None:
-        broken.append("not seen")
-    elif took_s is not None and float(took_s) > budget_s:
-        broken.append(f"took {float(took_s):.3f} s")
-    note = f"{float(took_s):.3f} s" if took_s is not None else ""
-    return judge(f"{what} within {budget_s:g} s", int(name in observed), broken, note=note)
-
-
-def _untouched(observed: Mapping[str, Any], allowed: int) -> Finding:
-    """Check that pods without a reason to stop were neither restarted nor replaced. This uses both the API and the
-    processes in the operating system."""
-    restarted, replaced = int(observed["pods_restarted"]), int(observed["pods_replaced_without_need"])
-    ended = int(observed["processes_ended"])
-    counts = {"restarted": restarted, "replaced without need": replaced, "whose process ended": ended}
-    broken = [f"{n} {what}" for what, n in counts.items() if n > allowed]
-    rule = "no pod restarted" if not allowed else f"at most {allowed} pods restarted"
-    # If every pod had a reason to stop, there was no pod to check.
-    at_least = 0 if observed.get("pods_excused") else 1
-    return judge(rule, int(observed["pods_watched"]), broken, at_least=at_least)
-
-
-def _left_out(kinds: Sequence[str]) -> Finding:
-    """Mention the optional faults that were impossible on this cluster, so that nobody assumes that the cluster
-    survived them."""
-    note = f"left out: {', '.join(dict.fromkeys(kinds))}"
-    return judge("random faults that cannot be made here", 0, [], at_least=0, note=note)
-
-
-def _new_leader(observed: Mapping[str, Any]) -> Finding:
-    old, new = observed["leader_before"], observed["leader_after"]
-    broken = []
-    if not new or new == old:
-        broken.append(f"the leader was {old} and is {new}")
-    if int(observed["term_after"]) <= int(observed["term_before"]):
-        broken.append(f"the term was {observed['term_before']} and is {observed['term_after']}")
-    # This is not a violation, because no client was disturbed for longer than the gap that is judged. But a returning
-    # replica should not cause an election, so the note mentions it.
-    later = int(observed.get("elections_after", 0))
-    note = f"{old} → {new}" + (f", then {later} more terms" if later else "")
-    return judge("another replica leads", 1, broken, note=note)
-
-
-def _replaced(observed: Mapping[str, Any], budget_s: float | None) -> Finding:
-    killed, took_s = int(observed.get("pods_killed", 0)), observed.get("replaced_s")
-    broken = []
-    if took_s is None:
-        broken.append("pods were not Ready elsewhere")
-    elif budget_s is not None and float(took_s) > budget_s:
-        broken.append(f"took {float(took_s):.2f} s")
-    note = f"{killed} pods in {float(took_s):.2f} s" if took_s is not None else f"{killed} pods"
-    rule = "pods Ready elsewhere" + ("" if budget_s is None else f" within {budget_s:g} s")
-    return judge(rule, killed, broken, note=note)
-
-
-def _scaled(observed: Mapping[str, Any]) -> Finding:
-    wanted, ready, took_s = int(observed["pods_wanted"]), int(observed["pods_ready"]), observed.get("scaled_s")
-    broken = [] if ready >= wanted and took_s is not None else [f"{ready} of {wanted} pods Ready"]
-    on_new = {str(k): int(v) for k, v in observed["pods_on_new_nodes"].items()}
-    broken += [f"{node} has no pod" for node, pods in on_new.items() if not pods]
-    note = ", ".join(f"{pods} on {node}" for node, pods in on_new.items())
-    return judge("all pods Ready, new nodes used", len(on_new), broken, note=note)
-
-
-def _restored(observed: Mapping[str, Any]) -> Finding:
-    broken = []
-    if observed["snapshot_hash"] != observed["restored_hash"]:
-        broken.append(f"state hash {observed['restored_hash']} is not the snapshot's {observed['snapshot_hash']}")
-    if observed["snapshot_digest"] != observed["served_digest"]:
-        broken.append("the keys served are not the snapshot's")
-    if int(observed["restored_revision"]) <= int(observed["revision_before_loss"]):
-        broken.append(f"revision {observed['restored_revision']} is not above {observed['revision_before_loss']}")
-    note = f"{observed['keys']} keys of revision {observed['snapshot_revision']}"
-    return judge("restored exactly, at a higher revision", int(observed["keys"]), broken, note=note)
-
-
-def _started_again(observed: Mapping[str, Any]) -> Finding:
-    """Check that each killed container restarted as often as it was killed, if its pod's restartPolicy allows that.
-    Additional restarts count as unnecessary restarts."""
-    wanted, found = int(observed["containers_restarts_expected"]), int(observed["containers_restarts_seen"])
-    broken = [f"{wanted} restarts expected, {found} seen"] if found < wanted else []
-    note = f"{int(observed['containers_killed'])} killed, {found} restarts"
-    return judge("every killed container started again", int(observed["containers_killed"]), broken, note=note)
-
-
-def _agreed(states: Mapping[str, Any]) -> Finding:
-    """Check that all replicas have the same state after all faults are undone. ``agree`` is None if a replica did not
-    answer, or was never seen at the same revision as another one."""
-    note = str(states.get("text", ""))
-    broken = [note] if states.get("agree") is False else []
-    checked = len(states.get("members", ())) if states.get("agree") is not None else 0
-    return judge("state hashes agree at an equal revision on all members", checked, broken, note=note)
-
-
-def _during(during: Mapping[str, Any], allowed_s: float | None) -> Finding:
-    """Show the steady state while faults were active. It is judged only if the experiment limits how long the steady
-    state may be lost."""
-    said: list[str] = []
-    broken: list[str] = []
-    for name, found in during.get("probes", {}).items():
-        if found["deviated"]:
-            longest_s = float(found["longest_s"])
-            text = f"{name}: {found['deviated']} of {found['asked']}, longest {longest_s:.1f} s"
-            (broken if allowed_s is not None and longest_s > allowed_s else said).append(text)
-    samples = int(during.get("samples", 0))
-    note = f"asked {samples} times; " + ("deviated: " + "; ".join(said) if said else "it held" if not broken else "")
-    rule = "steady state during" if allowed_s is None else f"steady state during: lost for at most {allowed_s:g} s"
-    return judge(rule, samples, broken, at_least=1 if allowed_s is not None else 0, note=note.rstrip("; "))

@@ -469,7 +469,8 @@ def _details(trials: Sequence[TrialReport]) -> list[Element]:
 _GAP: Final = "longest gap between acknowledged writes"
 _REPLACED: Final = "time until pods were Ready elsewhere"
 _FIRST_WRITE: Final = "first write after the loss"
-_WITH_TARGETS: Final = {"write gap": _GAP, "replaced": _REPLACED, "first write": _FIRST_WRITE}
+_P99: Final = "99th percentile of renewals and of the administrator's requests"
+_WITH_TARGETS: Final = {"write gap": _GAP, "replaced": _REPLACED, "first write": _FIRST_WRITE, "p99": _P99}
 
 
 @dataclass(frozen=True, slots=True)
@@ -496,6 +497,8 @@ def numbers(trial: TrialReport) -> list[TrialNumber]:
         ("time until controllers and scheduler worked", seen.get("controllers_s"), budgets.controllers_s, "s"),
         ("time until all pods were Ready", seen.get("scaled_s"), None, "s"),
         (_FIRST_WRITE, seen.get("first_write_s"), budgets.first_write_s, "s"),
+        (_P99, seen.get("api_p99_s"), budgets.api_p99_s, "s"),
+        ("time until all clients were served as before", seen.get("load_recovered_s"), budgets.load_recovered_s, "s"),
         ("time until everything was as before", seen.get("converged_s"), budgets.converged_s, "s"),
         ("steady state again", seen.get("recovered_s"), None, "s"),
         ("answered of all that was asked, %", _answered(trial), None, ""),

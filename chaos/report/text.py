@@ -35,6 +35,8 @@ _NUMBERS: Final[Sequence[tuple[str, Callable[[TrialReport], float | None]]]] = (
     ("controllers at work s", lambda trial: trial.observed.get("controllers_s")),
     ("all pods Ready s", lambda trial: trial.observed.get("scaled_s")),
     ("first write after the loss s", lambda trial: trial.observed.get("first_write_s")),
+    ("clients served as before s", lambda trial: trial.observed.get("load_recovered_s")),
+    ("p99 of renewals and administrator s", lambda trial: trial.observed.get("api_p99_s")),
     ("snapshot s", lambda trial: trial.observed.get("snapshot_s")),
     ("steady state again s", lambda trial: trial.observed.get("recovered_s")),
     ("operations failed", lambda trial: trial.served.operations_failed),
@@ -162,6 +164,7 @@ _RECOVERIES: Final = (
     ("controllers_s", "controllers {:.2f} s"),
     ("scaled_s", "all Ready {:.2f} s"),
     ("first_write_s", "restored {:.2f} s"),
+    ("load_recovered_s", "clients {:.2f} s"),
 )
 
 

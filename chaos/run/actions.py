@@ -19,6 +19,7 @@ from chaos.experiment.schedule import FaultChoice, FaultSchedule, ScheduledFault
 from chaos.faults import REGISTRY
 from chaos.faults import missing as missing_here
 from chaos.faults.state import restore
+from chaos.run.overload import delete_noisy_account
 from chaos.run.probes import PROBES, store_leader
 from chaos.run.trial import BlastRadiusError, Trial, catalogue_of
 from controlplane.base.rand import SeededRand
@@ -178,6 +179,7 @@ ACTIONS: Final[Mapping[str, Action]] = {
             "faults": "a list of {fault, target, mode, value, params, for_s, weight, optional}",
         },
     ),
+    "delete_noisy_account": Action("delete the service account of a flood during the flood", delete_noisy_account, {}),
     "restore": Action("restore the lost control plane from the saved snapshot", _restore, {}),
 }
 

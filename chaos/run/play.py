@@ -16,7 +16,9 @@ from typing import Any, Final
 
 from chaos.cluster.undo import DeviationError, FaultError, ImpossibleError
 from chaos.experiment.file import RANDOM_FAULTS, Activity, Experiment
+from chaos.judge.budgets import TrialBudgets
 from chaos.run.actions import ACTIONS, play_schedule
+from chaos.run.overload import observing_strain
 from chaos.run.probes import PROBES, states_of, within
 from chaos.run.steady_state import ActivityResult, NotSteadyError, SteadyState, SteadyStateWatch
 from chaos.run.trial import PodCensus, Trial
@@ -80,7 +82,10 @@ class _Play:
             trial.mark("deviated", what="steady state", when="before", text="; ".join(self._log.deviations))
             self._log.recovered = True  # no fault was injected
             return self._log
-        async with SteadyStateWatch(trial, experiment.hypothesis) as during:
+        async with (
+            observing_strain(trial, TrialBudgets.of(settings.budgets)),
+            SteadyStateWatch(trial, experiment.hypothesis) as during,
+        ):
             await self._guarded(self._method(), "the method")
             await self._guarded(self._play_all(experiment.rollbacks, self._log.rollbacks), "rollbacks")
             recovered = await self._undo()

@@ -19,6 +19,7 @@ from chaos.cluster.undo import JSON, DeviationError
 from chaos.faults import kubelets
 from chaos.judge.claims import BINDS_IN_FLIGHT
 from chaos.run.manager_probes import controllers_work, one_manager_works
+from chaos.run.overload import load_recovers
 from chaos.run.trial import Trial
 from chaos.workload import fetch
 from controlplane.base.errors import StatusError
@@ -403,6 +404,10 @@ PROBES: Final[Mapping[str, Probe]] = {
         "wait until killed containers are running again, by their restart counts", _containers_started_again, _WITHIN
     ),
     "replicas_whole": Probe("wait until every replica serves and has caught up", _replicas_whole, _WITHIN),
+    "load_recovers": Probe(
+        "wait until crowds are connected and bystanders are served quickly; measures load_recovered_s", load_recovers,
+        _WITHIN,
+    ),
     "writes_go_on": Probe("wait for an acknowledged write", _writes_go_on, _WITHIN),
 }  # fmt: skip
 

@@ -151,6 +151,7 @@ class Trial:
         self.mark(
             "fault", id=active.entry.id, fault=name, victims=list(injection.victims), params=dict(arguments),
             says=injection.says, excused=list(injection.excused),
+            **({"prepares": True} if REGISTRY[name].prepares else {}),
         )  # fmt: skip
         if self.census is not None:
             self.census.include(injection.victims)

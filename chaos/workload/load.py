@@ -10,6 +10,7 @@ from typing import Final, Protocol, Self
 from chaos.cluster.observe import processes_by_node
 from chaos.history import Listing, Recorder, Stalled
 from chaos.workload import AcknowledgedKeys, KeyWatcher, Reader, ServiceClient, Writer
+from chaos.workload.bystanders import BYSTANDER_PARTS, Bystanders
 from chaos.workload.deploy import Rollouts
 from chaos.workload.fresh import RETRY_AFTER_S, read_prefix
 from chaos.workload.leases import LeaseHolder, LockUser
@@ -27,7 +28,7 @@ from controlplane.transport.channel import Credentials
 __all__ = ["PARTS", "Load", "LoadError", "Rates", "StallDetector", "shared_prefix"]
 
 #: All parts that a load can have, and the default parts.
-PARTS: Final = ("kv", "watch", "http", "txn", "lease", "lock", "deploy", "stateful")
+PARTS: Final = ("kv", "watch", "http", "txn", "lease", "lock", "deploy", "stateful", "api", "dns")
 DEFAULT_PARTS: Final = ("kv", "watch", "http", "txn", "lease", "lock", "deploy")
 
 _CATCH_UP_TIMEOUT_S = 5.0
@@ -80,10 +81,10 @@ class Load:
             foreign: the endpoints are members of an etcd cluster.
             credentials: client credentials for the endpoints.
             api, cluster: needed by the part ``deploy``, which changes a Deployment and observes the processes of its
-            pods, and by the part ``stateful``.
+            pods, and by the parts ``stateful``, ``api`` and ``dns``.
 
         Raises:
-            ConfigError: a part is unknown, or ``deploy`` or ``stateful`` has no cluster.
+            ConfigError: a part is unknown, or needs a cluster and has none.
         """
         if unknown := sorted(set(parts) - set(PARTS)):
             raise ConfigError(f"workload {', '.join(unknown)} is unknown; there are: {', '.join(PARTS)}")
@@ -134,6 +135,11 @@ class Load:
             # observed of them, and the verdict says so.
             if not (cluster.remote or cluster.spec.has_images):
                 self._stateful = StatefulPods(api, recorder, clock, rand, len(cluster.spec.nodes))
+        self.bystanders: Bystanders | None = None
+        if BYSTANDER_PARTS & self._parts:
+            if cluster is None or cluster.remote:
+                raise ConfigError("the workloads api and dns need a local cluster: run this on the cluster's machine")
+            self.bystanders = Bystanders(self._parts, cluster, recorder, clock, rates.answer_s)
 
     def _client(self, endpoints: Sequence[str], first: str) -> EtcdClient:
         client = EtcdClient(
@@ -160,6 +166,8 @@ class Load:
             self._tasks.append(asyncio.create_task(self._rollouts.run(self._stopping)))
         if self._stateful is not None:
             await self._stateful.start()
+        if self.bystanders is not None:
+            self._tasks += map(asyncio.create_task, await self.bystanders.start(self._stopping))
 
     def check(self) -> None:
         """Raise LoadError if a part has ended."""
@@ -195,6 +203,8 @@ class Load:
             await self._rollouts.close()
         if self._stateful is not None:
             await self._stateful.close()
+        if self.bystanders is not None:
+            await self.bystanders.close()
         await asyncio.gather(*(client.close() for client in self._clients))
 
     def _running(self) -> list[asyncio.Task[None]]:

@@ -47,6 +47,7 @@ BUILDS: Final = {
         Build("stale_reads", "leader-isolated", "revisions follow real time"),
         Build("replaces_at_once", "stateful-cut-off", NEVER_TWO),
         Build("impatient_with_kubelets", "kubelet-kill", "the cluster did what the experiment expects"),
+        Build("no_admission", "list-flood", "99 % of Lease renewals answered within 1 s"),
     )
 }
 

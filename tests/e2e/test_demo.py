@@ -1,4 +1,4 @@
-"""The steps of ``make demo``: four experiments on real processes, judged by the recorded history."""
+"""The steps of ``make demo``: five experiments on real processes, judged by the recorded history."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_nobody_notices(demo: Demo) -> None:
     said = f"{done.stdout}\n{done.stderr}"
     assert done.returncode == 0, said
     assert done.stdout.rstrip().endswith("verdict: PASS")
-    for act in ("leader-kill", "node-kill", "scaling", "disaster"):
+    for act in ("leader-kill", "node-kill", "scaling", "noisy-program", "disaster"):
         assert re.search(rf"^{act} .* PASS$", done.stdout, re.MULTILINE), said
     report = json.loads(history(qd).with_name("report.json").read_text())
     acts = {act["act"]: act for act in report["acts"]}

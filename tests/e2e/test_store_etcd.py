@@ -14,7 +14,7 @@ from tests.e2e.support import SLACK, WEB, Qd
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.needs("etcd", "etcd-server")]
 
 PORT_BASE = 15400
-ACTS = ("leader-kill", "store-leader-kill", "node-kill", "scaling", "disaster")
+ACTS = ("leader-kill", "store-leader-kill", "node-kill", "scaling", "noisy-program", "disaster")
 
 
 @pytest.fixture

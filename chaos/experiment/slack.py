@@ -1,0 +1,46 @@
+"""Adapts an experiment to a busy machine, for ``--slack``."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Final
+
+from chaos.experiment.file import Activity, Experiment
+from chaos.judge.budgets import with_slack
+
+__all__ = ["eased"]
+
+#: The actions that overload a cluster, each with its arguments that are sizes.
+_SIZES: Final = {"tenant": ("pods", "keys"), "flood": ("clients",), "dns_flood": ("clients",), "crowd": ("clients",)}
+#: A fight needs two clients.
+_SIZE_MIN: Final = 2
+
+
+def eased(experiment: Experiment, slack: float) -> Experiment:
+    """Return the experiment with time limits that are ``slack`` times as long. Its description, and so its report,
+    says so.
+
+    A busy machine is overloaded already. So floods shrink by the same factor, and their elections and lost sessions are
+    not judged: these follow from timeouts of the cluster itself, which cannot be multiplied.
+    """
+    budgets = with_slack(experiment.settings.budgets, slack)
+    told = f"Used --slack {slack:g}: budgets and client timeouts were multiplied by this number."
+    if any(activity.func in _SIZES for activity in experiment.method):
+        budgets |= {"elections": None, "sessions_lost": None}
+        told += " Floods were divided by it, and elections and lost sessions were not judged."
+    return replace(
+        experiment,
+        method=tuple(_shrunk(activity, slack) for activity in experiment.method),
+        settings=replace(experiment.settings, budgets=budgets),
+        raw={**experiment.raw, "description": f"{experiment.description.rstrip()} {told}"},
+    )
+
+
+def _shrunk(activity: Activity, slack: float) -> Activity:
+    sizes = {
+        name: max(min(size, _SIZE_MIN), math.ceil(size / slack))
+        for name, size in activity.arguments.items()
+        if name in _SIZES.get(activity.func, ()) and isinstance(size, int)
+    }
+    return replace(activity, arguments={**activity.arguments, **sizes})

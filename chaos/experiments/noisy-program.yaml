@@ -1,0 +1,48 @@
+title: a program floods the API
+description: >-
+  One service account lists all pods from 300 connections. Another program renews its Lease, the administrator reads,
+  and neither notices.
+tags: [demo, overload]
+steady-state-hypothesis:
+  title: the control plane serves and the workload answers
+  probes:
+    - type: probe
+      name: every replica serves
+      tolerance: true
+      provider: {type: python, module: chaos.ctk.probes, func: all_replicas_serve}
+    - type: probe
+      name: a write is acknowledged and read back
+      tolerance: true
+      provider: {type: python, module: chaos.ctk.probes, func: write_acknowledged}
+    - type: probe
+      name: the Service answers
+      tolerance: true
+      provider: {type: python, module: chaos.ctk.probes, func: service_answers}
+method:
+  - type: action
+    name: a tenant stores its objects
+    provider: {type: python, module: chaos.ctk.actions, func: tenant, arguments: {pods: 300}}
+  - type: action
+    name: flood the API with lists
+    provider:
+      type: python
+      module: chaos.ctk.actions
+      func: flood
+      arguments: {requests: list, clients: 300, for_s: 5}
+  - type: probe
+    name: all clients are served as before
+    provider: {type: python, module: chaos.ctk.probes, func: load_recovers}
+rollbacks:
+  - type: action
+    name: undo the remaining faults
+    provider: {type: python, module: chaos.ctk.actions, func: heal}
+extensions:
+  - name: quarterdeck
+    budgets:
+      api_p99_s: 1.0
+      load_recovered_s: 5
+      elections: 0
+      sessions_lost: 0
+      memory_mib: 400
+    workload: [kv, watch, http, api]
+    proves: [load-under-fault]

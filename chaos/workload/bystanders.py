@@ -1,0 +1,246 @@
+"""Programs that must not notice an overload: one renews Leases, an administrator reads, and a pod resolves a name.
+
+Each sends ten requests a second, whether or not the earlier ones have ended, to the replicas or nodes in turn. Their
+operations have the kind ``api``, and the part ``renewal``, ``admin`` or ``dns``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection, Coroutine
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from itertools import count
+from typing import Any, Final
+
+import aiohttp
+
+from chaos.cluster.cluster import NAMESPACE, WORKLOAD
+from chaos.cluster.undo import FaultError
+from chaos.flood import dns, tenant
+from chaos.history import Op, Recorder
+from chaos.workload.pace import Pace
+from controlplane.base.clock import Clock
+from controlplane.local.cluster import LocalCluster
+from controlplane.transport.tls import client_context
+
+__all__ = ["BYSTANDER_PARTS", "Bystanders", "QuickStreak"]
+
+log = logging.getLogger(__name__)
+
+#: The parts of a load that this module provides.
+BYSTANDER_PARTS: Final = frozenset({"api", "dns"})
+_OWN_NAMESPACE, _ACCOUNT = "chaos-bystander", "renewer"
+_LEASES: Final = f"/apis/coordination.k8s.io/v1/namespaces/{_OWN_NAMESPACE}/leases"
+_RATE_PER_S: Final = 10.0
+#: Each Lease is renewed every two seconds, as in a leader election of client-go.
+_LEASE_COUNT: Final = 20
+_NEXT_REPLICA_S: Final = 0.01
+_DNS_RETRY_S: Final = 0.25
+#: The time for new permissions to reach all replicas, and for the removal of the namespace to be accepted.
+_PERMITTED_S, _REMOVAL_S = 30.0, 5.0
+#: A client has recovered when this number of requests in a row succeeded, each within this time.
+_STREAK, _QUICK_S = 5, 0.5
+#: The number of requests that a streak remembers: those of five minutes.
+_REMEMBERED: Final = 3_000
+
+#: Sends the request with a number. Returns the reason of a failure, or an empty string.
+_Request = Callable[[int], Awaitable[str]]
+
+
+@dataclass(slots=True)
+class _Sent:
+    at_s: float
+    is_quick: bool = False
+
+
+class QuickStreak:
+    """Finds the moment from which the requests of one client succeeded quickly again."""
+
+    def __init__(self) -> None:
+        self._sent: deque[_Sent] = deque(maxlen=_REMEMBERED)
+
+    def begin(self, at_s: float) -> Callable[[float], None]:
+        """Note a request. Call the result with the time at which it succeeded."""
+        sent = _Sent(at_s)
+        self._sent.append(sent)
+
+        def succeeded(now_s: float) -> None:
+            sent.is_quick = now_s - at_s <= _QUICK_S
+
+        return succeeded
+
+    def began_s(self, after_s: float) -> float | None:
+        """Return when the first streak after a moment began, or None if there is none yet."""
+        streak: list[float] = []
+        for sent in self._sent:
+            streak = [*streak, sent.at_s] if sent.is_quick and sent.at_s >= after_s else []
+            if len(streak) == _STREAK:
+                return streak[0]
+        return None
+
+
+class Bystanders:
+    """The clients of the parts ``api`` and ``dns``. ``timeout_s`` limits a request with all its attempts."""
+
+    def __init__(
+        self, parts: Collection[str], local: LocalCluster, recorder: Recorder, clock: Clock, timeout_s: float
+    ) -> None:
+        self._parts = parts
+        self._local = local
+        self._recorder = recorder
+        self._clock = clock
+        self._timeout_s = timeout_s
+        self._stack = AsyncExitStack()
+        self._streaks: list[QuickStreak] = []
+
+    async def start(self, stopping: asyncio.Event) -> list[Coroutine[Any, Any, None]]:
+        """Prepare the clients, and return them. They run until ``stopping`` is set. Raises FaultError."""
+        requests: dict[str, _Request] = {}
+        if "api" in self._parts:
+            requests |= await self._api_requests()
+        if "dns" in self._parts:
+            resolvers = []
+            for node in self._local.spec.nodes:
+                udp = self._stack.enter_context(await asyncio.to_thread(dns.socket_on, self._local, node.name))
+                resolvers.append(_Resolver(udp, dns.server_of(self._local, node.name)))
+                self._stack.callback(resolvers[-1].close)
+            requests["dns"] = lambda number: resolvers[number % len(resolvers)].resolve(number)
+        return [self._repeat(part, request, stopping) for part, request in requests.items()]
+
+    def recovered_s(self, after_s: float) -> float | None:
+        """Return the moment after ``after_s`` from which all clients were served quickly, or None if there is none."""
+        moments = [streak.began_s(after_s) for streak in self._streaks]
+        return None if None in moments else max(filter(None, moments), default=after_s)
+
+    async def close(self) -> None:
+        """Close the connections, and delete the namespace."""
+        await self._stack.aclose()
+
+    async def _api_requests(self) -> dict[str, _Request]:
+        local, secure = self._local, self._local.spec.tls
+        self._stack.push_async_callback(self._remove)
+        async with tenant.administrator(local) as client:
+            await tenant.create_namespace(client, _OWN_NAMESPACE, [_ACCOUNT])
+            await client.create(_LEASES, ({"metadata": {"name": f"lease-{n}"}} for n in range(_LEASE_COUNT)))
+            token = await tenant.token_of(client, _OWN_NAMESPACE, _ACCOUNT) if secure else ""
+        renewer = await self._session(ssl.create_default_context(cafile=local.pki.ca) if secure else None, token)
+        admin = await self._session(client_context(local.pki.admin) if secure else None, "")
+
+        def renew(number: int) -> Awaitable[str]:
+            now = datetime.fromtimestamp(self._clock.wall_ms() / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+            path = f"{_LEASES}/lease-{number % _LEASE_COUNT}"
+            return self._send(renewer, "PATCH", path, {"spec": {"renewTime": now}}, number)
+
+        deadline_s = self._clock.monotonic() + _PERMITTED_S
+        for number in range(len(local.spec.replicas)):
+            while why := await self._limited(renew, number):
+                if self._clock.monotonic() > deadline_s:
+                    raise FaultError(f"a new service account cannot renew its Lease: {why}")
+                await self._clock.sleep(1 / _RATE_PER_S)
+        read = partial(self._send, admin, "GET", f"/apis/apps/v1/namespaces/{NAMESPACE}/deployments/{WORKLOAD}", None)
+        return {"renewal": renew, "admin": read}
+
+    async def _session(self, tls: ssl.SSLContext | None, token: str) -> aiohttp.ClientSession:
+        headers = {"Content-Type": "application/merge-patch+json"} | (
+            {"Authorization": f"Bearer {token}"} if token else {}
+        )
+        connector, unlimited = aiohttp.TCPConnector(ssl=tls or False), aiohttp.ClientTimeout()
+        return await self._stack.enter_async_context(
+            aiohttp.ClientSession(connector=connector, headers=headers, timeout=unlimited)
+        )
+
+    async def _send(self, session: aiohttp.ClientSession, method: str, path: str, body: Any, number: int) -> str:
+        """Send a request as client-go does behind a load balancer: try the next replica if the connection fails, and
+        repeat a refused request only after ``Retry-After``."""
+        while True:
+            urls = tenant.http_urls(self._local)
+            try:
+                async with session.request(method, urls[number % len(urls)] + path, json=body) as answer:
+                    text = await answer.text()
+            except aiohttp.ClientError:
+                pause_s = _NEXT_REPLICA_S
+            else:
+                if answer.ok:
+                    return ""
+                if "Retry-After" not in answer.headers:
+                    return f"status {answer.status}: {text[:300]}"
+                pause_s = float(answer.headers["Retry-After"])
+            number += 1
+            await self._clock.sleep(pause_s)
+
+    async def _limited(self, request: _Request, number: int) -> str:
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                return await request(number)
+        except TimeoutError:
+            return f"no answer in {self._timeout_s:g} s"
+
+    async def _repeat(self, part: str, request: _Request, stopping: asyncio.Event) -> None:
+        recorder, pace, streak = self._recorder, Pace(_RATE_PER_S, self._clock), QuickStreak()
+        self._streaks.append(streak)
+
+        async def record(number: int) -> None:
+            call_ns, succeeded = recorder.now_ns(), streak.begin(self._clock.monotonic())
+            why = await self._limited(request, number)
+            if not why:
+                succeeded(self._clock.monotonic())
+            recorder.op(
+                Op(
+                    recorder.next_id(), f"{part}.{number}", "api", "", "", call_ns, recorder.now_ns(),
+                    "ok" if not why else "info" if part == "renewal" else "fail", error=why, part=part,
+                )
+            )  # fmt: skip
+
+        async with asyncio.TaskGroup() as outstanding:
+            for number in count():
+                await pace.slot()
+                if stopping.is_set():
+                    return
+                outstanding.create_task(record(number))
+
+    async def _remove(self) -> None:
+        try:
+            async with asyncio.timeout(_REMOVAL_S), tenant.administrator(self._local) as client:
+                await tenant.remove(client, _OWN_NAMESPACE, wait=False)
+        except (TimeoutError, FaultError) as error:
+            log.warning("the namespace %s is left for the next run to delete: %r", _OWN_NAMESPACE, error)
+
+
+class _Resolver:
+    """Resolves the workload's Service at one DNS server. Like any resolver, it repeats a query that gets no answer."""
+
+    def __init__(self, udp: socket.socket, server: tuple[str, int]) -> None:
+        self._udp = udp
+        self._server = server
+        #: The outstanding queries by their id, which is their first two bytes.
+        self._waiting: dict[bytes, asyncio.Future[bytes]] = {}
+        asyncio.get_running_loop().add_reader(udp, self._read)
+
+    async def resolve(self, number: int) -> str:
+        query = dns.query(number, f"{WORKLOAD}.{NAMESPACE}.svc")
+        answer = self._waiting[query[:2]] = asyncio.get_running_loop().create_future()
+        try:
+            while not answer.done():
+                self._udp.sendto(query, self._server)
+                await asyncio.wait([answer], timeout=_DNS_RETRY_S)
+        except OSError as error:
+            return str(error)
+        finally:
+            del self._waiting[query[:2]]
+        return "" if dns.has_address(answer.result()) else "the answer has no address"
+
+    def close(self) -> None:
+        asyncio.get_running_loop().remove_reader(self._udp)
+
+    def _read(self) -> None:
+        with suppress(BlockingIOError):
+            data = self._udp.recv(dns.ANSWER_BYTES_MAX)
+            if (answer := self._waiting.get(data[:2])) is not None and not answer.done():
+                answer.set_result(data)
