@@ -19,7 +19,8 @@ rewrites the addresses in the packets of the pod's connection, so that it can ac
 namespace. Datagrams are sent from sockets of the host.
 
 Connections to the pod: the ports on which the pod's programs listen are open at the pod's address on the host. Other
-ports refuse connections, as probes and Services expect.
+ports refuse connections, as probes and Services expect. TCP servers see the address of their client, except for the
+host's 127.0.0.1, which they would trust as their own.
 
 The variable ``QD_LOW_PORTS`` has the lowest port that the agent may open, and the number that is added to lower ports
 on the host. See ``controlplane.base.low_ports``.
@@ -57,7 +58,9 @@ _GET_USERNS = 0xB701
 _TUNSETIFF, _TUN, _NO_PACKET_INFO = 0x400454CA, 0x0001, 0x1000
 _BIND_ADDRESS_NO_PORT = 24
 _SOCK_DIAG = 4
-_NEWLINK, _NEWADDR, _DELADDR, _NEWROUTE = 16, 20, 21, 24
+_NEWLINK, _NEWADDR, _DELADDR, _NEWROUTE, _NEWRULE = 16, 20, 21, 24, 32
+#: The mark of connections in which this process has the address of a client, and the number of their routing table.
+_OF_CLIENTS = 113
 _DEVICE = "eth0"
 _MTU = 65520
 _TCP, _UDP, _ICMP = 6, 17, 1
@@ -239,6 +242,21 @@ def _make_device(address: str) -> int:
     route = struct.pack("=BBBBBBBBI", 2, 0, 0, 0, 254, 4, 0, 1, 0)
     _ask_kernel(_NEWROUTE, route + _attribute(4, struct.pack("=I", number)) + _attribute(7, own))
     return device
+
+
+def _route_answers_to_clients() -> bool:
+    """Let the namespace of this thread deliver the answers to marked connections locally, whatever their address.
+    Return whether the kernel supports this."""
+    route = struct.pack("=BBBBBBBBI", 2, 0, 0, 0, _OF_CLIENTS, 4, 254, 2, 0)  # local default, in scope host
+    rule = struct.pack("=BBBBBBBBI", 2, 0, 0, 0, _OF_CLIENTS, 0, 0, 1, 0)  # look up the table
+    try:
+        _ask_kernel(_NEWRULE, rule + _attribute(10, struct.pack("=I", _OF_CLIENTS)))
+        _ask_kernel(_NEWROUTE, route + _attribute(4, struct.pack("=I", 1)))
+        for name in ("tcp_fwmark_accept", "fwmark_reflect"):  # answers get the mark of their question
+            Path("/proc/sys/net/ipv4", name).write_text("1")
+    except OSError:
+        return False
+    return True
 
 
 # -- connections -------------------------------------------------------------------------------------------------------
@@ -550,9 +568,18 @@ class _ToPod:
     Args:
         inside: opens a socket inside the namespace.
         say: reports a problem to the agent.
+        shows_clients: see :func:`_route_answers_to_clients`.
     """
 
-    def __init__(self, address: str, inside: Callable[[int], socket.socket], say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        address: str,
+        inside: Callable[[int], socket.socket],
+        say: Callable[[str], None],
+        *,
+        shows_clients: bool = False,
+    ) -> None:
+        self._shows_clients = shows_clients
         self._address = address
         self._inside = inside
         self._say = say
@@ -609,15 +636,20 @@ class _ToPod:
 
     async def _serve(self, listener: socket.socket, port: int) -> None:
         while True:
-            sock, _ = await _accepted(listener)
-            task = asyncio.get_running_loop().create_task(self._connect(sock, port))
+            sock, (client, _) = await _accepted(listener)
+            task = asyncio.get_running_loop().create_task(self._connect(sock, port, client))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _connect(self, sock: socket.socket, port: int) -> None:
+    async def _connect(self, sock: socket.socket, port: int, client: str) -> None:
         target = None
         try:
             target = self._inside(socket.SOCK_STREAM)
+            if self._shows_clients and not client.startswith("127.0."):
+                target.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, _OF_CLIENTS)
+                target.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
+                target.setsockopt(socket.IPPROTO_IP, _BIND_ADDRESS_NO_PORT, 1)
+                target.bind((client, 0))
             await asyncio.get_running_loop().sock_connect(target, (self._address, port))
         except OSError:  # the program has just ended, so refuse further clients
             if (socket.SOCK_STREAM, port) in self._open:
@@ -673,6 +705,7 @@ class _Network:
         if os.path.samefile("/proc/self/ns/net", f"/proc/self/task/{self.thread_id}/ns/net"):
             raise OSError(errno.EINVAL, "the pod has the host's network, which must not be changed")
         self.device = self._thread.submit(_make_device, address).result()
+        self.shows_clients = self._thread.submit(_route_answers_to_clients).result()
         sysctls = {} if joined else json.loads(os.environ.get("QD_SYSCTLS", "{}"))
         self.sysctl_problems = self._thread.submit(set_sysctls, sysctls).result()
         self._sockets = self._thread.submit(socket.socket, socket.AF_NETLINK, socket.SOCK_RAW, _SOCK_DIAG).result()
@@ -736,7 +769,7 @@ async def _serve(network: _Network, status: int) -> None:
     relay.bind((network.address, _RELAY_PORT))
     relay.listen(_BACKLOG)
     from_pod = _FromPod(network.device, network.address, relay)
-    to_pod = _ToPod(network.address, network.open, say)
+    to_pod = _ToPod(network.address, network.open, say, shows_clients=network.shows_clients)
     from_pod.start()
     await _check_route(network)
     network.ports()  # if the kernel cannot list ports, fail before the network is reported as ready
