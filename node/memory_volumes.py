@@ -17,7 +17,7 @@ from controlplane.base.directories import unmount_below
 from controlplane.kube.pod_amounts import amounts, of_pod
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Volume
 from node.layout import Layout
-from node.runtime.mount_helper import mount_memory
+from node.runtime.helper.linux import mount_memory
 
 __all__ = ["can_mount_memory", "is_in_memory", "make_in_memory", "release_memory"]
 

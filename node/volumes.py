@@ -109,13 +109,14 @@ class PodVolumes:
                 directory.chmod(0o777)  # as in Kubernetes, containers of any user can write to it
             if self._in_memory and is_in_memory(volume):
                 make_in_memory(directory, pod, volume)
+            if (gid := _group_of(pod)) is not None:
+                await asyncio.to_thread(give_to_group, directory, gid)
         elif source.HasField("hostPath"):
             _check_host_path(source.hostPath)
         elif claim := claim_name(pod, volume):
             await self._bring(pod, claim, directory)
         elif _is_made_of_objects(volume):
             directory.mkdir(parents=True, exist_ok=True)
-            directory.chmod(0o755)
             written = (directory / _DATA).is_symlink()
             try:
                 async with asyncio.timeout(_ASK_S if written else None):
@@ -359,7 +360,10 @@ def _replace(directory: Path, files: Mapping[str, _File], gid: int | None) -> No
 
 
 def _write(version: Path, files: Mapping[str, _File], gid: int | None) -> None:
-    version.chmod(0o755)
+    for directory in (version.parent, version):
+        if gid is not None:
+            os.chown(directory, -1, gid)
+        directory.chmod(0o755 if gid is None else 0o2755)
     for path, file in files.items():
         target = version / path
         target.parent.mkdir(parents=True, exist_ok=True)

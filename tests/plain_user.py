@@ -17,7 +17,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from node.runtime.mount_helper import bind, mount_memory
+from node.runtime.helper.linux import bind, mount_memory
 
 __all__ = ["FIRST_SUBORDINATE_ID", "UID", "as_plain_user"]
 

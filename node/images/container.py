@@ -6,7 +6,8 @@ from __future__ import annotations
 import dataclasses
 import os
 import re
-import signal
+import stat
+from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,19 +20,24 @@ from node.images.unpack import resolve_inside
 from node.runtime.base import ContainerConfig, CreateError, Mount
 from node.runtime.cri.messages import check_user
 
-__all__ = ["ImageUser", "of_image", "switched_user"]
+__all__ = ["ImageUser", "declared_volumes", "of_image", "switched_user"]
 
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _ID_MAX: Final = (1 << 32) - 2
 _DIGITS_MAX: Final = 10
 _FILE_BYTES_MAX: Final = 1 << 20
-#: Limits that keep the search quick: the size of an entry point, and the number of directories in ``PATH``.
+#: Limits that keep the search quick: the size of a script, the number of directories in ``PATH``, the number of paths
+#: that are tried, and the number of scripts that may come between the command and the entry point.
 _SCRIPT_BYTES_MAX: Final = 64 << 10
 _PLACES_MAX: Final = 64
+_PATHS_MAX: Final = 1_000
+_WRAPPERS_MAX: Final = 3
+_WORD: Final = re.compile(r"\$?\{?[\w./][-\w./]*")
 _ASKS_FOR_USER: Final = re.compile(r"\bid -u\b|\$\{?E?UID\b|\bwhoami\b")
 #: A command that switches users. The pattern captures the user's name, number or variable.
 _SWITCH: Final = re.compile(
-    r"""(?:\b(?:gosu|su-exec|setuidgid|runuser -u) +|--(?:reuid|userspec)[= ])["']?([\w$][-\w{}]*)"""
+    r"""(?:\b(?:gosu|su-exec|setuidgid|(?:runuser|chpst|sudo)(?: -[EH]+)* -u) +|--(?:reuid|userspec)[= ]"""
+    r"""|\bsu(?: -[lmp]?| -s \S+)* +(?=.*(?:\$0|BASH_SOURCE)))["']?([\w$][-\w{}]*)"""
 )
 
 
@@ -67,28 +73,74 @@ def of_image(config: ContainerConfig, image: Image) -> tuple[ContainerConfig, Im
         working_dir=config.working_dir or get(settings, "WorkingDir", str) or "/",
         links={},
         mounts=[_placed(mount, image.root) for mount in config.mounts],
-        stop_signal=container.lifecycle.stopSignal or _signal(get(settings, "StopSignal", str)),
+        stop_signal=container.lifecycle.stopSignal or get(settings, "StopSignal", str) or "SIGTERM",
         run_as=(),
     )
     return completed, user
 
 
+def declared_volumes(config: ContainerConfig, image: Image) -> list[str]:
+    """Return the directories that an image declares with ``VOLUME``, except for those in the pod's own volumes.
+    ``config`` is a result of :func:`of_image`."""
+    found = set()
+    for path in get(image.settings, "Volumes", dict):
+        try:
+            place = resolve_inside(str(image.root), path)
+        except (OSError, ValueError):  # a loop of links, or a NUL character
+            continue
+        if os.path.isdir(place) and (inside := place.removeprefix(str(image.root))):
+            found.add(inside)
+    return sorted(one for one in found if not any(Path(one).is_relative_to(mount.path) for mount in config.mounts))
+
+
 def switched_user(config: ContainerConfig, image: Image) -> str | None:
     """Return the name of the user to whom a container's entry point switches if it finds that it runs as root.
 
-    The result is None if the container's program is no such script, and empty if the script does not name a user of the
-    image. ``config`` is a result of :func:`of_image`.
+    The result is None if the container's command leads to no such script, and empty if the script does not name a user
+    of the image. ``config`` is a result of :func:`of_image`.
     """
-    program = config.argv[0]
-    places = [""] if "/" in program else config.env["PATH"].split(":", _PLACES_MAX)[:_PLACES_MAX]
-    paths = (os.path.join(config.working_dir, place, program) for place in places)
-    script = next(filter(None, (_read(image.root, path, _SCRIPT_BYTES_MAX) for path in paths)), "")
-    code = "\n".join(line for line in script.splitlines() if not line.lstrip().startswith("#"))
-    wanted = _SWITCH.findall(code)
-    if not (script.startswith("#!") and wanted and _ASKS_FOR_USER.search(code)):
-        return None
-    names = {key: one[0] for one in _lines(image.root, "/etc/passwd", 7) if one[2] != "0" for key in (one[0], one[2])}
-    return next((names[one] for one in wanted if one in names), "")
+    for code in _scripts(config, image):
+        if (wanted := _SWITCH.findall(code)) and _ASKS_FOR_USER.search(code):
+            accounts = [one for one in _lines(image.root, "/etc/passwd", 7) if one[2] != "0"]
+            names = {key: one[0] for one in accounts for key in (one[0], one[2])}
+            return next((names[one] for word in wanted if (one := _expanded(word, config.env)) in names), "")
+    return None
+
+
+def _scripts(config: ContainerConfig, image: Image) -> Iterator[str]:
+    """Yield a container's command, and the code of the scripts that it names, directly or through other scripts.
+
+    Commands often wrap the entry point: in ``sh -c``, in ``tini``, or in a script from a ConfigMap.
+    """
+    places = config.env["PATH"].split(":", _PLACES_MAX)[:_PLACES_MAX]
+    waiting, tried = deque([(" ".join(config.argv)[:_SCRIPT_BYTES_MAX], 0)]), set[str]()
+    while waiting:
+        code, depth = waiting.popleft()
+        yield code
+        for word in dict.fromkeys(_WORD.findall(code)) if depth <= _WRAPPERS_MAX else ():
+            name = _expanded(word, config.env)
+            for place in [""] if "/" in name else [*places, ""]:
+                path = os.path.normpath(os.path.join(config.working_dir, place, name))
+                if path in tried or len(tried) >= _PATHS_MAX:
+                    continue
+                tried.add(path)
+                text = _read_in_container(config, image, path)
+                if text.startswith("#!") or (text and path.endswith(".sh")):
+                    lines = (line for line in text.splitlines() if not line.lstrip().startswith("#"))
+                    waiting.append(("\n".join(lines), depth + 1))
+
+
+def _expanded(word: str, env: Mapping[str, str]) -> str:
+    return env.get(word.strip("${}"), "") if word.startswith("$") else word
+
+
+def _read_in_container(config: ContainerConfig, image: Image, path: str) -> str:
+    """Return the beginning of a file in the image or in one of the container's volumes."""
+    around = [one for one in config.mounts if Path(path).is_relative_to(one.path)]
+    if not around:
+        return _read(image.root, path, _SCRIPT_BYTES_MAX)
+    mount = max(around, key=lambda one: len(one.path))
+    return _read(mount.source, f"{mount.inside}/{Path(path).relative_to(mount.path)}", _SCRIPT_BYTES_MAX)
 
 
 def _texts(settings: Mapping[str, Any], key: str) -> tuple[str, ...]:
@@ -99,16 +151,6 @@ def _placed(mount: Mount, root: Path) -> Mount:
     """Resolve links of the image in the path of a mount. For example, /var/run may be a link to /run."""
     place = resolve_inside(str(root), mount.path).removeprefix(str(root))
     return dataclasses.replace(mount, path=place)
-
-
-def _signal(text: str) -> str:
-    """Return the name of a signal. Images may also give its number."""
-    try:
-        if text.isdecimal():
-            return signal.Signals(int(text)).name
-        return signal.Signals[f"SIG{text.upper().removeprefix('SIG')}"].name
-    except (KeyError, ValueError):  # the signal is missing or unknown, or has no name
-        return "SIGTERM"
 
 
 def _user(config: ContainerConfig, image: Image) -> ImageUser:
@@ -157,12 +199,11 @@ def _lines(root: Path, path: str, fields: int) -> Iterator[Sequence[str]]:
 
 def _read(root: Path, path: str, bytes_max: int) -> str:
     """Return the beginning of a file of the image. Empty if there is no such file."""
-
-    def open_plain(place: str, flags: int) -> int:
-        return os.open(place, flags | os.O_NONBLOCK | os.O_NOFOLLOW)
-
     try:
-        with open(resolve_inside(str(root), path), errors="replace", opener=open_plain) as file:
+        place = resolve_inside(str(root), path)
+        if not stat.S_ISREG(os.lstat(place).st_mode):  # opening a device or a pipe can have effects
+            return ""
+        with open(os.open(place, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW), errors="replace") as file:
             return file.read(bytes_max)
     except (OSError, ValueError):  # a NUL character in the path causes a ValueError
         return ""

@@ -233,7 +233,7 @@ class Command(Protocol):
     """A command that runs in a container. The caller that has started the command must always call :meth:`end`.
 
     Attributes:
-        ended: is set when the command and all processes that it has started have ended.
+        ended: is set when the command has ended. Processes that it has started in the background keep running.
         exit_code: the exit code, after ``ended`` is set. It is 128 + N if signal N has ended the command.
     """
 
@@ -265,7 +265,7 @@ class Command(Protocol):
         ...
 
     async def end(self) -> None:
-        """Kill all remaining processes of the command, and wait for their end. No other method may be running."""
+        """Kill the command if it still runs, and wait for its end. No other method may be running."""
         ...
 
 

@@ -1,8 +1,4 @@
-"""Computes the Linux capabilities of a process that runs an image. The module has no side effects.
-
-A container that sets neither ``privileged`` nor ``capabilities`` keeps all capabilities of its agent or of its user
-namespace, because existing pods may rely on them.
-"""
+"""Computes the Linux capabilities of a process that runs an image, as containerd does. It has no side effects."""
 
 from __future__ import annotations
 
@@ -33,12 +29,11 @@ _USUAL: Final = frozenset(
 
 def bounding_set(context: SecurityContext) -> int | None:
     """Return the capabilities that a container may have, as a bit mask. None if they are not limited."""
-    if context.privileged or not (context.HasField("privileged") or context.HasField("capabilities")):
+    if context.privileged:
         return None
     added, dropped = _plain(context.capabilities.add), _plain(context.capabilities.drop)
     base = () if "ALL" in dropped else _NAMES if "ALL" in added else _USUAL
-    # With containerd 2, containers need no capability for ports below 1024, so manifests often drop it.
-    kept = ({*base, *added} - dropped) | {"NET_BIND_SERVICE"}
+    kept = {*base, *added} - dropped
     return sum(1 << number for number, name in enumerate(_NAMES) if name in kept)
 
 

@@ -1,8 +1,8 @@
 """Uses control groups to limit the memory and the processor time of containers.
 
-The agent can use control groups if it may create its own. This is the case if no other program manages them, or if
-systemd has delegated the agent's group (``Delegate=yes`` with ``DelegateSubgroup=agent``). Otherwise the agent measures
-memory itself (``memory``), and processor time is not limited.
+The agent can use control groups if it may create its own. This is the case if no other program manages them, as in a
+container, or if systemd has delegated the agent's group: a scope with ``Delegate=yes``, or a service that also has
+``DelegateSubgroup=agent``. Otherwise the agent measures memory itself (``memory``), and processor time is not limited.
 """
 
 from __future__ import annotations
@@ -17,6 +17,11 @@ __all__ = ["ControlGroups", "join", "leave", "was_out_of_memory"]
 #: The period of the CPU quota, and the smallest quota that the kernel accepts.
 _CPU_PERIOD_US, _CPU_QUOTA_US_MIN = 100_000, 1_000
 
+#: The group for the processes that were in the parent, with version 2. Docker in Docker and k3s use the same name.
+_LEAF = "init"
+#: How often processes are moved to the leaf, because they may fork meanwhile.
+_MOVES_MAX = 10
+
 
 class ControlGroups:
     """The parent of the containers' control groups. ``unified``: the group has version 2."""
@@ -27,19 +32,21 @@ class ControlGroups:
 
     @classmethod
     def find(cls, proc: Path = Path("/proc/self"), controller: str = "memory") -> ControlGroups | None:
-        """Return the group in which this process can create groups that limit ``controller``. None if there is none."""
+        """Return the group in which this process can create groups that limit ``controller``. None if there is none.
+
+        With version 2, this enables the controller, and may move the processes of the group to a group inside of it.
+        """
         try:
             for unified, mount, root in _mounts((proc / "mountinfo").read_text(), controller):
                 own = _own_path((proc / "cgroup").read_text(), controller, unified=unified)
                 if own is None:
                     continue
-                parent = mount / os.path.relpath(own, root)
-                if own != root:
-                    parent = parent.parent
-                    if not unified or not _is_delegated(parent):
-                        continue
-                if not unified or _may_limit(parent, controller):
-                    return cls(parent, unified=unified)
+                group = mount / os.path.relpath(own, root)
+                if not unified and own == root:
+                    return cls(group, unified=False)
+                parent = _unified_parent(group, mount) if unified else None
+                if parent is not None and _may_limit(parent, controller):
+                    return cls(parent, unified=True)
         except OSError:
             pass  # the machine has no control groups, or this process may not use them
         return None
@@ -131,6 +138,17 @@ def _own_path(cgroup: str, controller: str, *, unified: bool) -> str | None:
     return None
 
 
+def _unified_parent(own: Path, top: Path) -> Path | None:
+    """Return the group of version 2 that an agent in the group ``own`` may divide. ``top`` is the highest group that it
+    sees.
+
+    A service's own group is not divided, because systemd could not start the service in it again while pods run.
+    """
+    if own == top or (own.suffix == ".scope" and _is_delegated(own)):
+        return own
+    return own.parent if own == top / _LEAF or _is_delegated(own.parent) else None
+
+
 def _is_delegated(group: Path) -> bool:
     for name in ("trusted.delegate", "user.delegate"):
         with contextlib.suppress(OSError):
@@ -142,15 +160,30 @@ def _is_delegated(group: Path) -> bool:
 def _may_limit(parent: Path, controller: str) -> bool:
     """Return whether groups of version 2 below ``parent`` have a controller. Enable the controller if necessary.
 
-    The kernel refuses this (OSError) while ``parent`` itself contains processes. The agent does not move itself out of
-    ``parent``, because then the manager of that group could not start processes in it any more.
+    Only the machine's highest group, which has no type, can have both processes and controllers for the groups below.
+    So the processes of any other group are moved to a leaf first. Raises OSError.
     """
     if controller not in (parent / "cgroup.controllers").read_text().split():
+        return False
+    if (parent / "cgroup.type").exists() and not _move_to_leaf(parent):
         return False
     control = parent / "cgroup.subtree_control"
     if controller not in control.read_text().split():
         control.write_text(f"+{controller}")
     return True
+
+
+def _move_to_leaf(parent: Path) -> bool:
+    """Move all processes of a group to a group inside of it. Return whether none is left. Raises OSError."""
+    for _ in range(_MOVES_MAX):
+        pids = (parent / "cgroup.procs").read_text().split()
+        if not pids:
+            return True
+        (parent / _LEAF).mkdir(exist_ok=True)
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                (parent / _LEAF / "cgroup.procs").write_text(pid)
+    return False
 
 
 def was_out_of_memory(group: Path) -> bool:

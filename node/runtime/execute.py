@@ -1,9 +1,9 @@
 """Runs commands beside the processes of a container: probes, hooks, and commands of clients (``kubectl exec``).
 
 Each command has its own process group, and pipes or a terminal. Its output is read only when the caller requests it, so
-a command waits while the caller reads slowly. When the first process of a command ends, all other processes of the
-command are killed. These are the processes in its group. If the command has a mark, processes that have left the group
-are killed, too.
+a command waits while the caller reads slowly. Processes that a command has started in the background run until the
+container ends. If the command is aborted, its process group is killed. If it has a mark, processes that have left the
+group are killed, too.
 """
 
 from __future__ import annotations
@@ -17,13 +17,15 @@ import struct
 import subprocess
 import termios
 from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock, wait_event
-from node.runtime import kernel, procs
+from node.runtime import control_groups, kernel, procs
 from node.runtime.base import STDERR, STDOUT, ContainerRuntimeError, ExecResult, ExecTimeoutError
 
-__all__ = ["ProcessCommand", "resize", "run_command", "sweep", "write_all"]
+__all__ = ["CommandPlace", "ProcessCommand", "resize", "run_command", "sweep", "write_all"]
 
 log = logging.getLogger("quarterdeck.runtime")
 
@@ -35,6 +37,35 @@ _SWEEP_ROUNDS_MAX: Final = 100
 #: The character that ends the input of a terminal.
 _END_OF_INPUT: Final = b"\x04"
 
+#: The most output that is read after a command has ended, which is the largest size of a pipe. Processes in the
+#: background may print forever.
+_LAST_BYTES_MAX: Final = 1 << 20
+#: The time in which a supervising helper kills its command. Then the helper itself is killed.
+_SUPERVISOR_S: Final = 5.0
+#: The ioctls that unlock a new terminal, and open its other end.
+_UNLOCK_TERMINAL, _OPEN_PEER = 0x40045431, 0x5441
+
+
+@dataclass(frozen=True, slots=True)
+class CommandPlace:
+    """Where and how a command runs.
+
+    Attributes:
+        run_as, within, keep: see ``procs.spawn``.
+        groups: the control groups that the command joins.
+        supervised: whether ``within`` is the helper, which stays as the command's parent and gives it its terminal.
+        terminals: the device that creates terminals which the container can find in its /dev; empty: the host's.
+    """
+
+    env: Mapping[str, str]
+    cwd: str
+    run_as: Sequence[int] = ()
+    within: Sequence[str] = ()
+    groups: Sequence[str] = ()
+    keep: Sequence[int] = ()
+    supervised: bool = False
+    terminals: str = ""
+
 
 class ProcessCommand:
     """A command that runs as processes of this host."""
@@ -42,17 +73,12 @@ class ProcessCommand:
     def __init__(
         self,
         argv: Sequence[str],
+        place: CommandPlace,
         *,
-        env: Mapping[str, str],
-        cwd: str,
-        run_as: Sequence[int],
         stdin: bool = False,
         tty: bool = False,
         merged: bool = False,
         beside: int = 0,
-        within: Sequence[str] = (),
-        keep: Sequence[int] = (),
-        owner: Sequence[int] = (),
         mark: str = "",
     ) -> None:
         """Start the command.
@@ -61,10 +87,8 @@ class ProcessCommand:
             stdin, tty: see ``Runtime.exec``.
             merged: send stderr to stdout.
             beside: the PID of a process of the container. The command gets the limits of this process.
-            within, keep: see ``procs.spawn``.
-            owner: the user and group that own the terminal; empty: those in ``run_as``.
-            mark: a random text by which processes that leave the group are found, too. This search reads the
-                environment of all processes on the machine.
+            mark: a random text by which processes that leave the group are found after an abort. This search
+                reads the environment of all processes on the machine. A supervised command has no mark.
         Raises:
             ContainerRuntimeError: the command could not be started.
         """
@@ -72,9 +96,9 @@ class ProcessCommand:
         self.exit_code = 0
         self._something = asyncio.Event()
         self._finishing: asyncio.Task[None] | None = None
-        self._mark = mark
-        if mark:
-            env = {**env, procs.COMMAND_MARKER: mark}
+        self._supervised, self._aborted = place.supervised, False
+        self._mark = "" if place.supervised else mark
+        env = {**place.env, procs.COMMAND_MARKER: mark} if self._mark else place.env
         self._terminal = tty
         #: The descriptor for the command's input; -1: there is none, or it is closed.
         self._input = -1
@@ -82,19 +106,19 @@ class ProcessCommand:
         self._outputs: dict[int, int] = {}
         theirs: tuple[int, ...] = ()
         try:
-            theirs = self._open_terminal(owner or run_as) if tty else self._open_pipes(stdin=stdin, merged=merged)
+            theirs = self._open_terminal(place) if tty else self._open_pipes(stdin=stdin, merged=merged)
             self.pid = procs.spawn(
                 argv,
                 env=env,
-                cwd=cwd,
+                cwd=place.cwd,
                 stdin=theirs[0],
                 stdout=theirs[1],
                 stderr=theirs[2],
-                run_as=run_as,
-                terminal=tty,
+                run_as=place.run_as,
+                terminal=tty and not place.supervised,
                 like=beside,
-                within=within,
-                keep=keep,
+                within=place.within,
+                keep=place.keep,
             )
         except (OSError, ValueError) as error:  # a NUL character causes a ValueError
             self._close()
@@ -105,14 +129,19 @@ class ProcessCommand:
                 os.close(descriptor)
         self._pidfd = kernel.pidfd_open(self.pid)
         asyncio.get_running_loop().add_reader(self._pidfd, self._on_exit)
+        for group in place.groups:
+            try:
+                control_groups.join(Path(group), self.pid)
+            except OSError as error:
+                log.warning("command without the limits of its container group=%s why=%s", group, error)
 
-    def _open_terminal(self, owner: Sequence[int]) -> tuple[int, int, int]:
+    def _open_terminal(self, place: CommandPlace) -> tuple[int, int, int]:
         """Open a terminal. Return the command's descriptors for its input, output and errors."""
-        self._input, theirs = os.openpty()
+        self._input, theirs = _new_terminal(place.terminals)
         os.set_blocking(self._input, False)
         self._outputs[self._input] = STDOUT
-        if owner and os.geteuid() == 0:
-            os.fchown(theirs, owner[0], owner[1])
+        if place.run_as and os.geteuid() == 0:
+            os.fchown(theirs, *place.run_as[:2])
         return theirs, theirs, theirs
 
     def _open_pipes(self, *, stdin: bool, merged: bool) -> tuple[int, int, int]:
@@ -132,6 +161,7 @@ class ProcessCommand:
     # -- input and output --------------------------------------------------------------------------------------------
 
     async def output(self) -> AsyncIterator[tuple[int, bytes]]:
+        left = _LAST_BYTES_MAX
         while True:
             ended = self.ended.is_set()  # check this first, so that all output is read below
             printed = False
@@ -139,13 +169,13 @@ class ProcessCommand:
                 data = _read(descriptor)
                 if data:
                     printed = True
+                    left -= len(data) if ended else 0
                     yield which, data
                 elif data is not None:
                     del self._outputs[descriptor]
                     if descriptor != self._input:
                         os.close(descriptor)
-            # Processes that have left the group of an unmarked command may print forever.
-            if ended and not (printed and self._mark):
+            if ended and not (printed and left > 0):
                 return
             if not printed:
                 await self._wait_for_something()
@@ -188,29 +218,35 @@ class ProcessCommand:
         self._signal(signal.SIGHUP)
 
     async def end(self) -> None:
+        last_resort = asyncio.get_running_loop().call_later(_SUPERVISOR_S, self._signal, signal.SIGKILL)
         try:
-            self._signal(signal.SIGKILL)
+            self._signal(signal.SIGTERM if self._supervised else signal.SIGKILL)
             await self.ended.wait()
         finally:
+            last_resort.cancel()
             self._close()
 
     def _signal(self, signum: signal.Signals) -> None:
+        if self._finishing is not None:
+            return
+        self._aborted = True
         # With a terminal, the group is created shortly after the start. Until then, signal only the process.
-        if self._finishing is None and not procs.kill_group(self.pid, signum):
+        if not procs.kill_group(self.pid, signum):
             os.kill(self.pid, signum)
 
     def _on_exit(self) -> None:
         loop = asyncio.get_running_loop()
         loop.remove_reader(self._pidfd)
         os.close(self._pidfd)
-        procs.kill_group(self.pid, signal.SIGKILL)
+        if self._aborted:
+            procs.kill_group(self.pid, signal.SIGKILL)
         outcome = procs.reap(self.pid)
         self.exit_code = outcome[0] if outcome is not None else 0
         self._finishing = loop.create_task(self._finish())
 
     async def _finish(self) -> None:
         try:
-            if self._mark:
+            if self._mark and self._aborted:
                 await sweep(frozenset((self._mark,)), procs.COMMAND_MARKER)
         finally:
             self.ended.set()
@@ -220,6 +256,21 @@ class ProcessCommand:
         for descriptor in {self._input, *self._outputs} - {-1}:
             os.close(descriptor)
         self._input, self._outputs = -1, {}
+
+
+def _new_terminal(device: str) -> tuple[int, int]:
+    """Create a terminal like ``os.openpty``, but with this device if it can be used. Raises OSError."""
+    flags = os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC
+    try:
+        ours = os.open(device, flags | os.O_NOFOLLOW | os.O_NONBLOCK)
+    except OSError:  # the container has the host's terminals
+        return os.openpty()
+    try:
+        fcntl.ioctl(ours, _UNLOCK_TERMINAL, struct.pack("i", 0))
+        return ours, fcntl.ioctl(ours, _OPEN_PEER, flags)
+    except OSError:
+        os.close(ours)
+        raise
 
 
 def resize(terminal: int, width: int, height: int) -> None:
@@ -266,19 +317,8 @@ async def sweep(ids: frozenset[str], marker: str = procs.MARKER) -> None:
     log.error("processes keep appearing %s=%s", marker, ",".join(sorted(ids)))
 
 
-async def run_command(
-    argv: Sequence[str],
-    *,
-    env: Mapping[str, str],
-    cwd: str,
-    run_as: Sequence[int],
-    timeout_s: float,
-    clock: Clock,
-    within: Sequence[str] = (),
-    keep: Sequence[int] = (),
-) -> ExecResult:
-    """Run a command, and return its exit code and the beginning of its output. See ``procs.spawn`` for ``within`` and
-    ``keep``.
+async def run_command(argv: Sequence[str], place: CommandPlace, *, timeout_s: float, clock: Clock) -> ExecResult:
+    """Run a command, and return its exit code and the beginning of its output.
 
     Raises:
         ExecTimeoutError: the command did not end within ``timeout_s`` seconds of ``clock``.
@@ -291,7 +331,7 @@ async def run_command(
         async for _, data in command.output():
             kept.extend(data[: _OUTPUT_BYTES_MAX - len(kept)])
 
-    command = ProcessCommand(argv, env=env, cwd=cwd, run_as=run_as, merged=True, within=within, keep=keep)
+    command = ProcessCommand(argv, place, merged=True)
     collecting = asyncio.get_running_loop().create_task(collect())
     try:
         in_time = await wait_event(command.ended, clock, timeout_s)

@@ -6,7 +6,8 @@
     Root of the container is the agent's user, and its other users are subordinate IDs. Programs can switch users.
 ``user``
     The container has a single user, who is the agent's user on the host and owns all files. If that user is root, calls
-    that switch users or change owners succeed without an effect. That is enough for nginx and Apache.
+    that switch users or change owners succeed without an effect. That is enough for nginx and Apache, and apt gets a
+    setting with which it does not switch.
 
 The entry points of redis, postgres and many other images start themselves again until they are no longer root. With a
 single user they would never end, so such a container starts as the user to whom its entry point would switch.
@@ -18,11 +19,14 @@ import dataclasses
 from collections.abc import Mapping
 from pathlib import Path
 
+import psutil
+
 from controlplane.base import subordinate_ids
-from node.images.container import ImageUser, of_image, switched_user
+from node.images.container import ImageUser, declared_volumes, of_image, switched_user
 from node.images.store import Image
 from node.runtime.base import ContainerConfig
 from node.runtime.capabilities import bounding_set
+from node.runtime.cri.messages import MASKED_PATHS, READ_ONLY_PATHS, resources_of
 from node.runtime.mounts import ImageRoot, MountNamespaces
 
 __all__ = ["plan_container"]
@@ -51,6 +55,7 @@ def plan_container(
     if kind != "user" and (user.uid, user.gid, *user.further) != (0, 0):
         completed = dataclasses.replace(completed, run_as=(user.uid, user.gid, *user.further))
     context = config.container.securityContext
+    sees_all = context.privileged or context.procMount == "Unmasked"
     root = ImageRoot(
         image.root,
         own_dir / "written",
@@ -60,6 +65,11 @@ def plan_container(
         read_only=context.readOnlyRootFilesystem,
         no_new_privileges=context.HasField("allowPrivilegeEscalation") and not context.allowPrivilegeEscalation,
         capabilities=bounding_set(context),
+        privileged=context.privileged,
+        volumes=declared_volumes(completed, image),
+        masked_paths=() if sees_all else MASKED_PATHS,
+        read_only_paths=() if sees_all else READ_ONLY_PATHS,
+        oom_score_adj=resources_of(config.pod, config.container, psutil.virtual_memory().total).oom_score_adj,
     )
     return completed, root, MountNamespaces(kind)
 

@@ -31,7 +31,7 @@ def pidfd_open(pid: int) -> int:
     return _checked(_library().syscall(_OPEN, pid, 0))  # the descriptor is closed on exec
 
 
-def pidfd_send_signal(descriptor: int, signum: signal.Signals) -> None:
+def pidfd_send_signal(descriptor: int, signum: int) -> None:
     """Send a signal to the process of a descriptor. It cannot reach another process with the same PID. Raises
     ProcessLookupError."""
     if hasattr(signal, "pidfd_send_signal"):

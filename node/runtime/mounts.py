@@ -1,7 +1,7 @@
 """Gives containers their own file systems, with volumes at their mount paths and a ``/tmp`` for each pod.
 
 Each container gets a mount namespace. ``mount_helper`` creates it before it becomes the container's program, either as
-root or in an unprivileged user namespace. Commands enter the namespace with ``nsenter`` of util-linux. Mount namespaces
+root or in an unprivileged user namespace. See ``entering`` for commands. Mount namespaces
 may be impossible because of the kernel, a container around the agent, or a missing program. Then
 :meth:`MountNamespaces.find` logs the reason once, and containers can use their volumes only through links in their
 working directories.
@@ -14,6 +14,7 @@ import errno
 import logging
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -23,9 +24,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from controlplane.base import subordinate_ids
+from controlplane.base import subordinate_ids, user_namespaces
 from node.runtime import kernel, procs
 from node.runtime.base import Mount
+from node.runtime.helper.spec import TERMINAL
+from node.runtime.pod_namespaces import SharedNamespaces
 
 __all__ = ["ImageRoot", "MountNamespaces", "ProcessStart", "beside", "enter", "packed", "python_environment"]
 
@@ -35,10 +38,6 @@ _HELPER: Final = Path(__file__).with_name("mount_helper.py")
 #: Environment variables of the agent that Python may need to start.
 _FOR_PYTHON: Final = ("LD_LIBRARY_PATH",)
 _CHECK_S: Final = 20.0
-_ALLOW_USER_NAMESPACES: Final = (
-    "without root, mounts need user namespaces; Ubuntu allows them after "
-    "`sysctl kernel.apparmor_restrict_unprivileged_userns=0`"
-)
 _MISSING: Final = "/quarterdeck-check/volume"
 
 
@@ -54,6 +53,10 @@ class ImageRoot:
         read_only: whether the container can write only to its volumes.
         no_new_privileges: whether setuid programs run without the privileges of their owner.
         capabilities: the bit mask of the capabilities that the container may have; None: they are not limited.
+        privileged: whether the container has the host's devices, and may write to /sys.
+        volumes: the directories that the image declares with ``VOLUME``.
+        masked_paths, read_only_paths: the parts of /proc and /sys that the container cannot read, or cannot write.
+        oom_score_adj: the kernel's OOM score adjustment.
     """
 
     tree: Path
@@ -64,6 +67,11 @@ class ImageRoot:
     read_only: bool = False
     no_new_privileges: bool = False
     capabilities: int | None = None
+    privileged: bool = False
+    volumes: Sequence[str] = ()
+    masked_paths: Sequence[str] = ()
+    read_only_paths: Sequence[str] = ()
+    oom_score_adj: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +84,8 @@ class ProcessStart:
         hostname: the host name for the process; empty: the host's name.
         image: the root file system from an image; None: the process uses the host's files.
         network: the network namespace to join. Empty: the process uses the host's network.
+        shared: the other namespaces of the pod; None: the process has the host's, and does not wait for the agent.
+        own_terminal: whether the helper creates a terminal in the image's /dev.
     """
 
     argv: Sequence[str]
@@ -88,6 +98,8 @@ class ProcessStart:
     hostname: str = ""
     image: ImageRoot | None = None
     network: str = ""
+    shared: SharedNamespaces | None = None
+    own_terminal: bool = False
 
 
 @contextmanager
@@ -129,10 +141,10 @@ def enter(pid: int, kind: str, cwd: str) -> list[str]:
     if not kind:
         return []
     own = [f"--user=/proc/{pid}/ns/user", "--preserve-credentials"] if kind == "user" else []
-    theirs = f"/proc/{pid}/ns/uts"
-    # Containers of older agents use the host's name, so they do not need this option.
-    if os.path.exists(theirs) and not os.path.samefile(theirs, "/proc/self/ns/uts"):
-        own.append(f"--uts={theirs}")
+    for name in ("uts", "ipc", "net"):
+        theirs = f"/proc/{pid}/ns/{name}"
+        if os.path.exists(theirs) and not os.path.samefile(theirs, f"/proc/self/ns/{name}"):
+            own.append(f"--{name}={theirs}")
     follow = [procs.tool("nsenter", "enters a container's file systems"), f"--mount=/proc/{pid}/ns/mnt", *own, "--"]
     return [*follow, procs.tool("env", "sets a working directory"), f"--chdir={cwd}"]
 
@@ -168,6 +180,29 @@ def _image_texts(image: ImageRoot | None, kind: str) -> list[str]:
     return list(map(str, (image.tree, image.written, image.work, *further.get(kind, ()))))
 
 
+def _request(start: ProcessStart, kind: str) -> bytes:
+    """Return the groups that ``helper.spec.StartSpec`` reads."""
+    image, shared = start.image, start.shared
+    flags = [name for name in ("read_only", "no_new_privileges", "privileged") if image and getattr(image, name)]
+    options: Mapping[str, object] = {}
+    if shared is not None:
+        options = {**shared.choices, "pod_users": shared.pod_users, "oom_score_adj": image and image.oom_score_adj}
+    return packed(
+        [kind, start.hostname, str(start.root), start.cwd, str(procs.open_files_limit(start.open_files_max))],
+        list(map(str, start.run_as)),
+        [text for one in start.mounts for text in _texts(one)],
+        start.argv,
+        _pairs(start.env),
+        _image_texts(image, kind),
+        [start.network],
+        [*flags, *([TERMINAL] if start.own_terminal else [])],
+        [str(image.capabilities)] if image and image.capabilities is not None else [],
+        [str(text) for pair in options.items() for text in pair],
+        _pairs(shared.sysctls if shared else {}),
+        *((image.volumes, image.masked_paths, image.read_only_paths) if image else ()),
+    )
+
+
 class MountNamespaces:
     """Starts processes in their own mount namespaces. ``kind`` is ``user`` if these need a user namespace, and
     otherwise ``mount``. Containers with images may also have the kind ``subordinate``; see ``image_users``."""
@@ -185,7 +220,7 @@ class MountNamespaces:
                 log.info("event=single-user why=%r: programs in images cannot switch users", why)
             return made
         if made.kind == "user":
-            why += f"; {_ALLOW_USER_NAMESPACES}"
+            why += f"; without root, mounts need user namespaces, but {user_namespaces.explain()}"
         log.warning(
             "event=no-mounts why=%r: volumes are not at their mountPath on this node, but below it in the working "
             "directory, and in $QD_VOLUMES, and pods find Services by the variables *_SERVICE_HOST, not by name", why
@@ -195,31 +230,22 @@ class MountNamespaces:
     def spawn(
         self, start: ProcessStart, *, marks: Mapping[str, str], stdin: int, stdout: int, terminal: bool = False
     ) -> tuple[int, int]:
-        """Start a process. Return its PID, and a descriptor from which the caller reads an error message.
+        """Start a process. Return its PID, and a descriptor for a ``HelperLink``.
 
         The descriptor is at its end when the program runs. See ``procs.spawn`` for ``terminal``.
 
         Raises:
             OSError: the limit of processes or descriptors is reached.
         """
-        spec = packed(
-            [self.kind, start.hostname, str(start.root), start.cwd, str(procs.open_files_limit(start.open_files_max))],
-            list(map(str, start.run_as)),
-            [text for one in start.mounts for text in _texts(one)],
-            start.argv,
-            _pairs(start.env),
-            _image_texts(start.image, self.kind),
-            [start.network],
-            [name for name in ("read_only", "no_new_privileges") if start.image and getattr(start.image, name)],
-            [str(start.image.capabilities)] if start.image and start.image.capabilities is not None else [],
-        )
+        joined = start.shared.descriptors if start.shared else []
         with ExitStack() as opened:
-            told = opened.enter_context(_told(spec))
-            status, theirs = os.pipe()
+            told = opened.enter_context(_told(_request(start, self.kind)))
+            status, theirs = (one.detach() for one in socket.socketpair(type=socket.SOCK_SEQPACKET))
             opened.callback(os.close, theirs)
             env = {**marks, **python_environment()}
             argv = [sys.executable, "-IS", "-X", "utf8", str(_HELPER), str(told), str(theirs)]
-            if self.kind == "subordinate" and not start.network:  # a pod's network has such a user namespace already
+            users = start.shared.pod_users if start.shared else self.kind
+            if users == "subordinate" and not start.network and not joined:  # otherwise the user namespace exists
                 argv = [*subordinate_ids.find().as_root, *argv]
             try:
                 pid = procs.spawn(
@@ -229,12 +255,20 @@ class MountNamespaces:
                     stdin=stdin,
                     stdout=stdout,
                     terminal=terminal,
-                    keep=(told, theirs),
+                    keep=(told, theirs, *joined),
                 )
             except OSError:
                 os.close(status)
                 raise
         return pid, status
+
+    def check_pids(self) -> str:
+        """Return the reason why containers cannot have their own PID namespaces on this machine. Empty if they can."""
+        argv = [sys.executable, "-IS", str(_HELPER), "--try-pids", self.kind]
+        done = subprocess.run(argv, env=python_environment(), capture_output=True, check=False)
+        if done.stdout:  # the helper has forked a child of this process
+            os.waitpid(int(done.stdout), 0)
+        return done.stderr.decode(errors="replace").strip()
 
     def check(self) -> str:
         """Return the reason why mount namespaces do not work on this machine. Empty if they do. The test takes some

@@ -1,7 +1,7 @@
-"""The ``process`` runtime, in which each container is a process group of the host. It needs neither root nor a daemon,
-but it isolates containers only a little.
+"""The ``process`` runtime, in which the agent itself starts containers. It needs neither root nor a daemon.
 
-``image: host`` runs a command of this machine. All other images come from an archive or a registry (``node.images``).
+``image: host`` runs a command of this machine, with the machine's files (``host_files``) and processes. All other
+images come from an archive or a registry (``node.images``), and run in their own namespaces, as with containerd.
 Each container runs in its own session, so signals from the agent's terminal do not reach it. Containers keep running
 after the agent has ended. The next agent with the same state directory adopts them by their records.
 
@@ -11,9 +11,8 @@ Then the runtime kills the whole process group *before* it reaps the leader, bec
 until then. After that it kills all processes with the container's marker, which finds daemons that have left the group.
 Only then does it report the end of the run.
 
-Containers share the processes of the host. They also share its network, except for pods with images
-(``pod_networks``), and its files, except for volumes and ``/tmp`` (``mounts``). The documentation says this, too. A pod
-without a CPU request runs with a lower priority. ``control_groups`` and ``memory`` limit memory and processor time.
+A pod without a CPU request runs with a lower priority. ``control_groups`` and ``memory`` limit memory and processor
+time.
 """
 
 from __future__ import annotations
@@ -21,29 +20,26 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import errno
 import itertools
 import logging
 import os
 import signal
 import stat
-import sys
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 
+from controlplane.base import user_namespaces
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.directories import put_link, remove_tree, unmount_below
+from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.process import version
 from controlplane.base.rand import Rand
 from controlplane.pb.k8s.core_v1_pb2 import Container
 from node import logs
 from node.images.store import ImageStore
-from node.images.unpack import resolve_inside
 from node.layout import Layout, read_json, write_json
 from node.resize import ContainerSize
-from node.runtime import control_groups, kernel, memory, procs
+from node.runtime import control_groups, host_files, kernel, memory, procs
 from node.runtime.base import (
     HOST_IMAGE,
     MESSAGE_MAX,
@@ -55,18 +51,22 @@ from node.runtime.base import (
     CreateError,
     ExecResult,
     ImageError,
-    Mount,
     SandboxConfig,
 )
 from node.runtime.control_groups import ControlGroups
+from node.runtime.entering import inside
 from node.runtime.execute import ProcessCommand, resize, run_command, sweep
+from node.runtime.helper import spec
+from node.runtime.helper_link import HelperLink
 from node.runtime.image_users import plan_container
 from node.runtime.last_words import falls_back_to_logs, make_last_words, why_ended
-from node.runtime.mounts import ImageRoot, MountNamespaces, ProcessStart, beside, enter, python_environment
+from node.runtime.mounts import ImageRoot, MountNamespaces, ProcessStart
+from node.runtime.pod_namespaces import PodNamespaces, SharedNamespaces
 from node.runtime.pod_networks import PodNetworks, has_own_network
 from node.runtime.procs import ProcessIdentity
 from node.runtime.record import ContainerRecord
-from node.runtime.stdio import open_input, open_output, open_terminal, standard_streams
+from node.runtime.signals import stop_signal_number
+from node.runtime.stdio import hold_terminal, open_input, open_output, open_terminal, standard_streams
 
 __all__ = ["HOST_IMAGE", "ProcessRuntime"]
 
@@ -77,7 +77,6 @@ UNKNOWN_EXIT_CODE = 137
 #: The exit code of a command that cannot be started.
 START_ERROR_EXIT_CODE = 128
 
-_TMP = "/tmp"  # noqa: S108 - of containers
 #: The interval of memory checks for containers that have a memory limit, but no control group.
 _MEMORY_INTERVAL_S = 0.25
 #: The interval at which unused images are removed.
@@ -101,6 +100,7 @@ class _Run:
         self.config = config
         #: Whether this agent has started the run. Then it reaps the process, and receives the exit code.
         self.ours = False
+        self.starting: asyncio.Task[None] | None = None
         self.ended = asyncio.Event()
         self.pidfd = -1
         self.out_of_memory = False
@@ -108,6 +108,10 @@ class _Run:
         self.commands: list[ProcessCommand] = []
         if record.finished_at_ms:
             self.ended.set()
+
+    def update(self, **fields: Any) -> None:
+        """Change fields of the record, but do not save it."""
+        self.record = dataclasses.replace(self.record, **fields)
 
 
 class ProcessRuntime:
@@ -143,6 +147,10 @@ class ProcessRuntime:
         self._rand = rand
         self._runs: dict[str, _Run] = {}
         self._networks = PodNetworks(layout, self._find_program)
+        self._pods: dict[str, PodNamespaces] = {}
+        self._wants_mounts = mounts
+        #: The reason why containers get no PID namespaces; empty: they do. The first container with an image finds out.
+        self._why_no_pids: asyncio.Future[str] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._memory_groups: ControlGroups | None = None
         self._cpu_groups: ControlGroups | None = None
@@ -203,6 +211,9 @@ class ProcessRuntime:
                 await asyncio.gather(watch, return_exceptions=True)
         if self._images is not None:
             await self._images.close()
+        await asyncio.gather(*(run.starting for run in self._runs.values() if run.starting), return_exceptions=True)
+        for pod in self._pods.values():
+            pod.release()
         for run in self._runs.values():
             if run.pidfd >= 0:
                 loop.remove_reader(run.pidfd)
@@ -253,6 +264,8 @@ class ProcessRuntime:
         if alive:
             raise ContainerRuntimeError("FailedKillPod", f"containers still run: {', '.join(alive)}")
         self._runs = {key: run for key, run in self._runs.items() if run.record.pod_uid != uid}
+        if uid in self._pods:
+            await asyncio.to_thread(self._pods.pop(uid).release)  # the kernel takes milliseconds to free mounts
         await self._networks.remove(uid)
         try:
             unmount_below(self._layout.volumes(uid))  # volumes in memory
@@ -270,38 +283,7 @@ class ProcessRuntime:
         if not config.argv:
             raise CreateError("CreateContainerError", "no command: the image 'host' has none of its own")
         namespaces = await self._found_namespaces()
-        own_dir = self._layout.container_dir(uid, config.name)
-        log_path = self._layout.log(uid, config.name, config.attempt)
-        try:
-            own_dir.mkdir(parents=True, exist_ok=True)
-            log_path.parent.mkdir(parents=True, exist_ok=True)
-            for inside in config.links:
-                try:
-                    _link(own_dir, inside, config.links, mounted=namespaces is not None)
-                except OSError as error:
-                    if namespaces is None:
-                        raise
-                    # The program has created a file at this path. It can still use the volume at its mount path.
-                    log.info("no link to a volume pod=%s container=%s why=%s", uid, config.name, error)
-            if namespaces is not None:
-                self._layout.new_root(uid).mkdir(exist_ok=True)
-                if not self._layout.tmp(uid).exists():
-                    self._layout.tmp(uid).mkdir()
-                    self._layout.tmp(uid).chmod(0o1777)
-            if config.run_as:
-                self._layout.open_pod(uid, config.run_as[1])
-                log_path.touch()
-                for path in (own_dir, log_path):
-                    os.chown(path, config.run_as[0], config.run_as[1])
-        except OSError as error:
-            raise CreateError("CreateContainerError", f"container directory: {error}") from error
-        cwd = Path(config.working_dir) if config.working_dir else own_dir
-        of_volume = namespaces is not None and any(cwd.is_relative_to(one.path) for one in self._mounts(uid, config))
-        if not of_volume and not cwd.is_dir():
-            raise CreateError(
-                "CreateContainerError",
-                f"workingDir {config.working_dir!r}: no such directory on this host (the process runtime has no image)",
-            )
+        cwd = host_files.prepare(self._layout, uid, config, mounted=namespaces is not None)
         return self._keep(uid, config, str(cwd), namespaces, volume_images)
 
     def _with_last_words(self, uid: str, config: ContainerConfig) -> ContainerConfig:
@@ -337,23 +319,30 @@ class ProcessRuntime:
     ) -> str:
         namespaces = await self._found_namespaces()
         if namespaces is None:
-            raise ImageError(
-                "ErrImagePull",
-                f"image {config.image!r}: this node gives containers no files of their own, which an image needs: "
-                f"its agent has --no-mounts, or says why in its log (event=no-mounts). It runs `image: {HOST_IMAGE}`",
-            )
+            raise ImageError("ErrImagePull", f"image {config.image!r} cannot run on this node: {self._why_no_mounts()}")
         image = await images.ensure(config.image, uid, config)
         own_dir = self._layout.container_dir(uid, config.name)
         records = (run.record for run in self._runs.values())
         earlier = {one.name: one.namespaces for one in records if one.pod_uid == uid and one.image_id}
         try:
             config, root, namespaces = plan_container(config, image, own_dir, namespaces, earlier)
+            if namespaces.kind != "user" and not config.run_as:  # root does not keep the agent's groups
+                config = dataclasses.replace(config, run_as=(0, 0))
             await asyncio.to_thread(_make_anew, own_dir, (root.written, root.work))
             self._layout.new_root(uid).mkdir(exist_ok=True)
             self._layout.log(uid, config.name, config.attempt).parent.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise CreateError("CreateContainerError", f"container directory: {error}") from error
         return self._keep(uid, config, config.working_dir, namespaces, volume_images, image.digest, root)
+
+    def _why_no_mounts(self) -> str:
+        if not self._wants_mounts:
+            return f"its agent has the flag --no-mounts, and runs only `image: {HOST_IMAGE}`"
+        if os.geteuid() == 0:
+            cause = "its agent may not mount file systems. If it runs in a container, start that with `--privileged`"
+        else:
+            cause = f"without root, images need user namespaces, but {user_namespaces.explain()}"
+        return f"{cause}; then restart the agent. Its log has the error (event=no-mounts)"
 
     def _keep(
         self,
@@ -378,6 +367,7 @@ class ProcessRuntime:
             env=dict(config.env),
             run_as=config.run_as,
             namespaces=namespaces.kind if namespaces is not None else "",
+            stops_first_only=root is not None,
             image_id=image_id,
             volume_images=volume_images,
             falls_back_to_logs=falls_back_to_logs(config.container),
@@ -393,51 +383,102 @@ class ProcessRuntime:
 
     async def start_container(self, container_id: str) -> ContainerInfo:
         run = self._run(container_id)
-        config, record = run.config, run.record
-        if config is None or record.pid:
+        if run.config is None or run.starting is not None:
             raise ContainerRuntimeError("RunContainerError", f"container {container_id} was started before")
-        namespaces = MountNamespaces(record.namespaces) if record.namespaces else None
-        network = await self._networks.path(record.pod_uid, config.tell) if run.root is not None else ""
+        run.starting = asyncio.get_running_loop().create_task(self._start(run, run.config))
+        await asyncio.shield(run.starting)  # if the caller is cancelled, the process must still get its record
+        return run.record.info
+
+    async def _start(self, run: _Run, config: ContainerConfig) -> None:
+        uid = run.record.pod_uid
+        network = await self._networks.path(uid, config.tell) if run.root is not None else ""
         if not network and has_own_network(config.pod) and (why := self._networks.why_none):
             config.tell("Warning", "NetworkProblem", f"The pod shares the ports of its host: {why}")
-        where = "in the image" if record.image_id else "on this host"
-        told = given = -1
-        helper_pid = writer_pid = 0
+        given = -1
         try:
-            if config.tty:
-                given, helper_pid = open_terminal(record, config)
-            elif config.stdin and config.stdin_once:
-                given, helper_pid = open_input(record)
-            if namespaces is not None:
-                pid, told, writer_pid = self._spawn_in(namespaces, run, config, given, network)
+            if config.tty and run.root is None:
+                given, helper_pid = open_terminal(run.record, config)
+                run.update(helper_pid=helper_pid)
+            elif config.stdin and config.stdin_once and not config.tty:
+                given, helper_pid = open_input(run.record)
+                run.update(helper_pid=helper_pid)
+            if run.record.namespaces:
+                why = await self._start_in_namespaces(run, config, given, network)
             else:
-                pid = _spawn(record, config, given)
+                self._record_start(run, config, _spawn(run.record, config, given), config.open_files_max)
+                why = ""
         except OSError as error:
-            if helper_pid:
-                os.kill(helper_pid, signal.SIGKILL)
-                self._later(self._helper_ended(helper_pid, ours=True))
-            what = f"{config.argv[0]!r}: {error.strerror or error}"
-            self._set_ended(run, START_ERROR_EXIT_CODE, 0, "StartError", f"cannot run {what} (looked for {where})")
-            return run.record.info
+            why = f"cannot run {config.argv[0]!r}: {error.strerror or error}"
         finally:
             if given >= 0:
                 os.close(given)
-        # With mounts, ``mount_helper`` sets the limit of open files itself, after it has mounted everything.
-        procs.limit(pid, open_files_max=0 if told >= 0 else config.open_files_max, nice=config.nice)
+            for helper in {run.record.helper_pid, run.record.writer_pid} - {0} if not run.record.pid else ():
+                os.kill(helper, signal.SIGKILL)
+                self._later(self._helper_ended(helper, ours=True))
+        self._networks.started(uid)
+        if why:
+            if run.record.pid:
+                self._signal(run, signal.SIGKILL)
+                await run.ended.wait()
+            where = "in the image" if run.root else "on this host"
+            self._set_ended(run, START_ERROR_EXIT_CODE, 0, "StartError", f"{why} (looked for {where})")
+
+    async def _start_in_namespaces(self, run: _Run, config: ContainerConfig, given: int, network: str) -> str:
+        """Start a container through the helper. Return the reason why its program does not run; empty: it runs."""
+        uid = run.record.pod_uid
+        own_pids = run.root is not None and await self._has_pid_namespaces(config)
+        pod = self._pods.setdefault(uid, PodNamespaces())
+        async with pod.lock:
+            others = (one for one in self._runs.values() if one.record.pod_uid == uid and one.pidfd >= 0)
+            with pod.choose(config, run.record.namespaces, [one.record for one in others], own_pids=own_pids) as shared:
+                helper, descriptor = self._spawn_helper(run, config, given, network, shared)
+            link = HelperLink(descriptor)
+            try:
+                async for word, text, descriptors in link.messages():
+                    if word == spec.STARTED:
+                        if int(text) != helper:
+                            self._later(self._helper_ended(helper, ours=True))
+                        self._record_start(run, config, int(text))
+                        link.permit()
+                    elif word == spec.TERMINAL:
+                        self._take_terminal(run, config, descriptors[0])
+                    elif word == spec.SYSCTL_FAILED:
+                        config.tell("Warning", "SysctlFailed", f"Cannot set the sysctl {text}")
+                    elif shared.of_pod:
+                        pod.hold(word, descriptors)
+                    else:
+                        os.close(descriptors[0])
+            finally:
+                link.close()
+            if not run.record.pid:  # the helper has failed early, or is of an earlier release
+                self._record_start(run, config, helper)
+            return link.error
+
+    async def _has_pid_namespaces(self, config: ContainerConfig) -> bool:
+        """Return whether containers can have their own PID namespaces. Add an event to the pod if they cannot."""
+        namespaces = await self._found_namespaces()
+        assert namespaces is not None, "containers with images need mounts"
+        if self._why_no_pids is None:
+            self._why_no_pids = asyncio.ensure_future(asyncio.to_thread(namespaces.check_pids))
+        if (why := await self._why_no_pids) and not config.pod.spec.hostPID:
+            problem = f"Container {config.name} sees the processes of its host, because it cannot have its own ({why})"
+            config.tell("Warning", "SharedProcesses", f"{problem}. Start the agent's container with `--privileged`")
+        return not why
+
+    def _record_start(self, run: _Run, config: ContainerConfig, pid: int, open_files_max: int = 0) -> None:
+        """Limit, watch and record the first process of a run. Raises CreateError."""
+        procs.limit(pid, open_files_max=open_files_max, nice=config.nice)
         run.ours = True
         identity = procs.identity_of(pid)
-        run.record = dataclasses.replace(
-            record,
+        run.update(
             pid=pid,
             pgid=pid,
             start_ticks=identity.start_ticks if identity else 0,
             boot_id=identity.boot_id if identity else "",
             memory_bytes_max=config.memory_bytes_max,
-            memory_group=self._memory_group(record.id, pid, config.memory_bytes_max),
-            cpu_group=self._cpu_group(record.id, pid, config.cpu_millis_max),
+            memory_group=self._memory_group(run.record.id, pid, config.memory_bytes_max),
+            cpu_group=self._cpu_group(run.record.id, pid, config.cpu_millis_max),
             tty=config.tty,
-            helper_pid=helper_pid,
-            writer_pid=writer_pid,
             started_at_ms=self._clock.wall_ms(),
         )
         self._watch(run)
@@ -447,23 +488,22 @@ class ProcessRuntime:
             # Without its record, a later agent would not find the container, so it must not run.
             self._signal(run, signal.SIGKILL)
             raise CreateError("RunContainerError", f"container record: {error}") from error
+
+    def _take_terminal(self, run: _Run, config: ContainerConfig, terminal: int) -> None:
+        try:
+            run.update(helper_pid=hold_terminal(run.record, config, terminal))
         finally:
-            why = await _read_all(told) if told >= 0 else ""
-        self._networks.started(record.pod_uid)
-        if why:
-            await run.ended.wait()
-            self._set_ended(run, START_ERROR_EXIT_CODE, 0, "StartError", f"{why} (looked for {where})")
-        return run.record.info
+            os.close(terminal)
+        self._save(run)
 
     async def _found_namespaces(self) -> MountNamespaces | None:
         assert self._namespaces is not None, "not started"
         return await asyncio.shield(self._namespaces)  # if the caller is cancelled, the search continues for other pods
 
-    def _spawn_in(
-        self, namespaces: MountNamespaces, run: _Run, config: ContainerConfig, given: int, network: str
-    ) -> tuple[int, int, int]:
-        """Start a container like :func:`_spawn`, but with mounts. See ``MountNamespaces.spawn`` for the first two
-        results. The last result is the PID of the process that writes the log; 0: the container writes it directly."""
+    def _spawn_helper(
+        self, run: _Run, config: ContainerConfig, given: int, network: str, shared: SharedNamespaces
+    ) -> tuple[int, int]:
+        """Start the helper that becomes a container. See ``MountNamespaces.spawn`` for the result."""
         record = run.record
         marks = {procs.MARKER: record.id}
         start = ProcessStart(
@@ -471,48 +511,37 @@ class ProcessRuntime:
             env={**config.env, **marks},
             cwd=record.cwd,
             root=self._layout.new_root(record.pod_uid),
-            mounts=self._mounts(record.pod_uid, config) if run.root is None else config.mounts,
+            mounts=config.mounts if run.root else host_files.mounts_of(self._layout, record.pod_uid, config),
             run_as=config.run_as,
             open_files_max=config.open_files_max,
             hostname=config.hostname,
             image=run.root,
             network=network,
+            shared=shared,
+            own_terminal=config.tty and run.root is not None,
         )
+        shares_memory = shared.choices.get(spec.SHARED_MEMORY, "") not in ("", "host")
+        is_covered = any(one.path in ("/dev", "/dev/shm") for one in config.mounts)  # noqa: S108 - of containers
+        run.update(pod_users=shared.pod_users, shares_memory=shares_memory and not is_covered)
+        spawn = MountNamespaces(record.namespaces).spawn
         with standard_streams(record, config, given) as (stdin, stdout):
             if run.root is None or config.tty:
-                return *namespaces.spawn(start, marks=marks, stdin=stdin, stdout=stdout, terminal=config.tty), 0
+                return spawn(start, marks=marks, stdin=stdin, stdout=stdout, terminal=config.tty and run.root is None)
             output, writer = open_output(stdout, config.run_as)
+            run.update(writer_pid=writer)
             try:
-                return *namespaces.spawn(start, marks=marks, stdin=stdin, stdout=output), writer
-            except OSError:
-                self._later(self._helper_ended(writer, ours=True))
-                raise
+                return spawn(start, marks=marks, stdin=stdin, stdout=output)
             finally:
                 os.close(output)
 
-    def _mounts(self, uid: str, config: ContainerConfig) -> Sequence[Mount]:
-        """Return the mounts of a container that uses the host's files: the pod's /tmp and the volumes.
-
-        The pod's /tmp hides the host's /tmp. So the result also has mounts for directories in the host's /tmp that the
-        container needs: the pod's directory, the targets of links, and the agent's Python, whose programs are in PATH.
-        """
-        own = self._layout.pod(uid)
-        kept = [Mount(str(path), path) for path in (own, Path(sys.prefix), Path(sys.base_prefix))]
-        kept += [dataclasses.replace(one, path=str(one.source), inside="") for one in config.mounts]
-        below = {one.path: one for one in kept if one.path.startswith(f"{_TMP}/")}
-        inner = [path for path in below if path != str(own) and own in Path(path).parents]
-        return [
-            Mount(_TMP, self._layout.tmp(uid)),
-            *(below[path] for path in below if path not in inner),
-            *config.mounts,
-        ]
-
     async def stop_container(self, container_id: str, grace_s: float) -> None:
         run = self._run(container_id)
+        if not run.record.pid and run.starting is not None:
+            await asyncio.wait([run.starting])
         if not run.record.pid and not run.ended.is_set():
             self._set_ended(run, UNKNOWN_EXIT_CODE, 0, "Error", "stopped before it was started")
-        stop_signal = signal.Signals.__members__.get(run.record.stop_signal, signal.SIGTERM)
-        if grace_s > 0 and self._signal(run, stop_signal):
+        stop_signal = stop_signal_number(run.record.stop_signal)
+        if grace_s > 0 and self._signal(run, stop_signal, first_only=run.record.stops_first_only):
             await wait_event(run.ended, self._clock, grace_s)
         while self._signal(run, signal.SIGKILL) and not await wait_event(run.ended, self._clock, _KILL_WAIT_S):
             log.warning("does not die pod=%s container=%s pid=%d", run.record.pod_uid, run.record.name, run.record.pid)
@@ -561,21 +590,15 @@ class ProcessRuntime:
         return [run.record.info for run in self._runs.values()]
 
     async def exec_sync(self, container_id: str, argv: Sequence[str], timeout_s: float) -> ExecResult:
-        with _inside(self._running(container_id), argv) as place:
-            return await run_command(argv, timeout_s=timeout_s, clock=self._clock, **place)
+        with inside(self._running(container_id), argv) as place:
+            return await run_command(argv, place, timeout_s=timeout_s, clock=self._clock)
 
     async def exec(self, container_id: str, argv: Sequence[str], *, stdin: bool, tty: bool) -> Command:
         run, record = self._run(container_id), self._running(container_id)
-        with _inside(record, argv, {"TERM": "xterm"} if tty else {}) as place:
-            mark = self._rand.token(8).hex()
+        with inside(record, argv, {"TERM": "xterm"} if tty else {}, tty=tty) as place:
             command = ProcessCommand(
-                argv, stdin=stdin, tty=tty, beside=record.pid, owner=record.run_as, mark=mark, **place
+                argv, place, stdin=stdin, tty=tty, beside=record.pid, mark=self._rand.token(8).hex()
             )
-        for group in {record.memory_group, record.cpu_group} - {""}:
-            try:
-                control_groups.join(Path(group), command.pid)
-            except OSError as error:
-                log.warning("command without the limits of its container=%s why=%s", record.name, error)
         run.commands = [command, *(other for other in run.commands if not other.ended.is_set())]
         return command
 
@@ -645,14 +668,14 @@ class ProcessRuntime:
     def _save(self, run: _Run) -> None:
         write_json(self._layout.record(run.record.pod_uid, run.record.id), run.record.to_json())
 
-    def _signal(self, run: _Run, signum: signal.Signals) -> bool:
-        """Send a signal to the process group of a run. Return False if its first process has ended.
+    def _signal(self, run: _Run, signum: int, *, first_only: bool = False) -> bool:
+        """Send a signal to the process group of a run, or only to its first process. Return False if that has ended.
 
         The leader is not reaped before the pidfd is readable. Until then, no other group can have the same number.
         """
         if run.ended.is_set() or run.pidfd < 0 or not run.record.pgid:
             return False
-        if procs.kill_group(run.record.pgid, signum):
+        if not first_only and procs.kill_group(run.record.pgid, signum):
             return True
         try:  # with a terminal, the group is created shortly after the start
             kernel.pidfd_send_signal(run.pidfd, signum)
@@ -740,7 +763,7 @@ class ProcessRuntime:
             procs.kill_group(record.pgid, signal.SIGKILL)
             outcome = procs.reap(record.pid)
         await sweep(frozenset((record.id,)))
-        for helper in {record.helper_pid, record.writer_pid} - {0}:
+        for helper in {run.record.helper_pid, run.record.writer_pid} - {0}:
             await self._helper_ended(helper, ours=run.ours)
         if outcome is None:
             self._set_ended_unseen(run, "it was started by an earlier agent, so its exit code is not known")
@@ -800,38 +823,6 @@ class ProcessRuntime:
         run.ended.set()
 
 
-def _env_of(record: ContainerRecord) -> Mapping[str, str]:
-    """Return the original environment of a container. It comes from the record if possible, because programs can
-    overwrite their environment in /proc when they change their title."""
-    return {**record.env, procs.MARKER: record.id} if record.env is not None else procs.environment_of(record.pid)
-
-
-@contextlib.contextmanager
-def _inside(
-    record: ContainerRecord, argv: Sequence[str], defaults: Mapping[str, str] = MappingProxyType({})
-) -> Iterator[dict[str, Any]]:
-    """Yield the arguments with which ``ProcessCommand`` runs a command in a container. ``defaults`` are environment
-    variables for containers that do not set them.
-
-    Raises:
-        ContainerRuntimeError: the command does not exist.
-    """
-    env = {**defaults, **_env_of(record)}
-    if not record.image_id:
-        yield {"env": env, "cwd": record.cwd, "run_as": record.run_as, "within": _within(record, argv)}
-        return
-    places = [""] if "/" in argv[0] else env.get("PATH", os.defpath).split(os.pathsep)
-    root = f"/proc/{record.pid}/root"
-    try:
-        if not any(os.path.lexists(resolve_inside(root, os.path.join(record.cwd, one, argv[0]))) for one in places):
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
-        with beside(record.pid, env=env, cwd=record.cwd, run_as=record.run_as) as (within, told):
-            marks = {procs.MARKER: record.id, **python_environment()}
-            yield {"env": marks, "cwd": "/", "run_as": (), "within": within, "keep": (told,)}
-    except OSError as error:
-        raise ContainerRuntimeError("ExecError", f"cannot run {argv[0]!r}: {error.strerror}") from error
-
-
 def _make_anew(directory: Path, inner: Sequence[Path]) -> None:
     """Remove a directory of the previous run, and create the directories inside of it again. Raises OSError."""
     if directory.exists():
@@ -843,46 +834,6 @@ def _make_anew(directory: Path, inner: Sequence[Path]) -> None:
 
 async def _no_namespaces() -> None:
     """Return None, because the configuration disables mount namespaces."""
-
-
-def _within(record: ContainerRecord, argv: Sequence[str]) -> Sequence[str]:
-    """Return the program that runs a command in the mount namespace of a container. See ``within`` in ``procs.spawn``.
-
-    Raises:
-        ContainerRuntimeError: the command does not exist.
-    """
-    if not record.namespaces:
-        return ()
-    # Check whether the command exists. Otherwise the error would be in the output, which differs from containers
-    # without namespaces. Links are not followed, because from here they could lead to files of the host.
-    root, path = f"/proc/{record.pid}/root", _env_of(record).get("PATH", os.defpath)
-    places = [""] if "/" in argv[0] else path.split(os.pathsep)
-    if not any(os.path.lexists(f"{root}{Path(record.cwd, place, argv[0])}") for place in places):
-        raise ContainerRuntimeError("ExecError", f"cannot run {argv[0]!r}: {os.strerror(errno.ENOENT)}")
-    try:
-        return enter(record.pid, record.namespaces, record.cwd)
-    except OSError as error:
-        raise ContainerRuntimeError("ExecError", f"cannot run {argv[0]!r}: {error.strerror}") from error
-
-
-async def _read_all(descriptor: int) -> str:
-    """Read a pipe to its end, and close it."""
-    loop = asyncio.get_running_loop()
-    os.set_blocking(descriptor, False)
-    found, readable = b"", asyncio.Event()
-    loop.add_reader(descriptor, readable.set)
-    try:
-        while True:
-            await readable.wait()
-            readable.clear()
-            with contextlib.suppress(BlockingIOError):
-                data = os.read(descriptor, 4096)
-                if not data:
-                    return found.decode(errors="replace")
-                found += data
-    finally:
-        loop.remove_reader(descriptor)
-        os.close(descriptor)
 
 
 def _spawn(record: ContainerRecord, config: ContainerConfig, given: int) -> int:
@@ -897,23 +848,3 @@ def _spawn(record: ContainerRecord, config: ContainerConfig, given: int) -> int:
             run_as=config.run_as,
             terminal=config.tty,
         )
-
-
-def _link(own_dir: Path, inside: str, links: Mapping[str, Path], *, mounted: bool) -> None:
-    """Create a link from a container's directory to a volume. ``mounted`` says whether the volumes are also mounted at
-    their paths."""
-    target = links[inside]
-    around = [other for other in links if other != inside and Path(inside).is_relative_to(other)]
-    if not around:
-        put_link(own_dir, Path(inside), target)
-        return
-    outer = max(around, key=len)
-    place = Path(inside).relative_to(outer)
-    if not mounted:
-        put_link(links[outer], place, target)
-        return
-    # One volume is inside another. The link would be in the outer volume, where it would prevent the mount. Remove it,
-    # because older agents have created such links.
-    link = links[outer] / place
-    if link.is_symlink() and link.readlink() == target:
-        link.unlink()

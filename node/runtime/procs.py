@@ -18,7 +18,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from controlplane.base import subordinate_ids
 from node.runtime import kernel
 
 __all__ = [
@@ -219,7 +218,7 @@ def limit(pid: int, *, open_files_max: int, nice: int) -> None:
         pass  # the process has ended already, and its end is reported as usual
 
 
-def kill_group(pgid: int, signum: signal.Signals) -> bool:
+def kill_group(pgid: int, signum: int) -> bool:
     """Send a signal to a process group. Return False if the group is empty. The leader must not be reaped yet, because
     otherwise another group may have the same number."""
     try:
@@ -270,22 +269,32 @@ def _read_environment(pid: int) -> bytes:
 
 
 def kill_marked(ids: frozenset[str], marker: str = MARKER) -> int:
-    """Kill all processes whose environment contains one of these IDs. Return their number.
+    """Kill all processes that have one of these IDs in their environment, or as the source of a mount. Return their
+    number.
 
-    The function reads ``/proc`` of all processes, so call it in a thread. It does not find processes that have deleted
-    their environment.
+    The mount finds processes whose environment is empty, overwritten or unreadable. The function reads ``/proc`` of all
+    processes, so call it in a thread.
     """
     wanted = {f"{marker}={one}".encode() for one in ids}
-    killed = kill_where("environ", lambda raw: not wanted.isdisjoint(raw.split(b"\0")))
-    if marker == MARKER and subordinate_ids.find().as_root:
-        # The environment of processes with subordinate IDs is not readable, but one of their mounts has the marker.
-        killed += kill_where("mountinfo", lambda raw: not wanted.isdisjoint(raw.split(b" ")))
-    return killed
+    own = os.stat("/proc/self/ns/mnt").st_ino
+
+    def is_marked(pid: int) -> bool:
+        has_mounts = marker == MARKER and os.stat(f"/proc/{pid}/ns/mnt").st_ino != own
+        if has_mounts and not wanted.isdisjoint(Path(f"/proc/{pid}/mountinfo").read_bytes().split(b" ")):
+            return True
+        return not wanted.isdisjoint(_read_environment(pid).split(b"\0"))
+
+    return _kill_each(is_marked)
 
 
 def kill_where(file: str, is_wanted: Callable[[bytes], bool]) -> int:
     """Kill all processes for which ``is_wanted`` accepts the content of a file in ``/proc/PID``. Return their number.
     Call this in a thread, too."""
+    return _kill_each(lambda pid: is_wanted(Path(f"/proc/{pid}/{file}").read_bytes()))
+
+
+def _kill_each(is_wanted: Callable[[int], bool]) -> int:
+    """Kill all processes whose PID ``is_wanted`` accepts. Return their number."""
     killed = 0
     for entry in os.scandir("/proc"):
         if not entry.name.isdigit():
@@ -297,7 +306,7 @@ def kill_where(file: str, is_wanted: Callable[[bytes], bool]) -> int:
             continue  # the process has ended, or the number belongs to a thread
         try:
             # The descriptor was opened before this read, so both refer to the same process.
-            if is_wanted(_read_environment(pid) if file == "environ" else Path(f"/proc/{pid}/{file}").read_bytes()):
+            if is_wanted(pid):
                 kernel.pidfd_send_signal(descriptor, signal.SIGKILL)
                 killed += 1
         except (FileNotFoundError, ProcessLookupError, PermissionError):

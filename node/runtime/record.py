@@ -3,8 +3,8 @@ can adopt the container and find its processes.
 
 A run is alive while ``finished_at_ms`` is 0 and the process ``pid`` has the start time ``start_ticks`` (field 22 of
 /proc/PID/stat) in the boot ``boot_id``. All its processes are in the process group ``pgid``, or have
-``QD_CONTAINER_ID=ID`` in their environment. The record is written with the PID 0 before the process starts, so that
-each process has a record.
+``QD_CONTAINER_ID=ID`` in their environment or as the source of a mount. The record is written with the PID 0 before the
+process starts, so that each process has a record.
 """
 
 from __future__ import annotations
@@ -40,6 +40,12 @@ class ContainerRecord:
     run_as: Sequence[int] = ()
     #: The kind of the container's namespaces for :func:`node.runtime.mounts.enter`; empty: those of the host.
     namespaces: str = ""
+    #: See ``SharedNamespaces``.
+    pod_users: str = ""
+    #: Whether the container's /dev/shm is that of its pod.
+    shares_memory: bool = False
+    #: Whether only the first process gets the stop signal. Otherwise its whole process group does.
+    stops_first_only: bool = False
     #: The digest of the container's image; empty: the container uses the host's files.
     image_id: str = ""
     #: The digests of the images that the container has as volumes.

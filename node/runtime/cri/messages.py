@@ -24,6 +24,8 @@ __all__ = [
     "GRACE_ANNOTATION",
     "IMAGE_ANNOTATION",
     "LAST_LINES_ANNOTATION",
+    "MASKED_PATHS",
+    "READ_ONLY_PATHS",
     "TERMINAL_ANNOTATION",
     "VOLUME_IMAGES_ANNOTATION",
     "check_user",
@@ -51,12 +53,12 @@ _CPU_QUOTA_US_MIN: Final = 1_000
 _CPU_SHARES_MIN: Final = 2
 _CPU_SHARES_MAX: Final = 262_144
 
-_MASKED: Final = (
+MASKED_PATHS: Final = (
     "/proc/asound", "/proc/acpi", "/proc/interrupts", "/proc/kcore", "/proc/keys", "/proc/latency_stats",
     "/proc/timer_list", "/proc/timer_stats", "/proc/sched_debug", "/proc/scsi", "/sys/firmware",
     "/sys/devices/virtual/powercap",
 )  # fmt: skip
-_READ_ONLY: Final = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
+READ_ONLY_PATHS: Final = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
 
 _PROPAGATION: Final = {
     "HostToContainer": cri.PROPAGATION_HOST_TO_CONTAINER,
@@ -261,8 +263,8 @@ def _security(pod: Pod, container: Container, image: cri.Image, seccomp_dir: Pat
         readonly_rootfs=own.readOnlyRootFilesystem,
         supplemental_groups=_groups(pod),
         no_new_privs=own.HasField("allowPrivilegeEscalation") and not own.allowPrivilegeEscalation,
-        masked_paths=() if sees_all else _MASKED,
-        readonly_paths=() if sees_all else _READ_ONLY,
+        masked_paths=() if sees_all else MASKED_PATHS,
+        readonly_paths=() if sees_all else READ_ONLY_PATHS,
         seccomp=_seccomp(own.seccompProfile if own.HasField("seccompProfile") else of_pod, seccomp_dir),
     )
     uid, gid = _own_or_pods(pod, container, "runAsUser"), _own_or_pods(pod, container, "runAsGroup")

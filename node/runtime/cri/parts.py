@@ -17,7 +17,7 @@ from pathlib import Path, PurePath
 
 from controlplane.base.directories import make_directory, unmount_below
 from node.runtime.base import Mount
-from node.runtime.mount_helper import bind, open_beneath
+from node.runtime.helper.linux import bind, open_beneath
 
 __all__ = ["hold", "let_go"]
 

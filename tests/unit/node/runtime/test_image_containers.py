@@ -17,7 +17,6 @@ from controlplane.local.containerd_image import find_busybox
 from controlplane.pb.k8s.core_v1_pb2 import Capabilities, Container, ImageVolumeSource, Pod, SecurityContext
 from node.images.store import ImageStore
 from node.layout import Layout
-from node.runtime import mount_helper
 from node.runtime.base import (
     ContainerConfig,
     ContainerInfo,
@@ -27,6 +26,7 @@ from node.runtime.base import (
     Mount,
     SandboxConfig,
 )
+from node.runtime.helper import root as helper_root
 from node.runtime.mounts import ImageRoot, MountNamespaces, ProcessStart
 from node.runtime.process import ProcessRuntime
 from tests.conftest import not_run
@@ -82,12 +82,17 @@ class Host:
         return MountNamespaces(self.kind) if self.kind else None
 
     async def run(
-        self, *args: str, command: Sequence[str] = (), pod: Pod | None = None, **fields: Any
+        self,
+        *args: str,
+        command: Sequence[str] = (),
+        pod: Pod | None = None,
+        context: SecurityContext | None = None,
+        **fields: Any,
     ) -> ContainerInfo:
         self._attempt += 1
         runtime = self.runtime
         await runtime.run_pod_sandbox(SandboxConfig(UID, "default", "a", "a", "127.130.1.2"))
-        container = Container(name="main", image="own:1", command=command, args=args)
+        container = Container(name="main", image="own:1", command=command, args=args, securityContext=context)
         config = ContainerConfig(
             "main", self._attempt, "own:1", (*command, *args), {}, pod=pod or Pod(), container=container, **fields
         )
@@ -126,13 +131,16 @@ async def test_a_container_has_what_its_image_says_unless_the_pod_says_otherwise
 async def test_a_working_directory_does_not_lead_out_of_the_image(host: Host, tmp_path: Path) -> None:
     """The links of a process in /proc lead to the actual file or directory, whatever the text of the link says."""
     outside = f"/proc/{os.getpid()}/root{tmp_path}/made"
-    said = await host.prints("pwd", working_dir=outside)
+    pod = Pod()
+    pod.spec.hostPID = True
+    privileged = SecurityContext(privileged=True)
+    said = await host.prints("pwd", working_dir=outside, pod=pod, context=privileged)
     assert not (tmp_path / "made").exists()
     if host.kind == "user":
         assert "Permission denied" in said
         return
     assert said == f"{tmp_path}/made\n"
-    info = await host.run("sleep 300", working_dir=f"/proc/{os.getpid()}/root{tmp_path}")
+    info = await host.run("sleep 300", working_dir=f"/proc/{os.getpid()}/root{tmp_path}", pod=pod, context=privileged)
     done = await host.runtime.exec_sync(info.id, ["/bin/ls", "-a"], 60)
     assert (done.exit_code, done.output) == (0, ".\n..\n")
 
@@ -224,12 +232,12 @@ def test_a_copy_of_an_image_does_not_fill_the_disk(tmp_path: Path, monkeypatch: 
         (tmp_path / name).mkdir()
     (tmp_path / "tree/file").write_bytes(b"x" * 100_000)
     for free, fits in ((100_000, False), (1 << 30, True)):
-        monkeypatch.setattr(mount_helper.os, "statvfs", lambda _, free=free: SimpleNamespace(f_bavail=free, f_frsize=1))
+        monkeypatch.setattr(helper_root.os, "statvfs", lambda _, free=free: SimpleNamespace(f_bavail=free, f_frsize=1))
         if fits:
-            mount_helper._copy(str(tmp_path / "tree"), str(tmp_path / "written"))
+            helper_root._copy(str(tmp_path / "tree"), str(tmp_path / "written"))
         else:
             with pytest.raises(OSError, match="No space left"):
-                mount_helper._copy(str(tmp_path / "tree"), str(tmp_path / "written"))
+                helper_root._copy(str(tmp_path / "tree"), str(tmp_path / "written"))
         assert (tmp_path / "written/file").exists() == fits
 
 
@@ -300,8 +308,8 @@ async def test_the_security_context_restricts_a_container_and_its_commands(host:
 @pytest.mark.parametrize(
     ("context", "wanted"),
     [
-        (SecurityContext(privileged=False), 0xA80425FB),
-        (SecurityContext(capabilities=Capabilities(drop=["ALL"], add=["CAP_CHOWN"])), 0x401),
+        (SecurityContext(), 0xA80425FB),
+        (SecurityContext(capabilities=Capabilities(drop=["ALL"], add=["CAP_CHOWN"])), 0x1),
     ],
 )
 async def test_an_unprivileged_container_has_few_capabilities(
@@ -311,7 +319,7 @@ async def test_an_unprivileged_container_has_few_capabilities(
     await host.runtime.run_pod_sandbox(SandboxConfig(UID, "default", "a", "a", "127.130.1.2"))
     config = ContainerConfig("main", 0, "own:1", ("sleep", "60"), {}, container=container)
     info = await host.runtime.start_container(await host.runtime.create_container(UID, config))
-    for process in (info.pid, "self"):  # the container's program, and a command in the container
+    for process in (1, "self"):  # the container's program, and a command in the container
         done = await host.runtime.exec_sync(info.id, ["cat", f"/proc/{process}/status"], 60)
         held = int(done.output.partition("CapBnd:")[2].split()[0], 16)
         assert held & ~wanted == 0  # the agent itself may lack some

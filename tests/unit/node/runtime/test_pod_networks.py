@@ -197,8 +197,8 @@ async def test_a_pod_reaches_services_dns_and_other_pods_and_its_own_localhost(h
 #: A datagram server that joins the pod's network, because the test's image has no such server.
 DATAGRAM_SERVER = """
 import socket, sys
-from node.runtime.mount_helper import _join_network
-_join_network(f"/proc/{sys.argv[1]}/ns/net")
+from node.runtime.helper.namespaces import join_network
+join_network(f"/proc/{sys.argv[1]}/ns/net")
 server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 server.bind(("0.0.0.0", 5399))
 while True:

@@ -368,6 +368,6 @@ async def test_a_container_can_end_by_a_signal_without_a_name(process_runtime: P
 
 
 async def test_an_unknown_stop_signal_is_replaced_by_sigterm(process_runtime: ProcessRuntime) -> None:
-    info = await run(process_runtime, "sleep", "300", stop_signal="SIGRTMIN+3")
+    info = await run(process_runtime, "sleep", "300", stop_signal="SIGNONE")
     await process_runtime.stop_container(info.id, 60)
     assert process_runtime.status(info.id).signal == signal.SIGTERM
