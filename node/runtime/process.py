@@ -65,6 +65,7 @@ from node.runtime.pod_namespaces import PodNamespaces, SharedNamespaces
 from node.runtime.pod_networks import PodNetworks, has_own_network
 from node.runtime.procs import ProcessIdentity
 from node.runtime.record import ContainerRecord
+from node.runtime.routed_networks import RoutedNetworks, Routing
 from node.runtime.signals import stop_signal_number
 from node.runtime.stdio import hold_terminal, open_input, open_output, open_terminal, standard_streams
 
@@ -129,6 +130,7 @@ class ProcessRuntime:
         mounts: bool = True,
         images: ImageStore | None = None,
         find_namespaces: Callable[[], Awaitable[MountNamespaces | None]] = MountNamespaces.find,
+        routing: Callable[[], Routing | None] = lambda: None,
     ) -> None:
         """Create the runtime.
 
@@ -136,6 +138,7 @@ class ProcessRuntime:
             mounts: whether to use mount namespaces if the machine supports them.
             images: the images of this node; None: containers can only use the host's files.
             find_namespaces: finds the supported kind of mount namespaces. It is called once, by :meth:`start`.
+            routing: returns the settings of routed pod networks; None: new pods get no such network.
         """
         self._images = images
         self._images_watch: asyncio.Task[None] | None = None
@@ -147,6 +150,7 @@ class ProcessRuntime:
         self._rand = rand
         self._runs: dict[str, _Run] = {}
         self._networks = PodNetworks(layout, self._find_program)
+        self._routed = RoutedNetworks(layout, lambda uid: self._find_program(uid, with_image=False), routing)
         self._pods: dict[str, PodNamespaces] = {}
         self._wants_mounts = mounts
         #: The reason why containers get no PID namespaces; empty: they do. The first container with an image finds out.
@@ -173,6 +177,7 @@ class ProcessRuntime:
                 else:
                     lost.append(run)
         self._networks.adopt()
+        self._routed.adopt()
         if lost:
             await sweep(frozenset(run.record.id for run in lost))
         for run in lost:
@@ -181,10 +186,11 @@ class ProcessRuntime:
             await self._images.start()
             self._images_watch = asyncio.get_running_loop().create_task(self._watch_images(self._images))
 
-    def _find_program(self, uid: str) -> ProcessIdentity | None:
-        """Return a running process of a pod whose container has an image. None if there is none."""
-        runs = (run for run in self._runs.values() if run.record.pod_uid == uid and run.record.image_id)
-        started = (run.record.identity for run in runs if run.record.pid and not run.ended.is_set())
+    def _find_program(self, uid: str, *, with_image: bool = True) -> ProcessIdentity | None:
+        """Return the first process of a running container of a pod, by default of one with an image. None if there is
+        none."""
+        runs = (run for run in self._runs.values() if run.record.pod_uid == uid and not run.ended.is_set())
+        started = (run.record.identity for run in runs if run.record.pid and (run.record.image_id or not with_image))
         return next(filter(procs.is_alive, started), None)
 
     def _load(self, uid: str) -> list[_Run]:
@@ -221,6 +227,7 @@ class ProcessRuntime:
                 run.pidfd = -1
         await asyncio.gather(*self._tasks, *([self._namespaces] if self._namespaces is not None else []))
         await self._networks.close()
+        self._routed.close()
 
     def check_image(self, image: str) -> None:
         if image == HOST_IMAGE:
@@ -246,7 +253,8 @@ class ProcessRuntime:
             self._layout.make_pod(config.uid)
         except OSError as error:
             raise ContainerRuntimeError(NO_SANDBOX, f"pod directory: {error}") from error
-        if has_own_network(config.pod) and self._images is not None:
+        is_routed = await self._found_namespaces() is not None and await self._routed.make(config)
+        if not is_routed and has_own_network(config.pod) and self._images is not None:
             await self._make_network(config)
         return config.ip
 
@@ -267,6 +275,7 @@ class ProcessRuntime:
         if uid in self._pods:
             await asyncio.to_thread(self._pods.pop(uid).release)  # the kernel takes milliseconds to free mounts
         await self._networks.remove(uid)
+        self._routed.remove(uid)
         try:
             unmount_below(self._layout.volumes(uid))  # volumes in memory
             await asyncio.to_thread(remove_tree, self._layout.pod(uid))
@@ -391,7 +400,9 @@ class ProcessRuntime:
 
     async def _start(self, run: _Run, config: ContainerConfig) -> None:
         uid = run.record.pod_uid
-        network = await self._networks.path(uid, config.tell) if run.root is not None else ""
+        network = self._routed.path(uid, config.tell)
+        if not network and run.root is not None:
+            network = await self._networks.path(uid, config.tell)
         if not network and has_own_network(config.pod) and (why := self._networks.why_none):
             config.tell("Warning", "NetworkProblem", f"The pod shares the ports of its host: {why}")
         given = -1

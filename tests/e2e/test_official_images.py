@@ -10,6 +10,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.request import ProxyHandler, build_opener
@@ -81,12 +82,14 @@ apiVersion: v1
 kind: Pod
 metadata: {name: python}
 spec:
+  terminationGracePeriodSeconds: 1
   containers: [{name: main, image: python, args: [sleep, infinity]}]
 ---
 apiVersion: v1
 kind: Pod
 metadata: {name: daemon}
 spec:
+  terminationGracePeriodSeconds: 1
   containers:
     - name: main
       image: python
@@ -98,7 +101,7 @@ spec:
           if os.fork() == 0:
               os.setsid()
               os.setuid(998)
-              os.write(1, b"%d" % os.getpid())
+              os.write(1, os.readlink("/proc/self/ns/pid").encode())
           signal.pause()
 """
 #: A client for the image ``python``. It prints the page of a host.
@@ -229,7 +232,11 @@ def test_postgres_keeps_its_data_in_a_claim_that_can_be_deleted(cluster: Cluster
 def test_a_daemon_of_another_user_ends_with_its_container(cluster: Cluster) -> None:
     cluster.ready("pod", "daemon")
     wait_until(lambda: cluster.kubectl("logs", "daemon") != "", PATIENCE_S)
-    daemon = psutil.Process(int(cluster.kubectl("logs", "daemon")))
+    namespace, members = cluster.kubectl("logs", "daemon"), []
+    for process in psutil.process_iter():
+        with suppress(OSError):  # the process has ended
+            members += [process] if os.readlink(f"/proc/{process.pid}/ns/pid") == namespace else []
+    (daemon,) = (one for one in members if one.parent() in members)
     assert daemon.uids().real == cluster.on_host(998)
     cluster.kubectl("delete", "pod", "daemon")
     wait_until(lambda: not daemon.is_running() or daemon.status() == psutil.STATUS_ZOMBIE, PATIENCE_S)
