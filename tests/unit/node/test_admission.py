@@ -154,7 +154,7 @@ async def test_ignored_fields_cause_one_warning(agent):
             PodEnvironment(),
             (
                 "volumes[0].emptyDir.medium volumes[1].emptyDir.medium containers[0].securityContext.privileged "
-                "containers[0].securityContext.readOnlyRootFilesystem containers[1].securityContext.privileged "
+                "containers[0].securityContext.readOnlyRootFilesystem "
                 "securityContext.sysctls"
             ),
         ),
