@@ -33,7 +33,7 @@ def socket_on(local: LocalCluster, node: str) -> socket.socket:
         return socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        subprocess.run([*enter, sys.executable, "-ISc", _SEND_SOCKET], stdin=theirs, check=True)
+        subprocess.run([*enter, sys.executable, "-ISc", _SEND_SOCKET], stdin=theirs.fileno(), check=True)
         udp = socket.socket(fileno=socket.recv_fds(ours, 1, 1)[1][0])
     udp.setblocking(False)
     return udp
