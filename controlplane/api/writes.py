@@ -24,6 +24,7 @@ from controlplane.api.admission.addresses import AddressPlan, ServiceAddresses
 from controlplane.api.admission.chain import AdmissionChain
 from controlplane.api.admission.reviews import Admission
 from controlplane.api.admission.step import Write
+from controlplane.api.contention import ContendedObjects, WriterTurn
 from controlplane.api.ownership.recording import FieldWriter, keep_times, record_create
 from controlplane.api.patches.other_versions import take_from_other_versions
 from controlplane.api.registry import Kind
@@ -129,6 +130,7 @@ class Writes:
         self._chain = chain
         self._clock = clock
         self._rand = rand
+        self._contended = ContendedObjects()
 
     async def create(
         self, request: Request, kind: Kind, wanted: Any, options: api_pb2.WriteOptions, writer: FieldWriter | None
@@ -226,6 +228,27 @@ class Writes:
         server-side apply. Raises ApiError and its subclasses, and whatever ``change`` raises.
         """
         _check_writable(kind)
+        turn = WriterTurn(self._contended, (kind.qualified, target.metadata.namespace, target.metadata.name))
+        try:
+            return await self._modify(
+                request, kind, target, options, change, turn, verb, subresource, sent_bytes, force
+            )
+        finally:
+            turn.end()
+
+    async def _modify(
+        self,
+        request: Request,
+        kind: Kind,
+        target: Any,
+        options: api_pb2.WriteOptions,
+        change: Change,
+        turn: WriterTurn,
+        verb: str,
+        subresource: str,
+        sent_bytes: int,
+        force: bool,
+    ) -> WriteResult:
         namespace, name = target.metadata.namespace, target.metadata.name
         wanted_revision = parse_resource_version(target.metadata.resourceVersion)
 
@@ -241,7 +264,12 @@ class Writes:
         fresh = options.dry_run or review is not None or kind.conversion is not None
         # Counts the commits for their request ids, so that a retry of this write uses the same ids in the same order.
         commits = 0
+        # A write with a version fails after a lost race, and a write that calls a webhook may keep its turn for long.
+        takes_turns = not wanted_revision and not fresh
         for _ in range(ATTEMPTS_MAX):
+            if takes_turns and (commits or turn.is_contended):
+                request.begin_step("queue")
+                await turn.wait()
             request.begin_step("admission")
             commit_id = attempt_id(options.request_id, commits, b"change " + _identity(kind, target))
             is_outdated = False
