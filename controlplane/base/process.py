@@ -187,6 +187,9 @@ LOOP_LAG_SECONDS: Final = Histogram(
 LOOP_LAG_LONGEST_SECONDS: Final = Gauge(
     "quarterdeck_loop_lag_longest_seconds", "Longest delay of a timer of the event loop since the replica started."
 )
+LOOP_STARVED_SECONDS: Final = Counter(
+    "quarterdeck_loop_starved_seconds_total", "Delay of the event loop's timers while the process did not run."
+)
 GC_PAUSE_SECONDS: Final = Histogram(
     "quarterdeck_gc_pause_seconds", "Pauses of the garbage collector, by generation.", ["generation"], buckets=_BUCKETS
 )
@@ -202,7 +205,10 @@ async def watch_loop(clock: Clock, spent_s: Callable[[], float] = time.process_t
             steps.expect(due_s)
             await clock.sleep(period_s)
             lag_s = max(0.0, clock.monotonic() - due_s)
-            is_idle = lag_s < _PERIOD_S and spent_s() - before_s < _IDLE_SHARE * period_s
+            used_s = spent_s() - before_s
+            if lag_s > used_s:
+                LOOP_STARVED_SECONDS.inc(lag_s - used_s)
+            is_idle = lag_s < _PERIOD_S and used_s < _IDLE_SHARE * period_s
             period_s = _IDLE_PERIOD_S if is_idle else _PERIOD_S
             LOOP_LAG_SECONDS.observe(lag_s)
             if lag_s > longest_s:

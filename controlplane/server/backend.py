@@ -20,7 +20,7 @@ from prometheus_client.registry import Collector
 
 from controlplane.api.operator import OperatorService
 from controlplane.api.replica_group import ReplicaGroup
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StatusError
 from controlplane.base.limits import MIB
 from controlplane.base.options import parse_retention
@@ -43,6 +43,7 @@ from controlplane.raft.replica import Replica
 from controlplane.raft.types import RaftHandle
 from controlplane.recovery import quarantine
 from controlplane.server.member import is_here, keep_published
+from controlplane.server.slow_leader import SlowLeader
 from controlplane.store.kv import KVStore
 from controlplane.store.store import Alarms, Store
 from controlplane.transport.authorization import AuthorizationInterceptor
@@ -237,6 +238,7 @@ class EmbeddedBackend:
             self.kv, self.raft, self.store, clock, rand, lambda: shutil.disk_usage(config.data_dir).free
         )
         self._clocks = PeerClocks(self.raft, clock)
+        self._slow_leader = SlowLeader(self.raft, clock)
         #: Set when a restore has replaced the state.
         self._replaced = asyncio.Event()
         #: Log index of the last restore before this term began.
@@ -396,8 +398,12 @@ class EmbeddedBackend:
         return await acquire_fence(self.kv, name=self._config.name, term=term, clock=self._clock)
 
     async def run_leader_tasks(self) -> None:
-        """Wait for a restore, which replaces all keys including the leader key. This method does not compact the store.
-        A full store refuses the leader key, and compaction must still work then, because it frees space."""
+        """This method does not compact the store. A full store refuses the leader key, and compaction must still work
+        then, because it frees space."""
+        await run_until_first(self._wait_for_restore(), self._slow_leader.run())
+
+    async def _wait_for_restore(self) -> None:
+        """Wait for a restore, which replaces all keys including the leader key."""
         while self.store.restored_index == self._known_restore:
             self._replaced.clear()
             await self._replaced.wait()

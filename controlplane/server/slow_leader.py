@@ -1,0 +1,142 @@
+"""Hand leadership over if the leader's disk or processor is much slower than that of a follower.
+
+Every write waits for the leader, so one slow machine would slow the whole cluster down for as long as it leads.
+
+The work that clients cause is no slowness: a replica's processor counts as slow only while the replica is late without
+running. So a flood of requests cannot move the leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import operator
+import struct
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+from prometheus_client import Counter
+
+from controlplane.base.clock import Clock
+from controlplane.base.errors import StatusError
+from controlplane.base.process import LOOP_STARVED_SECONDS
+from controlplane.raft.metrics import WAL_FSYNC_SECONDS
+from controlplane.raft.types import RaftHandle
+
+__all__ = ["SlowLeader", "WaitTotals"]
+
+log = logging.getLogger("quarterdeck.raft")
+
+_CHANNEL: Final = "waits"
+_WIRE: Final = struct.Struct("<dddd")
+_PERIOD_S: Final = 1.0
+#: The leader compares itself with its followers over this many periods, and must be slow in each of them.
+_PERIODS: Final = 3
+#: A replica is slow if an average sync takes longer, or if it waits for a processor for a larger share of the time.
+_SYNC_S_MAX: Final = 0.1
+_STARVED_SHARE_MAX: Final = 0.3
+#: A successor must be this many times faster.
+_TIMES_FASTER: Final = 5.0
+_CALL_MS, _TRANSFER_MS = 1_000, 3_000
+#: A transfer stops writes for a moment, so one that has failed is not repeated at once.
+_RETRY_S: Final = 30.0
+
+_HANDOVERS: Final = Counter(
+    "quarterdeck_slow_leader_handovers_total", "Times that this replica gave up leadership because it was slow."
+)
+
+
+class WaitTotals(NamedTuple):
+    """A replica's monotonic time, and what it has waited for since its start."""
+
+    now_s: float
+    syncs: float
+    sync_s: float
+    starved_s: float
+
+
+class _Slowness(NamedTuple):
+    """A replica's waits in a period, as multiples of their limits. ``disk`` is None if the log was not synced."""
+
+    disk: float | None
+    processor: float
+
+    @classmethod
+    def between(cls, first: WaitTotals, last: WaitTotals) -> _Slowness:
+        syncs = last.syncs - first.syncs
+        disk = (last.sync_s - first.sync_s) / syncs / _SYNC_S_MAX if syncs > 0 else None
+        return cls(disk, (last.starved_s - first.starved_s) / (last.now_s - first.now_s) / _STARVED_SHARE_MAX)
+
+    @property
+    def worst(self) -> float:
+        return max(self.disk or 0.0, self.processor)
+
+
+class SlowLeader:
+    """Tells the leader how fast this replica is. Keep :meth:`run` running while this replica leads."""
+
+    def __init__(self, raft: RaftHandle, clock: Clock, totals: Callable[[], WaitTotals] | None = None) -> None:
+        self._raft = raft
+        self._clock = clock
+        self._totals = totals or self._measured
+        raft.serve(_CHANNEL, self._answer)
+
+    async def run(self) -> None:
+        """Watch this replica's waits, until cancelled. Followers are asked only while the waits are too long."""
+        while True:
+            if await self._stays_slow(1) and (successor := await self._faster_follower()) is not None:
+                await self._hand_over(successor)
+                await self._clock.sleep(_RETRY_S)
+
+    async def _stays_slow(self, periods: int) -> bool:
+        for _ in range(periods):
+            before = self._totals()
+            await self._clock.sleep(_PERIOD_S)
+            if _Slowness.between(before, self._totals()).worst <= 1:
+                return False
+        return True
+
+    async def _faster_follower(self) -> int | None:
+        """Compare all voters over the same time. Return the id of the fastest one, if it is much faster."""
+        own_first, first = self._totals(), await self._ask_voters()
+        if not first or not await self._stays_slow(_PERIODS):
+            return None
+        own = _Slowness.between(own_first, self._totals())
+        successors: dict[int, float] = {}
+        for voter, last in (await self._ask_voters()).items():
+            # A voter whose totals have fallen has restarted, and one that has synced nothing receives no entries.
+            if voter in first and last.now_s > first[voter].now_s and all(map(operator.ge, last, first[voter])):
+                other = _Slowness.between(first[voter], last)
+                if (other.disk is not None or own.disk is None) and other.worst * _TIMES_FASTER <= own.worst:
+                    successors[voter] = other.worst
+        if successors:
+            sync_ms, share = 1000 * _SYNC_S_MAX * (own.disk or 0.0), _STARVED_SHARE_MAX * own.processor
+            log.warning("event=slow_leader sync_ms=%.0f starved_share=%.2f", sync_ms, share)
+        return min(successors, key=successors.__getitem__, default=None)
+
+    async def _hand_over(self, successor: int) -> None:
+        _HANDOVERS.inc()  # now, because a successful transfer cancels this task
+        try:
+            await self._raft.transfer_leadership(successor, timeout_ms=_TRANSFER_MS)
+        except StatusError as error:
+            log.warning("event=slow_leader_stays reason=%r", error.message)
+
+    async def _ask_voters(self) -> Mapping[int, WaitTotals]:
+        status = self._raft.status()
+        voters = [one for one in status.members if one.id != status.member_id and one.name and not one.learner]
+        answers = await asyncio.gather(*(self._ask(one.name) for one in voters))
+        return {one.id: totals for one, totals in zip(voters, answers, strict=True) if totals is not None}
+
+    async def _ask(self, name: str) -> WaitTotals | None:
+        try:
+            answer = await self._raft.call(name, _CHANNEL, b"", timeout_ms=_CALL_MS)
+        except StatusError:  # the member is down or slow, or its release is too old
+            return None
+        return WaitTotals(*_WIRE.unpack_from(answer)) if len(answer) >= _WIRE.size else None
+
+    async def _answer(self, _peer: str, _payload: bytes) -> bytes:
+        return _WIRE.pack(*self._totals())
+
+    def _measured(self) -> WaitTotals:
+        syncs, starved = WAL_FSYNC_SECONDS, next(iter(LOOP_STARVED_SECONDS.collect())).samples[0]
+        return WaitTotals(self._clock.monotonic(), sum(syncs.counts), syncs.sum, starved.value)

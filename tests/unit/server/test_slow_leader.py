@@ -1,0 +1,81 @@
+"""A leader hands over leadership if it is much slower than a follower."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import pytest
+
+from controlplane.base.errors import Code, StatusError
+from controlplane.server.slow_leader import SlowLeader, WaitTotals
+from tests.unit.node.virtual import VirtualClock
+
+
+@dataclass
+class MemberSpeed:
+    sync_s: float = 0.002
+    starved_share: float = 0.0
+    syncs_per_s: float = 3
+    learner: bool = False
+    answers: bool = True
+    slow_until_s: float = 1e9
+
+
+async def successors_of(*speeds: MemberSpeed) -> list[int]:
+    """Let the first member lead for ten seconds, and return the members to which it transfers leadership."""
+    clock, handlers, transfers = VirtualClock(), {}, []
+    began_s = clock.monotonic()
+    members = [SimpleNamespace(id=n, name=str(n), learner=speed.learner) for n, speed in enumerate(speeds)]
+
+    async def call(name, _channel, payload, *, timeout_ms):
+        if not speeds[int(name)].answers:
+            raise StatusError(Code.UNIMPLEMENTED, "no such channel")
+        return await handlers[int(name)]("0", payload)
+
+    async def transfer_leadership(target, *, timeout_ms):
+        transfers.append(target)
+
+    def member(number: int, speed: MemberSpeed) -> SlowLeader:
+        def totals() -> WaitTotals:
+            now_s = clock.monotonic() - began_s
+            slow_s = min(now_s, speed.slow_until_s)
+            sync_s = slow_s * speed.syncs_per_s * speed.sync_s
+            return WaitTotals(now_s, now_s * speed.syncs_per_s, sync_s, slow_s * speed.starved_share)
+
+        raft = SimpleNamespace(
+            serve=lambda _channel, handler: handlers.update({number: handler}),
+            status=lambda: SimpleNamespace(member_id=number, members=members),
+            call=call,
+            transfer_leadership=transfer_leadership,
+        )
+        return SlowLeader(raft, clock, totals)
+
+    leader, *_ = [member(number, speed) for number, speed in enumerate(speeds)]
+    running = asyncio.create_task(leader.run())
+    await clock.run_for(10)
+    assert not running.done()
+    running.cancel()
+    return transfers
+
+
+@pytest.mark.parametrize("leader", [MemberSpeed(sync_s=0.2), MemberSpeed(starved_share=0.6)], ids=["disk", "processor"])
+async def test_a_slow_leader_hands_over_to_the_fastest_voter_once(leader: MemberSpeed) -> None:
+    assert await successors_of(leader, MemberSpeed(sync_s=0.01), MemberSpeed(sync_s=0.001)) == [2]
+
+
+@pytest.mark.parametrize(
+    ("leader", "follower"),
+    [
+        pytest.param(MemberSpeed(sync_s=0.05), MemberSpeed(sync_s=0.001), id="fast enough"),
+        pytest.param(MemberSpeed(sync_s=0.3, slow_until_s=2.0), MemberSpeed(), id="slow for a moment"),
+        pytest.param(MemberSpeed(sync_s=0.3), MemberSpeed(sync_s=0.1), id="all disks are slow"),
+        pytest.param(MemberSpeed(sync_s=0.3), MemberSpeed(starved_share=0.5), id="the follower is starved"),
+        pytest.param(MemberSpeed(sync_s=0.3), MemberSpeed(syncs_per_s=0), id="the follower gets no entries"),
+        pytest.param(MemberSpeed(sync_s=0.3), MemberSpeed(learner=True), id="a learner"),
+        pytest.param(MemberSpeed(sync_s=0.3), MemberSpeed(answers=False), id="an earlier release"),
+    ],
+)
+async def test_a_leader_stays_without_a_clearly_better_successor(leader: MemberSpeed, follower: MemberSpeed) -> None:
+    assert await successors_of(leader, follower) == []
