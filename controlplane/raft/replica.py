@@ -66,6 +66,7 @@ from controlplane.raft.types import (
     RemoveMember,
     SnapshotCut,
     StateMachine,
+    UnknownOutcome,
     UpdateMember,
     outdated,
 )
@@ -510,16 +511,21 @@ class Replica:
 
     def link_up(self, peer_id: int) -> None:
         self._linked.add(peer_id)
-        self._the_core().link_up(peer_id, revision=0 if self._links is None else self._links.revision(peer_id))
-        self.kick()
+        revision = 0 if self._links is None else self._links.revision(peer_id)
+        self._tell_core(partial(self._the_core().link_up, peer_id, revision=revision))
 
     def link_down(self, peer_id: int) -> None:
         self._linked.discard(peer_id)
-        self._the_core().link_down(peer_id)
-        self.kick()
+        self._tell_core(partial(self._the_core().link_down, peer_id))
 
     def peer_died(self, peer_id: int) -> None:
-        self._the_core().peer_died(peer_id)
+        self._tell_core(partial(self._the_core().peer_died, peer_id))
+
+    def _tell_core(self, event: Callable[[], None]) -> None:
+        try:
+            event()
+        except Exception as error:  # noqa: BLE001 - fail-stop, as for an error in a step
+            self._fail(error)
         self.kick()
 
     # -- RaftHandle and LogReader ------------------------------------------------------------------------------
@@ -537,9 +543,13 @@ class Replica:
                 future.set_result(outcome)
 
         deadline = self._clock.monotonic() + timeout_ms / 1000
-        self._core.propose(
-            payload, request_id=request_id, deadline=deadline, done=done, first_attempt_index=first_attempt_index
-        )
+        try:
+            self._core.propose(
+                payload, request_id=request_id, deadline=deadline, done=done, first_attempt_index=first_attempt_index
+            )
+        except Exception as error:  # noqa: BLE001 - fail-stop, as for an error in a step
+            self._fail(error)
+            done(UnknownOutcome("the replica has failed"))
         self.kick()
         return future
 

@@ -517,3 +517,22 @@ async def test_a_defect_outside_a_step_stops_the_replica(
     with pytest.raises(StatusError, match="server stopped"):
         await replica.read_barrier(timeout_ms=20_000)
     assert isinstance(await replica.failed, KeyError)
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("method", ["propose", "link_up", "link_down", "peer_died"])
+async def test_an_exception_in_the_core_outside_a_step_stops_the_replica(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    def broken(*_args: Any, **_options: Any) -> None:
+        raise RuntimeError("a bug")
+
+    alone = Cluster(tmp_path, 1)
+    replica = await alone.start("r1")
+    monkeypatch.setattr(replica.core, method, broken)
+    if method == "propose":
+        assert isinstance(await replica.propose(b"w", request_id=b"1", timeout_ms=1000), UnknownOutcome)
+    else:
+        getattr(replica, method)(7)
+    assert str(await replica.failed) == "a bug"
+    await alone.stop("r1")
