@@ -25,7 +25,7 @@ from controlplane.base.rand import Rand, SystemRand
 from controlplane.client.backoff import Backoff
 from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS, ETCD_CHANNEL_OPTIONS, EndpointPool
 from controlplane.client.interface import ApiError, UnavailableError
-from controlplane.client.retry import LOG_INDEX_KEY, log_index_in, retry_unavailable
+from controlplane.client.retry import LOG_INDEX_KEY, RetryBudget, log_index_in, retry_unavailable
 from controlplane.client.status import to_api_error, was_definite
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
 from controlplane.pb.etcd.rpc_pb2_grpc import KVStub, LeaseStub, MaintenanceStub, WatchStub
@@ -145,6 +145,7 @@ class EtcdClient:
     ) -> None:
         self._rand = rand or SystemRand()
         self._clock = clock or SystemClock()
+        self._budget = RetryBudget(self._clock, self._rand)
         self._timeout_s = timeout_ms / 1000
         self._attempt_timeout_s = attempt_timeout_ms / 1000
         self._retry_writes = retry_writes and not foreign
@@ -230,7 +231,7 @@ class EtcdClient:
                 raise to_api_error(error, write=False) from error
 
         return await retry_unavailable(
-            attempt, what="Range", timeout_s=self._timeout_s, clock=self._clock, rand=self._rand
+            attempt, what="Range", timeout_s=self._timeout_s, clock=self._clock, rand=self._rand, budget=self._budget
         )
 
     async def status(self, endpoint: str = "") -> rpc_pb2.StatusResponse:
@@ -285,7 +286,7 @@ class EtcdClient:
         heard_index, first_attempt_index = self._heard_index, 0
         deadline_s = self._clock.monotonic() + self._timeout_s
         backoff = Backoff(self._rand, base_s=0.01, cap_s=0.25)
-        unknown = False
+        unknown, attempts = False, 0
         while True:
             endpoint = self.pool.current
             remaining_s = deadline_s - self._clock.monotonic()
@@ -306,7 +307,8 @@ class EtcdClient:
                 unknown = unknown or not was_definite(error)
                 if error.code() not in _NOT_ANSWERED:
                     return self._ended(failure, unknown=unknown, endpoint=endpoint)
-            pause_s = backoff.next_s()
+            attempts += 1
+            pause_s = max(backoff.next_s(failure.retry_after_s), self._budget.pause_s(attempts, deadline_s))
             may_retry = self._retry_writes or not unknown
             if not may_retry or self._clock.monotonic() + pause_s >= deadline_s:
                 return self._ended(failure, unknown=unknown, endpoint=endpoint)

@@ -19,7 +19,7 @@ from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import metrics
 from controlplane.client.endpoints import EndpointPool
 from controlplane.client.interface import UnavailableError
-from controlplane.client.retry import log_index_in, retry_unavailable
+from controlplane.client.retry import RetryBudget, log_index_in, retry_unavailable
 from controlplane.client.status import to_api_error
 from controlplane.client.typed import TypedClient
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -132,6 +132,7 @@ class _RemoteCalls:
         self._attempt_timeout_s = attempt_timeout_s
         self._clock = clock
         self._rand = rand
+        self._budget = RetryBudget(self._clock, self._rand)
         self._stubs: dict[str, tuple[grpc.aio.Channel, Any]] = {}
         #: The log index that a replica returned for an earlier write, or 0 if there is none yet.
         self._heard_index = 0
@@ -239,7 +240,7 @@ class _RemoteCalls:
                 metrics.REQUEST_SECONDS.labels(name, endpoint).observe(self._clock.monotonic() - started)
 
         return await retry_unavailable(
-            attempt, what=name, timeout_s=self._timeout_s, clock=self._clock, rand=self._rand
+            attempt, what=name, timeout_s=self._timeout_s, clock=self._clock, rand=self._rand, budget=self._budget
         )
 
     def _note_failure(self, endpoint: str, error: grpc.aio.AioRpcError) -> None:

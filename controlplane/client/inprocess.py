@@ -12,7 +12,7 @@ from typing import TypeVar
 from controlplane.base.clock import Clock
 from controlplane.base.loop_share import share_loop
 from controlplane.base.rand import Rand
-from controlplane.client.retry import retry_unavailable
+from controlplane.client.retry import RetryBudget, retry_unavailable
 from controlplane.client.typed import TypedClient
 from controlplane.kube.calls import ResourceCalls
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -43,6 +43,7 @@ class _RetriedCalls:
         self._timeout_s = timeout_s
         self._clock = clock
         self._rand = rand
+        self._budget = RetryBudget(self._clock, self._rand)
 
     async def get(self, request: api_pb2.GetRequest) -> api_pb2.Object:
         return await self._call("Get", self._api.get, request)
@@ -86,5 +87,5 @@ class _RetriedCalls:
             return await method(request)
 
         return await retry_unavailable(
-            attempt, what=name, timeout_s=self._timeout_s, clock=self._clock, rand=self._rand
+            attempt, what=name, timeout_s=self._timeout_s, clock=self._clock, rand=self._rand, budget=self._budget
         )

@@ -4,6 +4,8 @@ Only :class:`UnavailableError` causes a retry; any other error is a final answer
 every attempt has the same request id and the store applies an id only once. The store eventually forgets old ids. To
 distinguish a forgotten id from a new one, a replica must know when the write was first attempted. So replicas return
 the index of their log, and each retry contains that index.
+
+The requests of one client share a :class:`RetryBudget`, so that their retries cannot keep a recovering cluster down.
 """
 
 from __future__ import annotations
@@ -14,10 +16,11 @@ from typing import Final, TypeVar
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
+from controlplane.base.rate import TokenBucket
 from controlplane.client.backoff import Backoff
 from controlplane.client.interface import ApiError, UnavailableError
 
-__all__ = ["LOG_INDEX_KEY", "log_index_in", "retry_unavailable"]
+__all__ = ["LOG_INDEX_KEY", "RetryBudget", "log_index_in", "retry_unavailable"]
 
 #: Metadata key for a log index. A replica sends it before it proposes a write, and a retry
 #: of an etcd write contains it.
@@ -27,10 +30,38 @@ T = TypeVar("T")
 
 _BACKOFF_BASE_S = 0.01
 _BACKOFF_CAP_S = 0.25
+#: The retries of a request that the budget does not count. They are enough for the fail-over of a leader.
+_FREE_RETRIES: Final = 4
+_BUDGET_BURST, _BUDGET_PER_S = 1_000, 50.0
+#: The longest pause before a retry beyond the budget.
+_OVERDRAWN_S: Final = 4.0
+
+
+class RetryBudget:
+    """Limits the rate of a client's quick retries. Beyond it, each request waits for seconds between its attempts."""
+
+    def __init__(self, clock: Clock, rand: Rand) -> None:
+        self._clock = clock
+        self._rand = rand
+        self._tokens = TokenBucket(_BUDGET_BURST, _BUDGET_PER_S)
+
+    def pause_s(self, number: int, deadline_s: float) -> float:
+        """Count the retry with this number, from 1 on, and return the shortest pause before it. The pause leaves time
+        for a last attempt before the request's deadline."""
+        now_s = self._clock.monotonic()
+        if number <= _FREE_RETRIES or self._tokens.take(now_s):
+            return 0.0
+        return min(_OVERDRAWN_S * (0.25 + 0.75 * self._rand.random()), deadline_s - now_s - _BACKOFF_CAP_S)
 
 
 async def retry_unavailable(
-    attempt: Callable[[float, int], Awaitable[T]], *, what: str, timeout_s: float, clock: Clock, rand: Rand
+    attempt: Callable[[float, int], Awaitable[T]],
+    *,
+    what: str,
+    timeout_s: float,
+    clock: Clock,
+    rand: Rand,
+    budget: RetryBudget | None = None,
 ) -> T:
     """Call ``attempt(remaining_s, number)`` until it answers or ``timeout_s`` seconds have passed.
 
@@ -50,6 +81,8 @@ async def retry_unavailable(
             number += 1
             unknown = unknown or error.unknown_outcome
             pause_s = backoff.next_s(error.retry_after_s)
+            if budget is not None:
+                pause_s = max(pause_s, budget.pause_s(number, deadline))
             if clock.monotonic() + pause_s < deadline:
                 await clock.sleep(pause_s)
                 if clock.monotonic() < deadline:  # this process may have been suspended during the sleep

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.client.interface import UnavailableError
-from controlplane.client.retry import retry_unavailable
+from controlplane.client.retry import RetryBudget, retry_unavailable
+from tests.unit.node.virtual import VirtualClock
 
 
 class StandsStill(ManualClock):
@@ -47,3 +50,25 @@ async def test_a_client_waits_as_long_as_an_overloaded_replica_asks() -> None:
 
     await retry_unavailable(attempt, what="put", timeout_s=10, clock=Skips(), rand=SeededRand(1))
     assert 2 <= left[0] - left[1] <= 4
+
+
+@pytest.mark.parametrize(("requests", "fewest", "most"), [(5, 45, 70), (400, 8, 16)])
+async def test_only_a_client_with_many_failing_requests_slows_its_retries_down(
+    requests: int, fewest: int, most: int
+) -> None:
+    clock, rand, attempts = VirtualClock(), SeededRand(1), []
+    budget = RetryBudget(clock, rand)
+
+    async def attempt(_remaining_s: float, number: int) -> None:
+        attempts.append(number)
+        raise UnavailableError(Code.UNAVAILABLE, "no leader")
+
+    calls = [
+        retry_unavailable(attempt, what="put", timeout_s=10, clock=clock, rand=rand, budget=budget)
+        for _ in range(requests)
+    ]
+    ended = asyncio.gather(*calls, return_exceptions=True)
+    while not ended.done():
+        await clock.settle()
+        clock.advance(0.02)
+    assert fewest <= len(attempts) / requests <= most
