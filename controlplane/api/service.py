@@ -240,8 +240,8 @@ class ResourceService:
             def listed(page: Page) -> None:
                 nonlocal objects_left
                 objects_left = len(page.items) + 1  # a bookmark follows them
-                request.answers_with(page.size_bytes)
                 if request.ticket is not None:
+                    request.ticket.answers_with(page.size_bytes, copies=1)  # events are serialized one at a time
                     request.ticket.free_seats()
 
             async with self._api.watch_bytes(message, listed) as events:

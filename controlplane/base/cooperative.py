@@ -13,16 +13,17 @@ indirectly.
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections import deque
 from collections.abc import Callable, Generator
-from concurrent.futures import Future
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final, Generic, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
 
+from greenlet import getcurrent, greenlet
+
 from controlplane.base.clock import Clock, SystemClock
+from controlplane.base.gaps import Gap
 
 __all__ = ["CooperativeLoop", "Parts", "call_cooperatively", "is_cooperative", "let_others_run", "run_cooperatively"]
 
@@ -33,6 +34,9 @@ Parts = Generator[None, None, T]
 
 #: How long all such work together may run before other tasks run. The last part may exceed it.
 _STEP_S: Final = 0.002
+#: The longest gap between two steps.
+_GAP_S: Final = 0.004
+_MACHINE: Final = SystemClock()
 
 
 class _Crowd:
@@ -41,6 +45,7 @@ class _Crowd:
 
     def __init__(self) -> None:
         self._begun_s: float | None = None
+        self._gap = Gap(_GAP_S)
         #: Futures of the tasks that wait to continue. The first one continues in the next iteration.
         self._waiting: deque[asyncio.Future[None]] = deque()
 
@@ -63,6 +68,7 @@ class _Crowd:
         turn = loop.create_future()
         self._waiting.append(turn)
         if len(self._waiting) == 1:
+            self._gap.begin(_MACHINE.monotonic())
             loop.call_soon(self._next)
         await turn
 
@@ -70,7 +76,9 @@ class _Crowd:
         while self._waiting and self._waiting[0].done():  # the task has already run, or was cancelled
             self._waiting.popleft()
         if self._waiting:
-            self._waiting[0].set_result(None)
+            if not self._gap.lasts(now_s := _MACHINE.monotonic()):
+                self._waiting[0].set_result(None)
+                self._gap.begin(now_s + _STEP_S)
             asyncio.get_running_loop().call_soon(self._next)
 
 
@@ -99,9 +107,14 @@ class CooperativeLoop:
     async def give(self) -> None:
         """Let other tasks run, if they have waited long enough. Call this before each part of the work."""
         if self.are_over or (self._crowd and not self._has_waited):
-            await self._crowd.wait()
-            self._crowd.worked_s(self._clock.monotonic())
-            self._has_waited = True
+            await self.pause()
+
+    async def pause(self) -> None:
+        """Let other tasks run now. Call this before a part that takes a whole step: such parts run one at a time,
+        however many tasks have one."""
+        await self._crowd.wait()
+        self._crowd.worked_s(self._clock.monotonic())
+        self._has_waited = True
 
 
 async def run_cooperatively(parts: Parts[T], clock: Clock) -> T:
@@ -118,7 +131,6 @@ async def run_cooperatively(parts: Parts[T], clock: Clock) -> T:
 
 # -- one long call --------------------------------------------------------------------------------------------------
 
-_MACHINE: Final = SystemClock()
 #: Work on a smaller object takes only some milliseconds, which is as long as one step.
 _LARGE_BYTES: Final = 32 * 1024
 #: Each event loop's lock. The task that holds it runs a long call.
@@ -129,32 +141,29 @@ async def call_cooperatively(size_bytes: int, function: Callable[P, T], *args: P
     """Call a pure function that works on an object of ``size_bytes``. If the object is large, the event loop continues
     whenever the function calls :func:`let_others_run`.
 
-    The function then runs in its own thread, but never at the same time as the loop: one of the two always waits for
-    the other. So the function needs no locks, and the data that it reads changes only during :func:`let_others_run`. If
-    the caller is cancelled, the function ends there. Each loop runs only one such call at a time, because processing a
-    large object takes ten times its size in memory.
+    The function then runs in a greenlet on the loop's thread. So it needs no locks, and the data that it reads changes
+    only during :func:`let_others_run`. If the caller is cancelled, the function ends there. Each loop runs only one
+    such call at a time, because processing a large object takes ten times its size in memory.
     """
     if size_bytes < _LARGE_BYTES:
         return function(*args, **kwargs)
     async with _long_calls.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
-        return await _run_thread(_Call(copy_context().run, function, *args, **kwargs))
-
-
-async def _run_thread(call: _Call[T]) -> T:
-    turns = CooperativeLoop(_MACHINE)
-    try:
-        await turns.give()
-        while not call.advance(turns):
-            await turns.give()
-    finally:
-        call.end()
-    return call.outcome.result()
+        call = _Call(partial(copy_context().run, function, *args, **kwargs), CooperativeLoop(_MACHINE))
+        try:
+            while True:
+                await call.turns.give()
+                result: T = call.switch()
+                if call.dead:
+                    return result
+        finally:
+            while call:  # it has started and not ended
+                call.throw()
 
 
 def is_cooperative() -> bool:
     """Whether other tasks can run during the current function, because it is part of a :func:`call_cooperatively` with
     a large object."""
-    return _here.call is not None
+    return isinstance(getcurrent(), _Call)
 
 
 def let_others_run() -> None:
@@ -162,65 +171,14 @@ def let_others_run() -> None:
 
     Never call this while you hold a lock. The loop may need the same lock, and would wait forever.
     """
-    call = _here.call
-    if call is not None:
-        call.pause()
+    call = getcurrent()
+    if isinstance(call, _Call) and call.turns.are_over and call.parent is not None:
+        call.parent.switch()
 
 
-class _ThreadState(threading.local):
-    #: The call that this thread runs, if any.
-    call: _Call[Any] | None = None
+class _Call(greenlet):
+    """A function call that can pause."""
 
-
-_here: Final = _ThreadState()
-
-
-class _UnwantedError(BaseException):
-    """The caller no longer waits for the function's result."""
-
-
-class _Call(Generic[T]):
-    """A function call in its own thread, which runs only during :meth:`advance`. ``outcome`` is set when the function
-    has ended."""
-
-    def __init__(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> None:
-        self.outcome: Future[T] = Future()
-        self._function = partial(function, *args, **kwargs)
-        self._turns: CooperativeLoop | None = None
-        self._is_unwanted = False
-        # Each of the two threads waits for its own lock, which the other thread releases.
-        self._may_run, self._has_paused = threading.Lock(), threading.Lock()
-        self._may_run.acquire()
-        self._has_paused.acquire()
-        threading.Thread(target=self._run, name="cooperative-call", daemon=True).start()
-
-    def advance(self, turns: CooperativeLoop) -> bool:
-        """Let the function run until its time is up. Return whether it has ended."""
-        self._turns = turns
-        self._may_run.release()
-        self._has_paused.acquire()
-        return self.outcome.done()
-
-    def end(self) -> None:
-        """Make the function end, if it has not ended yet."""
-        self._is_unwanted = True
-        while not self.outcome.done():
-            self._may_run.release()
-            self._has_paused.acquire()
-
-    def pause(self) -> None:
-        """If the function's time is up, wait until it may continue."""
-        if self._turns is not None and self._turns.are_over:
-            self._has_paused.release()
-            self._may_run.acquire()
-        if self._is_unwanted:
-            raise _UnwantedError
-
-    def _run(self) -> None:
-        _here.call = self
-        self._may_run.acquire()
-        try:
-            self.outcome.set_result(self._function())
-        except BaseException as error:  # noqa: BLE001 - raised again in the caller
-            self.outcome.set_exception(error)
-        self._has_paused.release()
+    def __init__(self, function: Callable[[], Any], turns: CooperativeLoop) -> None:
+        super().__init__(function)
+        self.turns = turns

@@ -128,6 +128,10 @@ class PacedPort:
         for members in self._members.values():
             yield from members
 
+    def cluster_wait_s(self) -> float:
+        """Return how long data of agents has been waiting to be read."""
+        return self._scheduler.cluster_wait_s()
+
     # -- interface for connections
 
     def name(self, transport: PacedTransport, user: str) -> None:

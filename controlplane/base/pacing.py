@@ -19,6 +19,7 @@ from enum import IntEnum
 from typing import Final, Protocol
 
 from controlplane.base.clock import SystemClock
+from controlplane.base.gaps import Gap
 
 __all__ = ["SOCKET_CLOCK", "Lane", "Paced", "PortCaller", "TurnScheduler"]
 
@@ -38,10 +39,12 @@ class Lane(IntEnum):
 
 
 #: The time of each lane in one iteration, in seconds. A lane always gets one turn.
-_BUDGETS_S: Final = (0.004, 0.004, 0.003, 0.004)
+_BUDGETS_S: Final = (0.004, 0.003, 0.001, 0.001)
 #: If the rest of an iteration takes longer than the first number, the budgets grow in proportion, at most by the
 #: second. Otherwise a busy process would hardly read any more, and a fail-over would take longer.
 _USUAL_ITERATION_S, _STRETCH_MAX = 0.01, 4.0
+#: The longest gap after a lane has used up its time. The lane of the cluster has none.
+_GAPS_S: Final = (0.0, 0.01, 0.01, 0.01)
 _EVENTS: Final = select.EPOLLIN | select.EPOLLOUT | select.EPOLLRDHUP | select.EPOLLET
 _EVENTS_AT_ONCE: Final = 1_024
 
@@ -65,7 +68,7 @@ class PortCaller:
         is_known: whether a certificate or a token proves the name. Otherwise the name only describes an origin.
     """
 
-    __slots__ = ("alternates", "is_known", "lane", "name", "takes_newest", "waiting")
+    __slots__ = ("alternates", "asked_s", "is_known", "lane", "name", "takes_newest", "waiting")
 
     def __init__(self, name: str, lane: Lane, *, is_known: bool) -> None:
         self.name = name
@@ -74,6 +77,8 @@ class PortCaller:
         self.waiting: deque[Paced] = deque()
         self.alternates = lane is Lane.HANDSHAKES
         self.takes_newest = False
+        #: When a caller of the cluster's lane began to wait for its next turn.
+        self.asked_s = 0.0
 
 
 class TurnScheduler:
@@ -90,6 +95,7 @@ class TurnScheduler:
         self._epoll = select.epoll()
         self._sockets: dict[int, Paced] = {}
         self._lanes: tuple[deque[PortCaller], ...] = tuple(deque() for _ in Lane)
+        self._gaps = tuple(Gap(longest_s) for longest_s in _GAPS_S)
         #: Whether turns are running, or are scheduled for the next iteration.
         self._is_due = False
         self._loop.add_reader(self._epoll.fileno(), self._on_readable)
@@ -113,9 +119,16 @@ class TurnScheduler:
         """Queue a socket for one turn."""
         if not caller.waiting:
             self._lanes[caller.lane].append(caller)
+            if caller.lane is Lane.CLUSTER:
+                caller.asked_s = self._now_s()
         caller.waiting.append(paced)
         if not self._is_due:
             self._schedule(self._now_s())
+
+    def cluster_wait_s(self) -> float:
+        """Return how long the next agent or member has waited for its turn."""
+        lane = self._lanes[Lane.CLUSTER]
+        return max(0.0, self._now_s() - lane[0].asked_s) if lane else 0.0
 
     def _schedule(self, now_s: float) -> None:
         self._is_due = True
@@ -137,8 +150,10 @@ class TurnScheduler:
                 if (paced := sockets.get(descriptor)) is not None:
                     paced.on_events(events)
             for number, lane in enumerate(self._lanes):
-                if lane:
+                if lane and not self._gaps[number].lasts(self._now_s()):
                     self._serve(lane, _BUDGETS_S[number] * stretch)
+                    if lane:
+                        self._gaps[number].begin(self._now_s())
         finally:
             self._is_due = False
             now_s = self._now_s()
@@ -158,6 +173,7 @@ class TurnScheduler:
             paced = caller.waiting.pop() if caller.takes_newest else caller.waiting.popleft()
             if caller.waiting:
                 lane.append(caller)
+                caller.asked_s = end_s
             end_s -= paced.take_turn()
             if not lane or now_s() >= end_s:
                 return

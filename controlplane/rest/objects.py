@@ -9,11 +9,10 @@ from __future__ import annotations
 import asyncio
 import base64
 import dataclasses
-import io
 import json
 import logging
 import re
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, Final
 
@@ -31,6 +30,7 @@ from controlplane.api.stored.selectors import required_value
 from controlplane.api.stored.watching import parse_resource_version
 from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.clock import Clock
+from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code, StatusError, StoppedError
 from controlplane.base.http import json_response
 from controlplane.base.limits import MIB
@@ -66,7 +66,7 @@ from controlplane.rest.messages import MessageStream, is_websocket
 from controlplane.rest.negotiation import FORM, WHOLE, ResponseForm, form_of, is_converted
 from controlplane.rest.parameters import REQUEST, RequestTarget, request_attributes
 from controlplane.rest.relay import begin_response
-from controlplane.rest.tables import ObjectTexts, as_listed, shown
+from controlplane.rest.tables import ObjectTexts, Pieces, as_listed, shown
 from controlplane.rest.watches import EventWriter
 from controlplane.transport.authorization import authorize
 
@@ -75,8 +75,8 @@ __all__ = ["ObjectApi", "warned"]
 _log = logging.getLogger("quarterdeck.rest")
 
 _SERVICE: Final = "/quarterdeck.v1.Resources/"
-#: Longer lists are sent as a file, in pieces. Otherwise HTTP and TLS would each copy the whole list, in one step.
-_AT_ONCE_BYTES_MAX: Final = MIB
+#: Longer lists are sent in chunks. Otherwise HTTP and TLS would each copy the whole list, in one step.
+_AT_ONCE_BYTES_MAX, _CHUNK_BYTES = MIB, 96 * 1024
 #: WebSocket subprotocols for logs: base64, or binary data, which is the default.
 _BASE64: Final = "base64.binary.k8s.io"
 _LOG_PROTOCOLS: Final = ("binary.k8s.io", _BASE64)
@@ -275,11 +275,13 @@ class ObjectApi:
             if page.remaining:
                 meta["remainingItemCount"] = page.remaining
         form = request[FORM]
-        body = await self._texts.many(form, page.kind, page.items, meta)
-        response = _typed(body, form)
+        pieces = await self._texts.many(form, page.kind, page.items, meta)
+        size_bytes = sum(map(len, pieces))
         is_read_again = records_answer(request) or (is_converted(request) and not form.is_protobuf)
-        if len(body) > _AT_ONCE_BYTES_MAX and not is_read_again:
-            response.body = io.BytesIO(body)
+        if size_bytes <= _AT_ONCE_BYTES_MAX or is_read_again:
+            return warned(request, _typed(b"".join(pieces), form))
+        response = _typed(b"", form)
+        response.body, response.headers["Content-Length"] = _in_chunks(pieces, self._clock), str(size_bytes)
         return warned(request, response)
 
     async def _watch(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
@@ -596,6 +598,16 @@ def _form_for(request: web.Request, verb: str, kind: Kind) -> ResponseForm:
     form = form_of(request, verb, has_message=kind is special_writes.BINDING or message_class(kind) is not None)
     # The audit log can include only JSON.
     return WHOLE if form.is_protobuf and not form.kind and records_answer(request) else form
+
+
+async def _in_chunks(pieces: Pieces, clock: Clock) -> AsyncIterator[bytes]:
+    turns, first, size_bytes = CooperativeLoop(clock), 0, 0
+    for end, piece in enumerate(pieces, 1):
+        size_bytes += len(piece)
+        if size_bytes >= _CHUNK_BYTES or end == len(pieces):
+            await turns.give()
+            yield b"".join(pieces[first:end])
+            first, size_bytes = end, 0
 
 
 def _typed(body: bytes, form: ResponseForm = WHOLE, status: int = 200) -> web.Response:

@@ -19,7 +19,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively, let_others_run
 from controlplane.base.encoding import varint
 from controlplane.kube.encoding.answers import answer_json
-from controlplane.kube.encoding.envelope import packed
+from controlplane.kube.encoding.envelope import envelope_head, packed
 from controlplane.kube.encoding.unstructured import COMPARED_AS_BYTES, go_json
 from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.meta_v1_pb2 import (
@@ -30,7 +30,7 @@ from controlplane.pb.k8s.meta_v1_pb2 import (
 )
 from controlplane.rest.negotiation import METADATA, TABLE, ResponseForm
 
-__all__ = ["ObjectTexts", "as_listed", "shown"]
+__all__ = ["ObjectTexts", "Pieces", "as_listed", "shown"]
 
 
 def shown(obj: Any) -> dict[str, Any]:
@@ -51,6 +51,8 @@ _ITEM: Final = b"\x12"
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 #: The JSON of entries of managed fields. All versions of an object, and all pods of a template, have equal ones.
 _ENTRIES: Final = ByteLimitedCache[bytes](4 << 20)
+#: An answer in pieces. A long list is not joined, because new memory for a copy costs more than sending it.
+Pieces = Sequence[bytes | memoryview]
 #: JSON text in parts. A number is a time in seconds since 1970, and is replaced by the age.
 _Text = tuple[bytes | float, ...]
 #: The resource version in a draft, which is the JSON of an object whose write has no revision yet.
@@ -205,14 +207,14 @@ class ObjectTexts:
         if not form.kind:
             return await call_cooperatively(len(raw), self.whole, kind, raw, revision)
         if form.kind == TABLE:
-            return await self.table(kind, [(raw, revision)], _version(revision), form=form, headed=headed)
+            return b"".join(await self.table(kind, [(raw, revision)], _version(revision), form=form, headed=headed))
         if form.is_protobuf:
             return packed(form.api_version, METADATA, self._part(_metadata_message, kind, raw, revision))
         return self._part(_METADATA[form.api_version], kind, raw, revision)
 
     async def many(
         self, form: ResponseForm, kind: Kind, items: Sequence[tuple[bytes, int]], meta: Mapping[str, Any]
-    ) -> bytes:
+    ) -> Pieces:
         """A list of objects in the requested format. ``meta`` is the metadata of the list."""
         if form.is_protobuf:
             return await self._message_list(form, kind, items, meta)
@@ -226,13 +228,14 @@ class ObjectTexts:
 
     async def _message_list(
         self, form: ResponseForm, kind: Kind, items: Sequence[tuple[bytes, int]], meta: Mapping[str, Any]
-    ) -> bytes:
+    ) -> Pieces:
         """A list in protobuf. The lists of all kinds have the same field numbers."""
         parts = [PartialObjectMetadataList(metadata=ListMeta(**meta)).SerializeToString()]
         async for item in self._in_steps(items):
             message = self._part(_metadata_message if form.kind else _whole_message, kind, *item)
             parts += _ITEM, varint(len(message)), message
-        return packed(form.api_version or kind.api_version, form.kind or f"{kind.kind}List", *parts)
+        names = form.api_version or kind.api_version, form.kind or f"{kind.kind}List"
+        return [envelope_head(*names, sum(map(len, parts))), *parts]
 
     def _part(self, make: Callable[[Kind, Any], _Text], kind: Kind, raw: bytes, revision: int) -> bytes:
         """A text that contains no ages."""
@@ -258,7 +261,7 @@ class ObjectTexts:
             obj.metadata.ClearField("resourceVersion")
         return make(kind, obj)
 
-    async def list(self, kind: Kind, items: Sequence[tuple[bytes, int]], meta: Mapping[str, Any]) -> bytes:
+    async def list(self, kind: Kind, items: Sequence[tuple[bytes, int]], meta: Mapping[str, Any]) -> Pieces:
         """A complete List of objects. ``meta`` is the metadata of the list."""
         head = {"kind": f"{kind.kind}List", "apiVersion": kind.api_version, "metadata": meta}
         texts = [self.whole(kind, *item) async for item in self._in_steps(items)]
@@ -275,7 +278,7 @@ class ObjectTexts:
         *,
         form: ResponseForm,
         headed: bool = True,
-    ) -> bytes:
+    ) -> Pieces:
         """A Table of objects.
 
         Args:
@@ -317,14 +320,11 @@ def _json(values: Any) -> bytes:
     return _ENCODER.encode(values).encode()
 
 
-def _closed(head: Mapping[str, Any], name: str, texts: Sequence[bytes], *, skipped: int = 1) -> bytes:
+def _closed(head: Mapping[str, Any], name: str, texts: Sequence[bytes], *, skipped: int = 1) -> Pieces:
     """A JSON object whose last field is a list of serialized objects. The first ``skipped`` bytes of each are replaced
     by its opening brace."""
-    start = b'%b,"%b":[' % (_json(head)[:-1], name.encode())
-    if not texts:
-        return start + b"]}"
-    # Joined only once, because each copy of a long list needs new memory.
-    parts: list[bytes | memoryview] = [memoryview(text)[skipped:] for text in texts]
-    parts[0] = start + b"{" + parts[0]
-    parts[-1] = bytes(parts[-1]) + b"]}"
-    return b",{".join(parts)
+    pieces: list[bytes | memoryview] = [b",{"] * (2 * len(texts))
+    pieces[1::2] = [memoryview(text)[skipped:] for text in texts]
+    pieces[:1] = [b'%b,"%b":[%b' % (_json(head)[:-1], name.encode(), b"{" if texts else b"")]
+    pieces.append(b"]}")
+    return pieces

@@ -14,7 +14,7 @@ from controlplane.api.flow.schemas import SEATS_MAX
 __all__ = ["LAG_S_MAX", "SEATS_MIN", "Capacity"]
 
 #: An iteration that takes longer is too long. A write needs about eight iterations on two replicas.
-LAG_S_MAX: Final = 0.02
+LAG_S_MAX: Final = 0.01
 SEATS_MIN: Final = 8
 _SEATS_AT_FIRST: Final = 64
 #: The seats change at most once in this time, so that a change takes effect before the next one.

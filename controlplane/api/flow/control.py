@@ -28,6 +28,7 @@ from controlplane.api.flow.queues import Flow, PriorityLevel, RequestClass, Tick
 from controlplane.api.flow.schemas import SEATS_MAX, Configuration, distinguisher
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
+from controlplane.base.gaps import Gap
 from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand
 from controlplane.kube.errors import ApiError
@@ -38,8 +39,10 @@ __all__ = ["WAIT_S_MAX", "FlowControl", "OverloadedError"]
 #: The longest wait in a queue. A request with a deadline waits for a quarter of it at most, as in Kubernetes.
 WAIT_S_MAX: Final = 15.0
 #: The time, and the number of requests, that may start in one iteration of the loop. One request always may.
-_STARTS_S: Final = 0.002
+_STARTS_S: Final = 0.001
 _STARTS_MAX: Final = 128
+#: The longest gap between two turns while requests wait.
+_GAP_S: Final = 0.01
 #: A flow with fewer seats than the first number is quiet. Quiet flows may exceed the limit of their level by the
 #: second.
 _QUIET_SEATS, _SPARE_SEATS = 4, 32
@@ -87,6 +90,7 @@ class FlowControl:
         #: When the next turn was scheduled, and how many requests have started since. None: there is no next turn.
         self._turn_s: float | None = None
         self._starts = 0
+        self._gap = Gap(_GAP_S)
         self._recheck: asyncio.TimerHandle | None = None
         self._is_short_of_seats = False
         #: The request whose first step is being measured, and when that step began.
@@ -356,6 +360,9 @@ class FlowControl:
         if self.capacity.observe(now_s, now_s - scheduled_s, in_use=self._seats, is_short=self._is_short_of_seats):
             self._scale_levels()
         metrics.BYTES.value, self._is_short_of_seats = self._bytes, False
+        if self._waiting_levels and self._gap.lasts(now_s):
+            self._schedule_turn(now_s)
+            return
         woken, planned_s = 0, 0.0
         while planned_s < _STARTS_S and woken < _STARTS_MAX and (ticket := self._next()) is not None:
             turn = ticket.turn
@@ -367,6 +374,8 @@ class FlowControl:
             woken += 1
             planned_s += ticket.request_class.start_s
         if woken:
+            if any(level.waiting for level in self._waiting_levels):
+                self._gap.begin(now_s)
             self._schedule_turn(now_s)
         elif self._waiting_levels and self._recheck is None:
             self._recheck = asyncio.get_running_loop().call_later(_RECHECK_S, self._check_again)

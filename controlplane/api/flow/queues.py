@@ -16,11 +16,13 @@ from controlplane.api.flow.metrics import SchemaMetrics
 from controlplane.api.flow.schemas import LevelLimits
 from controlplane.base.limits import MIB
 
-__all__ = ["Flow", "PriorityLevel", "RequestClass", "Ticket"]
+__all__ = ["LIST_COPIES", "Flow", "PriorityLevel", "RequestClass", "Ticket"]
 
 #: The memory of a list is estimated from earlier lists of its class: never less than the first number, and the second
 #: until one has been answered.
 _LIST_BYTES_MIN, _LIST_BYTES_AT_FIRST = MIB // 2, 8 * MIB
+#: The objects of a list and their JSON, which is about twice as long, are both in memory for a while.
+LIST_COPIES: Final = 3
 #: The processor time of the first step of a class of requests, until it has been measured.
 _START_S_AT_FIRST: Final = 0.001
 _RETRY_S_MAX: Final = 16
@@ -147,10 +149,9 @@ class Ticket:
         self.turn: asyncio.Future[None] | None = None
         self._release = release
 
-    def answers_with(self, size_bytes: int) -> None:
-        """Record that the answer to a list has objects of this stored size, and hold its memory until :meth:`close`.
-        The objects and their JSON, which is about twice as long, are both in memory for a while."""
-        known, memory = self.request_class, 3 * size_bytes
+    def answers_with(self, size_bytes: int, copies: int = LIST_COPIES) -> None:
+        """Record that the answer to a list has objects of this stored size, and hold its memory until :meth:`close`."""
+        known, memory = self.request_class, copies * size_bytes
         if known.answer_bytes:
             earlier = known.answer_bytes * 3 // 4 if known.has_answered else 0
             known.answer_bytes, known.has_answered = max(_LIST_BYTES_MIN, memory, earlier), True

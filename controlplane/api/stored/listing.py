@@ -9,7 +9,6 @@ continue a list whose revision is compacted.
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import binascii
 import json
@@ -25,7 +24,8 @@ from controlplane.api.stored.conversion import Converter
 from controlplane.api.stored.objects import kv_errors, read_listed
 from controlplane.api.stored.places import ObjectKeys, moved_at
 from controlplane.api.stored.selectors import Predicate
-from controlplane.base.cooperative import call_cooperatively
+from controlplane.base.clock import SystemClock
+from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.errors import Code
 from controlplane.base.limits import LIST_PAGE_MAX
 from controlplane.kube.errors import ApiError, ExpiredError, FieldCause, bad_request
@@ -38,6 +38,7 @@ __all__ = ["Page", "list_page", "token_at", "token_at_newest", "token_from", "to
 _NEWEST: Final = -1
 #: After this many stored bytes, a list lets other tasks run: decoding JSON takes up to 20 ms per megabyte.
 _READ_AT_ONCE_BYTES: Final = 512 * 1024
+_MACHINE: Final = SystemClock()
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +100,7 @@ async def list_page(
     prefixes = [prefix for prefix in places.prefixes if start < storage.prefix_end(prefix)]
     start = max(start, prefixes[0])
     items: list[tuple[bytes, int]] = []
+    turns = CooperativeLoop(_MACHINE)
     while True:
         chunk = min(limit - len(items), LIST_PAGE_MAX) if limit else LIST_PAGE_MAX
         request = etcd.RangeRequest(
@@ -119,7 +121,7 @@ async def list_page(
             read_bytes += len(found.value)
             if read_bytes > _READ_AT_ONCE_BYTES:
                 read_bytes = 0
-                await asyncio.sleep(0)
+                await turns.pause()
             raw = await call_cooperatively(len(found.value), read_listed, kind, found)
             if raw is not None and (matches is None or matches(storage.decode(kind, raw, found.mod_revision))):
                 items.append((raw, found.mod_revision))
@@ -133,7 +135,7 @@ async def list_page(
         if limit and len(items) >= limit:
             remaining = response.count - len(response.kvs) if matches is None and moved else 0
             return Page(kind, items, revision, token_from(revision, start), remaining)
-        await asyncio.sleep(0)  # let other tasks run during a long list
+        await turns.pause()
 
 
 @contextmanager

@@ -30,7 +30,7 @@ from controlplane.pb import k8s
 from controlplane.pb.k8s import apiextensions_v1_pb2, go_pb2, meta_v1_pb2
 from controlplane.pb.k8s.runtime_pb2 import TypeMeta, Unknown
 
-__all__ = ["ENVELOPE", "message_of", "packed", "unpacked", "wire_message_of"]
+__all__ = ["ENVELOPE", "envelope_head", "message_of", "packed", "unpacked", "wire_message_of"]
 
 #: Every envelope starts with these bytes.
 ENVELOPE: Final = b"k8s\0"
@@ -42,9 +42,14 @@ _MODULES: Final = frozenset(module.name for module in pkgutil.iter_modules(k8s._
 
 
 def packed(api_version: str, kind: str, *parts: bytes) -> bytes:
-    """Wrap the parts of an encoded message in an envelope. They are copied only once, because a list may be long."""
+    """Wrap the parts of an encoded message in an envelope."""
+    return b"".join((envelope_head(api_version, kind, sum(map(len, parts))), *parts))
+
+
+def envelope_head(api_version: str, kind: str, size_bytes: int) -> bytes:
+    """Return the bytes that precede an encoded message of this size in its envelope."""
     head = Unknown(typeMeta=TypeMeta(apiVersion=api_version, kind=kind)).SerializeToString()
-    return b"".join((ENVELOPE, head, _RAW_TAG, varint(sum(map(len, parts))), *parts))
+    return b"".join((ENVELOPE, head, _RAW_TAG, varint(size_bytes)))
 
 
 def unpacked(data: bytes, *, drops_unknown: bool = False) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from controlplane.base.gaps import GAP_ITERATIONS
 from controlplane.base.pacing import Lane, PortCaller, TurnScheduler
 
 REQUEST = contextvars.ContextVar("request", default="")
@@ -26,7 +27,7 @@ class Rig:
         self.iterations.append(self.served)
         self.served = []
 
-    def queue(self, name: str, lane: Lane, count: int = 1, *, takes_s: float = 0.0011, starts_s: float = 0.0) -> None:
+    def queue(self, name: str, lane: Lane, count: int = 1, *, takes_s: float = 0.00035, starts_s: float = 0.0) -> None:
         caller = PortCaller(name, lane, is_known=True)
         for number in range(count):
             self.scheduler.ask(caller, Socket(self, f"{name}{number}", takes_s, starts_s))
@@ -56,11 +57,22 @@ async def rig() -> AsyncIterator[Rig]:
 async def test_connections_beyond_the_budget_wait_for_later_iterations(rig: Rig) -> None:
     rig.queue("a", Lane.CLIENTS, 5)
     assert await rig.iterate() == ["a0", "a1", "a2"]
+    rig.queue("node", Lane.CLUSTER)
+    gap = [await rig.iterate() for _ in range(GAP_ITERATIONS - 1)]
+    assert (gap[0], any(gap[1:])) == (["node0"], False)
     assert await rig.iterate() == ["a3", "a4"]
 
 
+async def test_the_scheduler_reports_how_long_agents_have_waited(rig: Rig) -> None:
+    assert rig.scheduler.cluster_wait_s() == 0
+    for name in "abc":
+        rig.queue(name, Lane.CLUSTER, takes_s=1.0)
+    await rig.iterate()
+    assert rig.scheduler.cluster_wait_s() == 1
+
+
 async def test_the_tasks_that_a_turn_starts_count_against_the_budget(rig: Rig) -> None:
-    rig.queue("a", Lane.CLIENTS, 800, takes_s=0.0, starts_s=0.0011)
+    rig.queue("a", Lane.CLIENTS, 800, takes_s=0.0, starts_s=0.00035)
     assert len(await rig.iterate()) == 3
 
 
@@ -79,13 +91,13 @@ async def test_nodes_go_first_but_cannot_starve_other_lanes(rig: Rig) -> None:
 
 async def test_handshakes_alternate_between_the_newest_and_the_oldest(rig: Rig) -> None:
     rig.queue("new", Lane.HANDSHAKES, 100)
-    assert await rig.iterate() == ["new99", "new0", "new98", "new1"]
+    assert await rig.iterate() == ["new99", "new0", "new98"]
 
 
 async def test_budgets_grow_with_long_iterations_up_to_a_limit(rig: Rig) -> None:
     rig.queue("a", Lane.CLIENTS, 100)
     rig.now_s += 60.0
-    assert len(await rig.iterate()) == 11
+    assert len(await rig.iterate()) == 12
 
 
 async def test_turns_do_not_see_the_context_of_the_request_that_asked(rig: Rig) -> None:

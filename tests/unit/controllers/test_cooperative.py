@@ -109,13 +109,13 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> ManualClock:
 async def test_others_have_their_turns_during_a_call_about_a_large_object(clock: ManualClock) -> None:
     """Regression: a definition of one megabyte blocked the event loop for a second, and the leader lost its
     leadership."""
-    seen, begun = 0, threading.get_ident()
+    seen = 0
 
-    def work() -> tuple[int, int]:
+    def work() -> tuple[int, bool]:
         for _ in range(MANY):
             clock.advance(0.001)
             let_others_run()
-        return seen, threading.get_ident()
+        return seen, cooperative.is_cooperative()
 
     async def other() -> None:
         nonlocal seen
@@ -124,10 +124,10 @@ async def test_others_have_their_turns_during_a_call_about_a_large_object(clock:
             seen += 1
 
     running = asyncio.create_task(other())
-    during, thread = await call_cooperatively(LARGE, work)
-    assert MANY // 10 <= during <= MANY
-    assert thread != begun
-    assert await call_cooperatively(100, work) == (seen, begun)  # small objects are handled without a thread
+    during, may_pause = await call_cooperatively(LARGE, work)
+    assert during >= MANY // 10
+    assert may_pause
+    assert await call_cooperatively(100, work) == (seen, False)  # small objects are handled in one step
     running.cancel()
 
 
@@ -154,7 +154,7 @@ async def test_a_long_call_ends_with_its_caller(clock: ManualClock) -> None:
             ended.set()
 
     calling = asyncio.create_task(call_cooperatively(LARGE, work))
-    for _ in range(5):
+    for _ in range(15):
         await asyncio.sleep(0)
     calling.cancel()
     with pytest.raises(asyncio.CancelledError):

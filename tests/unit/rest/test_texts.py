@@ -76,9 +76,7 @@ async def test_ages_go_on_in_a_row_that_was_made_before():
     raw = pod.SerializeToString(deterministic=True)
 
     async def cells() -> list[str]:
-        table = json.loads(
-            await texts.table(PODS, [(raw, 5)], {}, form=ResponseForm("Table", "meta.k8s.io/v1", include="None"))
-        )
+        table = json.loads(await texts.one(ResponseForm("Table", "meta.k8s.io/v1", include="None"), PODS, raw, 5))
         return table["rows"][0]["cells"][:5]
 
     assert await cells() == ["web", "0/0", "Pending", "2 (30s ago)", "60s"]
