@@ -6,6 +6,8 @@ has not stored statuses for :data:`STATUS_ACK_MAX_S`. Then the agent tries the n
 Without this pause, all agents of a failed replica would connect at the same moment. If no replica is available, the
 agent tries forever, with pauses of at most a second. Meanwhile its pods keep running.
 
+While replicas are slow, these time limits and pauses are longer; see ``patience``.
+
 A broken session is never a reason to stop a pod. Handlers are called only with messages from a replica.
 """
 
@@ -39,6 +41,7 @@ from controlplane.pb.quarterdeck.v1.node_pb2_grpc import NodesStub
 from controlplane.transport.channel import Credentials, credentials_now
 from node import metrics
 from node.outbox import StatusOutbox
+from node.patience import Patience
 
 if TYPE_CHECKING:
     _Call = grpc.aio.StreamStreamCall[AgentMessage, ReplicaMessage]
@@ -61,6 +64,9 @@ COALESCE_S: Final = 0.02
 #: The longest pause before the agent tries another replica for the first time. The pause is random.
 MOVE_JITTER_S: Final = 0.2
 RETRY_CAP_S: Final = 1.0
+#: Pauses and the limit for a connection grow at most by this factor. After a partition, the agent must be back within
+#: the five seconds that the leader gives it.
+_RETURN_FACTOR_MAX: Final = 2.0
 #: If the event loop was blocked for this time, for example because the process was paused, the silence of the replica
 #: counts only from now on.
 _OWN_PAUSE_S: Final = 0.25
@@ -82,6 +88,10 @@ T = TypeVar("T")
 
 class SessionEndedError(QuarterdeckError):
     """The session has ended. The message contains the reason."""
+
+
+class _TooSlowError(SessionEndedError):
+    """The replica has not answered in time."""
 
 
 class SessionHandler(Protocol):
@@ -135,6 +145,7 @@ class AgentSession:
         self._clock = clock
         self._rand = rand
         self._backoff = Backoff(rand, base_s=0.1, cap_s=RETRY_CAP_S)
+        self._patience = Patience()
         self.outbox = StatusOutbox()
         self._to_send = asyncio.Event()
         self._changed = asyncio.Event()
@@ -190,6 +201,8 @@ class AgentSession:
                 self.replica = ""
                 metrics.SESSION_MOVES.inc()
                 log.warning("session ended endpoint=%s why=%s", endpoint, ended)
+                if isinstance(ended, _TooSlowError):
+                    self._patience.timed_out(endpoint, len(self._endpoints), self._clock.monotonic())
                 if held:
                     failures = 0
                     self._backoff.reset()
@@ -202,7 +215,11 @@ class AgentSession:
             else:
                 pause_s = self._backoff.next_s()
             if not self._said_goodbye:
-                await self._clock.sleep(pause_s)
+                await self._clock.sleep(pause_s * self._return_factor)
+
+    @property
+    def _return_factor(self) -> float:
+        return min(_RETURN_FACTOR_MAX, self._patience.factor)
 
     def _shuffled(self) -> list[str]:
         keyed = [(self._rand.random(), endpoint) for endpoint in self._endpoints]
@@ -211,10 +228,11 @@ class AgentSession:
     async def _hold(self, endpoint: str) -> None:
         """Run one session from its connection to its end. Return after a Goodbye message. Otherwise raise
         SessionEndedError."""
-        async with _stream(endpoint, self._clock, self._credentials) as call:
+        connect_s, welcome_s = CONNECT_MAX_S * self._return_factor, WELCOME_MAX_S * self._patience.factor
+        async with _stream(endpoint, self._clock, self._credentials, connect_s) as call:
             try:
                 await call.write(AgentMessage(hello=self._handler.hello()))
-                welcome = await _within(self._clock, WELCOME_MAX_S, call.read(), "the replica sent no welcome")
+                welcome = await _within(self._clock, welcome_s, call.read(), "the replica sent no welcome")
                 if not isinstance(welcome, ReplicaMessage) or not welcome.HasField("welcome"):
                     raise SessionEndedError("the first message of the replica was not a welcome")
                 self._begin(endpoint, welcome.welcome)
@@ -276,7 +294,8 @@ class _OpenSession:
             match message.WhichOneof("message"):
                 case "heartbeat_ack":
                     while self._unanswered and self._unanswered[0][0] <= message.heartbeat_ack.sequence:
-                        self._unanswered.popleft()
+                        now_s = self._clock.monotonic()
+                        session._patience.answered(now_s - self._unanswered.popleft()[1], now_s)
                 case "welcome":
                     # The state of the control plane was replaced by a snapshot, so later statuses are lost there.
                     self._batch_sent_s = None
@@ -301,12 +320,12 @@ class _OpenSession:
                 # This process was paused, and not the replica. The replica's answers are still in the socket.
                 self._unanswered = deque((sequence, now) for sequence, _ in self._unanswered)
                 self._batch_sent_s = now if self._batch_sent_s is not None else None
-            if self._unanswered and now - self._unanswered[0][1] >= SILENCE_MAX_S:
-                raise SessionEndedError(f"no answer to a heartbeat for {now - self._unanswered[0][1]:.1f} s")
-            if self._batch_sent_s is not None and now - self._batch_sent_s > STATUS_ACK_MAX_S:
-                raise SessionEndedError(
-                    f"the replica has not stored the pod statuses for {now - self._batch_sent_s:.1f} s"
-                )
+            factor = self._session._patience.factor
+            silence_s = SILENCE_MAX_S * factor
+            if self._unanswered and now - self._unanswered[0][1] >= silence_s:
+                raise _TooSlowError(f"no answer to a heartbeat for {now - self._unanswered[0][1]:.1f} s")
+            if self._batch_sent_s is not None and now - self._batch_sent_s > STATUS_ACK_MAX_S * factor:
+                raise _TooSlowError(f"the replica has not stored the pod statuses for {now - self._batch_sent_s:.1f} s")
             not_ready = self._session._handler.not_ready()
             if now >= next_beat_s or not_ready != said:
                 said = not_ready
@@ -318,11 +337,11 @@ class _OpenSession:
                 beat = Heartbeat(sequence=self._sequence, pressures=pressures, not_ready=not_ready)
                 beat.network_problem = self._session._handler.network_problem()
                 await _within(
-                    clock, SILENCE_MAX_S, self._write(AgentMessage(heartbeat=beat)), "the heartbeat could not be sent"
+                    clock, silence_s, self._write(AgentMessage(heartbeat=beat)), "the heartbeat could not be sent"
                 )
             due_s = min(next_beat_s, now + _LOOK_S)
-            if self._unanswered and self._unanswered[0][1] + SILENCE_MAX_S < due_s:
-                due_s = self._unanswered[0][1] + SILENCE_MAX_S
+            if self._unanswered and self._unanswered[0][1] + silence_s < due_s:
+                due_s = self._unanswered[0][1] + silence_s
             await clock.sleep(max(0.001, due_s - clock.monotonic()))
 
     async def _send(self) -> None:
@@ -345,7 +364,9 @@ class _OpenSession:
 
 
 @asynccontextmanager
-async def _stream(endpoint: str, clock: Clock, credentials: Credentials | None) -> AsyncIterator[_Call]:
+async def _stream(
+    endpoint: str, clock: Clock, credentials: Credentials | None, connect_s: float
+) -> AsyncIterator[_Call]:
     """Open a session stream on a new connection. Raises SessionEndedError if the connection takes too long."""
     now = credentials_now(credentials)
     if now is None:
@@ -353,7 +374,7 @@ async def _stream(endpoint: str, clock: Clock, credentials: Credentials | None) 
     else:
         channel = grpc.aio.secure_channel(endpoint, now, options=_CHANNEL_OPTIONS)
     try:
-        await _within(clock, CONNECT_MAX_S, _connected(channel), "no connection")
+        await _within(clock, connect_s, _connected(channel), "no connection")
         call = NodesStub(channel).Session()
         try:
             yield call
@@ -381,7 +402,7 @@ async def _within(clock: Clock, timeout_s: float, awaitable: Awaitable[T], what:
     try:
         await asyncio.wait({work, sleeper}, return_when=asyncio.FIRST_COMPLETED)
         if not work.done():
-            raise SessionEndedError(f"{what} within {timeout_s:g} s")
+            raise _TooSlowError(f"{what} within {timeout_s:g} s")
         return work.result()
     finally:
         sleeper.cancel()

@@ -7,9 +7,10 @@ All times are in seconds of the leader's own monotonic clock.
 A node is *heard* when a replica receives a message from its agent. A node becomes **Suspect** when its session broke
 and was not reopened on any replica within a short time, or when it has not been heard for longer than a healthy node is
 ever silent. Its endpoints are then removed from load balancing, and nothing else happens. If it stays Suspect, the node
-is **dead**: its pods are deleted and run elsewhere. Two causes of missing heartbeats are treated separately:
+is **dead**: its pods are deleted and run elsewhere. Three causes of missing heartbeats are treated separately:
 
 * The replica that holds the session may have failed. Agents then get time to connect to another replica.
+* That replica may be late, because it is overloaded. Its agents then get time until it has caught up, 50 s at most.
 * The leader may be new. It declares a node dead or alive only from what it has observed itself, so it does neither at
   once.
 
@@ -103,6 +104,8 @@ class LifecycleConfig:
         replica_grace_s: how long the agents of such a replica may take to connect to another one, counted from its last
             report. This is longer than the replica's isolation limit (``SessionConfig.isolation_ms``) plus the second
             that an agent needs.
+        late_grace_s: how long agents may take to be heard again after their replica was late. This is longer than an
+            agent's longest pause between two attempts.
         leader_grace_s: how long a new leader waits for the first report about an agent.
         goodbye_grace_s: how long an agent may take to restart.
         not_ready_after_s: how long a node is Suspect before it counts as dead.
@@ -119,6 +122,7 @@ class LifecycleConfig:
     missed_s: float = 2.5
     replica_stale_s: float = 1.0
     replica_grace_s: float = 3.5
+    late_grace_s: float = 5.0
     leader_grace_s: float = 4.0
     goodbye_grace_s: float = 15.0
     not_ready_after_s: float = 1.5
@@ -216,6 +220,8 @@ def judge(contact: NodeContact | None, now_s: float, config: LifecycleConfig) ->
     if contact is None:
         return NodeVerdict(NodeHealth.UNSURE)
     suspect_s, cause = _suspect_at(contact, now_s, config)
+    if not contact.departed:
+        suspect_s = max(suspect_s, _excused_until(contact, config))
     dead_s = suspect_s if contact.drained else suspect_s + config.not_ready_after_s
     if now_s >= dead_s:
         return NodeVerdict(NodeHealth.DEAD, cause.value, now_s - dead_s, cause, suspect_s)
@@ -246,6 +252,14 @@ def has_agent(node: Node, contact: NodeContact | None, lease: SeenLease | None, 
 
 def _source_is_silent(contact: NodeContact, now_s: float, config: LifecycleConfig) -> bool:
     return contact.source_heard_s is not None and now_s - contact.source_heard_s > config.replica_stale_s
+
+
+def _excused_until(contact: NodeContact, config: LifecycleConfig) -> float:
+    """The time until which the lateness of its replica explains the silence of a node. 0 if it does not."""
+    silent_since_s = contact.known_since_s if contact.last_seen_s is None else contact.last_seen_s
+    if contact.source_late_s is None or silent_since_s > contact.source_late_s + config.replica_stale_s:
+        return 0.0
+    return min(contact.source_late_s + config.late_grace_s, silent_since_s + LEASE_GRACE_S)
 
 
 def _suspect_at(contact: NodeContact, now_s: float, config: LifecycleConfig) -> tuple[float, Cause]:

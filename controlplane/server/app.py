@@ -257,6 +257,7 @@ class App:
             clock=clock,
             rand=rand,
             flow=self.flow,
+            unread_s=lambda: self._server.cluster_wait_s() if isinstance(self._server, H2Server) else 0.0,
         )
         self.kinds = CustomKinds(self.api.served_kinds, self.client, self.informers, self.kv)
         self.webhooks = WebhookConfigurations(self.api.admission, self.client, self.informers)

@@ -44,6 +44,8 @@ class NodeContact:
     drained: bool = False
     #: Why the node cannot run pods, according to its agent; empty if it can.
     not_ready: str = ""
+    #: When the node's replica last reported that it was late. For a node without one, any replica counts.
+    source_late_s: float | None = None
 
 
 @dataclass(slots=True)
@@ -74,12 +76,15 @@ class SessionTable:
         self._replicas: dict[str, _Replica] = {}
         self._nodes: dict[str, _Node] = {}
         self._armed_s = 0.0
+        #: When each replica last reported that it was late.
+        self._late_s: dict[str, float] = {}
 
     def arm(self, now_s: float) -> None:
         """Clear the table and start to listen now. Needed when this replica becomes the leader, or did not run for a
         while."""
         self._replicas.clear()
         self._nodes.clear()
+        self._late_s.clear()
         self._armed_s = now_s
 
     def expect(self, node: str, now_s: float) -> None:
@@ -100,6 +105,8 @@ class SessionTable:
         self._replicas[report.replica] = _Replica(
             report.replica_boot_id, report.sequence, now_s, sessions, report.spares_pods
         )
+        if report.is_late:
+            self._late_s[report.replica] = now_s
         for session in report.sessions:
             self._note_open(session, report.replica, now_s)
         # A restarted replica does not know its former sessions. Their end does not indicate a problem of the nodes.
@@ -130,6 +137,7 @@ class SessionTable:
             departed=state.departed,
             drained=state.drained,
             not_ready=state.not_ready,
+            source_late_s=self._late_s.get(state.holder) if state.holder else max(self._late_s.values(), default=None),
         )
 
     def _note_open(self, session: sessions_pb2.OpenSession, replica: str, now_s: float) -> None:

@@ -11,6 +11,7 @@ silent nodes.
   again.
 * A replica that did not run for a while (paused, swapped) could not receive heartbeats. It counts no node as silent for
   that time.
+* A replica that is late, for that reason or because it is overloaded, closes no session, and tells the leader so.
 * A replica that cannot reach a leader closes its sessions, so that the agents connect to another replica. Otherwise the
   leader would count the nodes as silent.
 """
@@ -103,7 +104,7 @@ class SessionConfig:
 
 class Sessions(node_pb2_grpc.NodesServicer):
     """All node sessions of this replica. Register this object as the ``Nodes`` service, and keep :meth:`run`
-    running."""
+    running. ``unread_s`` returns how long messages of agents have been waiting in their sockets."""
 
     def __init__(
         self,
@@ -116,7 +117,10 @@ class Sessions(node_pb2_grpc.NodesServicer):
         clock: Clock,
         rand: Rand,
         flow: FlowControl | None = None,
+        unread_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        self._unread_s = unread_s
+        self._is_late = False
         self._api = api
         self._pods = pods
         self._group = group
@@ -320,10 +324,12 @@ class Sessions(node_pb2_grpc.NodesServicer):
                 for session in self._sessions.values():
                     session.last_heard_s = now_s
                 self.table.arm(now_s)
-            self._close_idle(now_s)
+            self._is_late = stalled or self._unread_s() > _LATE_S
+            if not self._is_late:
+                self._close_idle(now_s)
             if self._closing:
                 return
-            if not await self._reporter.deliver():
+            if not await self._reporter.deliver(is_late=self._is_late):
                 self._close_all("this replica cannot reach a leader: try another")
 
     def close(self) -> None:
@@ -364,6 +370,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
             ],
             departures=[departure for _, departure in self._departures.values()],
             spares_pods=True,
+            is_late=self._is_late,
         )
 
     async def _take_report(self, peer: str, payload: bytes) -> bytes:
@@ -410,13 +417,11 @@ class _Reporter:
         now_s = self._clock.monotonic()
         stalled = self._stalled or now_s - started_s > self._interval_s + _LATE_S
         self._stalled = False
-        if stalled:
-            self._delivered_s = now_s
         return stalled
 
-    async def deliver(self) -> bool:
+    async def deliver(self, *, is_late: bool) -> bool:
         """Send one report. Returns False if no report was delivered for so long that this replica must be considered
-        isolated."""
+        isolated. That time begins again whenever the replica is late, because its lateness may be the cause."""
         leader = self._group.status().leader
         result = "no_leader"
         started_s = self._clock.monotonic()
@@ -434,8 +439,8 @@ class _Reporter:
         metrics.REPORTS.labels(result).inc()
         now_s = self._clock.monotonic()
         self._stalled = now_s - started_s > self._interval_s + _LATE_S
-        if result == "delivered":
+        if result == "delivered" or is_late or self._stalled:
             self._delivered_s = now_s
-            return True
-        self._due.set()  # try again after the gap
+        if result != "delivered":
+            self._due.set()  # try again after the gap
         return now_s - self._delivered_s <= self._isolation_s

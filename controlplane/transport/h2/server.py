@@ -133,6 +133,10 @@ class H2Server(grpc.aio.Server):
     def add_registered_method_handlers(self, service_name: str, method_handlers: Any) -> None:
         """Does nothing, because the generic handlers serve the same methods."""
 
+    def cluster_wait_s(self) -> float:
+        """Return how long data of agents has been waiting to be read."""
+        return 0.0 if self._port is None else self._port.cluster_wait_s()
+
     def add_insecure_port(self, address: str) -> int:
         """Bind an address without TLS. Port 0 selects a free port.
 

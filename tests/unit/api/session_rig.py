@@ -120,6 +120,8 @@ class Replica:
         self.api = ApiServer(kv, clock=clock, rand=SeededRand(f"api {name}"))
         self.client = InProcessClient(self.api, clock=clock, rand=SeededRand(f"client {name}"))
         self.pod_cache = Informer(self.client, Pod, clock=clock, rand=SeededRand(f"cache {name}"))
+        #: How long the messages of agents wait in their sockets.
+        self.unread_s = 0.0
         self.sessions = Sessions(
             self.api,
             kv,
@@ -128,6 +130,7 @@ class Replica:
             config=SessionConfig(),
             clock=clock,
             rand=SeededRand(f"sessions {name}"),
+            unread_s=lambda: self.unread_s,
         )
 
 

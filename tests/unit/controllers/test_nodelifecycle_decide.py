@@ -81,6 +81,21 @@ def test_a_node_that_died_with_its_replica_is_found_all_the_same() -> None:
     assert at(HEARD, 5.0, source_after_s=0.0) is NodeHealth.DEAD
 
 
+@pytest.mark.parametrize("contact", [HEARD, BROKEN, NEVER], ids=["silent", "session broke", "never heard"])
+def test_no_node_is_suspect_until_its_late_replica_has_caught_up(contact: NodeContact) -> None:
+    late = replace(contact, source_late_s=120.0)
+    assert at(late, 24.9) in (NodeHealth.ALIVE, NodeHealth.UNSURE)
+    assert at(late, 25.0) is NodeHealth.SUSPECT
+
+
+def test_a_replica_that_stays_late_hides_a_dead_node_for_fifty_seconds_only() -> None:
+    assert at(replace(BROKEN, source_late_s=152.0), 52.0) is NodeHealth.DEAD
+
+
+def test_earlier_lateness_does_not_excuse_a_node_that_was_heard_afterwards() -> None:
+    assert at(replace(BROKEN, source_late_s=98.5), 2.0) is NodeHealth.DEAD
+
+
 def test_the_default_thresholds_fit_together() -> None:
     config = LifecycleConfig()
     heartbeat_s = report_s = 0.5

@@ -510,6 +510,19 @@ async def test_a_replica_that_did_not_run_counts_nobodys_silence(trio: Rig) -> N
     assert trio.clock.monotonic() - contact.last_seen_s < 0.5
 
 
+async def test_a_replica_with_unread_messages_closes_no_session_and_tells_the_leader(trio: Rig) -> None:
+    agent = trio.agent("n1", replica=1)
+    await agent.hello()
+    await trio.pass_time(1.0, 0.1, agent)
+    assert trio.table.contact("n1").source_late_s is None
+    trio.replicas[1].unread_s = 2.0
+    await trio.pass_time(12.0)
+    assert trio.clock.monotonic() - trio.table.contact("n1").source_late_s < 1
+    trio.replicas[0].raft.reachable = False
+    await trio.pass_time(3.0)
+    assert not agent.task.done()
+
+
 async def test_a_session_silent_for_very_long_is_closed(trio: Rig) -> None:
     agent = trio.agent("n1", replica=1)
     await agent.hello()

@@ -34,6 +34,7 @@ class SessionReport(_message.Message):
     SESSIONS_FIELD_NUMBER: _builtins.int
     DEPARTURES_FIELD_NUMBER: _builtins.int
     SPARES_PODS_FIELD_NUMBER: _builtins.int
+    IS_LATE_FIELD_NUMBER: _builtins.int
     replica: _builtins.str
     replica_boot_id: _builtins.str
     """Random per process of the replica."""
@@ -41,6 +42,8 @@ class SessionReport(_message.Message):
     """Grows with every report of that process; a report that was overtaken is ignored."""
     spares_pods: _builtins.bool
     """Should it lead, pods stay for their time on a node that is not ready. Earlier releases evict them at once."""
+    is_late: _builtins.bool
+    """The replica is behind with its agents' messages, so their silence and their broken sessions prove nothing."""
     @_builtins.property
     def sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenSession]: ...
     @_builtins.property
@@ -56,10 +59,11 @@ class SessionReport(_message.Message):
         sessions: _abc.Iterable[Global___OpenSession] | None = ...,
         departures: _abc.Iterable[Global___Departure] | None = ...,
         spares_pods: _builtins.bool = ...,
+        is_late: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["departures", b"departures", "replica", b"replica", "replica_boot_id", b"replica_boot_id", "sequence", b"sequence", "sessions", b"sessions", "spares_pods", b"spares_pods"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["departures", b"departures", "is_late", b"is_late", "replica", b"replica", "replica_boot_id", b"replica_boot_id", "sequence", b"sequence", "sessions", b"sessions", "spares_pods", b"spares_pods"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
