@@ -87,7 +87,7 @@ clean: ## Stop the cluster and remove .quarterdeck, .venv and caches
 	@rm -rf .quarterdeck $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache dist
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-demo: setup ## The mission in four acts, with a verdict
+demo: setup ## The mission in five acts, with a verdict
 	@$(BIN)/qd chaos demo $(LOCAL_UP)
 
 chaos: setup ## Every experiment that matters, about 10 minutes; ends in a table and reports
