@@ -37,7 +37,7 @@ from controlplane.machine.settings import (
     read_file,
 )
 from controlplane.machine.tokens import NODE, REPLICA
-from controlplane.machine.unit import EXIT_REMOVED, check_unit, install, speaks_to_journal
+from controlplane.machine.unit import EXIT_REMOVED, check_unit, install, is_installed, speaks_to_journal
 from controlplane.recovery.object_store import is_url
 from controlplane.transport.tls import Reloader
 
@@ -267,8 +267,10 @@ async def _introduce(machine: MachineSettings, cluster: ClusterClient, folder: P
         return  # other users can read the journal, so do not print tokens there
     err.print(join_introduction(machine))
     authorities = pki_of(folder).ca.read_bytes()
+    flag = " --install" if is_installed(folder) else ""
     for role in (REPLICA, NODE):
-        click.echo(join_command(machine.entrance, str(await cluster.tokens.create(authorities, (role,))), role))
+        token = await cluster.tokens.create(authorities, (role,))
+        click.echo(f"{join_command(machine.entrance, str(token), role)}{flag}")
 
 
 def join_introduction(machine: MachineSettings) -> str:

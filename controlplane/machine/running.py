@@ -38,7 +38,7 @@ from controlplane.local.programs import environment
 from controlplane.local.spec import api_names
 from controlplane.machine.backups import backup_flags
 from controlplane.machine.removed import MachineRemovedError, delete_keys, is_removed
-from controlplane.machine.routes import network_flags, route_pods
+from controlplane.machine.routes import call_stand_in, network_flags, route_pods
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.machine.unit import is_shutting_down
 from controlplane.transport.tls import TlsFiles
@@ -261,6 +261,8 @@ class MachineProcesses:
         """Stop the agent of an earlier command. If its pods will be adopted, it announces that it will return, so that
         its pods are not replaced meanwhile."""
         left = self.processes.pid(AGENT)
+        if machine.node and left is not None:
+            call_stand_in(self.folder, machine)
         if not machine.node:
             self.processes.stop([AGENT], timeout_s=machine.agent_stop_s)
         elif self.processes.signal(AGENT, MAKE_ROOM):
