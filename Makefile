@@ -32,7 +32,7 @@ SOURCES := controlplane node chaos quarterdeck tests deploy
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-long test-native check fix lint types layers gen gen-check sim clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-long test-native go-operator test-go check fix lint types layers gen gen-check sim clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -122,6 +122,15 @@ test-native: setup-dev native ## The tests of the compiled modules, on them, and
 	@$(BIN)/python -c 'from controlplane.store import store; assert store.__file__.endswith(".so"), store.__file__'
 	@$(BIN)/python -m pytest $(TWO_WORKERS) --import-mode=append -m "not interpreted" $(addprefix tests/unit/,store raft transport etcd api/patches/test_codec.py kube/test_quantity.py) \
 	  tests/integration/test_histories_under_faults.py
+
+# Without debug information, a first build is faster.
+go-operator test-go: export GOFLAGS := -buildvcs=false -gcflags=all=-dwarf=false -ldflags=-w
+go-operator: | $(BIN)/python ## Build examples/go-operator as .venv/bin/go-operator, and compile its tests (needs Go)
+	@cd examples/go-operator && go build -o $(abspath $(BIN))/go-operator . && go test -vet=off -run '^$$' ./... >/dev/null
+
+test-go: setup go-operator ## The envtest suite of that operator, on Quarterdeck
+	@variables=$$($(BIN)/qd envtest env --dir $(VENV)/envtest) && eval "$$variables" && cd examples/go-operator && \
+	  KUBEBUILDER_CONTROLPLANE_START_TIMEOUT=90s go test -vet=off -count=1 ./...
 
 sim: setup-dev ## Simulate SEEDS seeds, or replay one: make sim SEED=7
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
