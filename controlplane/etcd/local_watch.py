@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Final, Protocol
 
 from controlplane.base.clock import Clock
 from controlplane.etcd.calls import Caller
+from controlplane.etcd.wake_queue import WakeQueue
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
 from controlplane.store.auth import check_read
 from controlplane.store.errors import CompactedError
@@ -21,9 +21,10 @@ from controlplane.store.watch import Watcher
 #: larger responses are not shared either (``store.watch``).
 _SHARED_RESPONSES_MAX: Final = 64
 _SHARED_BYTES_MAX: Final = 20 * 1024
-#: Number of in-process watches that are woken in one turn of the event loop. Each needs about 0.1 ms to pass on an
-#: event.
-_WOKEN_AT_ONCE: Final = 50
+#: The time that an in-process watch needs to pass on an event, in microseconds.
+_EVENT_US: Final = 80
+#: The same for a whole response of a watch that is behind.
+_CATCH_UP_US: Final = 1_000
 
 
 class Headers(Protocol):
@@ -44,20 +45,7 @@ class SharedResponses:
         self.header = kv.header
         # The event is stored with the response, so that its id() is not reused.
         self._known: dict[tuple[int, int, int, int], tuple[kv_pb2.Event, rpc_pb2.WatchResponse]] = {}
-        self._to_wake: deque[asyncio.Event] = deque()
-
-    def wake(self, watch: asyncio.Event) -> None:
-        """Wake an in-process watch. Only a few are woken in each turn of the event loop, because a thousand at once
-        would delay heartbeats."""
-        if not self._to_wake:
-            asyncio.get_running_loop().call_soon(self._wake_some)
-        self._to_wake.append(watch)
-
-    def _wake_some(self) -> None:
-        for _ in range(min(len(self._to_wake), _WOKEN_AT_ONCE)):
-            self._to_wake.popleft().set()
-        if self._to_wake:
-            asyncio.get_running_loop().call_soon(self._wake_some)
+        self.wakes = WakeQueue()
 
     def of(self, watch_id: int, revision: int, event: kv_pb2.Event) -> rpc_pb2.WatchResponse:
         """The response for an event. It is shared and must not be changed."""
@@ -103,7 +91,7 @@ async def local_watch(
         request.start_revision,
         filters=request.filters,
         prev_kv=request.prev_kv,
-        wake=partial(shared.wake, work),
+        wake=partial(shared.wakes.add, request.key, work.set, _EVENT_US),
     )
     ticking = asyncio.create_task(_tick(work, clock, progress_every_s)) if request.progress_notify else None
     try:
@@ -152,4 +140,7 @@ async def _responses(
             work.clear()
             woken = True
         else:
-            await asyncio.sleep(0)
+            work.clear()
+            shared.wakes.add(request.key, work.set, _CATCH_UP_US)
+            await work.wait()
+            work.clear()

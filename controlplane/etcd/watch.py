@@ -22,6 +22,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, deque
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, Final
 
 from controlplane.base.clock import Clock
@@ -47,6 +48,8 @@ PROGRESS_EVERY_S: Final = 600.0
 _ANSWERS_MAX: Final = 1_000
 #: A certificate with few watches may exceed the limit of the replica by a reserve, so that no caller can take them all.
 _FEW_WATCHES, _RESERVED_WATCHES = 1_000, 20_000
+#: The time to send one response, in microseconds, and the responses that a stream sends before others have a turn.
+_RESPONSE_US, _RESPONSES_AT_ONCE = 25, 32
 
 
 class _Watch:
@@ -295,8 +298,13 @@ class _Stream:
         """Wake the sender. This uses a future, which is faster than an asyncio.Event, because it runs for every event
         and every watcher."""
         sleeper, self._sleeper = self._sleeper, None
-        if sleeper is not None and not sleeper.done():
-            sleeper.set_result(None)
+        if sleeper is not None:
+            self._responses.wakes.add(self._holder, partial(_resolve, sleeper), _RESPONSE_US)
+
+    async def _let_others_send(self) -> None:
+        turn = asyncio.get_running_loop().create_future()
+        self._responses.wakes.add(self._holder, partial(_resolve, turn), _RESPONSES_AT_ONCE * _RESPONSE_US)
+        await turn
 
     # -- sending
 
@@ -307,7 +315,11 @@ class _Stream:
             if not (self._answers or self._ready or self._progress_asked):
                 self._sleeper = loop.create_future()
                 await self._sleeper
+            served = 0
             while self._answers or self._ready:
+                served += 1
+                if served % _RESPONSES_AT_ONCE == 2:  # the wake has paid for the first response only
+                    await self._let_others_send()
                 while self._answers:
                     await self._context.write(self._answers.popleft())
                 self._answers_low.set()
@@ -369,6 +381,11 @@ class _Stream:
                 await self._context.write(piece)
         else:
             await self._context.write(response)
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
 
 
 def _in_words_of_go(error: StatusError) -> str:

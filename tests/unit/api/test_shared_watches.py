@@ -24,7 +24,7 @@ Watch = AbstractAsyncContextManager[AsyncIterator[bytes]]
 
 
 async def settle() -> None:
-    for _ in range(30):
+    for _ in range(90):
         await asyncio.sleep(0)
 
 

@@ -165,17 +165,6 @@ async def test_a_response_is_kept_for_the_next_stream_unless_it_is_big(replica: 
     assert responses.of(1, 7, big) == responses.of(1, 7, big)
 
 
-async def test_a_thousand_watches_are_woken_over_many_turns_of_the_loop(replica: Replica) -> None:
-    shared, watches = watch.SharedResponses(replica.kv), [asyncio.Event() for _ in range(120)]
-    for one in watches:
-        shared.wake(one)
-    woken = []
-    while not woken or woken[-1] < len(watches):
-        await asyncio.sleep(0)
-        woken.append(sum(one.is_set() for one in watches))
-    assert woken == [50, 100, 120]
-
-
 async def test_a_client_that_is_overtaken_by_compaction_is_told(client: Client) -> None:
     watch_id = await client.created(key=b"k")
     client.context.gate.clear()
