@@ -17,6 +17,7 @@ import pytest
 
 if TYPE_CHECKING:
     from controlplane.testing.cluster import Cluster
+    from controlplane.testing.operators.testers import OperatorTester
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -74,6 +75,17 @@ def quarterdeck_namespace(quarterdeck_session: Cluster) -> Iterator[str]:
     """The name of a new namespace in ``quarterdeck_session``, which goes with the test."""
     with quarterdeck_session.namespace() as name, _found_by_clients(quarterdeck_session):
         yield name
+
+
+@pytest.fixture
+def quarterdeck_operator(request: pytest.FixtureRequest) -> OperatorTester:
+    """Tests operators under faults: all of them with ``sweep``, or chosen ones in ``quarterdeck`` with ``start``."""
+    from controlplane.testing.load import load
+
+    load()
+    from controlplane.testing.operators.testers import OperatorTester
+
+    return OperatorTester(lambda: request.getfixturevalue("quarterdeck"))
 
 
 @contextmanager

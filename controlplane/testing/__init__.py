@@ -2,5 +2,5 @@
 
 ``cluster`` is the public interface, and runs everything on an event loop in its own thread. ``replicas`` are the
 product's real replicas, in one process. ``nodes`` are agents with simulated containers (``played``), which run, become
-ready, fail and print as the test specifies.
+ready, fail and print as the test specifies. ``operators`` tests operators on such clusters, by injecting faults.
 """

@@ -15,22 +15,22 @@ import tempfile
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final, Literal, Self, TypeVar
 
 from controlplane.base.clock import run_until_first
-from controlplane.kube.encoding.documents import dump_yaml
 from controlplane.kube.selector_text import parse_label_selector
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.recovery.config import parse_age_s
-from controlplane.testing.guard import Guard
-from controlplane.testing.played import ContainerBehaviour
+from controlplane.testing.guard import Guard, memory_folder
+from controlplane.testing.kubeconfig import kubeconfig_text
+from controlplane.testing.played import ContainerBehaviour, ExecAnswer
 from controlplane.testing.real_node import RealNode, ranges_of_its_own
 from controlplane.testing.site import InProcessCluster
 
-__all__ = ["Cluster", "Duration", "Pods", "cluster"]
+__all__ = ["Cluster", "Duration", "Pods", "cluster", "in_seconds"]
 
 T = TypeVar("T")
 #: A number of seconds, or a text such as ``10m``.
@@ -38,9 +38,6 @@ Duration = float | str | timedelta
 
 _REPLICAS_MAX: Final = 7
 _NODES_MAX: Final = 100
-#: Files are kept in memory if there is enough room.
-_MEMORY: Final = Path("/dev/shm")  # noqa: S108 - a folder with a random name is created in it
-_MEMORY_BYTES_MIN: Final = 512 * 1024 * 1024
 _ADVANCE_S_MAX: Final = 86_400.0
 _PROCESSES: Final = "pods are real processes, so their behavior cannot be set"
 
@@ -70,7 +67,7 @@ class Cluster:
     """
 
     def __init__(self, replicas: int, nodes: int | Literal["real"]) -> None:
-        self._folder = Path(tempfile.mkdtemp(prefix="quarterdeck-", dir=_memory()))
+        self._folder = Path(tempfile.mkdtemp(prefix="quarterdeck-", dir=memory_folder()))
         self._guard = Guard(self._folder)
         self._is_played = nodes != "real"
         settings = {} if self._is_played else ranges_of_its_own()
@@ -78,6 +75,8 @@ class Cluster:
             self._folder, replicas=replicas, played=0 if nodes == "real" else nodes, **settings
         )
         self._real: RealNode | None = None
+        #: Stops the operators that run on the cluster.
+        self._before_close = ExitStack()
         # Do not use uvloop, which keeps a pipe open until the process ends.
         self._loop = asyncio.SelectorEventLoop()
         self._ended = asyncio.Event()
@@ -89,7 +88,7 @@ class Cluster:
             self.endpoint = f"127.0.0.1:{ready.result()}"
             self.url = f"http://{self.endpoint}"
             self.kubeconfig = self._folder / "kubeconfig"
-            self.kubeconfig.write_text(_kubeconfig(self.url))
+            self.kubeconfig.write_text(kubeconfig_text(self.url))
             if nodes == "real":
                 self._real = RealNode(self._folder / "agent", self.endpoint, self._guard)
                 self._do(self._real.wait_ready)
@@ -105,6 +104,12 @@ class Cluster:
 
     def close(self) -> None:
         """Stop the cluster and remove its files. Safe to call twice."""
+        try:
+            self._before_close.close()
+        finally:
+            self._stop()
+
+    def _stop(self) -> None:
         if self._real is not None:
             self._real.stop()
             self._real = None
@@ -165,7 +170,7 @@ class Cluster:
 
     def advance(self, duration: Duration) -> None:
         """Move the time of the nodes, controllers and scheduler forward at once, by at most a day."""
-        seconds = _seconds(duration)
+        seconds = in_seconds(duration)
         if not 0 <= seconds <= _ADVANCE_S_MAX:
             raise ValueError(f"advance({duration!r}): want 0 to {_ADVANCE_S_MAX:g} seconds")
         self._must_be_played("the time of real processes cannot be advanced")
@@ -223,7 +228,7 @@ class Pods:
         """Make the containers end with this exit code, this long after each start."""
         if not 0 <= exit_code <= 255:
             raise ValueError(f"exit_code={exit_code}: want 0 to 255")
-        return self._say(ContainerBehaviour(exit_code=exit_code, after_s=_seconds(after)))
+        return self._say(ContainerBehaviour(exit_code=exit_code, after_s=in_seconds(after)))
 
     def succeed(self, *, after: Duration = 0) -> Self:
         """Make the containers end successfully, this long after each start."""
@@ -241,7 +246,7 @@ class Pods:
 
     def ready(self, *, after: Duration = 0) -> Self:
         """Make the containers ready this long after their start."""
-        return self._say(ContainerBehaviour(ready_after_s=_seconds(after)))
+        return self._say(ContainerBehaviour(ready_after_s=in_seconds(after)))
 
     def unready(self) -> Self:
         """Let the containers run without becoming ready."""
@@ -251,6 +256,10 @@ class Pods:
         """Make the containers print a line: running containers now, and later ones when they start."""
         return self._say(ContainerBehaviour(output=f"{text}\n"))
 
+    def answer(self, command: str = "", *, stdout: str = "", stderr: str = "", exit_code: int = 0) -> Self:
+        """Set the result of each ``exec`` whose command line contains the text ``command``."""
+        return self._say(ContainerBehaviour(answers=(ExecAnswer(command, stdout, stderr, exit_code),)))
+
     def wait_ready(self, count: int | None = None, *, timeout: Duration = 30) -> None:
         """Wait until exactly ``count`` of the selected pods exist and are all ready. Without ``count``, wait until
         there is at least one pod and all are ready.
@@ -258,7 +267,7 @@ class Pods:
         Raises:
             TimeoutError: the pods were not ready in time. The message describes their state.
         """
-        self._cluster._do(lambda site: site.wait_ready(self._is_one, count, _seconds(timeout)))
+        self._cluster._do(lambda site: site.wait_ready(self._is_one, count, in_seconds(timeout)))
 
     def _is_one(self, pod: Pod) -> bool:
         if self._namespace not in ("", pod.metadata.namespace):
@@ -274,29 +283,7 @@ class Pods:
         return self
 
 
-def _seconds(duration: Duration) -> float:
+def in_seconds(duration: Duration) -> float:
     if isinstance(duration, timedelta):
         return duration.total_seconds()
     return parse_age_s(duration) if isinstance(duration, str) else float(duration)
-
-
-def _memory() -> str | None:
-    """Return a folder in which syncing files costs nothing, or None to use the default folder."""
-    try:
-        return str(_MEMORY) if shutil.disk_usage(_MEMORY).free >= _MEMORY_BYTES_MIN else None
-    except OSError:
-        return None
-
-
-def _kubeconfig(url: str) -> str:
-    name = "quarterdeck"
-    return dump_yaml(
-        {
-            "apiVersion": "v1",
-            "kind": "Config",
-            "clusters": [{"name": name, "cluster": {"server": url}}],
-            "users": [{"name": name, "user": {}}],
-            "contexts": [{"name": name, "context": {"cluster": name, "user": name}}],
-            "current-context": name,
-        }
-    )

@@ -5,12 +5,15 @@ It waits for the end of its standard input, which closes whenever and however th
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from pathlib import Path
 from typing import Final
 
-__all__ = ["Guard"]
+__all__ = ["Guard", "memory_folder"]
 
+_MEMORY: Final = Path("/dev/shm")  # noqa: S108 - a folder with a random name is created in it
+_MEMORY_BYTES_MIN: Final = 512 * 1024 * 1024
 #: Stops the process whose pid it has read, with SIGKILL after 15 seconds, and removes the folder.
 _SCRIPT: Final = """
 while read -r line; do pid=$line; done
@@ -21,6 +24,14 @@ if [ -n "$pid" ] && kill "$pid"; then
 fi
 rm -rf "$1"
 """
+
+
+def memory_folder() -> str | None:
+    """Return a folder in which syncing files costs nothing, or None to use the default folder."""
+    try:
+        return str(_MEMORY) if shutil.disk_usage(_MEMORY).free >= _MEMORY_BYTES_MIN else None
+    except OSError:
+        return None
 
 
 class Guard:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
@@ -20,6 +20,8 @@ from node.probes import ProbeResult, ProbeTarget
 from node.resize import ContainerSize
 from node.restart import is_sidecar
 from node.runtime.base import (
+    STDERR,
+    STDOUT,
     Command,
     ContainerConfig,
     ContainerInfo,
@@ -32,6 +34,7 @@ from node.runtime.base import (
 __all__ = [
     "PROBE_PERIOD_S",
     "ContainerBehaviour",
+    "ExecAnswer",
     "SimulatedBehaviour",
     "SimulatedContainerConfigs",
     "SimulatedProber",
@@ -46,6 +49,16 @@ _TERMINATED: Final = 143
 
 
 @dataclass(frozen=True, slots=True)
+class ExecAnswer:
+    """The result of each ``exec`` whose command line contains the text ``command``."""
+
+    command: str = ""
+    stdout: str = ""
+    stderr: str = ""
+    exit_code: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class ContainerBehaviour:
     """The behaviour of some containers. None leaves the earlier behaviour unchanged.
 
@@ -54,12 +67,14 @@ class ContainerBehaviour:
         after_s: time from the start to the end of a container.
         ready_after_s: time from the start until a container is ready. Infinity: it never is.
         output: text that running containers print now, and later ones when they start.
+        answers: results of ``exec``. The last one that matches applies.
     """
 
     exit_code: int | None = None
     after_s: float = 0.0
     ready_after_s: float | None = None
     output: str = ""
+    answers: tuple[ExecAnswer, ...] = ()
 
 
 class SimulatedBehaviour:
@@ -68,6 +83,7 @@ class SimulatedBehaviour:
     def __init__(self) -> None:
         self._said: list[tuple[Callable[[Pod, str], bool], ContainerBehaviour]] = []
         self._changed = asyncio.Event()
+        self.default_answers: tuple[ExecAnswer, ...] = ()
 
     def say(self, is_for: Callable[[Pod, str], bool], part: ContainerBehaviour) -> None:
         """Set the behaviour of all containers for which ``is_for`` returns True. Its arguments are the pod and the
@@ -81,7 +97,7 @@ class SimulatedBehaviour:
         meant_to_end = any(owner.kind == "Job" for owner in pod.metadata.ownerReferences) or any(
             init.name == container and not is_sidecar(init) for init in pod.spec.initContainers
         )
-        whole = ContainerBehaviour(exit_code=0 if meant_to_end else -1, ready_after_s=0.0)
+        whole = ContainerBehaviour(exit_code=0 if meant_to_end else -1, ready_after_s=0.0, answers=self.default_answers)
         for is_for, part in self._said:
             if not is_for(pod, container):
                 continue
@@ -89,7 +105,7 @@ class SimulatedBehaviour:
                 whole = dataclasses.replace(whole, exit_code=part.exit_code, after_s=part.after_s)
             if part.ready_after_s is not None:
                 whole = dataclasses.replace(whole, ready_after_s=part.ready_after_s)
-            whole = dataclasses.replace(whole, output=whole.output + part.output)
+            whole = dataclasses.replace(whole, output=whole.output + part.output, answers=whole.answers + part.answers)
         return whole
 
     async def change(self) -> None:
@@ -225,7 +241,11 @@ class SimulatedRuntime:
         _no_process()
 
     async def exec(self, container_id: str, argv: Sequence[str], *, stdin: bool, tty: bool) -> Command:
-        _no_process()
+        info = self._infos[container_id]
+        for answer in reversed(self._script.of(self._find(info.pod_uid), info.name).answers):
+            if answer.command in " ".join(argv):
+                return _AnsweredCommand(answer)
+        return _no_process()
 
     async def attach(self, container_id: str, *, stdin: bool, tty: bool) -> Command | None:
         return None
@@ -238,6 +258,31 @@ class SimulatedRuntime:
     def resize(self, container_id: str, width: int, height: int) -> None: ...
 
     async def rotate_logs(self, bytes_max: int, files_max: int) -> None: ...
+
+
+class _AnsweredCommand:
+    """Implements ``node.runtime.base.Command`` for a command that ends at once and ignores its input."""
+
+    def __init__(self, answer: ExecAnswer) -> None:
+        self._answer = answer
+        self.exit_code = answer.exit_code
+        self.ended = asyncio.Event()
+        self.ended.set()
+
+    async def output(self) -> AsyncIterator[tuple[int, bytes]]:
+        for stream, text in ((STDOUT, self._answer.stdout), (STDERR, self._answer.stderr)):
+            if text:
+                yield stream, text.encode()
+
+    async def write(self, data: bytes) -> None: ...
+
+    async def end_input(self) -> None: ...
+
+    def resize(self, width: int, height: int) -> None: ...
+
+    def hang_up(self) -> None: ...
+
+    async def end(self) -> None: ...
 
 
 def _no_process() -> NoReturn:

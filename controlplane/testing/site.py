@@ -18,7 +18,7 @@ from controlplane.pb.quarterdeck.internal.v1.command_pb2 import RestoreBegin
 from controlplane.server.backend import EmbeddedBackend
 from controlplane.testing.clock import ForwardClock
 from controlplane.testing.nodes import SimulatedAgentCalls, SimulatedNode
-from controlplane.testing.played import PROBE_PERIOD_S, ContainerBehaviour, SimulatedBehaviour
+from controlplane.testing.played import PROBE_PERIOD_S, ContainerBehaviour, ExecAnswer, SimulatedBehaviour
 from controlplane.testing.replicas import InProcessReplicas
 
 __all__ = ["InProcessCluster"]
@@ -154,6 +154,10 @@ class InProcessCluster:
             node.runtime.print(is_for, part.output)
         if part.ready_after_s is not None:
             await self.advance(PROBE_PERIOD_S)  # wait for the next readiness probe
+
+    def answer_every_exec(self) -> None:
+        """Let each ``exec`` for which no answer is set succeed without output."""
+        self._script.default_answers = (ExecAnswer(),)
 
     async def crash(self, is_for: Callable[[Pod, str], bool], exit_code: int) -> None:
         """End the matching running containers once, now."""

@@ -1,0 +1,15 @@
+"""Finds bugs of operators by injecting faults: ``qd operator test`` and its pytest fixture (docs/operators.md).
+
+Start reading at ``sweep``. It runs each scenario without faults, plans the trials, and confirms what they find.
+
+What to try:
+    ``scenario`` reads scenarios, and ``samples`` makes them up. ``faults`` names the faults and their points, and
+    ``plan`` finds and orders the points.
+One trial, in a process of its own (``workers``, ``worker``):
+    ``trial`` performs the steps as the ``user``. A ``rig`` joins the operator's ``process``, the ``relay`` between
+    operator and API, the ``injections`` that disturb it, and the ``recorder`` of the store's history.
+The verdict, in pure functions:
+    ``records`` is what a trial returns, ``fields`` makes objects comparable, and ``compare`` finds the differences.
+For people:
+    ``cli``, ``testers`` (pytest), ``report``, ``report_files`` and ``role``.
+"""

@@ -1,0 +1,112 @@
+"""The process of an operator under test."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from controlplane.base.errors import ConfigError
+
+__all__ = ["OperatorProcess"]
+
+_LOG_BYTES_MAX: Final = 8 << 20
+_TAIL_BYTES: Final = 32 << 10
+#: The state of a listening socket in /proc/net/tcp.
+_LISTENING: Final = "0A"
+#: Clients prefer these variables to a kubeconfig, and would reach another cluster.
+_OTHER_CLUSTER: Final = ("KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT", "KUBERNETES_MASTER")
+
+
+class OperatorProcess:
+    """Starts and kills an operator, with all processes that it has started. All starts write to the file ``log``."""
+
+    def __init__(self, command: Sequence[str], variables: Mapping[str, str], log: Path) -> None:
+        self._command = command
+        self._log = log
+        self.environment = {name: value for name, value in os.environ.items() if name not in _OTHER_CLUSTER}
+        self.environment |= {"PYTHONUNBUFFERED": "1", **variables}
+        for name in ("NO_PROXY", "no_proxy"):
+            self.environment[name] = ",".join(filter(None, (os.environ.get(name), "127.0.0.1")))
+        self._process: subprocess.Popen[bytes] | None = None
+        #: Is told the pid of each new process.
+        self.on_start: Callable[[int], None] = lambda pid: None
+        log.touch()
+
+    def start(self) -> None:
+        """Start the operator. Raises ConfigError if its command cannot run."""
+        try:
+            with self._log.open("ab") as log:
+                self._process = subprocess.Popen(
+                    self._command,
+                    env=self.environment,
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    start_new_session=True,
+                )
+        except OSError as error:
+            raise ConfigError(f"cannot start the operator {self._command[0]}: {error.strerror}") from None
+        self.on_start(self._process.pid)
+
+    def kill(self) -> None:
+        """Kill the operator with SIGKILL, if it runs."""
+        if self._process is None:
+            return
+        with suppress(ProcessLookupError):  # the search for processes that have left the group takes time
+            os.killpg(self._process.pid, signal.SIGSTOP)
+        for process in self._family():
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+        with suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait()
+        self._process = None
+
+    def exit_code(self) -> int | None:
+        """Return the exit code if the operator has ended by itself."""
+        if self._log.stat().st_size > _LOG_BYTES_MAX:
+            self._log.write_text(self.log())
+        return None if self._process is None else self._process.poll()
+
+    def is_busy(self) -> bool:
+        """Whether a thread of the operator runs or waits for a processor."""
+        for process in self._family():
+            for stat in Path(f"/proc/{process.pid}/task").glob("*/stat"):
+                with suppress(OSError):  # the thread has ended
+                    if stat.read_bytes().rpartition(b") ")[2].startswith((b"R", b"D")):
+                        return True
+        return False
+
+    def ports(self) -> list[int]:
+        """Return the TCP ports on which the operator listens."""
+        # psutil's list of connections needs socket.inet_ntop, which pysyncobj replaces with a function that fails.
+        files = set()
+        for descriptor in (one for each in self._family() for one in Path(f"/proc/{each.pid}/fd").glob("*")):
+            with suppress(OSError):  # it has been closed
+                files.add(str(descriptor.readlink()))
+        rows = [row.split() for table in Path("/proc/self/net").glob("tcp*") for row in table.read_text().splitlines()]
+        addresses = [row[1] for row in rows if row[3] == _LISTENING and f"socket:[{row[9]}]" in files]
+        return sorted({int(address.rpartition(":")[2], 16) for address in addresses})
+
+    def log(self) -> str:
+        """Return the end of the operator's output."""
+        with self._log.open("rb") as file:
+            start = file.seek(max(0, self._log.stat().st_size - _TAIL_BYTES))
+            text = file.read().decode(errors="replace")
+        return text.partition("\n")[2] if start else text
+
+    def _family(self) -> list[psutil.Process]:
+        if self._process is None or self._process.returncode is not None:
+            return []
+        try:
+            first = psutil.Process(self._process.pid)
+            return [first, *first.children(recursive=True)]
+        except psutil.NoSuchProcess:
+            return []

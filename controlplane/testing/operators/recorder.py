@@ -1,0 +1,132 @@
+"""Follows the history of a cluster's store, from the operator's start on."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from controlplane.api.stored.storage import REGISTRY
+from controlplane.kube.encoding.envelope import ENVELOPE, unpacked
+from controlplane.pb.etcd import rpc_pb2 as etcd
+from controlplane.testing.operators.fields import IgnoreRules, flat_fields, masked, name_of
+from controlplane.testing.operators.records import ComparedObject, ObjectName, StepState, StoredChange
+from controlplane.testing.operators.scenario import Manifest
+from controlplane.testing.replicas import InProcessReplicas
+
+__all__ = ["StoreRecorder"]
+
+_PREFIX: Final = REGISTRY.encode()
+_NEVER_COMPARED: Final = (_PREFIX + b"events/", _PREFIX + b"leases/")
+#: These kinds show what the operator has caused. Other objects are compared only if it or the user has written them.
+_EFFECTS: Final = ("Pod", "PersistentVolumeClaim")
+
+
+class StoreRecorder:
+    """The objects that have changed since the recorder was made, and how.
+
+    Attributes:
+        step: the number under which changes are recorded.
+        written: the objects that the operator or the user has written. The caller adds to it.
+        rewrites: how often each written object has changed. The caller may clear it.
+    """
+
+    def __init__(self, replicas: InProcessReplicas, ignore: IgnoreRules, is_lock: Callable[[ObjectName], bool]) -> None:
+        self._replicas = replicas
+        self._ignore = ignore
+        self._is_lock = is_lock
+        self.first_revision = self.revision = replicas.one().app.kv.revision
+        self.step = 0
+        self.written: set[ObjectName] = set()
+        self.rewrites = Counter[ObjectName]()
+        self.changes: list[StoredChange] = []
+        self._objects: dict[bytes, tuple[Manifest, dict[str, str]]] = {}
+        self._created: list[ObjectName] = []
+        self._deleted: list[ObjectName] = []
+        self._kinds_by_uid: dict[str, str] = {}
+        self._dead: set[str] = set()
+        #: Objects whose owners were gone from the start. An operator cannot avoid them, because its cache always lags,
+        #: and the garbage collector removes them.
+        self._stillborn: set[str] = set()
+
+    async def catch_up(self) -> bool:
+        """Read the changes since the last call, and return whether there were any."""
+        store = self._replicas.one().app.kv
+        if (newest := store.revision) <= self.revision:
+            return False
+        everything = etcd.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=self.revision + 1, prev_kv=True)
+        count = len(self.changes)
+        async with store.watch(everything) as answers:
+            async for answer in answers:
+                for event in answer.events:
+                    self.revision = event.kv.mod_revision
+                    if event.type == event.DELETE:
+                        self._note(event.kv.key, event.prev_kv.value, "deleted")
+                    else:
+                        self._note(event.kv.key, event.kv.value, "created" if event.kv.version == 1 else "changed")
+                if self.revision >= newest:
+                    break
+        return len(self.changes) > count
+
+    async def reload(self) -> None:
+        """Read all objects again, after a restore."""
+        answer = await self._replicas.one().app.kv.range(etcd.RangeRequest(key=_PREFIX, range_end=_PREFIX + b"\xff"))
+        self._dead |= {manifest["metadata"]["uid"] for manifest, _ in self._objects.values()}
+        self._objects.clear()
+        self.revision = answer.header.revision
+        for entry in answer.kvs:
+            if entry.mod_revision > self.first_revision:
+                self._note(entry.key, entry.value, "changed")
+
+    def objects(self) -> list[Manifest]:
+        """Return the objects that are compared."""
+        return [manifest for manifest, _ in self._objects.values() if self._counts(name_of(manifest))]
+
+    def is_dead(self, uid: str) -> bool:
+        return uid in self._dead
+
+    def state(self) -> StepState:
+        objects = [
+            ComparedObject(name, masked(fields, self._describe_uid), name in self.written)
+            for manifest, fields in self._objects.values()
+            if self._counts(name := name_of(manifest))
+        ]
+        return StepState(objects, list(filter(self._counts, self._created)), list(filter(self._counts, self._deleted)))
+
+    def _note(self, key: bytes, value: bytes, what: str) -> None:
+        if not key.startswith(_PREFIX) or key.startswith(_NEVER_COMPARED) or not value.startswith((ENVELOPE, b"{")):
+            return
+        manifest = unpacked(value, drops_unknown=True) if value.startswith(ENVELOPE) else json.loads(value)
+        if "uid" not in manifest.get("metadata", {}):  # not an object, but a record of allocated addresses
+            return
+        name, metadata = name_of(manifest), manifest["metadata"]
+        uid, before = metadata["uid"], self._objects.pop(key, None)
+        self._kinds_by_uid[uid] = name.kind
+        owners = {one["uid"] for one in metadata.get("ownerReferences", ())}
+        if what == "created" and owners and owners <= self._dead | self._stillborn:
+            self._stillborn.add(uid)
+        if what != "changed" and uid not in self._stillborn:
+            (self._created if what == "created" else self._deleted).append(name)
+        fields = {}
+        if what == "deleted":
+            self._dead.add(uid)
+        else:
+            self._dead.discard(uid)
+            fields = self._ignore.filter(name, flat_fields(manifest))
+            self._objects[key] = manifest, fields
+        if name in self.written and self._counts(name) and (before is None or before[1] != fields):
+            self.rewrites[name] += 1
+        is_terminating = what == "changed" and "deletionTimestamp" in metadata
+        self.changes.append(
+            StoredChange(self.revision, self.step, name.kind, "terminating" if is_terminating else what)
+        )
+
+    def _counts(self, name: ObjectName) -> bool:
+        matters = name.kind in _EFFECTS or name in self.written
+        return matters and not self._is_lock(name) and not self._ignore.has_object(name)
+
+    def _describe_uid(self, uid: str) -> str:
+        if uid not in self._kinds_by_uid:
+            return "<uid>"
+        return f"<uid of {'a deleted' if uid in self._dead else 'the'} {self._kinds_by_uid[uid]}>"

@@ -1,0 +1,208 @@
+"""What a trial is told and what it returns. The records travel between processes as JSON."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from controlplane.testing.operators.faults import FaultPoint
+from controlplane.testing.operators.scenario import Manifest, Scenario
+
+__all__ = [
+    "ComparedObject",
+    "Discrepancy",
+    "ObjectName",
+    "OperatorCall",
+    "OperatorSetup",
+    "StepState",
+    "StoredChange",
+    "TimelineMark",
+    "TrialOrder",
+    "TrialRecord",
+]
+
+_WRITES: Final = ("create", "update", "patch", "delete", "deletecollection")
+
+
+@dataclass(frozen=True, slots=True)
+class OperatorSetup:
+    """What all trials have in common.
+
+    Attributes:
+        manifests: objects that exist before the operator starts.
+        quiet_s: a run without faults goes on to the next step after this time without a change.
+        patience_s: a wrong state is final after this time without a change.
+    """
+
+    command: list[str]
+    manifests: list[Manifest]
+    quiet_s: float
+    patience_s: float
+
+
+class ObjectName(NamedTuple):
+    kind: str
+    namespace: str
+    name: str
+
+
+class OperatorCall(NamedTuple):
+    """A request of the operator for a resource.
+
+    Attributes:
+        resource: with its subresource, as in roles: ``pods/exec``.
+        code: the status of the answer, or 0 if the operator got none.
+        changed: the request has changed an object or has run a command.
+        may_be_stale: a list for which Kubernetes may answer with an old state.
+        is_noise: an event or a part of the leader election.
+    """
+
+    at_s: float
+    step: int
+    verb: str
+    group: str
+    resource: str
+    kind: str
+    namespace: str
+    name: str
+    code: int = 0
+    changed: bool = False
+    may_be_stale: bool = False
+    is_noise: bool = False
+
+    @property
+    def is_write(self) -> bool:
+        return self.verb in _WRITES
+
+    @property
+    def object(self) -> ObjectName:
+        return ObjectName(self.kind, self.namespace, self.name)
+
+    def target(self, name: str | None = None) -> str:
+        """Name the request as ``FaultPoint.target`` does, optionally with a pattern in place of the object's name."""
+        parts = (self.verb, self.kind, self.name if name is None else name, self.resource.partition("/")[2])
+        return "/".join(filter(None, parts))
+
+
+class StoredChange(NamedTuple):
+    """A change of an object in the store. ``what`` is ``created``, ``changed``, ``terminating`` or ``deleted``."""
+
+    revision: int
+    step: int
+    kind: str
+    what: str
+
+
+class TimelineMark(NamedTuple):
+    """Something other than a request. ``sort`` is ``step``, ``fault`` or ``note``."""
+
+    at_s: float
+    sort: str
+    text: str
+
+
+class ComparedObject(NamedTuple):
+    """An object as it is compared. ``is_direct``: the operator or the user has written it, not only a controller."""
+
+    id: ObjectName
+    fields: dict[str, str]
+    is_direct: bool
+
+
+class StepState(NamedTuple):
+    """The cluster at the end of a step, with each creation and deletion since the operator's start."""
+
+    objects: list[ComparedObject]
+    created: list[ObjectName]
+    deleted: list[ObjectName]
+
+    @classmethod
+    def from_json(cls, row: list[Any]) -> StepState:
+        objects = [ComparedObject(ObjectName(*name), *rest) for name, *rest in row[0]]
+        return cls(objects, [ObjectName(*one) for one in row[1]], [ObjectName(*one) for one in row[2]])
+
+
+class Discrepancy(NamedTuple):
+    """Something that is wrong at the end of a step.
+
+    Attributes:
+        rank: lower ranks say more about the cause.
+        key: is equal in trials that went wrong in the same way.
+        text: a clause without a full stop.
+        is_final: waiting cannot repair it.
+        is_relative: it comes from the comparison with runs without faults.
+    """
+
+    rank: int
+    key: str
+    text: str
+    is_final: bool = False
+    is_relative: bool = True
+
+
+@dataclass(slots=True)
+class TrialRecord:
+    """What happened in a trial. The trial ends with the first step that has discrepancies.
+
+    Attributes:
+        states: the state after each step, from step 0 on. None for a step that ended while a fault hindered it.
+        objects: the objects at the end.
+        injected: the trial has reached its fault.
+        error: why the trial could not run. ``step_refused``: because the API refused a step.
+        ports: the TCP ports on which the operator listened.
+        has_lock: the operator takes part in a leader election.
+    """
+
+    states: list[StepState | None] = field(default_factory=list)
+    calls: list[OperatorCall] = field(default_factory=list)
+    changes: list[StoredChange] = field(default_factory=list)
+    marks: list[TimelineMark] = field(default_factory=list)
+    discrepancies: list[Discrepancy] = field(default_factory=list)
+    objects: list[Manifest] = field(default_factory=list)
+    injected: bool = False
+    error: str = ""
+    step_refused: bool = False
+    ports: list[int] = field(default_factory=list)
+    has_lock: bool = False
+    log: str = ""
+
+    @classmethod
+    def from_json(cls, values: dict[str, Any]) -> TrialRecord:
+        """Undo ``dataclasses.asdict``."""
+        rows = {"calls": OperatorCall, "changes": StoredChange, "marks": TimelineMark, "discrepancies": Discrepancy}
+        made: dict[str, Any] = {name: [row(*one) for one in values[name]] for name, row in rows.items()}
+        made["states"] = [one and StepState.from_json(one) for one in values["states"]]
+        return cls(**values | made)
+
+    @property
+    def last_step(self) -> int:
+        return len(self.states) - 1
+
+
+@dataclass(frozen=True, slots=True)
+class TrialOrder:
+    """A trial to run.
+
+    Attributes:
+        point: None for a run without faults.
+        references: the runs without faults, which a trial is compared with.
+        lingers: wait at the end of the last step as long as a trial waits for a repair.
+        isolated: run in a network namespace, so that the operator's ports are free.
+    """
+
+    scenario: Scenario
+    point: FaultPoint | None = None
+    references: tuple[TrialRecord, ...] = ()
+    lingers: bool = False
+    isolated: bool = False
+
+    @classmethod
+    def from_json(cls, values: dict[str, Any]) -> TrialOrder:
+        """Undo ``dataclasses.asdict``."""
+        return cls(
+            Scenario.from_json(values["scenario"]),
+            values["point"] and FaultPoint(*values["point"]),
+            tuple(map(TrialRecord.from_json, values["references"])),
+            values["lingers"],
+            values["isolated"],
+        )

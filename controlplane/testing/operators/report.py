@@ -1,0 +1,159 @@
+"""The report as text, and the parts that all formats share."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from controlplane.base.text import printable
+from controlplane.testing.operators.faults import Fault, FaultPoint
+from controlplane.testing.operators.records import OperatorCall
+from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
+from controlplane.testing.operators.role import roles_yaml
+
+__all__ = [
+    "Replay",
+    "TimelineRow",
+    "coverage_table",
+    "finding_text",
+    "remarks",
+    "replay_command",
+    "summary_text",
+    "timeline",
+    "verdict_line",
+    "where",
+]
+
+#: Says how to run the trial at a point again. None stands for a run without faults.
+Replay = Callable[[FaultPoint | None], str]
+
+_DIFFERENCES_SHOWN: Final = 12
+_POINTS_SHOWN: Final = 5
+#: The terminal shows this many requests before and after each fault.
+_CONTEXT: Final = (6, 10)
+_WHY_INAPPLICABLE: Final[dict[str, str]] = {
+    Fault.STALE_LIST: "the operator never lists with resourceVersion=0",
+    Fault.TWO_LEADERS: "the operator has no leader election",
+    Fault.LAGGING_WATCH: "the operator watches nothing that changes",
+    Fault.SILENT_WATCH: "the operator watches nothing that changes",
+    Fault.MISSED_STATE: "the operator watches nothing that changes",
+}
+
+
+class TimelineRow(NamedTuple):
+    """``sort`` is ``step``, ``fault``, ``note``, ``write`` or ``read``."""
+
+    at_s: float
+    sort: str
+    text: str
+
+
+def replay_command(before: Sequence[str], command: Sequence[str]) -> Replay:
+    """Make replay commands from the words before ``--`` and the operator's command."""
+    return lambda point: shlex.join([*before, *(("--replay", str(point)) if point else ()), "--", *command])
+
+
+def timeline(finding: OperatorFinding) -> list[TimelineRow]:
+    """Return the steps, faults and requests of a finding's trial, without events and leader election."""
+    calls = [_row(call) for call in finding.record.calls if not call.is_noise]
+    return sorted([*(TimelineRow(*mark) for mark in finding.record.marks), *calls], key=lambda row: row.at_s)
+
+
+def _row(call: OperatorCall) -> TimelineRow:
+    outcome = str(call.code or "no answer")
+    if call.is_write and call.changed != (0 < call.code < 300):
+        outcome += ", stored" if call.changed else ", no change"
+    sort = "write" if call.changed or call.code >= 429 or (call.is_write and not 0 < call.code < 300) else "read"
+    return TimelineRow(call.at_s, sort, f"{call.target().replace('/', ' ', 1)} -> {outcome}")
+
+
+def where(finding: OperatorFinding) -> str:
+    return f"scenario {finding.scenario.name}, after {finding.scenario.describe_step(finding.record.last_step)}"
+
+
+def finding_text(number: int, finding: OperatorFinding, replay: Replay) -> str:
+    lines = [f"FINDING {number} ({finding.point.fault if finding.point else 'no fault'}): {finding.sentence}", ""]
+    lines += [f"  Timeline of scenario {finding.scenario.name}:", *_excerpt(timeline(finding)), ""]
+    lines += [f"  Wrong at the end of {finding.scenario.describe_step(finding.record.last_step)}:"]
+    lines += _some([f"    {one.text}" for one in finding.discrepancies], _DIFFERENCES_SHOWN, "    ")
+    lines += ["", f"  Replay: {replay(finding.point)}", ""]
+    return "\n".join(map(printable, lines))
+
+
+def _excerpt(rows: list[TimelineRow]) -> Iterator[str]:
+    """Show the writes around each fault, or the last ones."""
+    rows = [row for row in rows if row.sort != "read"]
+    centres = [number for number, row in enumerate(rows) if row.sort == "fault"] or [len(rows) - 1]
+    hidden = 0
+    for number, row in enumerate(rows):
+        if row.sort != "step" and not any(-_CONTEXT[0] <= number - one <= _CONTEXT[1] for one in centres):
+            hidden += 1
+            continue
+        if hidden:
+            yield f"{'':14}({hidden} more)"
+        hidden = 0
+        prefix = {"fault": ">>> FAULT: ", "step": ""}.get(row.sort, "  ")
+        yield f"  {row.at_s:6.2f} s  {prefix}{row.text}"
+    if hidden:
+        yield f"{'':14}({hidden} more)"
+
+
+def _some(lines: list[str], most: int, indent: str) -> list[str]:
+    return lines if len(lines) <= most else [*lines[:most], f"{indent}and {len(lines) - most} more"]
+
+
+def coverage_table(result: SweepResult) -> list[list[str]]:
+    """Return a header, and a row for each fault with the numbers of its points by their status."""
+    always = (TrialStatus.PASSED, TrialStatus.FOUND, TrialStatus.NOT_TRIED)
+    columns = [status for status in TrialStatus if status in always or result.counts()[status]]
+    counts = {fault: found for fault in Fault if (found := result.counts(fault))}
+    rows = [[fault, str(found.total()), *(str(found[one]) for one in columns)] for fault, found in counts.items()]
+    return [["fault", "points", *columns], *rows]
+
+
+def remarks(result: SweepResult) -> list[str]:
+    """Return what a reader must know about the limits of the result."""
+    lines = [f"Scenarios: {', '.join(one.name for one in result.scenarios)}."] if result.scenarios else []
+    if result.trials:
+        lines += [f"Not applicable: {one} ({_WHY_INAPPLICABLE.get(one, 'no writes')})." for one in result.inapplicable]
+    for number, finding in enumerate(result.findings, 1):
+        if finding.also:
+            lines.append(f"Finding {number} also at: {', '.join(_some([*map(str, finding.also)], _POINTS_SHOWN, ''))}")
+    for status, label in (
+        (TrialStatus.NOT_REPEATED, "Went wrong once, but not again"),
+        (TrialStatus.UNDECIDED, "Still wrong when the time was over"),
+        (TrialStatus.NOT_TRIED, "Not tried"),
+    ):
+        if points := [str(point) for point, one in result.trials.items() if one == status]:
+            lines.append(f"{label}: {', '.join(_some(points, _POINTS_SHOWN, ''))}")
+    return lines + result.notes
+
+
+def verdict_line(result: SweepResult) -> str:
+    counts, found = result.counts(), len(result.findings)
+    tried = len(result.trials) - counts[TrialStatus.NOT_TRIED] - counts[TrialStatus.UNDECIDED]
+    extent = f"{tried} of {len(result.trials)} trials in {result.seconds:.0f} s"
+    if found:
+        return f"FAIL: {found} finding{'s' * (found > 1)}; {extent}"
+    if result.exit_code == 0:
+        return f"PASS: no finding; {extent}"
+    if not result.has_learned:
+        return "NO VERDICT: the runs without faults did not finish in time; raise --budget"
+    why = "some trials could not run" if counts[TrialStatus.FAILED] else "no trial has passed or found a bug"
+    return f"NO VERDICT: {why}; {extent}"
+
+
+def summary_text(result: SweepResult) -> str:
+    """Return everything that follows the findings."""
+    lines = []
+    if result.permissions:
+        lines += ["Permissions that the operator used:", "", *roles_yaml(result.permissions).splitlines(), ""]
+    if result.trials:
+        table = coverage_table(result)
+        widths = [max(len(row[column]) for row in table) for column in range(len(table[0]))]
+        lines += ["  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])]) for row in table]
+        lines.append("")
+    lines += [*remarks(result), ""]
+    lines += [f"{number}. {finding.sentence}" for number, finding in enumerate(result.findings, 1)]
+    return "\n".join(printable(line, keep="\n") for line in [*lines, verdict_line(result)])

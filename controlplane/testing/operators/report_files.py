@@ -1,0 +1,129 @@
+"""The report as one HTML page, and as JUnit XML."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+from xml.etree.ElementTree import Element, tostring
+
+from chaos.report.markup import document, element
+from controlplane.base.text import printable
+from controlplane.testing.operators.report import (
+    Replay,
+    coverage_table,
+    finding_text,
+    remarks,
+    timeline,
+    verdict_line,
+    where,
+)
+from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
+from controlplane.testing.operators.role import roles_yaml
+
+__all__ = ["html_report", "junit_report"]
+
+_ROWS_MAX: Final = 2_000
+_COLOURS: Final = re.compile(r"\x1b\[[0-9;]*m")
+_STYLE: Final = """
+:root { color-scheme: light dark; --bad: light-dark(#b3261e, #ff8a80); --good: light-dark(#1b6e2d, #7ddc8f); }
+body { font: 15px/1.5 system-ui, sans-serif; max-width: 64rem; margin: 2rem auto; padding: 0 1rem; }
+h2 { font-size: 1.15rem; margin-top: 2.5rem; } h3 { font-size: 1rem; margin-bottom: .3rem; }
+.fail, .fault { color: var(--bad); } .pass { color: var(--good); }
+table { border-collapse: collapse; } td, th { padding: .1rem .7rem; text-align: left; vertical-align: top; }
+.numbers td + td, .numbers th + th, .timeline td:first-child { text-align: right; white-space: nowrap; }
+pre, .timeline { font: 13px/1.4 ui-monospace, monospace; }
+pre { background: #8882; padding: .7rem; white-space: pre-wrap; overflow-wrap: anywhere; }
+li, td, h2 { overflow-wrap: anywhere; }
+.step { background: #8882; font-weight: bold; } .fault { background: #f002; font-weight: bold; }
+.note { font-style: italic; } .read { opacity: .6; display: none; }
+section:has(input:checked) .read { display: table-row; }
+"""
+
+
+def html_report(result: SweepResult, replay: Replay) -> str:
+    """Return a page that needs no other file and has no script."""
+    header, *rows = coverage_table(result)
+    body = element(
+        "body",
+        element("h1", verdict_line(result), class_="fail" if result.exit_code else "pass"),
+        *(_finding(number, one, replay) for number, one in enumerate(result.findings, 1)),
+        element("h2", "What was tried"),
+        element("table", _row("th", *header), *(_row("td", *row) for row in rows), class_="numbers"),
+        element("ul", *(element("li", line) for line in remarks(result))),
+        element(
+            "details",
+            element("summary", "All trials"),
+            element("table", *(_row("td", str(point), status) for point, status in result.trials.items())),
+        ),
+        element("h2", "Permissions that the operator used"),
+        element("pre", roles_yaml(result.permissions)),
+    )
+    head = element(
+        "head",
+        element("meta", charset="utf-8"),
+        element("meta", name="viewport", content="width=device-width"),
+        element("title", f"qd operator test: {verdict_line(result)}"),
+        element("style", _STYLE),
+    )
+    return document(element("html", head, body, lang="en"))
+
+
+def _finding(number: int, finding: OperatorFinding, replay: Replay) -> Element:
+    rows = [
+        _row("td", f"{row.at_s:.2f} s", ("FAULT: " if row.sort == "fault" else "") + row.text, class_=row.sort)
+        for position, row in enumerate(timeline(finding))
+        if position < _ROWS_MAX or row.sort in ("step", "fault")
+    ]
+    return element(
+        "section",
+        element("h2", f"{number}. {finding.sentence}"),
+        element("h3", f"Wrong in {where(finding)}"),
+        element("ul", *(element("li", one.text) for one in finding.discrepancies)),
+        element("h3", "Timeline"),
+        element("label", element("input", type="checkbox"), " show reads, and writes that changed nothing"),
+        element("table", *rows, class_="timeline"),
+        element("h3", "Replay"),
+        element("pre", replay(finding.point)),
+        element("details", element("summary", "The end of the operator's output"), element("pre", _log(finding))),
+    )
+
+
+def _row(tag: str, *cells: str, **attributes: str) -> Element:
+    return element("tr", *(element(tag, cell) for cell in cells), **attributes)
+
+
+def _log(finding: OperatorFinding) -> str:
+    return printable(_COLOURS.sub("", finding.record.log), keep="\n\t")
+
+
+def junit_report(result: SweepResult, replay: Replay) -> str:
+    """Return a test case for each trial. Trials without a verdict are skipped."""
+    found = {point: one for one in result.findings for point in (one.point, *one.also) if point}
+
+    def failure(finding: OperatorFinding) -> list[Element]:
+        text = finding_text(result.findings.index(finding) + 1, finding, replay)
+        return [element("failure", text, message=printable(finding.sentence)), element("system-out", _log(finding))]
+
+    cases = [
+        element("testcase", *failure(one), classname=one.scenario.name, name="without faults")
+        for one in result.findings
+        if one.point is None
+    ]
+    for point, status in result.trials.items():
+        outcome = [element("error" if status == TrialStatus.FAILED else "skipped", message=status)]
+        inner = failure(found[point]) if point in found else [] if status == TrialStatus.PASSED else outcome
+        cases.append(element("testcase", *inner, classname=point.scenario, name=printable(str(point))))
+    if result.exit_code == 2:
+        cases.append(
+            element("testcase", element("error", message=verdict_line(result)), classname="all", name="verdict")
+        )
+    counts = {
+        name: sum(case.find(tag) is not None for case in cases)
+        for name, tag in (("failures", "failure"), ("errors", "error"), ("skipped", "skipped"))
+    }
+    output = element("system-out", printable("\n".join([*remarks(result), roles_yaml(result.permissions)]), keep="\n"))
+    suite = element(
+        "testsuite", *cases, output, name="qd operator test", tests=len(cases), time=f"{result.seconds:.1f}", **counts
+    )
+    text = tostring(element("testsuites", suite), encoding="unicode")
+    return '<?xml version="1.0" encoding="utf-8"?>\n' + re.sub("[\ufffe\uffff]", "?", text) + "\n"

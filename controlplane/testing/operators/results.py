@@ -1,0 +1,83 @@
+"""The result of testing an operator."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from controlplane.testing.operators.faults import FaultPoint
+from controlplane.testing.operators.records import Discrepancy, TrialRecord
+from controlplane.testing.operators.role import UsedPermission
+from controlplane.testing.operators.scenario import Scenario
+
+__all__ = ["OperatorFinding", "SweepResult", "TrialStatus"]
+
+
+class TrialStatus(StrEnum):
+    """What has become of a point. The values are the words of the reports."""
+
+    PASSED = "passed"
+    FOUND = "found a bug"
+    #: The operator did not make the request in this run.
+    NOT_REACHED = "not reached"
+    #: The trial went wrong once, but its repetitions did not.
+    NOT_REPEATED = "not repeatable"
+    #: The time was over while the trial waited for a repair or for its repetition.
+    UNDECIDED = "undecided"
+    FAILED = "could not run"
+    NOT_TRIED = "not tried"
+
+
+@dataclass(slots=True)
+class OperatorFinding:
+    """A confirmed bug. ``point`` is None if it needs no fault. ``also`` has other points with the same effect."""
+
+    scenario: Scenario
+    point: FaultPoint | None
+    record: TrialRecord
+    discrepancies: list[Discrepancy]
+    also: list[FaultPoint] = field(default_factory=list)
+
+    @property
+    def sentence(self) -> str:
+        """What went wrong, in one sentence."""
+        cause = f"When {self.point.describe()}" if self.point else "Without any fault"
+        return f"{cause}, {self.discrepancies[0].text}."
+
+    def is_like(self, other: OperatorFinding) -> bool:
+        if self.point is None or other.point is None:
+            return self.point is other.point and self.discrepancies[0].key == other.discrepancies[0].key
+        same_effect = {one.key for one in self.discrepancies} == {one.key for one in other.discrepancies}
+        return same_effect and self.point.fault == other.point.fault
+
+
+@dataclass(slots=True)
+class SweepResult:
+    """What was tried and found.
+
+    Attributes:
+        trials: every point, in the order in which they are tried.
+        inapplicable: the faults that have no point with this operator.
+        has_learned: the runs without faults are complete.
+    """
+
+    findings: list[OperatorFinding] = field(default_factory=list)
+    trials: dict[FaultPoint, TrialStatus] = field(default_factory=dict)
+    scenarios: list[Scenario] = field(default_factory=list)
+    inapplicable: list[str] = field(default_factory=list)
+    permissions: set[UsedPermission] = field(default_factory=set)
+    notes: list[str] = field(default_factory=list)
+    has_learned: bool = False
+    seconds: float = 0.0
+
+    def counts(self, fault: str = "") -> Counter[TrialStatus]:
+        return Counter(status for point, status in self.trials.items() if fault in ("", point.fault))
+
+    @property
+    def exit_code(self) -> int:
+        """0 if the operator has passed, 1 if there are findings, and 2 if the trials allow no verdict."""
+        if self.findings:
+            return 1
+        counts = self.counts()
+        return 0 if counts[TrialStatus.PASSED] and not counts[TrialStatus.FAILED] else 2

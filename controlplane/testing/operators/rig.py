@@ -1,0 +1,252 @@
+"""An operator on a test's cluster: starts and restarts it, and tells when it has finished its work."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from controlplane.base.clock import SystemClock
+from controlplane.base.errors import ConfigError
+from controlplane.testing.kubeconfig import kubeconfig_text
+from controlplane.testing.operators.compare import label_of
+from controlplane.testing.operators.fields import IgnoreRules
+from controlplane.testing.operators.process import OperatorProcess
+from controlplane.testing.operators.recorder import StoreRecorder
+from controlplane.testing.operators.records import Discrepancy, OperatorCall, StepState, TimelineMark
+from controlplane.testing.operators.relay import OperatorRelay
+from controlplane.testing.operators.user import ScenarioUser
+from controlplane.testing.site import InProcessCluster
+
+__all__ = ["REST_S", "OperatorRig"]
+
+#: An operator that never pauses this long between its changes is not quiet.
+REST_S: Final = 1.5
+_POLL_S: Final = 0.1
+#: Time limit from the start of an operator to its first request for a resource.
+_START_S: Final = 120.0
+#: Time limits for an operator to open its watches again, and for work that shows only as use of a processor.
+_WATCHES_S: Final = 15.0
+_BUSY_S: Final = 10.0
+#: After this silence with a wrong state, the trial probably only waits.
+_IDLE_S: Final = 4.0
+#: A request shows progress only the first few times in a step. After that it is probably made by a timer.
+_NEW_WRITES: Final = 5
+#: A step ends after this many changes of one object, or when it has taken this much longer than the patience.
+_REWRITES_MAX: Final = 160
+_STEP_S: Final = 120.0
+_RESTART_S_MAX: Final = 10.0
+
+
+class OperatorRig:
+    """Runs an operator against a relay, and restarts it when it exits, as a kubelet would.
+
+    Attributes:
+        state: the cluster's state, as of the last poll.
+        should_watch: the kinds that the operator is expected to watch. It is not quiet before it does.
+        on_idle: is called when the rig has begun to wait for a repair.
+    """
+
+    def __init__(
+        self, site: InProcessCluster, user: ScenarioUser, command: Sequence[str], folder: Path, ignore: Sequence[str]
+    ) -> None:
+        self.site = site
+        self.user = user
+        self._clock = SystemClock()
+        self._began_s = self._clock.monotonic()
+        self.relay = OperatorRelay(site.replicas, self.now_s)
+        self.relay.on_call = self._note_call
+        self.recorder = StoreRecorder(site.replicas, IgnoreRules(ignore), self.relay.locks.__contains__)
+        self._kubeconfig = folder / "operator.kubeconfig"
+        (scratch := folder / "scratch").mkdir()
+        variables = {"KUBECONFIG": str(self._kubeconfig), "QUARTERDECK_TRIAL_DIR": str(scratch)}
+        self.process = OperatorProcess(command, variables, folder / "operator.log")
+        self.marks: list[TimelineMark] = []
+        self.state = StepState([], [], [])
+        self.should_watch: set[str] = set()
+        self.on_idle: Callable[[], None] = lambda: None
+        self._seen = Counter[tuple[str, int]]()
+        self._started_s = self._active_s = self._rewritten_s = self._watches_due_s = 0.0
+        self._has_called = False
+        self._has_ever_called = False
+        self._is_outdated = False
+        self._restart_at_s: float | None = None
+        self._exits = 0
+        self._polling = asyncio.Lock()
+
+    def now_s(self) -> float:
+        return self._clock.monotonic() - self._began_s
+
+    def mark(self, sort: str, text: str) -> None:
+        """Add an event to the timeline. The operator gets time to react to it."""
+        self._active_s = self.now_s()
+        self.marks.append(TimelineMark(self._active_s, sort, text))
+
+    async def start(self) -> None:
+        """Start the relay and the operator. Raises ConfigError."""
+        await self.relay.start()
+        self._kubeconfig.write_text(kubeconfig_text(self.relay.url, self.user.namespace))
+        await self._start_process()
+
+    async def stop(self) -> None:
+        self.process.kill()
+        await self.relay.stop()
+
+    def begin_step(self, number: int, text: str) -> None:
+        self.relay.step = self.recorder.step = number
+        self._seen.clear()
+        self.mark("step", text)
+
+    def restart(self, after_s: float = 0.0) -> None:
+        """Kill the operator now. The next poll after ``after_s`` starts it again."""
+        self.process.kill()
+        self.relay.end_watches("broken")
+        self._restart_at_s = self.now_s() + after_s
+
+    def expect_watches_again(self) -> None:
+        """Call this before watches are ended: the operator is not quiet until it has opened them again."""
+        self.should_watch |= self.relay.watched()
+        self._watches_due_s = self.now_s() + _WATCHES_S
+
+    async def poll(self) -> None:
+        """Keep the operator running, and update ``state``. Raises ConfigError if the operator does not start."""
+        async with self._polling:
+            await self._supervise()
+            self.recorder.written |= self.user.written
+            rewrites = self.recorder.rewrites.total()
+            if await self.recorder.catch_up() or self._is_outdated:
+                self._update_state()
+            if self.recorder.rewrites.total() > rewrites:
+                self._rewritten_s = self.now_s()
+
+    async def restore(self, snapshot: Path) -> None:
+        """Restore the cluster under the running operator."""
+        async with self._polling:
+            await self.site.restore(snapshot)
+            await self.recorder.reload()
+            self._seen.clear()
+            self._update_state()
+
+    async def until(self, condition: Callable[[], Awaitable[bool]], limit_s: float) -> None:
+        """Keep the operator running until the condition holds or the time is over."""
+        end_s = self.now_s() + limit_s
+        while self.now_s() < end_s and not await condition():
+            await self._clock.sleep(_POLL_S)
+            await self.poll()
+
+    async def sleep(self, seconds: float) -> None:
+        await self.until(lambda: _known(False), seconds)
+
+    async def wait_started(self) -> None:
+        """Wait until the operator has asked for a resource since its last start."""
+        await self.until(lambda: _known(self._has_called and self._restart_at_s is None), _START_S)
+
+    async def pause(self, quiet_s: float, limit_s: float) -> None:
+        """Wait until the operator has been quiet for ``quiet_s``, but at most for ``limit_s``."""
+        await self.until(lambda: _known(self._is_quiet(quiet_s)), limit_s)
+
+    async def settle(
+        self, quiet_s: float, patience_s: float, judge: Callable[[], Awaitable[list[Discrepancy]]]
+    ) -> list[Discrepancy]:
+        """Wait until the operator is quiet and ``judge`` finds nothing wrong. Otherwise return what is wrong when
+        nothing has changed for ``patience_s``, or when the changes do not end."""
+        self.recorder.rewrites.clear()
+        began_s, is_idle = self.now_s(), False
+        while True:
+            await self._clock.sleep(_POLL_S)
+            await self.poll()
+            now_s = self.now_s()
+            if not self._has_called and self._exits == 0:  # the time of a start does not count
+                began_s = now_s
+                continue
+            calm_s = now_s - self._active_s
+            has_rested = now_s - self._rewritten_s >= min(quiet_s, REST_S)
+            rewrites = max(self.recorder.rewrites.values(), default=0)
+            is_looping = rewrites > _REWRITES_MAX or (rewrites > _REWRITES_MAX / 4 and now_s - began_s >= patience_s)
+            is_final = calm_s >= max(patience_s, quiet_s + _BUSY_S) or (
+                calm_s >= patience_s and self._is_quiet(quiet_s)
+            )
+            if is_final or is_looping or now_s - began_s >= _STEP_S + max(patience_s, quiet_s):
+                is_restless = not has_rested or calm_s < min(quiet_s, _IDLE_S)
+                return [*(self._restless() if is_restless else ()), *await judge()]
+            if has_rested and self._is_quiet(quiet_s):
+                wrong = await judge()
+                if all(one.is_final for one in wrong):
+                    return wrong
+            if calm_s >= _IDLE_S:
+                if not is_idle and (quiet_s >= patience_s or calm_s > quiet_s + _POLL_S):
+                    is_idle = True
+                    self.on_idle()
+                await self._clock.sleep(4 * _POLL_S)
+
+    def _update_state(self) -> None:
+        before, self.state, self._is_outdated = self.state, self.recorder.state(), False
+        if {one.id: one.fields for one in before.objects} != {one.id: one.fields for one in self.state.objects}:
+            self._active_s = self.now_s()
+
+    def _is_quiet(self, quiet_s: float) -> bool:
+        now_s = self.now_s()
+        calm_s = now_s - self._active_s
+        if calm_s < quiet_s or not self._has_called or self._restart_at_s is not None or self.relay.pending:
+            return False
+        if now_s < self._watches_due_s and not self.should_watch <= self.relay.watched():
+            return False
+        return calm_s >= quiet_s + _BUSY_S or not self.process.is_busy()
+
+    def _restless(self) -> list[Discrepancy]:
+        return [
+            Discrepancy(
+                0, "restless", f"the operator never becomes quiet: {label_of(name)} keeps changing", False, False
+            )
+            for name, count in self.recorder.rewrites.most_common(1)
+            if count >= _NEW_WRITES
+        ]
+
+    def _note_call(self, call: OperatorCall) -> None:
+        if call.is_noise:
+            return
+        if call.changed and call.object not in self.recorder.written:
+            self.recorder.written.add(call.object)
+            self._is_outdated = True
+        if not self._has_called and call.at_s >= self._started_s:
+            self._has_called = self._has_ever_called = True
+            self._watches_due_s = self.now_s() + _WATCHES_S
+        self._seen[key := (call.target(), call.code)] += 1
+        if self._seen[key] <= (_NEW_WRITES if call.changed or call.verb == "watch" else 1):
+            self._active_s = self.now_s()
+
+    async def _supervise(self) -> None:
+        if (code := self.process.exit_code()) is not None:
+            if not self._has_ever_called:
+                raise ConfigError(f"the operator has exited with code {code} before it asked for any resource")
+            self.mark("note", f"the operator exits with code {code}")
+            self.restart(min(_RESTART_S_MAX, 0.25 * 2**self._exits))
+            self._exits = min(self._exits + 1, 10)
+        if self._restart_at_s is not None and self.now_s() >= self._restart_at_s:
+            await self._start_process()
+            self.mark("note", "the operator starts again")
+        if not self._has_called and self.now_s() - self._started_s > _START_S:
+            raise ConfigError(
+                f"the operator has not asked for any resource within {_START_S:g} s; it must use the file in KUBECONFIG"
+            )
+
+    async def _start_process(self) -> None:
+        # Let the lock of the previous process expire, instead of waiting for that.
+        for name, (path, is_own) in list(self.relay.locks.items()):
+            if "Peering" in name.kind:
+                await self.user.request("PATCH", path, {"status": None})
+            elif name.kind == "Lease" and not is_own:
+                expired = {"holderIdentity": "", "renewTime": "2000-01-01T00:00:00.000000Z"}
+                await self.user.request("PATCH", path, {"spec": expired})
+            else:
+                await self.user.request("DELETE", path)
+        self._seen.clear()
+        self._has_called, self._restart_at_s = False, None
+        self._started_s = self._active_s = self.now_s()
+        self.process.start()
+
+
+async def _known(value: bool) -> bool:
+    return value

@@ -1,0 +1,279 @@
+"""Scenarios: what a user and the simulated pods do while an operator runs. Reads scenario files and manifests."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from controlplane.base.errors import ConfigError
+from controlplane.base.text import read_text
+from controlplane.kube.encoding.config_file import Section, nearest, read_settings
+from controlplane.kube.encoding.documents import DOCUMENT_BYTES_MAX, DocumentError, load_yaml_documents
+from controlplane.kube.errors import ApiError
+from controlplane.kube.selector_text import parse_label_selector
+
+__all__ = [
+    "Condition",
+    "Manifest",
+    "Scenario",
+    "Step",
+    "apply_step",
+    "read_manifests",
+    "read_scenario",
+    "reference_to",
+    "seconds_of",
+]
+
+Manifest = dict[str, Any]
+
+_STEPS_MAX: Final = 100
+_ACTIONS: Final = ("apply", "patch", "delete", "wait", "pods", "advance")
+_POD_ACTIONS: Final = ("succeed", "fail", "run", "crash", "ready", "unready")
+_SUFFIXES: Final = (".yaml", ".yml", ".json")
+_KUSTOMIZE: Final = ("kustomization", "kustomizeconfig")
+_UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
+_DURATION_PART: Final = re.compile(r"(\d{1,9}(?:\.\d{1,9})?) ?(ms|s|m|h) ?")
+_DURATION_S_MAX: Final = 86_400
+_REFERENCE: Final = re.compile(r"[A-Za-z][\w.-]*/[^/\s]+")
+
+
+@dataclass(frozen=True, slots=True)
+class Condition:
+    """Something to wait for or to check. Only one of ``object``, ``seconds`` and ``command`` is set.
+
+    Attributes:
+        object: ``Kind/name``. It must have the values of ``has``, or must not exist if ``has`` is None.
+        command: a shell command that must succeed.
+    """
+
+    object: str = ""
+    namespace: str = ""
+    has: Manifest | None = None
+    seconds: float = 0.0
+    command: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """An action, with the conditions that the scenario waits for after it.
+
+    Attributes:
+        action: ``apply``, ``patch``, ``delete``, ``pods`` or ``advance``.
+        target: ``Kind/name``, or a label selector for ``pods``.
+        values: the arguments of the action.
+    """
+
+    action: str
+    target: str
+    namespace: str = ""
+    values: dict[str, Any] = field(default_factory=dict)
+    waits: tuple[Condition, ...] = ()
+
+    def __str__(self) -> str:
+        if self.action == "pods":
+            return f"pods {self.target or '(all)'} {self.values.get('do') or 'answer exec'}"
+        return f"{self.action} {self.target}"
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """Steps, numbered from 1. Step 0 is the start of the operator.
+
+    Attributes:
+        checks: conditions for the end of the scenario.
+        ignore: patterns of objects and fields that are not compared.
+        first_new_step: earlier steps also belong to another scenario, which tries their faults.
+        is_guess: the scenario is made up, and is left out if the API refuses one of its steps.
+    """
+
+    name: str
+    steps: tuple[Step, ...]
+    checks: tuple[Condition, ...] = ()
+    ignore: tuple[str, ...] = ()
+    first_new_step: int = 0
+    is_guess: bool = False
+
+    @classmethod
+    def from_json(cls, values: dict[str, Any]) -> Scenario:
+        """Undo ``dataclasses.asdict``."""
+        steps = (Step(**one | {"waits": tuple(Condition(**wait) for wait in one["waits"])}) for one in values["steps"])
+        checks = (Condition(**one) for one in values["checks"])
+        return cls(**values | {"steps": tuple(steps), "checks": tuple(checks), "ignore": tuple(values["ignore"])})
+
+    def describe_step(self, number: int) -> str:
+        return f"step {number} ({self.steps[number - 1]})" if number else "the operator's start"
+
+
+def seconds_of(text: str) -> float:
+    """Parse a duration such as ``90s``, ``1m30s`` or ``0.5``. Raises ValueError."""
+    text = text.strip().lower()
+    spelled = f"{text}s" if text[-1:].isdigit() and not re.search("[a-z]", text) else text
+    seconds = sum(float(number) * _UNITS_S[unit] for number, unit in _DURATION_PART.findall(spelled))
+    if not spelled or _DURATION_PART.sub("", spelled) or seconds > _DURATION_S_MAX:
+        raise ValueError(f"{text[:40]!r} is not a duration of at most a day, such as 30s or 10m")
+    return seconds
+
+
+def reference_to(manifest: Manifest) -> str:
+    return f"{manifest['kind']}/{manifest['metadata']['name']}"
+
+
+def apply_step(manifests: list[Manifest]) -> Step:
+    return Step("apply", ", ".join(map(reference_to, manifests)), values={"manifests": manifests})
+
+
+# -- manifests --------------------------------------------------------------------------------------------------------
+
+
+def read_manifests(path: Path) -> list[Manifest]:
+    """Read the objects in a file, or in the YAML and JSON files directly in a folder. Raises ConfigError."""
+    files = [path]
+    if path.is_dir():
+        files = sorted(one for one in path.iterdir() if one.suffix.lower() in _SUFFIXES and one.stem not in _KUSTOMIZE)
+    found = [manifest for file in files for manifest in _manifests(_documents(file), str(file))]
+    if not found:
+        hint = "; subfolders and kustomizations are not read" if path.is_dir() else ""
+        raise ConfigError(f"{path}: there are no Kubernetes objects in it{hint}")
+    return found
+
+
+def _documents(file: Path) -> list[Any]:
+    try:
+        return load_yaml_documents(read_text(file, bytes_max=DOCUMENT_BYTES_MAX).removesuffix("\x1a"))
+    except DocumentError as error:
+        raise ConfigError(f"{file}: {error.message}") from None
+
+
+def _manifests(documents: Iterable[Any], where: str) -> Iterator[Manifest]:
+    for number, one in enumerate(documents, 1):
+        if isinstance(one, dict) and one.get("kind") == "List" and isinstance(one.get("items"), list):
+            yield from _manifests(one["items"], where)
+            continue
+        metadata = one.get("metadata") if isinstance(one, dict) else None
+        if not isinstance(metadata, dict) or not all(
+            isinstance(name, str) and name for name in (one.get("apiVersion"), one.get("kind"), metadata.get("name"))
+        ):
+            raise ConfigError(f"{where}: object {number} needs apiVersion, kind and metadata.name")
+        yield one
+
+
+# -- scenario files ---------------------------------------------------------------------------------------------------
+
+
+def read_scenario(file: Path) -> Scenario:
+    """Read a scenario file. Raises ConfigError with the file and the line."""
+    settings = read_settings(file)
+    if "apiVersion" in settings:
+        raise ConfigError(f"{file}: this is a Kubernetes object, not a scenario; pass it with --sample")
+    settings.only("steps", "checks", "ignore").require("steps")
+    sections = settings.sections("steps")
+    if not 1 <= len(sections) <= _STEPS_MAX:
+        raise settings.invalid(f"want 1 to {_STEPS_MAX} steps", "steps")
+    groups: list[tuple[Step, list[Condition]]] = []
+    for section in sections:
+        if (action := _action(section)) != "wait":
+            groups.append((_step(section, action, file.parent), []))
+        elif groups:
+            groups[-1][1].append(_wait(section))
+        else:
+            raise section.invalid("a scenario cannot begin with wait; it starts when the operator is ready")
+    steps = tuple(Step(step.action, step.target, step.namespace, step.values, tuple(waits)) for step, waits in groups)
+    checks = tuple(map(_check, settings.sections("checks")))
+    return Scenario(re.sub(r"[^\w.-]", "-", file.stem), steps, checks, tuple(settings.texts("ignore")))
+
+
+def _action(section: Section) -> str:
+    found = [key for key in section if key in _ACTIONS]
+    if len(found) == 1:
+        return found[0]
+    near = None if found else nearest(next(iter(section), ""), _ACTIONS)
+    advice = f"did you mean {near!r}?" if near else "begin each step with '- '"
+    raise section.invalid(f"a step needs exactly one of {', '.join(_ACTIONS)}; {advice}")
+
+
+def _step(section: Section, action: str, folder: Path) -> Step:
+    match action:
+        case "apply":
+            return apply_step(_applied(section.only("apply").require("apply"), folder))
+        case "patch":
+            section.only("patch", "namespace", "with").require("with")
+            patch = section.values["with"]
+            if not isinstance(patch, dict | list):
+                raise section.invalid("want a merge patch (a mapping) or a JSON patch (a list)", "with")
+            return Step(action, _reference(section, action), section.text("namespace"), {"patch": patch})
+        case "delete":
+            return Step(action, _reference(section.only("delete", "namespace"), action), section.text("namespace"))
+        case "advance":
+            seconds = _seconds(section.only("advance").require("advance"), action)
+            return Step(action, section.text(action), values={"seconds": seconds})
+    return _pods(section)
+
+
+def _applied(section: Section, folder: Path) -> list[Manifest]:
+    given = section.values["apply"]
+    found: list[Manifest] = []
+    try:
+        for one in given if isinstance(given, list) else [given]:
+            found += read_manifests(folder / one) if isinstance(one, str) else _manifests([one], "inline")
+    except ConfigError as error:
+        raise section.invalid(str(error), "apply") from None
+    if not found:
+        raise section.invalid("want a file or an object", "apply")
+    return found
+
+
+def _pods(section: Section) -> Step:
+    selector = section.text("pods")
+    try:
+        parse_label_selector(selector)
+    except ApiError as error:
+        raise section.invalid(f"want a label selector such as app=web: {error.message}", "pods") from None
+    values: dict[str, Any] = {"container": section.text("container")}
+    if "exec" in section:
+        section.only("pods", "namespace", "container", "exec", "stdout", "stderr", "exit_code")
+        values |= {name: section.text(name) for name in ("exec", "stdout", "stderr")}
+    else:
+        section.only("pods", "namespace", "container", "do", "exec", "after", "exit_code").require("do")
+        if section.text("do") not in _POD_ACTIONS:
+            raise section.invalid(f"want one of {', '.join(_POD_ACTIONS)}", "do")
+        values |= {"do": section.text("do"), "after_s": _seconds(section, "after")}
+    values["exit_code"] = section.integer("exit_code", {"fail": 1, "crash": 137}.get(values.get("do", ""), 0))
+    if not 0 <= values["exit_code"] <= 255:
+        raise section.invalid("want 0 to 255", "exit_code")
+    return Step("pods", selector, section.text("namespace"), values)
+
+
+def _wait(section: Section) -> Condition:
+    section.require("wait")
+    if "/" not in section.text("wait"):
+        return Condition(seconds=_seconds(section.only("wait"), "wait"))
+    return _about_object(section.only("wait", "namespace", "until"), "wait", "until")
+
+
+def _check(section: Section) -> Condition:
+    if "run" in section:
+        return Condition(command=section.only("run").require("run").text("run"))
+    return _about_object(section.only("object", "namespace", "is", "run"), "object", "is")
+
+
+def _about_object(section: Section, name: str, state: str) -> Condition:
+    wanted = section.values.get(state, {})
+    if wanted != "gone" and not isinstance(wanted, dict):
+        raise section.invalid("want 'gone', or fields such as {status: {phase: Ready}}", state)
+    return Condition(_reference(section, name), section.text("namespace"), None if wanted == "gone" else wanted)
+
+
+def _reference(section: Section, key: str) -> str:
+    if not _REFERENCE.fullmatch(text := section.text(key).strip()):
+        raise section.invalid("want Kind/name, such as Deployment/web", key)
+    return text
+
+
+def _seconds(section: Section, key: str) -> float:
+    try:
+        return seconds_of(section.text(key, "0"))
+    except ValueError as error:
+        raise section.invalid(str(error), key) from None

@@ -1,0 +1,295 @@
+"""Tests an operator: learns the right outcomes, tries the faults, and confirms each finding.
+
+A trial that goes wrong becomes a finding only if it goes wrong in the same way again, and if a run without the fault,
+which waits just as long, does not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from controlplane.base.clock import SystemClock
+from controlplane.base.errors import ConfigError
+from controlplane.testing.operators.compare import RightOutcome
+from controlplane.testing.operators.faults import Fault, FaultPoint
+from controlplane.testing.operators.plan import in_order, points_of
+from controlplane.testing.operators.records import Discrepancy, OperatorSetup, TrialOrder, TrialRecord
+from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
+from controlplane.testing.operators.role import permissions_in
+from controlplane.testing.operators.samples import finishing_scenario
+from controlplane.testing.operators.scenario import Manifest, Scenario
+from controlplane.testing.operators.workers import TrialWorkers, trial_workers
+
+__all__ = ["OperatorSweep", "SweepOptions"]
+
+_REFERENCE_RUNS: Final = 3
+_REPETITIONS_MAX: Final = 2
+_LOG_LINES: Final = 20
+#: Many operators wait a minute after an error and then recover, so a wrong state is not yet worth a repetition.
+_OFTEN_REPAIRED: Final = (Fault.REFUSED, Fault.LOST_ANSWER, Fault.DEAD_LEADER)
+
+
+@dataclass(frozen=True, slots=True)
+class SweepOptions:
+    """What to try.
+
+    Attributes:
+        made_up: the scenarios come from a sample, and the first is ``create``.
+        replay: run only this trial.
+        check: gets the objects at the end of each scenario, and raises AssertionError if they are wrong.
+    """
+
+    setup: OperatorSetup
+    scenarios: Sequence[Scenario]
+    made_up: bool = False
+    faults: Collection[str] = tuple(Fault)
+    budget_s: float = 600.0
+    jobs: int | None = None
+    replay: FaultPoint | None = None
+    fail_fast: bool = False
+    check: Callable[[list[Manifest]], object] | None = None
+
+
+@dataclass(slots=True)
+class _Learned:
+    scenario: Scenario
+    right: RightOutcome
+    #: Runs without a fault, by the step at which they end and by whether they linger there.
+    controls: dict[tuple[int, bool], asyncio.Task[TrialRecord]] = field(default_factory=dict)
+
+
+class OperatorSweep:
+    """One test of an operator. ``result`` grows while it runs, and is valid also after a cancellation."""
+
+    def __init__(self, options: SweepOptions, on_finding: Callable[[OperatorFinding], None] = lambda one: None) -> None:
+        self._options = options
+        self._on_finding = on_finding
+        self.result = SweepResult()
+        self._isolated = False
+        self._learned: dict[str, _Learned] = {}
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._workers: TrialWorkers
+        self._budget: asyncio.Timeout
+
+    async def run(self) -> SweepResult:
+        """Run until all trials are done or the budget is used up.
+
+        Raises:
+            ConfigError: the operator or a scenario does not work even without faults.
+        """
+        clock = SystemClock()
+        began_s = clock.monotonic()
+        try:
+            async with trial_workers(self._options.setup, self._options.jobs) as self._workers:
+                try:
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(
+                            self._options.budget_s - clock.monotonic() + began_s
+                        ) as self._budget:
+                            await self._sweep()
+                finally:
+                    for task in self._tasks:
+                        task.cancel()
+                    await asyncio.gather(*self._tasks, return_exceptions=True)
+        finally:
+            self.result.seconds = clock.monotonic() - began_s
+        return self.result
+
+    async def _sweep(self) -> None:
+        options, result = self._options, self.result
+        scenarios = list(options.scenarios)
+        if replay := options.replay:
+            wanted = "create" if options.made_up and replay.scenario == "finish" else replay.scenario
+            if not (scenarios := [one for one in scenarios if one.name == wanted]):
+                names = ", ".join(one.name for one in options.scenarios)
+                raise ConfigError(f"there is no scenario {replay.scenario!r} to replay; there are: {names}")
+        await self._probe(scenarios[0])
+        await asyncio.gather(*(self._spawn(self._learn(one)) for one in scenarios))
+        if replay:
+            self._check_replay(replay)
+        rated = [point for one in self._learned.values() for point in points_of(one.scenario, one.right)]
+        points = [replay] if replay else in_order(rated, options.faults)
+        result.trials = dict.fromkeys(points, TrialStatus.NOT_TRIED)
+        result.inapplicable = [] if replay else [one for one in options.faults if one not in {p.fault for p in points}]
+        result.has_learned = True
+        trials = []
+        for point in points:
+            started = asyncio.Event()
+            trials.append(self._spawn(self._try(point, started)))
+            await started.wait()
+        await asyncio.gather(*trials)
+
+    def _check_replay(self, point: FaultPoint) -> None:
+        learned = self._learned.get(point.scenario)
+        if not self.result.findings and (learned is None or point.step > len(learned.scenario.steps)):
+            raise ConfigError(f"the scenario {point.scenario} has no step {point.step} to replay")
+
+    def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _run(self, scenario: Scenario, **fields: Any) -> TrialRecord:
+        hooks = {name: fields.pop(name) for name in ("urgent", "on_start", "on_idle") if name in fields}
+        record = await self._workers.run(TrialOrder(scenario, isolated=self._isolated, **fields), **hooks)
+        self.result.permissions |= permissions_in(record.calls)
+        whole = self._learned[scenario.name].scenario if scenario.name in self._learned else scenario
+        if (check := self._options.check) and record.last_step == len(whole.steps) > 0 and not record.discrepancies:
+            try:
+                check(record.objects)
+            except AssertionError as error:
+                text = f"the check fails: {str(error).partition(chr(10))[0]}"
+                record.discrepancies = [Discrepancy(0, "check", text, is_final=True, is_relative=False)]
+        return record
+
+    # -- without faults ------------------------------------------------------------------------------------------------
+
+    async def _probe(self, scenario: Scenario) -> None:
+        """Start the operator once, and find out whether several copies can run side by side."""
+        start = dataclasses.replace(scenario, steps=())
+        ports = _usable(await self._run(start), "").ports
+        if not ports or self._workers.jobs == 1:
+            return
+        self._isolated = True
+        if problem := (await self._run(start)).error:
+            self._isolated, self._workers.jobs = False, 1
+            self.result.notes.append(
+                f"Trials ran one at a time, because the operator listens on port {ports[0]} and does not run in a "
+                f"network of its own ({problem}). Switch its ports off to test faster."
+            )
+
+    async def _learn(self, scenario: Scenario) -> None:
+        runs = await asyncio.gather(*(self._spawn(self._run(scenario)) for _ in range(_REFERENCE_RUNS)))
+        if scenario.is_guess and (refused := next((run for run in runs if run.step_refused), None)):
+            self.result.notes.append(f"The made-up scenario {scenario.name} was left out: {refused.error}")
+            return
+        good = [run for run in runs if not _usable(run, f"scenario {scenario.name}: ").discrepancies]
+        self.result.scenarios.append(scenario)
+        if len(good) < 2:
+            self._reject(scenario, [run for run in runs if run.discrepancies])
+            return
+        if len(good) < len(runs):
+            wrong = next(run.discrepancies[0].text for run in runs if run.discrepancies)
+            self.result.notes.append(f"In one run of {scenario.name} without faults, {wrong}.")
+        right = RightOutcome([dataclasses.replace(run, objects=[], log="", marks=[]) for run in good])
+        self._learned[scenario.name] = _Learned(scenario, right)
+        is_create = self._options.made_up and scenario.name == "create"
+        if is_create and (finishing := finishing_scenario(scenario, good[0].objects)):
+            await self._learn(finishing)
+
+    def _reject(self, scenario: Scenario, runs: list[TrialRecord]) -> None:
+        """Report a scenario that goes wrong without faults."""
+        first = runs[0]
+        if all(one.rank == 4 for one in first.discrepancies):
+            step = scenario.describe_step(first.last_step)
+            problem = f"scenario {scenario.name}: the wait after {step} does not end, even without faults"
+            _usable(dataclasses.replace(first, error=first.discrepancies[0].text), f"{problem}: ")
+        self.result.notes.append(f"No faults were tried in {scenario.name}, because it goes wrong without them.")
+        self._report(OperatorFinding(scenario, None, first, first.discrepancies))
+
+    # -- with faults ---------------------------------------------------------------------------------------------------
+
+    async def _try(self, point: FaultPoint, started: asyncio.Event) -> None:
+        if (learned := self._learned.get(point.scenario)) is None:
+            started.set()
+            return
+        statuses = self.result.trials
+        early: list[asyncio.Task[TrialRecord]] = []
+
+        def attempt(**hooks: Any) -> Coroutine[Any, Any, TrialRecord]:
+            return self._run(learned.scenario, point=point, references=tuple(learned.right.runs), **hooks)
+
+        def on_idle(step: int) -> None:
+            """The trial will probably go wrong. Begin the runs that confirm it, which also take a minute."""
+            statuses[point] = TrialStatus.UNDECIDED
+            if not early and point.fault not in _OFTEN_REPAIRED and self._workers.jobs is None:
+                early.append(self._spawn(attempt()))
+                self._control(learned, step, lingers=True)
+
+        try:
+            first = await attempt(urgent=False, on_start=started.set, on_idle=on_idle)
+            if first.error:
+                statuses[point] = TrialStatus.FAILED
+                self.result.notes.append(f"The trial {point} could not run: {first.error}")
+            elif not first.injected:
+                statuses[point] = TrialStatus.NOT_REACHED
+            elif not first.discrepancies:
+                statuses[point] = TrialStatus.PASSED
+            else:
+                statuses[point] = TrialStatus.UNDECIDED
+                statuses[point] = await self._confirm(
+                    learned, point, first, lambda: early.pop() if early else attempt()
+                )
+        finally:
+            started.set()
+            for task in early:
+                task.cancel()
+
+    async def _confirm(
+        self, learned: _Learned, point: FaultPoint, first: TrialRecord, again: Callable[[], Any]
+    ) -> TrialStatus:
+        step = first.last_step
+        control = self._control(learned, step, lingers=not all(one.is_final for one in first.discrepancies))
+        for _ in range(_REPETITIONS_MAX):
+            second: TrialRecord = await again()
+            repeated = {_sign(learned, one) for one in second.discrepancies} if second.injected else set()
+            if wrong := [one for one in first.discrepancies if _sign(learned, one) in repeated]:
+                break
+        else:
+            return TrialStatus.NOT_REPEATED
+        unfaulted, state = await asyncio.shield(control), first.states[step]
+        if unfaulted.error or unfaulted.last_step < step or state is None:
+            return TrialStatus.NOT_REPEATED
+        judge = RightOutcome([*learned.right.runs, unfaulted])
+        still = {one.key for one in judge.discrepancies(step, state, point, first.calls)}
+        anyway = {_sign(learned, one) for one in unfaulted.discrepancies}
+        wrong = [
+            one for one in wrong if (one.key in still or not one.is_relative) and _sign(learned, one) not in anyway
+        ]
+        if not wrong:
+            note = (
+                f"Without faults, {learned.scenario.describe_step(step)} of {point.scenario} does not always end in "
+                "the same state. If the operator pauses in its work, raise --quiet."
+            )
+            self.result.notes += [] if note in self.result.notes else [note]
+            return TrialStatus.PASSED
+        self._report(OperatorFinding(learned.scenario, point, first, wrong))
+        return TrialStatus.FOUND
+
+    def _control(self, learned: _Learned, step: int, *, lingers: bool) -> asyncio.Task[TrialRecord]:
+        if (step, lingers) not in learned.controls:
+            whole = learned.scenario
+            checks = whole.checks if step == len(whole.steps) else ()
+            part = dataclasses.replace(whole, steps=whole.steps[:step], checks=checks)
+            references = tuple(learned.right.runs) if lingers else ()
+            learned.controls[step, lingers] = self._spawn(self._run(part, references=references, lingers=lingers))
+        return learned.controls[step, lingers]
+
+    def _report(self, finding: OperatorFinding) -> None:
+        same = next((one for one in self.result.findings if one.is_like(finding)), None)
+        if same is None:
+            self.result.findings.append(finding)
+            self._on_finding(finding)
+            if self._options.fail_fast and not self._budget.expired():
+                self._budget.reschedule(0)
+        elif finding.point is not None:
+            same.also.append(finding.point)
+
+
+def _sign(learned: _Learned, wrong: Discrepancy) -> str:
+    """Return what a discrepancy has in common with its repetition, in which random names differ."""
+    return wrong.key if wrong.is_relative else learned.right.without_random_words(wrong.key)
+
+
+def _usable(record: TrialRecord, prefix: str) -> TrialRecord:
+    """Return the record of a run without faults. Raises ConfigError if that could not run."""
+    if not record.error:
+        return record
+    log = "" if record.step_refused else "\n".join(record.log.splitlines()[-_LOG_LINES:])
+    raise ConfigError(prefix + record.error + (f"\nThe operator's output ends with:\n{log}" if log else ""))

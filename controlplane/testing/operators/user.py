@@ -1,0 +1,182 @@
+"""The user of a scenario: performs its steps, with direct access to the API."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+from collections.abc import Sequence
+from typing import Any, Final
+from urllib.parse import quote
+
+import aiohttp
+
+from controlplane.api.registry import Kind
+from controlplane.base.errors import ConfigError
+from controlplane.kube.encoding.values import at
+from controlplane.kube.selector_text import parse_label_selector
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.testing.operators.fields import contains
+from controlplane.testing.operators.records import ObjectName
+from controlplane.testing.operators.scenario import Condition, Manifest, Step, reference_to
+from controlplane.testing.played import ContainerBehaviour, ExecAnswer
+from controlplane.testing.site import InProcessCluster
+
+__all__ = ["ScenarioUser", "StepRefusedError"]
+
+_MERGE: Final = "application/merge-patch+json"
+_TRIES: Final = 250
+_RETRY_S: Final = 0.02
+_FIRST: Final = ("Namespace", "CustomResourceDefinition")
+
+
+class StepRefusedError(ConfigError):
+    """The API has refused a request of the scenario."""
+
+
+class ScenarioUser:
+    """Writes and reads objects. ``namespace`` is for objects that name none.
+
+    Attributes:
+        written: the objects that the user has applied or patched.
+        deleted: the objects that the user has deleted, and has not applied again.
+    """
+
+    def __init__(self, site: InProcessCluster, namespace: str) -> None:
+        self._site = site
+        self.namespace = namespace
+        self.written: set[ObjectName] = set()
+        self.deleted: set[ObjectName] = set()
+        self._namespaces = {"", "default"}
+        self._http = aiohttp.ClientSession(f"http://127.0.0.1:{site.replicas.port}")
+
+    async def close(self) -> None:
+        await self._http.close()
+
+    async def install(self, manifests: Sequence[Manifest]) -> None:
+        """Apply objects, and wait until the kinds that they define are served. Raises StepRefusedError."""
+        for manifest in sorted(manifests, key=lambda one: one["kind"] not in _FIRST):
+            await self._apply(manifest)
+        await self.wait_served([one for one in manifests if one["kind"] == "CustomResourceDefinition"])
+        await self._ensure_namespace(self.namespace)
+
+    async def wait_served(self, definitions: Sequence[Manifest]) -> None:
+        for definition in definitions:
+            await self._kind(definition["metadata"]["name"])
+
+    async def perform(self, step: Step) -> None:
+        """Perform the action of a step. Raises StepRefusedError."""
+        match step.action:
+            case "apply":
+                await self.install(step.values["manifests"])
+            case "patch":
+                name, path = await self._locate(step.target, step.namespace)
+                patch = step.values["patch"]
+                form = _MERGE if isinstance(patch, dict) else "application/json-patch+json"
+                await self._write(str(step), "PATCH", path, patch, form)
+                self.written.add(name)
+            case "delete":
+                name, path = await self._locate(step.target, step.namespace)
+                await self._write(str(step), "DELETE", path)
+                self.deleted.add(name)
+            case "advance":
+                await self._site.advance(step.values["seconds"])
+            case _:
+                await self._direct_pods(step)
+
+    async def holds(self, condition: Condition) -> bool:
+        """Whether a condition about an object is true now."""
+        code, found = await self.request("GET", (await self._locate(condition.object, condition.namespace))[1])
+        return code == 404 if condition.has is None else code == 200 and contains(found, condition.has)
+
+    async def request(self, method: str, path: str, body: Any = None, form: str = _MERGE) -> tuple[int, Any]:
+        """Send a request, and return the status and the answer. It is repeated while the cluster has no leader."""
+        data = None if body is None else json.dumps(body)
+        problem = ""
+        for _ in range(_TRIES):
+            try:
+                async with self._http.request(method, path, data=data, headers={"Content-Type": form}) as answer:
+                    text = await answer.text()
+                if answer.status not in (429, 503, 504):
+                    return answer.status, json.loads(text) if text.startswith("{") else {"message": text}
+                problem = text
+            except aiohttp.ClientError as error:
+                problem = str(error)
+            await asyncio.sleep(_RETRY_S)
+        raise StepRefusedError(f"{method} {path} fails again and again: {problem}")
+
+    async def _write(self, what: str, method: str, path: str, body: Any = None, form: str = _MERGE) -> None:
+        code, answer = await self.request(method, path, body, form)
+        if code >= 300:
+            raise StepRefusedError(f"{what}: {answer.get('message')}")
+
+    async def _apply(self, manifest: Manifest) -> None:
+        reference = reference_to(manifest)
+        name, path = await self._locate(reference, manifest["metadata"].get("namespace", ""), manifest["apiVersion"])
+        await self._ensure_namespace(name.namespace)
+        path += "?fieldManager=scenario&force=true"
+        await self._write(f"apply {reference}", "PATCH", path, manifest, "application/apply-patch+yaml")
+        self.written.add(name)
+        self.deleted.discard(name)
+
+    async def _ensure_namespace(self, name: str) -> None:
+        if name not in self._namespaces:
+            self._namespaces.add(name)
+            # It may exist already, and an invalid name is refused with the object in it.
+            await self.request("POST", "/api/v1/namespaces", {"metadata": {"name": name}}, "application/json")
+
+    async def _locate(self, reference: str, namespace: str, api_version: str = "") -> tuple[ObjectName, str]:
+        """Return the name and the path of the object ``Kind/name``."""
+        word, _, name = reference.partition("/")
+        kind = await self._kind(word, api_version)
+        namespace = (namespace or self.namespace) if kind.namespaced else ""
+        path = f"/{'apis' if kind.group else 'api'}/{kind.api_version}"
+        path += f"/namespaces/{quote(namespace, safe='')}" if namespace else ""
+        return ObjectName(kind.kind, namespace, name), f"{path}/{kind.resource}/{quote(name, safe='')}"
+
+    async def _kind(self, word: str, api_version: str = "") -> Kind:
+        """Find a kind by one of the names that kubectl accepts. A new definition takes a moment to be served."""
+        for _ in range(_TRIES):
+            found = [
+                kind
+                for kind in self._site.replicas.one().app.api.served_kinds
+                if api_version in ("", kind.api_version)
+                and any(
+                    word.lower() in (name, f"{name}.{kind.group}")
+                    for name in (kind.kind.lower(), kind.resource, *kind.short_names)
+                )
+            ]
+            if found:  # of two kinds with one name, prefer the one that the scenario has used
+                return max(found, key=lambda kind: any(one.kind == kind.kind for one in self.written))
+            await asyncio.sleep(_RETRY_S)
+        version = f" of {api_version}" if api_version else ""
+        raise StepRefusedError(f"the kind {word}{version} is not served; pass its definition with --apply")
+
+    async def _direct_pods(self, step: Step) -> None:
+        values, matches = step.values, parse_label_selector(step.target)
+
+        def is_for(pod: Pod, container: str) -> bool:
+            return (
+                step.namespace in ("", pod.metadata.namespace)
+                and (values.get("container") or container) == container
+                and matches(pod.metadata.labels)
+                and not (values.get("only_tasks") and pod.spec.restartPolicy == "Always")
+            )
+
+        code, after_s = values["exit_code"], at(values, "after_s")
+        match values.get("do"):
+            case "crash":
+                await self._site.crash(is_for, code)
+                return
+            case "succeed" | "fail":
+                behaviour = ContainerBehaviour(exit_code=code, after_s=after_s)
+            case "run":
+                behaviour = ContainerBehaviour(exit_code=-1)
+            case "ready":
+                behaviour = ContainerBehaviour(ready_after_s=after_s)
+            case "unready":
+                behaviour = ContainerBehaviour(ready_after_s=math.inf)
+            case _:
+                answer = ExecAnswer(values["exec"], values["stdout"], values["stderr"], code)
+                behaviour = ContainerBehaviour(answers=(answer,))
+        await self._site.say(is_for, behaviour)

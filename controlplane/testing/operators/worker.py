@@ -1,0 +1,134 @@
+"""The server that runs trials: ``python -m controlplane.testing.operators.worker FOLDER``. ``workers`` is its client.
+
+It imports the cluster once and forks for each connection, so a trial costs neither imports nor a cold cache. A trial
+ends with its connection, and the server with its standard input. So no operator outlives the command.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import dataclasses
+import fcntl
+import gc
+import json
+import logging
+import os
+import select
+import shutil
+import signal
+import socket
+import struct
+import sys
+import tempfile
+import traceback
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+from controlplane.base.clock import run_until_first
+from controlplane.base.errors import ConfigError
+from controlplane.testing.operators.records import OperatorSetup, TrialOrder, TrialRecord
+from controlplane.testing.operators.trial import prepared_cluster, run_trial
+
+_NEW_USER, _NEW_NETWORK = 0x10000000, 0x40000000
+_SET_INTERFACE_FLAGS: Final = 0x8914
+_UP: Final = 1
+
+
+def main(folder: Path) -> None:
+    logging.disable(logging.CRITICAL)  # a cluster logs the faults that are injected on purpose
+    setup = OperatorSetup(**json.loads((folder / "setup.json").read_text()))
+    try:
+        asyncio.run(_warm_up(setup, folder / "warm"))
+        gc.freeze()
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(str(folder / "socket"))
+            listener.listen(1024)
+            _say({})
+            _serve(listener, setup, folder)
+    except ConfigError as error:
+        _say({"error": str(error)})
+    finally:
+        with suppress(ChildProcessError):
+            while True:
+                os.wait()
+        shutil.rmtree(folder)
+
+
+def _say(message: dict[str, str]) -> None:
+    os.write(sys.stdout.fileno(), json.dumps(message).encode() + b"\n")
+
+
+async def _warm_up(setup: OperatorSetup, folder: Path) -> None:
+    """Load everything that a cluster loads on demand, and check the objects of the setup."""
+    async with prepared_cluster(setup, folder) as (_, user):
+        await user.request("GET", "/apis")
+
+
+def _serve(listener: socket.socket, setup: OperatorSetup, folder: Path) -> None:
+    while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:
+        connection, _ = listener.accept()
+        with connection:
+            if os.fork() == 0:
+                listener.close()
+                _run_child(connection, setup, folder)
+        with suppress(ChildProcessError):
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
+
+
+def _run_child(connection: socket.socket, setup: OperatorSetup, parent: Path) -> NoReturn:
+    def send(**message: Any) -> None:
+        with suppress(ConnectionError):  # the trial is cancelled
+            connection.sendall(json.dumps(message).encode() + b"\n")
+
+    try:
+        with connection.makefile("rb") as lines, tempfile.TemporaryDirectory(dir=parent) as folder:
+            order = TrialOrder.from_json(json.loads(lines.readline()))
+            if order.isolated and (problem := _isolate()):
+                send(record=dataclasses.asdict(TrialRecord(error=problem)))
+            else:
+                asyncio.run(_run(connection, setup, order, Path(folder), send))
+    except BaseException:  # noqa: BLE001 - the client reports it
+        send(record=dataclasses.asdict(TrialRecord(error=f"internal error: {traceback.format_exc()}")))
+    finally:
+        os._exit(0)
+
+
+async def _run(connection: socket.socket, setup: OperatorSetup, order: TrialOrder, folder: Path, send: Any) -> None:
+    cancelled, loop = asyncio.Event(), asyncio.get_running_loop()
+
+    def cancel() -> None:
+        loop.remove_reader(connection)
+        cancelled.set()
+
+    async def trial() -> None:
+        send(record=dataclasses.asdict(await run_trial(setup, order, folder, lambda step: send(idle=step))))
+
+    loop.add_reader(connection, cancel)
+    loop.add_signal_handler(signal.SIGTERM, cancel)
+    await run_until_first(trial(), cancelled.wait())
+
+
+def _isolate() -> str:
+    """Move this process into a new network namespace with only loopback. Return what has failed, or an empty text."""
+    unshare = ctypes.CDLL(None, use_errno=True).unshare
+    user, group = os.geteuid(), os.getegid()
+    try:
+        if unshare(_NEW_NETWORK) != 0:
+            if unshare(_NEW_USER | _NEW_NETWORK) != 0:
+                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+            Path("/proc/self/setgroups").write_text("deny")
+            Path("/proc/self/uid_map").write_text(f"{user} {user} 1")
+            Path("/proc/self/gid_map").write_text(f"{group} {group} 1")
+        with socket.socket() as control:
+            fcntl.ioctl(control, _SET_INTERFACE_FLAGS, struct.pack("16sH22x", b"lo", _UP))
+    except OSError as error:
+        return f"no network namespace can be created: {error.strerror}"
+    return ""
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))
+    os._exit(0)  # a normal exit would take time

@@ -1,0 +1,171 @@
+"""An operator for Pages with one bug for each fault. The variable BUG switches one on; without it, all are corrected.
+
+A Page gets a ConfigMap, a Secret, its pods, and an entry in the namespace kube-public. In the folder examples/operator:
+
+    BUG=crash qd operator test --apply faults/peering.yaml --apply page.yaml -- kopf run -A faults/bugs.py
+"""
+
+import logging
+import os
+import secrets
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import kopf
+import kubernetes
+from kubernetes.client import ApiException, CoreV1Api, CustomObjectsApi
+
+BUG = os.environ.get("BUG", "")
+PAGES = ("example.com", "v1", "pages")
+PUBLIC = "kube-public"
+
+log = logging.getLogger("pages")
+handled: set[tuple[str, int]] = set()
+
+
+@contextmanager
+def unless(status: int) -> Iterator[None]:
+    try:
+        yield
+    except ApiException as error:
+        if error.status != status:
+            raise
+
+
+def child(page: str, metadata: dict, **fields: object) -> dict:
+    made = {"metadata": {"labels": {"page": page}, **metadata}, **fields}
+    kopf.append_owner_reference(made)
+    return made
+
+
+def exactly(found: object) -> dict:
+    """Options that delete this object, and not a later one with its name."""
+    return {"preconditions": {"uid": found.metadata.uid}}
+
+
+@kopf.on.startup()
+def start(**_: object) -> None:
+    kubernetes.config.load_kube_config()
+    threading.Thread(target=follow_pods, daemon=True).start()
+    # The bug: version 0 allows an old list, in which a living Page is missing.
+    pages = CustomObjectsApi().list_cluster_custom_object(*PAGES, resource_version="0" if BUG == "stale-list" else "")
+    for entry in CoreV1Api().list_namespaced_config_map(PUBLIC, label_selector="page").items:
+        if entry.metadata.name not in [page["metadata"]["name"] for page in pages["items"]]:
+            CoreV1Api().delete_namespaced_config_map(entry.metadata.name, PUBLIC, body=exactly(entry))
+
+
+@kopf.index("pods", labels={"page": kopf.PRESENT})
+def cached_pods(name: str, namespace: str, labels: kopf.Labels, **_: object) -> dict:
+    return {(namespace, labels["page"]): name}
+
+
+@kopf.on.create(*PAGES, backoff=1)
+@kopf.on.update(*PAGES, backoff=1)
+def reconcile(
+    name: str, namespace: str, spec: kopf.Spec, meta: kopf.Meta, cached_pods: kopf.Index, **_: object
+) -> None:
+    version = meta["uid"], meta["generation"]
+    if BUG == "restore" and version in handled:
+        return  # the bug: a restore undoes the work, but not the memory of it
+    is_new = write_text(name, namespace, spec["text"], spec["replicas"])
+    if is_new or BUG != "crash":  # the bug: after a crash the ConfigMap exists, and the Secret does not
+        create_token(name, namespace)
+    with unless(409):
+        CoreV1Api().create_namespaced_config_map(PUBLIC, {"metadata": {"name": name, "labels": {"page": name}}})
+    if BUG == "lagging-watch":  # the bug: the cache may not have the newest pods yet
+        for _ in range(missing := spec["replicas"] - len(cached_pods.get((namespace, name), ()))):
+            CoreV1Api().create_namespaced_pod(namespace, pod(name, {"generateName": f"{name}-"}))
+        if missing > 0:
+            raise kopf.TemporaryError("waiting for the pods", delay=1)
+    else:
+        scale(name, namespace, spec["replicas"])
+    handled.add(version)
+
+
+def write_text(name: str, namespace: str, text: str, replicas: int) -> bool:
+    """Create or update the ConfigMap. Return whether it is new."""
+    wanted = child(name, {"name": name}, data={"text": text, "replicas": str(replicas)})
+    try:
+        with unless(404):
+            found = CoreV1Api().read_namespaced_config_map(name, namespace)
+            if BUG != "two-leaders":  # the bug: without a version, a late write replaces a newer one
+                wanted["metadata"]["resourceVersion"] = found.metadata.resource_version
+            CoreV1Api().replace_namespaced_config_map(name, namespace, wanted)
+            return False
+        CoreV1Api().create_namespaced_config_map(namespace, wanted)
+    except ApiException:
+        if BUG != "refused":  # the bug: the error is only logged, so kopf does not try again
+            raise
+        log.exception("cannot write the text")
+    return True
+
+
+def create_token(name: str, namespace: str) -> None:
+    token = {"token": secrets.token_hex()}
+    if BUG != "lost-answer":
+        with unless(409):
+            CoreV1Api().create_namespaced_secret(namespace, child(name, {"name": name}, stringData=token))
+    elif not CoreV1Api().list_namespaced_secret(namespace, label_selector=f"page={name}").items:
+        secret = child(name, {"generateName": f"{name}-"}, stringData=token)
+        try:
+            CoreV1Api().create_namespaced_secret(namespace, secret)
+        except ApiException:  # the bug: a request that has failed may have been stored
+            CoreV1Api().create_namespaced_secret(namespace, secret)
+
+
+def pod(page: str, metadata: dict) -> dict:
+    return child(page, metadata, spec={"containers": [{"name": "web", "image": "nginx:1.27"}]})
+
+
+def scale(name: str, namespace: str, replicas: int) -> None:
+    wanted = [f"{name}-{number}" for number in range(replicas)]
+    for one in wanted:
+        with unless(409):
+            CoreV1Api().create_namespaced_pod(namespace, pod(name, {"name": one}))
+    for found in CoreV1Api().list_namespaced_pod(namespace, label_selector=f"page={name}").items:
+        if found.metadata.name not in wanted:
+            with unless(404):
+                CoreV1Api().delete_namespaced_pod(found.metadata.name, namespace, body=exactly(found))
+
+
+def remove_entry(name: str, **_: object) -> None:
+    with unless(404):
+        entry = CoreV1Api().read_namespaced_config_map(name, PUBLIC)
+        CoreV1Api().delete_namespaced_config_map(name, PUBLIC, body=exactly(entry))
+
+
+if BUG == "missed-state":  # the bug: without a finalizer, the operator can miss the deletion
+    kopf.on.event(*PAGES, when=lambda event, **_: event["type"] == "DELETED")(remove_entry)
+else:
+    kopf.on.delete(*PAGES, backoff=1)(remove_entry)
+
+
+def follow_pods() -> None:
+    """Keep status.running of all Pages up to date."""
+    while True:
+        try:
+            count_pods()
+            for _ in kubernetes.watch.Watch().stream(CoreV1Api().list_pod_for_all_namespaces, timeout_seconds=3600):
+                count_pods()
+        except ApiException:
+            log.exception("cannot count the pods")
+        except Exception:
+            log.exception("the watch of pods has broken")
+            if BUG == "dead-leader":
+                return  # the bug: connections break whenever an API server stops
+        else:
+            if BUG == "silent-watch":
+                return  # the bug: a server may close a watch at any time
+        time.sleep(0.2)
+
+
+def count_pods() -> None:
+    for page in CustomObjectsApi().list_cluster_custom_object(*PAGES)["items"]:
+        name, namespace = page["metadata"]["name"], page["metadata"]["namespace"]
+        pods = CoreV1Api().list_namespaced_pod(namespace, label_selector=f"page={name}").items
+        running = sum(one.status.phase == "Running" and not one.metadata.deletion_timestamp for one in pods)
+        if page.setdefault("status", {}).get("running") != running:
+            page["status"]["running"] = running
+            CustomObjectsApi().replace_namespaced_custom_object_status(*PAGES[:2], namespace, PAGES[2], name, page)
