@@ -32,7 +32,7 @@ SOURCES := controlplane node chaos quarterdeck tests deploy
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-long test-native go-operator test-go check fix lint types layers gen gen-check sim clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-long release-check test-native go-operator test-go check fix lint types layers gen gen-check sim clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -114,6 +114,9 @@ test-all: setup-dev ## All other tests that CI runs, about 20 minutes
 test-long: setup-dev ## Tests that CI has no time for: applications, drills, Kubernetes' own programs, etcd's clients (root)
 	@$(BIN)/python -m pytest -m long
 	@$(MAKE) --no-print-directory clients pythons
+
+release-check: setup-dev kube-apiserver ## Everything that CI has no time for, before a release; hours (root)
+	@$(MAKE) --no-print-directory --keep-going conformance api-diff test-long dr-drill
 
 test-native: export PYTHONPATH := $(abspath $(COMPILED)):$(CURDIR)
 # Or the sources in this folder would come first.
