@@ -61,7 +61,7 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "verify": ("chaos.verify", "verify", "Check a recorded history, also one of another store"),
     "examples": ("controlplane.cli.examples", "examples", "Write the example manifests"),
     "completion": ("controlplane.cli.completion", "completion", "Print the shell completion script"),
-    "api-resources": ("controlplane.cli.get", "api_resources", "List the kinds that qd knows; kubectl knows all"),
+    "api-resources": ("controlplane.cli.get", "api_resources", "List the kinds that the cluster serves"),
 }
 
 

@@ -62,6 +62,7 @@ from controlplane.rest.deletion import as_before_deletion, deletion, eviction, g
 from controlplane.rest.exec import ExecClients
 from controlplane.rest.flow import HttpFlow
 from controlplane.rest.forward import PortForwards
+from controlplane.rest.log_options import logs_request
 from controlplane.rest.messages import MessageStream, is_websocket
 from controlplane.rest.negotiation import FORM, WHOLE, ResponseForm, form_of, is_converted
 from controlplane.rest.parameters import REQUEST, RequestTarget, request_attributes
@@ -363,17 +364,7 @@ class ObjectApi:
         return response
 
     async def _logs(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        asked = api_pb2.LogsRequest(
-            namespace=target.namespace,
-            pod=target.name,
-            container=request.query.get("container", ""),
-            follow=parameters.flag(request, "follow"),
-            tail_lines=parameters.number(request, "tailLines"),
-            previous=parameters.flag(request, "previous"),
-            timestamps=parameters.flag(request, "timestamps"),
-            since_ms=parameters.since_ms(request, self._clock.wall_ms()),
-            limit_bytes=parameters.number(request, "limitBytes"),
-        )
+        asked = logs_request(request, target.namespace, target.name, self._clock.wall_ms())
         if not is_websocket(request):
             response = web.StreamResponse(headers={"Content-Type": "text/plain"})
             return await self._stream(request, response, "Logs", asked, _log_bytes)
