@@ -7,10 +7,11 @@
 | pull images according to the pull policies of the pods | ``registry_images``, ``attempts``, ``credentials`` |
 | use the Docker credentials and the HTTP proxies of the agent's user | ``docker_config``, ``proxies`` |
 | download and store images | ``pull``, ``pulled`` |
-| connect to the sources of images | ``registries`` (settings), ``registry`` (client), ``peers`` (other nodes) |
+| connect to the sources of images | ``registries`` (settings), ``registry`` and ``challenges`` (client), ``peers`` |
+| choose the image for this machine's processor | ``platforms`` |
 | give a container the program, user and environment of its image | ``container`` |
 | parse the names of images | ``names`` |
 
-``runtime.mount_helper`` mounts the unpacked files. Nodes with a container runtime use only ``names``, ``attempts`` and
+``runtime.helper`` mounts the unpacked files. Nodes with a container runtime use only ``names``, ``attempts`` and
 ``credentials``. For these nodes, ``python -m node.images`` writes an archive that their runtime can import.
 """

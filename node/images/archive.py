@@ -33,6 +33,7 @@ from typing import Any, BinaryIO, Final, Protocol, TypeVar, cast
 
 from controlplane.base.errors import QuarterdeckError
 from node.images.names import InvalidNameError, full_name, name_of_file, without_tag
+from node.images.platforms import best_first, can_run, platform_here, platform_of
 
 if sys.version_info >= (3, 14):
     from compression.zstd import ZstdError, ZstdFile
@@ -49,7 +50,6 @@ __all__ = [
     "decompressed",
     "get",
     "open_archive",
-    "platform_here",
 ]
 
 #: The maximum size of a manifest, an index or a configuration.
@@ -128,10 +128,9 @@ class ArchivedImage:
     def refusal(self) -> str:
         """The reason why this machine cannot use the image. Empty if it can."""
         here = platform_here()
-        if self.fault or self.platform == here:
+        if self.fault or can_run(self.platform):
             return self.fault
-        why = f"is for {self.platform}" if self.platform != "/" else "does not say for which machines it is"
-        return f"it {why}, and this machine is {here}: build or save it with `--platform {here}`"
+        return f"it is for {self.platform}, and this machine is {here}: build or save it with `--platform {here}`"
 
 
 class DiskRoom:
@@ -379,7 +378,7 @@ class Archive:
                 return found[-1]
         if not found:
             raise ArchiveError(why)
-        return found[0]
+        return next((one for one in found if can_run(one.platform)), found[0])
 
     def _manifests(self, entry: Any, above: tuple[str, ...], depth: int) -> Iterator[tuple[Any, tuple[str, ...]]]:
         """Yield the manifests that an entry of an index refers to. Each comes with its digest, after the digests of the
@@ -395,7 +394,7 @@ class Archive:
         if not isinstance(value, dict) or "manifests" not in value:
             yield value, digests
             return
-        for inner in _entries(get(value, "manifests", list)):
+        for inner in best_first(_entries(get(value, "manifests", list))):
             yield from self._manifests(inner, digests, depth + 1)
 
     def _blob(self, digest: str) -> bytes:
@@ -485,7 +484,7 @@ def _image(data: bytes, layers: list[str], names: frozenset[str]) -> ArchivedIma
         raise ArchiveError(f"its configuration has the digests of {len(digests)} layers, and there are {len(layers)}")
     if len(layers) > _LAYERS_MAX:
         raise ArchiveError(f"it has more than {_LAYERS_MAX} layers")
-    platform = f"{get(value, 'os', str)}/{get(value, 'architecture', str)}"
+    platform = platform_of(value)
     digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
     return ArchivedImage(names, digest, platform, get(value, "config", dict), tuple(zip(layers, digests, strict=True)))
 
@@ -535,10 +534,3 @@ def _parsed(data: bytes, what: str) -> Any:
         return json.loads(data)
     except (ValueError, RecursionError) as error:
         raise ArchiveError(f"{what} is no JSON: {error}") from error
-
-
-def platform_here() -> str:
-    """Return the platform of this machine in the notation of images, such as ``linux/amd64``."""
-    machine = os.uname().machine
-    known = {"x86_64": "amd64", "aarch64": "arm64"}
-    return f"linux/{known.get(machine, machine)}"

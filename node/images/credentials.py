@@ -82,11 +82,12 @@ def _covers(place: str, repository: str) -> bool:
 def auth_of(entry: Mapping[str, Any]) -> cri.AuthConfig | None:
     """Return the credentials in an entry of a Docker configuration. None if the entry has no readable credentials."""
     username, password = entry.get("username", ""), entry.get("password", "")
-    if entry.get("auth") and not username:
+    if isinstance(encoded := entry.get("auth"), str) and encoded:  # it overrides the other two, as for the kubelet
         try:
-            username, _, password = base64.b64decode(entry["auth"]).decode().partition(":")
-        except (binascii.Error, ValueError, TypeError):
-            return None
+            username, _, password = base64.b64decode(f"{encoded}==").decode().partition(":")  # padding is optional
+        except (binascii.Error, ValueError):
+            if not username:
+                return None
     token = entry.get("identitytoken", "")
     if not all(isinstance(one, str) for one in (username, password, token)):
         return None

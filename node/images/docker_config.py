@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.text import printable
+from controlplane.kube.encoding.config_file import nearest, read_settings
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images.archive import get
 from node.images.credentials import auth_of
@@ -17,7 +18,9 @@ from node.images.names import HUB
 
 __all__ = ["CredentialHelperError", "ask_helper", "read", "stored_credentials"]
 
-_BYTES_MAX: Final = 1 << 20
+#: The keys that matter for pulls. The file belongs to Docker, which knows many more.
+_KEYS: Final = ("auths", "credsStore", "credHelpers")
+_AUTH_KEYS: Final = ("auth", "username", "password", "identitytoken", "registrytoken", "email", "serveraddress")
 #: The name under which ``docker login`` stores the credentials for Docker Hub.
 _HUB_SERVER: Final = "https://index.docker.io/v1/"
 #: The time limit of a helper, which may wait for a password of its user.
@@ -32,14 +35,26 @@ class CredentialHelperError(QuarterdeckError):
     """A credential helper has failed."""
 
 
-def read() -> Any:
-    """Return the content of ``~/.docker/config.json``. None if the file is missing or invalid."""
-    folder = Path(os.environ.get("DOCKER_CONFIG") or Path(os.environ.get("HOME", "/"), ".docker"))
-    try:
-        with open(folder / "config.json", "rb") as file:
-            return json.loads(file.read(_BYTES_MAX))
-    except (OSError, ValueError, RecursionError):
-        return None
+def read() -> dict[str, Any]:
+    """Return the settings for pulls in ``~/.docker/config.json``. Empty if there is no such file.
+
+    Raises:
+        ConfigError: the file cannot be read, or is invalid.
+    """
+    file = Path(os.environ.get("DOCKER_CONFIG") or Path(os.environ.get("HOME", "/"), ".docker"), "config.json")
+    if not os.path.exists(file):
+        return {}
+    top = read_settings(file, has_secrets=True)
+    top.expect(*_KEYS, *(key for key in top if nearest(key, _KEYS) is None))
+    auths = top.section("auths").entries()
+    for entry in auths.values():
+        entry.expect(*_AUTH_KEYS)
+    helpers = top.section("credHelpers")
+    return {
+        "auths": {server: {key: entry.text(key) for key in _AUTH_KEYS} for server, entry in auths.items()},
+        "credsStore": top.text("credsStore"),
+        "credHelpers": {server: helpers.text(server) for server in helpers},
+    }
 
 
 def stored_credentials(config: Any) -> bytes:

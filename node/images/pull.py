@@ -7,9 +7,11 @@ next one. Files are written and hashed in threads.
 from __future__ import annotations
 
 import asyncio
+import base64
+import hashlib
 import json
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import aclosing
 from dataclasses import dataclass, field
@@ -18,19 +20,18 @@ from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
-import aiohttp
-
 from controlplane.base.clock import Clock
-from controlplane.base.errors import QuarterdeckError
+from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.text import printable
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images import docker_config, registries
-from node.images.archive import DIGEST, ArchiveError, DiskRoom, get, platform_here
+from node.images.archive import DIGEST, ArchiveError, DiskRoom, get
 from node.images.attempts import NotPulledError
 from node.images.credentials import auth_of, credentials_for_repository
-from node.images.names import HUB
 from node.images.peers import Peers
+from node.images.platforms import best_first, can_run, is_wanted, platform_here, platform_of
 from node.images.pulled import PartialBlob, PulledImages
-from node.images.registries import HUB_HOST, Endpoint
+from node.images.registries import Endpoint
 from node.images.registry import NETWORK_ERRORS, ImageSource, Registry, RegistryError, network_reason, new_session
 
 __all__ = ["Puller"]
@@ -44,6 +45,16 @@ _PAUSE_S: Final = 1.0
 _WRITE_BYTES: Final = 1 << 20
 _LAYERS_MAX: Final = 500
 _CONFIG_BYTES_MAX: Final = 4 << 20
+#: The maximum number of indexes above a manifest, and of manifests that are read in search of this machine's image.
+_INDEXES_MAX: Final = 4
+_MANIFESTS_MAX: Final = 32
+#: The media types of the configurations of images. Registries also store other artifacts, such as Helm charts.
+_CONFIG_TYPES: Final = (
+    "application/vnd.oci.image.config.v1+json",
+    "application/vnd.docker.container.image.v1+json",
+    "application/octet-stream",
+    "",
+)
 #: The HTTP statuses after which a login may help. Without one, registries hide private images and allow fewer pulls.
 _LOGIN_MAY_HELP: Final = (401, 403, 404, 429)
 
@@ -55,6 +66,8 @@ T = TypeVar("T")
 class _Blob:
     digest: str
     size: int
+    #: The content in base64, if the manifest has it.
+    data: str = field(default="", compare=False)
 
 
 @dataclass(slots=True)
@@ -63,14 +76,15 @@ class _Manifest:
 
     Attributes:
         descriptor: describes the manifest or index that the name of the image refers to.
-        config: the digest of the configuration.
-        read: the manifest and the index, if there is one, by digest. They are downloaded already.
+        blobs: the configuration, and then the layers.
+        read: the manifest and the indexes above it, by digest. They are downloaded already.
+        is_unlabelled: whether it is in an index that does not say its platform.
     """
 
     descriptor: Mapping[str, Any]
     blobs: Sequence[_Blob]
-    config: str
-    read: Mapping[str, bytes] = field(default_factory=dict)
+    read: Mapping[str, bytes]
+    is_unlabelled: bool
 
 
 class Puller:
@@ -120,21 +134,27 @@ class Puller:
         assert separator, "a full name has a tag or a digest"
         try:
             endpoints = await self._endpoints(host)
-            whys = [] if endpoints else [f"no registry is asked for {name}"]
+            #: The reason of the failure at each place. On loopback, plain HTTP follows TLS, and its reason replaces the
+            #: error of the handshake.
+            failures: dict[tuple[str, str], str] = {}
             answered: set[tuple[str, str]] = set()
             is_reachable = not endpoints
             async with new_session() as http:
                 for endpoint in endpoints:
-                    place = endpoint.url.authority, endpoint.url.path
-                    if place in answered:
-                        continue  # the registry has answered over TLS, so do not try plain HTTP
+                    place = endpoint.url.authority, endpoint.api
+                    if place in answered and endpoint.url.scheme == "http" and not endpoint.mirrored:
+                        continue  # the registry has answered already, so do not try plain HTTP
+                    is_last = endpoint.url.authority == endpoints[-1].url.authority
+                    registry = partial(Registry, http, endpoint, clock=self._clock, is_patient=is_last)
                     try:
-                        return await self._pull_from(http, endpoint, name, path, reference, secrets)
+                        return await self._pull_from(registry, endpoint, name, path, reference, secrets)
                     except (RegistryError, ArchiveError) as error:
-                        whys.append(str(error))
-                        if isinstance(error, RegistryError) and error.status:
+                        failures[place] = str(error)
+                        is_unreachable = isinstance(error, RegistryError) and error.is_unreachable
+                        is_reachable = is_reachable or not is_unreachable
+                        if not isinstance(error, RegistryError) or error.status or error.is_untrusted:
                             answered.add(place)
-                        is_reachable = is_reachable or not (isinstance(error, RegistryError) and error.is_unreachable)
+            whys = list(failures.values()) or [f"no registry is asked for {name}"]
             if self._peers is not None and with_peers and not is_reachable:
                 async with aclosing(self._peers.having(name)) as having:
                     async for peer in having:
@@ -168,7 +188,7 @@ class Puller:
 
     async def _pull_from(
         self,
-        http: aiohttp.ClientSession,
+        connect: Callable[[str, cri.AuthConfig | None], Registry],
         endpoint: Endpoint,
         name: str,
         path: str,
@@ -181,18 +201,25 @@ class Puller:
         """
 
         async def pull_with(auth: cri.AuthConfig | None) -> int:
-            # Loading the machine's certificate authorities takes tens of milliseconds.
-            registry = await self._run(Registry, http, endpoint, path, auth, self._clock)
+            registry = connect(path, auth)
             digest = reference if ":" in reference else await registry.digest(reference)
             if (size := self._images.size_of(name, digest)) is not None:
                 return size
             return await self._copy(registry, name, digest if DIGEST.fullmatch(digest) else reference)
 
-        config = await self._run(docker_config.read)
+        config, config_error = {}, ""
+        try:
+            config = await self._run(docker_config.read)
+        except ConfigError as error:  # public images do not need the file
+            config_error = f"the credentials of Docker were not used: {error}"
+            log.warning("event=docker_config_ignored reason=%r", str(error))
         secrets = [*secrets, docker_config.stored_credentials(config)]
-        host = HUB if endpoint.url.host == HUB_HOST else endpoint.url.authority
-        found = [*credentials_for_repository(f"{host}/{path}", secrets), auth_of(endpoint.auth)]
-        credentials: list[cri.AuthConfig | None] = [one for one in found if one is not None and one.ByteSize()]
+        host, path = endpoint.host, endpoint.repository(path)
+        found = [*credentials_for_repository(f"{host}/{path}", secrets)]
+        if host != endpoint.url.authority:  # the credentials may name the default port
+            found += credentials_for_repository(f"{endpoint.url.authority}/{path}", secrets)
+        found.append(auth_of(endpoint.auth) or cri.AuthConfig())
+        credentials: list[cri.AuthConfig | None] = [one for one in found if one.ByteSize()]
         refused: RegistryError | None = None
         for auth in credentials or [None]:
             try:
@@ -204,6 +231,8 @@ class Puller:
         assert refused is not None
         if refused.status not in _LOGIN_MAY_HELP:
             raise refused
+        if config_error:
+            raise RegistryError(f"{refused}; {config_error}", refused.status)
         try:
             auth = await self._run(docker_config.ask_helper, config, host)
         except docker_config.CredentialHelperError as error:
@@ -214,48 +243,78 @@ class Puller:
 
     async def _copy(self, source: ImageSource, name: str, reference: str) -> int:
         """Download the missing blobs of an image, and store the image under its name. Return its size in bytes."""
-        manifest = await self._find(source, reference)
-        size = sum(blob.size for blob in manifest.blobs)
-        with self._images.holding({*manifest.read, *(blob.digest for blob in manifest.blobs)}):
-            await self._download_all(source, manifest)
-            await self._run(self._images.keep, name, manifest.descriptor, manifest.config, size)
-        return size
+        others: list[str] = []
+        async with aclosing(self._manifests(source, reference, others)) as manifests:
+            async for manifest in manifests:
+                config, size = manifest.blobs[0], sum(blob.size for blob in manifest.blobs)
+                with self._images.holding({*manifest.read, *(blob.digest for blob in manifest.blobs)}):
+                    if manifest.is_unlabelled and not can_run(platform := await self._platform(source, config)):
+                        others.append(platform)
+                        continue
+                    await self._download_all(source, manifest.blobs)
+                    for digest, data in manifest.read.items():
+                        await self._run(self._images.add, digest, data)
+                    await self._run(self._images.keep, name, manifest.descriptor, config.digest, size)
+                return size
+        known = ", ".join(dict.fromkeys(one for one in others if one and not one.startswith("unknown")))
+        there = printable(known[:500]) or "no machine"
+        raise RegistryError(
+            f"no match for platform in manifest: it is for {there}, and this machine is {platform_here()}"
+        )
 
     # -- manifests -----------------------------------------------------------------------------------------------
 
-    async def _find(self, source: ImageSource, reference: str) -> _Manifest:
-        """Read the manifest of the image for this machine's platform."""
-        data, digest = await source.manifest(reference)
-        value = _object(data, digest)
-        read = {digest: data}
-        descriptor = {"mediaType": get(value, "mediaType", str), "digest": digest, "size": len(data)}
-        if "manifests" in value:
-            data, inner = await source.manifest(_of_platform(get(value, "manifests", list)))
-            value = _object(data, inner)
-            read[inner] = data
-        config, layers = _blob(get(value, "config", dict)), [_blob(one) for one in get(value, "layers", list)]
-        if len(layers) > _LAYERS_MAX:
-            raise RegistryError(f"it has more than {_LAYERS_MAX} layers")
-        if config.size > _CONFIG_BYTES_MAX:
-            raise RegistryError(f"its configuration has more than {_CONFIG_BYTES_MAX >> 20} MiB")
-        return _Manifest(descriptor, tuple(dict.fromkeys((config, *layers))), config.digest, read)
+    async def _manifests(
+        self, source: ImageSource, reference: str, others: list[str]
+    ) -> AsyncGenerator[_Manifest, None]:
+        """Yield the manifests that may be for this machine, best first. Add the platforms of the rest to ``others``."""
+        descriptor: dict[str, Any] = {}
+        #: A stack of references, each with the indexes above it, and whether its entry lacks a platform.
+        waiting: list[tuple[str, dict[str, bytes], bool]] = [(reference, {}, False)]
+        for _ in range(_MANIFESTS_MAX):
+            if not waiting:
+                return
+            reference, above, is_unlabelled = waiting.pop()
+            data, digest = await source.manifest(_digest(reference) if above else reference)
+            value, read = _object(data, digest), {**above, digest: data}
+            descriptor = descriptor or {"mediaType": get(value, "mediaType", str), "digest": digest, "size": len(data)}
+            if "manifests" in value:
+                if len(read) > _INDEXES_MAX:
+                    raise RegistryError(f"its indexes are nested more than {_INDEXES_MAX} deep")
+                entries = get(value, "manifests", list)
+                others += [platform_of(get(one, "platform", dict)) for one in entries if not is_wanted(one)]
+                waiting += [
+                    (get(entry, "digest", str), read, not platform_of(get(entry, "platform", dict)))
+                    for entry in reversed(best_first([one for one in entries if is_wanted(one)]))
+                ]
+            elif (kind := get(get(value, "config", dict), "mediaType", str)) in _CONFIG_TYPES:
+                yield _Manifest(descriptor, _blobs(value), read, is_unlabelled)
+            elif not is_unlabelled:
+                raise RegistryError(f"it is not a container image, but an artifact of the type {kind[:100]!r}")
+        raise RegistryError(f"none of its first {_MANIFESTS_MAX} manifests is for this machine")
+
+    async def _platform(self, source: ImageSource, config: _Blob) -> str:
+        """Download the configuration of an image, and return its platform."""
+        await self._download_all(source, [config])
+        return platform_of(await self._run(self._images.read_json, config.digest))
 
     # -- blobs ---------------------------------------------------------------------------------------------------
 
-    async def _download_all(self, source: ImageSource, manifest: _Manifest) -> None:
+    async def _download_all(self, source: ImageSource, blobs: Sequence[_Blob]) -> None:
         room, slots = DiskRoom(self._images.folder, self._is_stopping), asyncio.Semaphore(_DOWNLOADS_MAX)
         try:
             async with asyncio.TaskGroup() as group:
-                for blob in manifest.blobs:
+                for blob in blobs:
                     group.create_task(self._download(source, blob, room, slots))
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
-        for digest, data in manifest.read.items():
-            await self._run(self._images.add, digest, data)
 
     async def _download(self, source: ImageSource, blob: _Blob, room: DiskRoom, slots: asyncio.Semaphore) -> None:
         async with slots, self._locks.setdefault((blob.digest, str(source)), asyncio.Lock()):
             if self._images.has(blob.digest):
+                return
+            if (data := _embedded(blob)) is not None:
+                await self._run(self._images.add, blob.digest, data)
                 return
             begun = self._images.partial(blob.digest, blob.size, room, str(source))
             try:
@@ -322,34 +381,38 @@ class Puller:
             raise
 
 
-def _of_platform(entries: Sequence[Any]) -> str:
-    """Return the digest of the manifest for this machine's platform.
-
-    Raises:
-        RegistryError: the image does not support this platform.
-    """
-    there = []
-    for entry in entries:
-        platform = get(entry, "platform", dict)
-        there.append(f"{get(platform, 'os', str)}/{get(platform, 'architecture', str)}")
-        if there[-1] == platform_here():
-            return _blob(entry).digest
-    known = ", ".join(dict.fromkeys(one for one in there if not one.startswith("unknown"))) or "no machine"
-    raise RegistryError(
-        f"no match for platform in manifest: it is for {known[:500]}, and this machine is {platform_here()}"
-    )
+def _blobs(manifest: Mapping[str, Any]) -> tuple[_Blob, ...]:
+    """Return the configuration and the layers of an image. Raises RegistryError."""
+    config, layers = _blob(get(manifest, "config", dict)), [_blob(one) for one in get(manifest, "layers", list)]
+    if len(layers) > _LAYERS_MAX:
+        raise RegistryError(f"it has more than {_LAYERS_MAX} layers")
+    if config.size > _CONFIG_BYTES_MAX:
+        raise RegistryError(f"its configuration has more than {_CONFIG_BYTES_MAX >> 20} MiB")
+    return tuple(dict.fromkeys((config, *layers)))
 
 
 def _blob(entry: Any) -> _Blob:
-    """Read a descriptor.
+    """Read a descriptor. Raises RegistryError."""
+    size = get(entry, "size", int)
+    if isinstance(size, bool) or size < 0:
+        raise RegistryError(f"its manifest has an invalid size: {size}")
+    return _Blob(_digest(get(entry, "digest", str)), size, get(entry, "data", str))
 
-    Raises:
-        RegistryError: the descriptor is invalid. This check matters because the digest becomes the name of a file.
-    """
-    digest, size = get(entry, "digest", str), get(entry, "size", int)
-    if not DIGEST.fullmatch(digest) or isinstance(size, bool) or size < 0:
-        raise RegistryError(f"its manifest has an invalid digest or size: {digest[:100]!r}, {size}")
-    return _Blob(digest, size)
+
+def _digest(text: str) -> str:
+    """Check a digest from a manifest, which becomes the name of a file and a part of a URL. Raises RegistryError."""
+    if not DIGEST.fullmatch(text):
+        raise RegistryError(f"its manifest has an invalid digest, or one that is not SHA-256: {text[:100]!r}")
+    return text
+
+
+def _embedded(blob: _Blob) -> bytes | None:
+    """Return the content that a manifest has for a small blob. None if it has none, or if that is wrong."""
+    try:
+        data = base64.b64decode(blob.data)
+    except ValueError:
+        return None
+    return data if f"sha256:{hashlib.sha256(data).hexdigest()}" == blob.digest else None
 
 
 def _object(data: bytes, digest: str) -> dict[str, Any]:

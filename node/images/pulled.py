@@ -157,6 +157,13 @@ class PulledImages:
         """Return whether a complete blob is stored. ``digest`` may be any text from a manifest, such as a path."""
         return DIGEST.fullmatch(digest) is not None and self._place(digest).exists()
 
+    def read_json(self, digest: str) -> Any:
+        """Return the content of a stored configuration. None if it is missing or is not JSON."""
+        try:
+            return read_json(self._place(digest))
+        except RecursionError:
+            return None
+
     def add(self, digest: str, data: bytes) -> None:
         """Store a small blob whose digest is verified already. Raises OSError."""
         write_atomic(self._place(digest), data)

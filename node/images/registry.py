@@ -1,9 +1,9 @@
 """A client of the OCI distribution protocol: manifests and blobs of one repository at one endpoint.
 
 The client answers the registry's authentication challenges. For ``Basic`` it sends the credentials. For ``Bearer`` it
-gets a token from the server that the registry names. While the registry is overloaded, the client waits and repeats the
-request. All responses have a maximum size. Callers verify the digests of all received data, because registries are not
-trusted.
+gets a token from the server that the registry names. A server to which the registry redirects gets no credentials, but
+it may ask for an anonymous token. While the registry is overloaded, the client waits briefly and repeats the request.
+All responses have a maximum size. Callers verify the digests of all received data, because registries are not trusted.
 """
 
 from __future__ import annotations
@@ -13,10 +13,11 @@ import base64
 import hashlib
 import json
 import re
-from collections.abc import AsyncIterator, Mapping, Sequence
+import ssl
+from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from email.utils import parsedate_to_datetime
 from typing import Any, Final, Protocol
-from urllib.request import parse_http_list, parse_keqv_list
 
 import aiohttp
 from yarl import URL
@@ -26,6 +27,7 @@ from controlplane.base.errors import QuarterdeckError
 from controlplane.base.text import printable
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from node.images.archive import get
+from node.images.challenges import parse_challenges
 from node.images.proxies import use_proxy
 from node.images.registries import Endpoint
 
@@ -46,7 +48,8 @@ NETWORK_ERRORS: Final = (aiohttp.ClientError, TimeoutError, OSError, ValueError)
 #: Media types of indexes and manifests, in the formats of the OCI and of Docker.
 _MANIFESTS: Final = (
     "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, "
-    "application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json"
+    "application/vnd.docker.distribution.manifest.list.v2+json, "
+    "application/vnd.docker.distribution.manifest.v2+json, */*"
 )
 _ANSWER_BYTES_MAX: Final = 1 << 20
 _REASON_MAX: Final = 500
@@ -60,10 +63,14 @@ _SILENT_S: Final = 60.0
 #: pull for ever.
 _ANSWER_S: Final = 300.0
 _BROKEN: Final = (500, 502, 503, 504)
-_OVERLOADED: Final = (429, 502, 503, 504)
-_TRIES: Final = 5
+_OVERLOADED: Final = (408, 429, *_BROKEN)
+_REDIRECTS: Final = (301, 302, 303, 307, 308)
+_REDIRECTS_MAX: Final = 10
+#: The statuses by which a server for tokens says that it wants the other one of GET and POST.
+_OTHER_METHOD: Final = (400, 404, 405)
 _PAUSE_S_MIN: Final = 1.0
-_PAUSE_S_MAX: Final = 60.0
+#: The sum of the pauses for one request. After it, the pod shows the reason, and the pull is repeated later.
+_PAUSES_S_MAX: Final = 15.0
 
 
 class RegistryError(QuarterdeckError):
@@ -72,7 +79,10 @@ class RegistryError(QuarterdeckError):
     Attributes:
         status: the status of the HTTP response. 0 if there was no response, or if its content is wrong.
         is_unreachable: whether the registry could not answer. In this case it has not refused the image.
+        is_untrusted: whether the registry's certificate was refused.
     """
+
+    is_untrusted = False
 
     def __init__(self, message: str, status: int = 0, *, is_unreachable: bool = False) -> None:
         super().__init__(message)
@@ -117,7 +127,12 @@ def new_session() -> aiohttp.ClientSession:
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=_CONNECT_S, sock_read=_SILENT_S)
     headers = {"User-Agent": "quarterdeck", "Accept-Encoding": "identity"}
     return aiohttp.ClientSession(
-        timeout=timeout, headers=headers, auto_decompress=False, requote_redirect_url=False, middlewares=(use_proxy,)
+        timeout=timeout,
+        headers=headers,
+        auto_decompress=False,
+        requote_redirect_url=False,
+        cookie_jar=aiohttp.DummyCookieJar(),  # Harbor refuses a POST that has its cookie but no CSRF token
+        middlewares=(use_proxy,),
     )
 
 
@@ -127,22 +142,33 @@ class Registry:
     Args:
         path: the path of the repository.
         auth: the credentials; None: the requests are anonymous.
+        is_patient: whether to wait while the endpoint is overloaded. If not, it gets one more request.
 
     Raises:
-        ConfigError: the endpoint's certificates cannot be read.
+        ConfigError: from each request, if the endpoint's certificates cannot be read.
     """
 
     def __init__(
-        self, http: aiohttp.ClientSession, endpoint: Endpoint, path: str, auth: cri.AuthConfig | None, clock: Clock
+        self,
+        http: aiohttp.ClientSession,
+        endpoint: Endpoint,
+        path: str,
+        auth: cri.AuthConfig | None,
+        clock: Clock,
+        *,
+        is_patient: bool = True,
     ) -> None:
         self._http = http
+        self._endpoint = endpoint
         self._url = endpoint.url
-        self._ssl = endpoint.ssl_context() if endpoint.url.scheme == "https" else True
         self._path = path
+        self._repository = f"{self}{endpoint.api}/{path}"
         self._auth = auth
         self._clock = clock
-        #: The value of the header ``Authorization``. Empty until the registry requires it.
-        self._authorization = ""
+        self._pauses_s = _PAUSES_S_MAX if is_patient else _PAUSE_S_MIN
+        self._context: ssl.SSLContext | None = None
+        #: The value of the header ``Authorization`` for each server that has required one.
+        self._authorizations: dict[URL, str] = {}
         self._authorizing = asyncio.Lock()
 
     def __str__(self) -> str:
@@ -160,11 +186,11 @@ class Registry:
             async with await self._ask("HEAD", f"manifests/{tag}", {"Accept": _MANIFESTS}) as response:
                 return response.headers.get("Docker-Content-Digest", "")
         except RegistryError as error:
-            if error.is_denied:
+            if error.status == 401:
                 raise
-            return ""  # the request for the manifest follows, and reports the reason
+            return ""  # the request for the manifest follows, and its answer has a body with the reason
         except NETWORK_ERRORS as error:
-            raise RegistryError(f"{self}: {network_reason(error)}", is_unreachable=True) from error
+            raise self._unreachable(error) from error
 
     async def manifest(self, reference: str) -> tuple[bytes, str]:
         """See :class:`ImageSource`."""
@@ -172,7 +198,7 @@ class Registry:
             async with await self._ask("GET", f"manifests/{reference}", {"Accept": _MANIFESTS}) as response:
                 data = await _read(response, MANIFEST_BYTES_MAX)
         except NETWORK_ERRORS as error:
-            raise RegistryError(f"{self}: {network_reason(error)}", is_unreachable=True) from error
+            raise self._unreachable(error) from error
         digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
         told = reference if ":" in reference else response.headers.get("Docker-Content-Digest", "")
         if told.startswith("sha256:") and told != digest:
@@ -187,81 +213,132 @@ class Registry:
         ) as response:
             yield offset if response.status == 206 else 0, response.content.iter_any()
 
+    def _unreachable(self, error: BaseException) -> RegistryError:
+        found = RegistryError(f"{self}: {network_reason(error)}", is_unreachable=True)
+        found.is_untrusted = isinstance(error, aiohttp.ClientConnectorCertificateError)
+        return found
+
     async def _ask(self, method: str, path: str, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
-        url = URL(f"{str(self._url).rstrip('/')}/v2/{self._path}/{path}", encoded=True)
-        pause_s, has_authorized = _PAUSE_S_MIN, False
-        for tries_left in reversed(range(_TRIES)):
-            sent = self._authorization
-            response = await self._http.request(
-                method,
-                url,
-                allow_redirects=True,
-                headers={**headers, **({"Authorization": sent} if sent else {})},
-                ssl=self._ssl,
-            )
+        """Send a request, and return its successful response. Raises RegistryError and NETWORK_ERRORS."""
+        url = URL(f"{self._repository}/{path}", encoded=True)
+        if self._endpoint.mirrored:  # a mirror of several registries must know which one is meant
+            url = url.with_query(ns=self._endpoint.mirrored)
+        pause_s, left_s = _PAUSE_S_MIN, self._pauses_s if method == "GET" else 0.0
+        challenged: set[URL] = set()
+        while True:
+            response = await self._follow(method, url, headers)
             if response.status in (200, 206):
                 return response
             async with response:
-                is_own = response.url.origin() == self._url.origin()  # other servers must not get the credentials
-                if response.status == 401 and not has_authorized and is_own:
-                    has_authorized = True
-                    async with self._authorizing:
-                        if self._authorization == sent:  # no other download has renewed it meanwhile
-                            await self._authorize(response.headers.getall("WWW-Authenticate", []))
-                elif response.status in _OVERLOADED and tries_left:
-                    asked = response.headers.get("Retry-After", "")
-                    await self._clock.sleep(min(max(pause_s, int(asked) if asked.isdecimal() else 0), _PAUSE_S_MAX))
-                    pause_s *= 2
-                else:
-                    raise RegistryError(f"{self}/v2/{self._path}: {await _refusal(response)}", response.status)
-        raise RegistryError(f"{self}/v2/{self._path}: it is overloaded", 429)
+                server = response.url.origin()
+                if response.status == 401 and server not in challenged and len(challenged) < _REDIRECTS_MAX:
+                    challenged.add(server)
+                    await self._authorize(response)
+                    continue
+                wait_s = max(pause_s, _retry_after_s(response, self._clock))
+                if response.status not in _OVERLOADED or wait_s > left_s:
+                    raise RegistryError(f"{self._repository}: {await _refusal(response)}", response.status)
+            await self._clock.sleep(wait_s)
+            pause_s, left_s = 2 * pause_s, left_s - wait_s
 
-    async def _authorize(self, challenges: Sequence[str]) -> None:
-        """Answer the registry's challenge, and store the result for later requests.
+    async def _follow(self, method: str, url: URL, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
+        """Send a request and follow its redirects. Each server gets only the authorization that it has asked for."""
+        for _ in range(_REDIRECTS_MAX + 1):
+            own = self._authorizations.get(url.origin())
+            sent = {**headers, **({"Authorization": own} if own else {})}
+            response = await self._http.request(
+                method, url, allow_redirects=False, headers=sent, ssl=await self._tls(url)
+            )
+            if response.status not in _REDIRECTS or "Location" not in response.headers:
+                return response
+            response.release()
+            url = url.join(URL(response.headers["Location"], encoded=True))
+            if url.scheme not in ("http", "https") or not url.host:
+                raise RegistryError(f"{self._repository}: it redirects to an invalid address", response.status)
+        raise RegistryError(f"{self._repository}: stopped after {_REDIRECTS_MAX} redirects", response.status)
+
+    async def _tls(self, url: URL) -> ssl.SSLContext | bool:
+        if url.scheme == "https" and self._context is None:
+            # Loading the machine's certificate authorities takes tens of milliseconds.
+            self._context = await asyncio.to_thread(self._endpoint.ssl_context)
+        return self._context or True
+
+    def _is_own(self, server: URL) -> bool:
+        """Return whether a server may get the credentials: it is the endpoint, or the same host with TLS."""
+        return server in (self._url.origin(), self._url.origin().with_scheme("https"))
+
+    async def _authorize(self, refusal: aiohttp.ClientResponse) -> None:
+        """Answer a server's challenge, and store the result for later requests.
 
         Raises:
-            RegistryError: the registry requires credentials.
+            RegistryError: the server requires other credentials.
         """
-        found = {scheme.lower(): rest for scheme, _, rest in (one.partition(" ") for one in challenges)}
-        auth = self._auth
-        if "bearer" in found:
-            try:
-                challenge = parse_keqv_list(parse_http_list(found["bearer"]))
-                realm = URL(challenge.get("realm", ""))
-            except (ValueError, IndexError) as error:
-                raise RegistryError(f"{self} sent an invalid challenge: {found['bearer'][:_REASON_MAX]!r}") from error
-            self._authorization = f"Bearer {await self._token(realm, challenge)}"
-        elif "basic" in found and auth is not None and auth.username:
-            self._authorization = _basic(auth)
-        else:
-            raise RegistryError(f"{self}/v2/{self._path}: unauthorized: authentication required", 401)
+        server = refusal.url.origin()
+        auth = self._auth if self._is_own(server) else None
+        challenges = parse_challenges(refusal.headers.getall("WWW-Authenticate", []))
+        async with self._authorizing:
+            if self._authorizations.get(server) != refusal.request_info.headers.get("Authorization"):
+                return  # another download has renewed it meanwhile
+            if "bearer" in challenges:
+                self._authorizations[server] = f"Bearer {await self._token(challenges['bearer'], auth)}"
+            elif "basic" in challenges and auth is not None and auth.username:
+                self._authorizations[server] = _basic(auth)
+            else:
+                by = "" if self._is_own(server) else f" by {server}, to which the registry redirects"
+                raise RegistryError(f"{self._repository}: unauthorized: authentication required{by}", 401)
 
-    async def _token(self, realm: URL, challenge: Mapping[str, str]) -> str:
-        """Get a token from the server ``realm``, which the registry has named."""
-        auth = self._auth
+    async def _token(self, challenge: Mapping[str, str], auth: cri.AuthConfig | None) -> str:
+        """Get a token from the server that a challenge names."""
+        realm = URL(challenge.get("realm", ""))
         if realm.scheme not in ("http", "https") or not realm.host:
             raise RegistryError(f"{self} names no server for tokens, but {str(realm)[:_REASON_MAX]!r}")
-        if self._url.scheme == "https" and realm.scheme != "https":
-            raise RegistryError(f"{self} names a server for tokens without encryption: {realm}")
-        asked = {"scope": challenge.get("scope") or f"repository:{self._path}:pull"}
-        if service := challenge.get("service"):
-            asked["service"] = service
-        if auth is not None and auth.identity_token:
-            form = {**asked, "grant_type": "refresh_token", "refresh_token": auth.identity_token}
-            form["client_id"] = "quarterdeck"
-            # A redirect would send the refresh token to another server.
-            request = self._http.post(realm, data=form, allow_redirects=False, ssl=self._ssl)
-        else:
-            login = {"Authorization": _basic(auth)} if auth is not None and auth.username else {}
-            request = self._http.get(realm.update_query(asked), headers=login, ssl=self._ssl)
-        async with request as response:
-            if response.status != 200:
-                raise RegistryError(f"{realm}: {await _refusal(response)}", response.status)
-            value = _parsed(await _read(response, _ANSWER_BYTES_MAX))
+        if auth is not None and self._url.scheme == "https" and realm.scheme != "https":
+            raise RegistryError(f"{self} names a server for tokens without encryption, which gets no password: {realm}")
+        scopes = list(dict.fromkeys((*challenge.get("scope", "").split(), f"repository:{self._path}:pull")))
+        service = {"service": challenge["service"]} if challenge.get("service") else {}
+        tls = await self._tls(realm)
+
+        async def ask(method: str) -> Any:
+            if method == "GET":
+                login = {"Authorization": _basic(auth)} if auth is not None and auth.username else {}
+                request = self._http.get(realm.extend_query({**service, "scope": scopes}), headers=login, ssl=tls)
+            else:
+                assert auth is not None
+                form = {**service, **_grant(auth), "scope": " ".join(scopes), "client_id": "quarterdeck"}
+                # A redirect would send the form with its secret to another server.
+                request = self._http.post(realm, data=form, allow_redirects=False, ssl=tls)
+            async with request as response:
+                if response.status != 200:
+                    raise RegistryError(f"{realm}: {await _refusal(response)}", response.status)
+                return _parsed(await _read(response, _ANSWER_BYTES_MAX))
+
+        first, second = ("POST", "GET") if auth is not None and auth.identity_token else ("GET", "POST")
+        try:
+            value = await ask(first)
+        except RegistryError as error:
+            if auth is None or not auth.username or error.status not in _OTHER_METHOD:
+                raise
+            value = await ask(second)
         token = get(value, "token", str) or get(value, "access_token", str)
         if not token or not token.isascii() or not token.isprintable():
             raise RegistryError(f"{realm} sent no token")
         return token
+
+
+def _grant(auth: cri.AuthConfig) -> dict[str, str]:
+    """Return the credentials as fields of an OAuth 2 request."""
+    if auth.identity_token:
+        return {"grant_type": "refresh_token", "refresh_token": auth.identity_token}
+    return {"grant_type": "password", "username": auth.username, "password": auth.password}
+
+
+def _retry_after_s(response: aiohttp.ClientResponse, clock: Clock) -> float:
+    """Return the pause that a response asks for, as a number of seconds or as a time. 0 if it asks for none."""
+    asked = response.headers.get("Retry-After", "")
+    try:
+        return float(asked) if asked.isdecimal() else parsedate_to_datetime(asked).timestamp() - clock.wall_ms() / 1000
+    except (ValueError, OverflowError):
+        return 0.0
 
 
 def _basic(auth: cri.AuthConfig) -> str:

@@ -30,11 +30,12 @@ from typing import Any, Final
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.directories import remove_tree
 from controlplane.pb.k8s.core_v1_pb2 import Container
-from node.images.archive import ArchivedImage, ArchiveError, DiskRoom, get, open_archive, platform_here
+from node.images.archive import ArchivedImage, ArchiveError, DiskRoom, get, open_archive
 from node.images.attempts import tell_present
 from node.images.credentials import policy_of
 from node.images.names import InvalidNameError, full_name, without_tag
 from node.images.peers import Peers
+from node.images.platforms import platform_here
 from node.images.registry_images import RegistryImages
 from node.images.unpack import make_volumes, unpack
 from node.layout import read_json, write_json
@@ -539,7 +540,10 @@ def _newest(archives: Iterable[_Read], full: str) -> tuple[ArchivedImage | None,
     if not found:
         return None, None
     here = platform_here()
-    return max(found, key=lambda one: (not one[0].fault, one[0].platform == here, one[1].stamp[0], one[1].path))
+    return max(
+        found,
+        key=lambda one: (not one[0].fault, not one[0].refusal, one[0].platform == here, one[1].stamp[0], one[1].path),
+    )
 
 
 def _last(full: str) -> str:

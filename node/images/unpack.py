@@ -188,7 +188,13 @@ class _Tree:
 
     def add(self, layer: _Layer) -> None:
         self._new = {self._root}
-        with tarfile.TarFile(fileobj=layer) as archive:  # type: ignore[arg-type]
+        try:
+            archive = tarfile.TarFile(fileobj=layer)  # type: ignore[arg-type]
+        except tarfile.ReadError:
+            if layer.tell():
+                raise
+            return  # builders write layers of zero bytes for steps that change no file
+        with archive:
             while (entry := archive.next()) is not None:
                 archive.members.clear()  # type: ignore[attr-defined]
                 # Remove global headers, which apply to all later files: layers do not need them, and they would fill

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -118,12 +119,12 @@ def refusal(status: int, code: str, message: str) -> web.Response:
 
 
 @asynccontextmanager
-async def serving(registry: FakeRegistry) -> AsyncIterator[FakeRegistry]:
+async def serving(registry: FakeRegistry, tls: ssl.SSLContext | None = None) -> AsyncIterator[FakeRegistry]:
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", registry._serve)
     runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0)
     await runner.setup()
-    site = web.TCPSite(runner, "127.0.0.1", 0)
+    site = web.TCPSite(runner, "127.0.0.1", 0, ssl_context=tls)
     await site.start()
     registry.port = runner.addresses[0][1]
     try:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from node.images.archive import platform_here
+from node.images.platforms import platform_here
 
 
 def layer(**entries: bytes | tuple[bytes, str]) -> bytes:

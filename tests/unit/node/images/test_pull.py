@@ -18,91 +18,18 @@ from unittest.mock import Mock
 import pytest
 from aiohttp import web
 
-from controlplane.base.clock import SystemClock
 from controlplane.pb.cri.v1.runtime_pb2 import AuthConfig
-from controlplane.pb.k8s.core_v1_pb2 import Container
-from controlplane.pb.quarterdeck.v1.node_pb2 import ImageChunk, ImageRequest
 from node.images import archive, docker_config, store
-from node.images.archive import ArchivedImage, platform_here
-from node.images.peers import PeerImage
+from node.images.archive import ArchivedImage
+from node.images.platforms import platform_here
 from node.images.pulled import PartialBlob, PulledImages
-from node.images.store import Image, ImageStore
-from node.runtime.base import ContainerConfig, ImageError
+from node.runtime.base import ImageError
 from tests.ports import free_port
+from tests.unit.node.images.node import Neighbour, Node, configuration, refused
 from tests.unit.node.images.registry import INDEX, MANIFEST, FakeRegistry, refusal, serving
 from tests.unit.node.images.support import Made, digest, layer, save, tar
 from tests.unit.node.images.test_store import a_disk
 from tests.unit.node.support import eventually
-
-
-class QuickClock(SystemClock):
-    """The machine's clock, but sleeps return at once. ``skipped_s`` is the number of seconds by which it is ahead."""
-
-    def __init__(self) -> None:
-        self.skipped_s = 0.0
-
-    def monotonic(self) -> float:  # type: ignore[override]
-        return SystemClock.monotonic() + self.skipped_s
-
-    async def sleep(self, seconds: float) -> None:
-        self.skipped_s += seconds
-        await asyncio.sleep(0)
-
-
-class Neighbour:
-    """Another node that provides its images. It replaces the ``AgentStub`` of the node's agent."""
-
-    def __init__(self, store: ImageStore) -> None:
-        self.store = store
-
-    async def having(self, name: str) -> AsyncGenerator[PeerImage, None]:
-        yield PeerImage("n2", name, self)
-
-    async def Image(self, request: ImageRequest, timeout: float) -> AsyncGenerator[ImageChunk, None]:
-        async for data in self.store.read(request.name, request.digest, request.offset):
-            yield ImageChunk(data=data)
-
-
-class Node:
-    """The image store of one node, and the events of a pod on that node."""
-
-    def __init__(self, folder: Path, peers: Neighbour | None = None) -> None:
-        self.peers = peers
-        self.files: Path | None = None
-        self.folder = folder
-        self.events: list[str] = []
-        self.settings = folder / "registries.yaml"
-        self.clock = QuickClock()
-        self.store = self.an_agent()
-
-    def an_agent(self) -> ImageStore:
-        return ImageStore(
-            self.files,
-            self.folder / "unpacked",
-            clock=self.clock,
-            pulled=self.folder / "pulled",
-            registries=self.settings,
-            peers=self.peers,
-        )
-
-    async def restarted(self) -> ImageStore:
-        await self.store.close()
-        made = self.an_agent()
-        await made.start()
-        return made
-
-    def configure(self, mirrors: Mapping[str, Any], configs: Mapping[str, Any] | None = None) -> None:
-        self.settings.write_text(json.dumps({"mirrors": mirrors, "configs": configs or {}}))
-
-    async def ensure(self, name: str, policy: str = "", *secrets: bytes) -> Image:
-        container = Container(imagePullPolicy=policy)
-        config = ContainerConfig(
-            "main", 0, name, (), {}, container=container, pull_credentials=secrets, tell=lambda *said: self._tell(*said)
-        )
-        return await self.store.ensure(name, "uid-a", config)
-
-    def _tell(self, _type: str, reason: str, message: str) -> None:
-        self.events.append(f"{reason}: {message}")
 
 
 @pytest.fixture
@@ -126,16 +53,6 @@ async def test_an_image_is_pulled_and_told(node: Node, registry: FakeRegistry) -
     assert (image.root / "file").read_text() == "of the image\n"
     assert node.events[0] == f'Pulling: Pulling image "{registry.address}/web:1"'
     assert node.events[1].startswith(f'Pulled: Successfully pulled image "{registry.address}/web:1" in ')
-
-
-async def refused(node: Node, name: str, policy: str = "", *secrets: bytes) -> tuple[str, str]:
-    with pytest.raises(ImageError) as error:
-        await node.ensure(name, policy, *secrets)
-    return error.value.reason, str(error.value)
-
-
-def configuration(host: str, login: str) -> bytes:
-    return json.dumps({"auths": {host: {"auth": base64.b64encode(login.encode()).decode()}}}).encode()
 
 
 async def test_the_policy_says_when_a_registry_is_asked(node: Node, registry: FakeRegistry) -> None:
@@ -882,7 +799,10 @@ async def test_settings_that_are_wrong_are_told(node: Node) -> None:
             "mirrors: {docker.io: {endpoints: []}}",
             "mirrors.docker.io: unknown key 'endpoints'; did you mean 'endpoint'?",
         ),
-        ("mirrors: {docker.io: {endpoint: [example.com]}}", "endpoint: want a list of URLs, as https://HOST:PORT"),
+        (
+            "mirrors: {docker.io: {endpoint: ['ftp://example.com']}}",
+            "endpoint[0]: want a list of URLs, as https://HOST:PORT",
+        ),
         ("configs: {docker.io: {auth: {user: me}}}", "auth: unknown key 'user'; did you mean 'username'?"),
         ("configs: {docker.io: {auth: {password: [1]}}}", "auth.password: Invalid value: must be a string"),
         ("configs: {a: {tls: {insecure_skip_verify: 2}}}", "insecure_skip_verify: Invalid value: must be true"),

@@ -36,7 +36,7 @@ def read(tmp_path):
         ("configs: {r.example.com: {auth: {password: hush,hush,hush}}}", "a key is repeated"),
         ('{"configs": {"hush": 1, "hush": 2}}', "a key is repeated"),
         ("configs: {'me:hush@r.example.com': {tls: 1}}", r"configs.\(entry 1\).tls: .*must be a mapping"),
-        ("mirrors: {docker.io: {endpoint: ['https://me:hush@r.example.com']}}", "endpoint: want a list of URLs"),
+        ("mirrors: {docker.io: {endpoint: ['https://me:hush@r.example.com']}}", "want a list of URLs"),
     ],
 )
 def test_errors_do_not_quote_a_password(read, text, cause):
@@ -56,3 +56,29 @@ def test_keys_without_a_value_count_as_empty(read):
     assert [str(one.url) for one in found.endpoints("quay.io")] == ["https://quay.io"]
     assert found.endpoints("docker.io") == []
     assert [one.auth for one in found.endpoints("r.example.com")] == [{"username": "me"}]
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "places"),
+    [
+        ("m.example.com", ["https://m.example.com/v2"]),
+        ("localhost:5000/", ["http://localhost:5000/v2"]),
+        ("https://m.example.com/v2/", ["https://m.example.com/v2"]),
+        ("https://m.example.com/v2/project", ["https://m.example.com/v2/project"]),
+        ("https://m.example.com/hub", ["https://m.example.com/hub/v2", "https://m.example.com/hub"]),
+        ("https://docker.io", ["https://registry-1.docker.io/v2"]),
+    ],
+)
+def test_endpoints_have_the_forms_of_k3s_and_of_earlier_releases(read, endpoint, places):
+    found = read(f"mirrors:\n  docker.io: {{endpoint: ['{endpoint}'], fallback: false}}\n").endpoints("docker.io")
+    assert [f"{one.url}{one.api}" for one in found] == places
+
+
+def test_only_mirrors_are_told_the_registry_and_get_rewritten_paths(read):
+    found = read("mirrors:\n  '*': {endpoint: [m.example.com], rewrite: {'(.*)': 'all/${1}'}}\n").endpoints("quay.io")
+    assert [(one.mirrored, one.repository("a/b")) for one in found] == [("quay.io", "all/a/b"), ("", "a/b")]
+
+
+def test_a_registry_may_be_written_as_a_url_and_a_password_as_a_number(read):
+    found = read("configs:\n  https://R.example.com/:\n    auth: {password: 0123, identity_token: t}\n")
+    assert found.endpoints("r.example.com")[0].auth == {"password": "0123", "identitytoken": "t"}

@@ -325,7 +325,7 @@ async def test_the_image_for_this_machine_goes_before_a_newer_one(
     store = await opened(tmp_path, clock)
     assert (await store.ensure("a:1")).root.exists()
     assert "is for linux/other, and this machine is " in (await refused(store, "b:1"))[1]
-    assert "does not say for which machines it is" in (await refused(store, "c:1"))[1]
+    assert (await store.ensure("c:1")).root.exists(), "containerd also tries an image that names no platform"
     await store.close()
 
 

@@ -1,0 +1,99 @@
+"""The image store of a node, for tests of pulls."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+from collections.abc import AsyncGenerator, Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controlplane.base.clock import SystemClock
+from controlplane.pb.k8s.core_v1_pb2 import Container
+from controlplane.pb.quarterdeck.v1.node_pb2 import ImageChunk, ImageRequest
+from node.images.peers import PeerImage
+from node.images.store import Image, ImageStore
+from node.runtime.base import ContainerConfig, ImageError
+
+
+class QuickClock(SystemClock):
+    """The machine's clock, but sleeps return at once. ``skipped_s`` is the number of seconds by which it is ahead."""
+
+    def __init__(self) -> None:
+        self.skipped_s = 0.0
+
+    def monotonic(self) -> float:  # type: ignore[override]
+        return SystemClock.monotonic() + self.skipped_s
+
+    async def sleep(self, seconds: float) -> None:
+        self.skipped_s += seconds
+        await asyncio.sleep(0)
+
+
+class Neighbour:
+    """Another node that provides its images. It replaces the ``AgentStub`` of the node's agent."""
+
+    def __init__(self, store: ImageStore) -> None:
+        self.store = store
+
+    async def having(self, name: str) -> AsyncGenerator[PeerImage, None]:
+        yield PeerImage("n2", name, self)
+
+    async def Image(self, request: ImageRequest, timeout: float) -> AsyncGenerator[ImageChunk, None]:
+        async for data in self.store.read(request.name, request.digest, request.offset):
+            yield ImageChunk(data=data)
+
+
+class Node:
+    """The image store of one node, and the events of a pod on that node."""
+
+    def __init__(self, folder: Path, peers: Neighbour | None = None) -> None:
+        self.peers = peers
+        self.files: Path | None = None
+        self.folder = folder
+        self.events: list[str] = []
+        self.settings = folder / "registries.yaml"
+        self.clock = QuickClock()
+        self.store = self.an_agent()
+
+    def an_agent(self) -> ImageStore:
+        return ImageStore(
+            self.files,
+            self.folder / "unpacked",
+            clock=self.clock,
+            pulled=self.folder / "pulled",
+            registries=self.settings,
+            peers=self.peers,
+        )
+
+    async def restarted(self) -> ImageStore:
+        await self.store.close()
+        made = self.an_agent()
+        await made.start()
+        return made
+
+    def configure(self, mirrors: Mapping[str, Any], configs: Mapping[str, Any] | None = None) -> None:
+        self.settings.write_text(json.dumps({"mirrors": mirrors, "configs": configs or {}}))
+
+    async def ensure(self, name: str, policy: str = "", *secrets: bytes) -> Image:
+        container = Container(imagePullPolicy=policy)
+        config = ContainerConfig(
+            "main", 0, name, (), {}, container=container, pull_credentials=secrets, tell=lambda *said: self._tell(*said)
+        )
+        return await self.store.ensure(name, "uid-a", config)
+
+    def _tell(self, _type: str, reason: str, message: str) -> None:
+        self.events.append(f"{reason}: {message}")
+
+
+async def refused(node: Node, name: str, policy: str = "", *secrets: bytes) -> tuple[str, str]:
+    with pytest.raises(ImageError) as error:
+        await node.ensure(name, policy, *secrets)
+    return error.value.reason, str(error.value)
+
+
+def configuration(host: str, login: str) -> bytes:
+    return json.dumps({"auths": {host: {"auth": base64.b64encode(login.encode()).decode()}}}).encode()
