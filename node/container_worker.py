@@ -21,6 +21,7 @@ from controlplane.base.clock import run_until_first
 from controlplane.pb.k8s.core_v1_pb2 import Container
 from node import metrics
 from node.container_end import end_container
+from node.log_times import times_file
 from node.pod_scope import PodScope
 from node.pod_status import ContainerView
 from node.reconcile import grace_s_of
@@ -98,10 +99,18 @@ class ContainerWorker:
             if self._is_replaced:
                 self.view.last = self.view.current = ended
                 continue
-            if not restarts(policy, ended.exit_code):
+            if not restarts(policy, ended.exit_code) and not self._restarts_for_probe:
                 self._scope.changed()
                 return
             await self._back_off(backoff, ended)
+            if self._restarts_for_probe:
+                self.view.waiting_reason = "ContainerCreating"
+
+    @property
+    def _restarts_for_probe(self) -> bool:
+        """Whether only a failed probe is the reason for a restart: the container has then ended with exit code 0."""
+        ended, policy = self.view.current, policy_of(self._scope.pod, self.container)
+        return self.view.is_unhealthy and policy == "OnFailure" and ended is not None and ended.exit_code == 0
 
     @property
     def _allocated(self) -> ContainerSize:
@@ -198,7 +207,8 @@ class ContainerWorker:
             if isinstance(failed, Exception):
                 log.error("container not updated pod=%s name=%s", scope.uid, self.container.name, exc_info=failed)
         view.ready = view.started = False
-        if self._is_replaced:  # the API lets a terminated container run again only if its restart policy says so
+        # The API lets a terminated container run again only if its restart policy says so.
+        if self._is_replaced or self._restarts_for_probe:
             view.waiting_reason = "ContainerCreating"
         scope.changed()
         return view.current
@@ -219,7 +229,7 @@ class ContainerWorker:
             info = await scope.call("start_container", deps.runtime.start_container(created))
             view.current, view.restart_count = info, attempt
             view.size, view.resize_error = ContainerSize.of(pod, container), ""
-            view.ready = view.started = False
+            view.ready = view.started = view.is_unhealthy = False
 
         await scope.until_done(create, [view], lambda: self.container.image)
         current = view.current
@@ -239,5 +249,7 @@ class ContainerWorker:
         for info in runs[:-_RUNS_KEPT]:
             try:
                 await scope.call("remove_container", runtime.remove_container(info.id))
-            except ContainerRuntimeError as error:
+                if info.log_path.name:
+                    times_file(info.log_path).unlink(missing_ok=True)
+            except (ContainerRuntimeError, OSError) as error:
                 log.warning("old run not removed pod=%s container=%s why=%s", scope.uid, name, error)

@@ -1,28 +1,39 @@
-"""Reads and rotates container log files: rotation, the last lines, lines since a given time, and following.
+"""Reads and rotates the logs of containers that run as processes.
 
-A container's process writes to its log file directly, in append mode, so that it can run without an agent. This has two
-consequences. First, a rotation copies the file and then truncates it. Output between the last copied byte and the
-truncation is lost, which is a window of microseconds. Second, lines have no timestamps. :class:`LogTimes` knows their
-times to within a second.
+A log is plain text. Its writer keeps the file open in append mode, so that the container can run without an agent.
+For the run ``0``, these files exist::
+
+    0.log              the newest output
+    0.log.1, 0.log.2   older output; the highest number is the oldest
+    0.log.times        when the output was written; see ``log_times``
+
+A *position* counts the bytes since the start of the run, so it stays valid when the log is rotated.
 """
 
 from __future__ import annotations
 
+import asyncio
+import ctypes
+import fcntl
 import os
-import shutil
-from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import Final
 
 from controlplane.base.clock import Clock
+from node.log_times import LogTimes, time_text
 
-__all__ = ["FOLLOW_POLL_S", "LogTimes", "Reading", "follow", "generations", "later", "rotate", "tail"]
+__all__ = ["FOLLOW_POLL_S", "Reading", "follow", "generations", "note_growth", "read", "rotate", "tail"]
 
 #: The polling interval for a log that is followed.
-FOLLOW_POLL_S = 0.1
-_CHUNK_BYTES = 64 * 1024
-#: The maximum number of marks for each log. Beyond it, every second mark of the older half is removed.
-_MARKS_MAX = 512
+FOLLOW_POLL_S: Final = 0.1
+_CHUNK_BYTES: Final = 64 * 1024
+#: The pause of a reader while a log is being rotated.
+_BUSY_S: Final = 0.01
+#: The mode of fallocate(2) that removes blocks from a file, and moves the rest to their place.
+_COLLAPSE_RANGE: Final = 0x08
+_LOCK_TRIES: Final = 1_000
 
 #: The files to read and the offset to start at in each file, oldest file first.
 Reading = list[tuple[Path, int]]
@@ -32,192 +43,248 @@ def generations(path: Path) -> list[Path]:
     """Return the existing log files of one run, oldest first. The current file is the last one."""
     rotated = []
     number = 1
-    while (older := path.with_name(f"{path.name}.{number}")).exists():
+    while (older := _numbered(path, number)).exists():
         rotated.append(older)
         number += 1
     current = [path] if path.exists() else []
     return rotated[::-1] + current
 
 
+def _numbered(path: Path, number: int) -> Path:
+    return path.with_name(f"{path.name}.{number}")
+
+
+@contextmanager
+def _locked(path: Path, *, wait: bool) -> Iterator[LogTimes]:
+    """Keep other threads from rotating a log, and yield its times, which then cover all its output.
+
+    Raises:
+        BlockingIOError: ``wait`` is false, and another thread has the lock.
+        FileNotFoundError: the log was removed.
+    """
+    with ExitStack() as opened:
+        folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+        opened.callback(os.close, folder)
+        fcntl.flock(folder, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+        # A child process that is being started shares the descriptor, so closing it may not release the lock.
+        opened.callback(fcntl.flock, folder, fcntl.LOCK_UN)
+        yield opened.enter_context(LogTimes.of(path))
+
+
+def note_growth(path: Path) -> bool:
+    """Record the time of a log's new output. Return False if that must be tried again. Raises OSError."""
+    try:
+        with _locked(path, wait=False):
+            return True
+    except BlockingIOError:
+        return False
+
+
+# -- rotation ----------------------------------------------------------------------------------------------------------
+
+
 def rotate(path: Path, *, bytes_max: int, files_max: int) -> bool:
     """Rotate a log that is longer than ``bytes_max``, and keep ``files_max`` files in total. Return whether it was
-    rotated.
+    rotated. The function copies the file, so call it in a thread.
 
-    The function copies the file, so call it in a thread.
+    On ext4 and XFS, the kernel removes the copied blocks from the start of the file, so no output is lost. Other file
+    systems can only truncate the file. A writer that does not lock it may lose a write at that instant.
     """
     try:
-        if path.stat().st_size <= bytes_max:
-            return False
+        with _locked(path, wait=True) as times:
+            if max(times.end - times.base, times.size) <= bytes_max:
+                return False
     except FileNotFoundError:
         return False
-    if files_max > 1:
-        copied = path.with_name(f"{path.name}.new")
-        try:
-            shutil.copyfile(path, copied)
-        except OSError:  # keep the older files if the disk is full
-            copied.unlink(missing_ok=True)
-            raise
-    os.truncate(path, 0)
-    oldest = path.with_name(f"{path.name}.{files_max - 1}")
-    oldest.unlink(missing_ok=True)
-    for number in range(files_max - 2, 0, -1):
-        source = path.with_name(f"{path.name}.{number}")
-        if source.exists():
-            source.rename(path.with_name(f"{path.name}.{number + 1}"))
-    if files_max > 1:
-        copied.rename(path.with_name(f"{path.name}.1"))
+    copied = path.with_name(f"{path.name}.new")
+    try:
+        with path.open("r+b", buffering=0) as log, open(copied if files_max > 1 else os.devnull, "wb") as copy:
+            size, block = os.fstat(log.fileno()).st_size, os.fstatvfs(log.fileno()).f_bsize
+            length = max(size - 1, 0) // block * block  # the kernel removes only whole blocks, and not the last one
+            while data := log.read(min(length - log.tell(), 16 * _CHUNK_BYTES)):
+                copy.write(data)
+            copy.flush()
+            with _locked(path, wait=True) as times:
+                is_collapsed = length > 0 and _collapse(log.fileno(), length)
+                if not is_collapsed:
+                    with _writer_paused(log.fileno()):
+                        while data := log.read(_CHUNK_BYTES):
+                            copy.write(data)
+                            copy.flush()
+                        log.truncate(0)
+                _shift(path, copied, files_max)
+                kept = sum(one.stat().st_size for one in generations(path)[:-1])
+                times.rotated(log.tell(), kept=kept, is_within_line=is_collapsed)
+    finally:
+        copied.unlink(missing_ok=True)  # if the disk is full, the older files stay
     return True
 
 
-def tail(files: list[Path], lines: int) -> Reading:
-    """Return the parts of the files that contain the last ``lines`` lines."""
-    plan: Reading = []
-    missing = lines
-    for path in reversed(files):
-        offset, found = _tail_offset(path, missing)
-        plan.append((path, offset))
-        missing -= found
-        if missing <= 0:
+def _collapse(descriptor: int, length: int) -> bool:
+    """Remove the first bytes of a file in one step. Return False if the file system cannot do that."""
+    library = ctypes.CDLL(None)
+    fallocate = getattr(library, "fallocate64", None) or library.fallocate
+    return bool(fallocate(descriptor, _COLLAPSE_RANGE, ctypes.c_int64(0), ctypes.c_int64(length)) == 0)
+
+
+@contextmanager
+def _writer_paused(descriptor: int) -> Iterator[None]:
+    """Take the lock that ``terminal_helper`` takes for each write. Do not wait long, since a container may hold it."""
+    for _ in range(_LOCK_TRIES):
+        with suppress(BlockingIOError):
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             break
-    return plan[::-1]
+        os.sched_yield()
+    try:
+        yield
+    finally:
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
 
 
-def _tail_offset(path: Path, lines: int) -> tuple[int, int]:
-    """Return the offset of the ``lines``-th line from the end, and the number of lines from there."""
-    with path.open("rb") as file:
-        size = file.seek(0, os.SEEK_END)
-        if lines <= 0 or size == 0:
-            return size, 0
-        position, found = size, 0
-        # A newline at the end of the file ends the last line. No other line starts after it.
-        file.seek(size - 1)
-        end = size - 1 if file.read(1) == b"\n" else size
-        while position > 0:
-            start = max(0, position - _CHUNK_BYTES)
-            file.seek(start)
-            chunk = file.read(min(position, end) - start)
-            at = len(chunk)
-            while (at := chunk.rfind(b"\n", 0, at)) >= 0:
-                found += 1
-                if found == lines:
-                    return start + at + 1, lines
-            position = start
-        return 0, found + 1
+def _shift(path: Path, copied: Path, files_max: int) -> None:
+    """Make ``copied`` the newest of the rotated files, and remove the oldest ones."""
+    for number in range(len(generations(path)) - 1, 0, -1):
+        if number + 1 < files_max:
+            _numbered(path, number).rename(_numbered(path, number + 1))
+        else:
+            _numbered(path, number).unlink()
+    if files_max > 1:
+        copied.rename(_numbered(path, 1))
 
 
-def later(one: Reading, other: Reading) -> Reading:
-    """Return whichever of two readings of the same log starts later."""
-    return min(one, other, key=lambda plan: (len(plan), -plan[0][1]))
+# -- reading -----------------------------------------------------------------------------------------------------------
 
 
-class LogTimes:
-    """Records when the bytes of logs were written.
-
-    The modification time of a file is the time when it reached its size. So one check per second, which records both,
-    is enough to find the output since a given time. The result contains at most one additional second of output.
-    """
-
-    def __init__(self) -> None:
-        self._growths: dict[Path, _Growth] = {}
-
-    def look(self, paths: Iterable[Path]) -> None:
-        """Record the current sizes of these logs, and forget all other logs."""
-        self._growths = {path: self._growths.get(path) or _Growth(path) for path in paths}
-        for growth in self._growths.values():
-            growth.look()
-
-    def since(self, path: Path, wall_ms: int) -> Reading:
-        """Return the parts of a log with all lines since this time. Before the first check, this is the whole log."""
-        growth = self._growths.get(path) or _Growth(path)
-        growth.look()
-        return growth.since(wall_ms)
+def tail(files: list[Path], lines: int) -> Reading:
+    """Return the parts of the files that contain the last ``lines`` lines. A line may continue in the next file."""
+    if lines <= 0:
+        return [(path, path.stat().st_size) for path in files[-1:]]
+    plan: Reading = []
+    missing, is_end = lines, True
+    for path in reversed(files):
+        with path.open("rb") as file:
+            end = file.seek(0, os.SEEK_END)
+            if is_end and end:  # no line starts after the last byte, even if that is a newline
+                end, is_end = end - 1, False
+            while end > 0:
+                start = file.seek(max(0, end - _CHUNK_BYTES))
+                chunk = file.read(end - start)
+                if (found := chunk.count(b"\n")) >= missing:
+                    return [(path, start + len(chunk.rsplit(b"\n", missing)[0]) + 1), *plan]
+                missing, end = missing - found, start
+        plan.insert(0, (path, 0))
+    return plan
 
 
-class _Growth:
-    """Records the growth of one log over all its files."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._rotated = path.with_name(f"{path.name}.1")
-        self._rotated_at_ns = 0
-        #: The number of bytes written before the current file.
-        self._before = 0
-        #: The times of writes in milliseconds, each with the number of bytes written until then. Both increase.
-        self._marks: list[tuple[int, int]] = []
-
-    def look(self) -> None:
-        with suppress(OSError):
-            now = self._path.stat()
-            with suppress(FileNotFoundError):
-                rotated = self._rotated.stat()
-                # While a rotation copies the log, the copy is shorter than the log.
-                whole = rotated.st_size > now.st_size or not self._marks
-                if whole and rotated.st_mtime_ns != self._rotated_at_ns:
-                    self._rotated_at_ns = rotated.st_mtime_ns
-                    self._before += rotated.st_size
-                    self._mark(rotated.st_mtime_ns, self._before)
-            self._mark(now.st_mtime_ns, self._before + now.st_size)
-
-    def _mark(self, at_ns: int, written: int) -> None:
-        if self._marks and written <= self._marks[-1][1]:
-            return
-        self._marks.append((at_ns // 1_000_000, written))
-        if len(self._marks) > _MARKS_MAX:
-            del self._marks[1 : _MARKS_MAX // 2 : 2]
-
-    def since(self, wall_ms: int) -> Reading:
-        files = generations(self._path)
-        older = max((written for at_ms, written in self._marks if at_ms < wall_ms), default=None)
-        if older is None:
-            return [(file, 0) for file in files]
-        begin = self._before
-        plan: Reading = []
-        for file in reversed(files):
-            if file != self._path:
-                begin -= file.stat().st_size
-            plan.append((file, _line_start(file, older - begin)))
-            if older >= begin:
-                break
-        return plan[::-1]
-
-
-def _line_start(path: Path, offset: int) -> int:
-    """Return the start of the line that contains the byte at ``offset``. A line of more than 64 KiB is cut."""
-    if offset <= 0:
-        return 0
-    with path.open("rb") as file:
-        start = max(0, offset - _CHUNK_BYTES)
-        file.seek(start)
-        return start + file.read(offset - start).rfind(b"\n") + 1
-
-
-async def follow(
+async def read(
     path: Path,
-    offset: int,
     *,
     ended: Callable[[], bool],
     clock: Clock,
-    chunk_bytes: int = _CHUNK_BYTES,
-    poll_s: float = FOLLOW_POLL_S,
-) -> AsyncIterator[bytes]:
-    """Yield the content of a file from ``offset``, and then appended data, until ``ended()`` is true and everything was
-    read.
+    tail_lines: int | None = None,
+    since_ms: int | None = None,
+    timestamps: bool = False,
+) -> AsyncGenerator[bytes, None]:
+    """Yield the output in a log, and then new output, until ``ended()`` is true and everything was read.
 
-    If the file shrinks, it was rotated, and reading continues at its start. ``poll_s`` is the polling interval.
+    Args:
+        tail_lines, since_ms: start with at most so many lines, and with none that is older.
+        timestamps: whether each line begins with its time.
     """
-    while True:
-        # Check this first, so that the output before the end is still read below.
-        last_round = ended()
-        try:
-            with path.open("rb") as file:
-                if os.fstat(file.fileno()).st_size < offset:
-                    offset = 0
-                file.seek(offset)
-                while chunk := file.read(chunk_bytes):
-                    offset += len(chunk)
+    try:
+        position = await asyncio.to_thread(_start, path, tail_lines, since_ms)
+    except FileNotFoundError:
+        return
+    async for chunk in _Reader(path, position, timestamps=timestamps).chunks(ended, clock, FOLLOW_POLL_S):
+        yield chunk
+
+
+async def follow(
+    path: Path, offset: int, *, ended: Callable[[], bool], clock: Clock, poll_s: float = FOLLOW_POLL_S
+) -> AsyncGenerator[bytes, None]:
+    """Like :func:`read`, but start at an offset in the current file, and poll every ``poll_s`` seconds."""
+    async for chunk in _Reader(path, offset, is_offset=True).chunks(ended, clock, poll_s):
+        yield chunk
+
+
+def _start(path: Path, tail_lines: int | None, since_ms: int | None) -> int:
+    """Return the position of the first line to send."""
+    with _locked(path, wait=True) as times:
+        starts = _starts(path, times)
+        oldest = position = min(starts.values())
+        if oldest > 0 and times.is_cut_within_lines:  # the beginning of the oldest line is gone
+            position += _at(starts, oldest).find(b"\n") + 1
+        if tail_lines is not None:
+            file, offset = tail(list(starts), tail_lines)[0]
+            position = max(position, starts[file] + offset)
+        since = None if since_ms is None else times.position_at(since_ms * 1_000_000)
+        if since is not None and since > position:
+            back = max(position, since - _CHUNK_BYTES)  # a longer line is cut
+            before = b""
+            while len(before) < since - back and (more := _at(starts, back + len(before))):
+                before += more
+            position = back + before[: since - back].rfind(b"\n") + 1 if since < times.end else since
+        return position
+
+
+def _starts(path: Path, times: LogTimes) -> dict[Path, int]:
+    """Return the position at which each file of a log starts, oldest file first."""
+    starts = {path: times.base}
+    for file in reversed(generations(path)[:-1]):
+        starts = {file: min(starts.values()) - file.stat().st_size, **starts}
+    return starts
+
+
+def _at(starts: dict[Path, int], position: int) -> bytes:
+    """Read a chunk at a position, up to the end of the file that contains it."""
+    path = next(one for one in reversed(starts) if starts[one] <= position)
+    with path.open("rb", buffering=0) as file:
+        return os.pread(file.fileno(), _CHUNK_BYTES, position - starts[path])
+
+
+class _Reader:
+    """Reads a log from a position, or from an offset in its current file."""
+
+    def __init__(self, path: Path, position: int, *, is_offset: bool = False, timestamps: bool = False) -> None:
+        self._path = path
+        self._position = position
+        self._is_offset = is_offset
+        self._timestamps = timestamps
+        self._is_at_line_start = True
+
+    async def chunks(self, ended: Callable[[], bool], clock: Clock, poll_s: float) -> AsyncGenerator[bytes, None]:
+        while True:
+            is_last_round = ended()  # ask first, so that the output before the end is still read
+            try:
+                while chunk := self._next():
                     yield chunk
-        except FileNotFoundError:
-            offset = 0
-        if last_round:
-            return
-        await clock.sleep(poll_s)
+            except BlockingIOError:
+                await clock.sleep(_BUSY_S)
+                continue
+            except FileNotFoundError:
+                pass  # the run was removed, so ``ended`` will be true
+            if is_last_round:
+                return
+            await clock.sleep(poll_s)
+
+    def _next(self) -> bytes:
+        with _locked(self._path, wait=False) as times:
+            if self._is_offset:
+                self._position, self._is_offset = times.base + self._position, False
+            if self._position >= times.end:
+                return b""
+            starts = {self._path: times.base} if self._position >= times.base else _starts(self._path, times)
+            start = max(self._position, min(starts.values()))  # older output is gone if the client was too slow
+            data = _at(starts, start)[: times.end - start]
+            self._position = start + len(data)
+            return self._stamped(data, start, times) if self._timestamps and data else data
+
+    def _stamped(self, data: bytes, position: int, times: LogTimes) -> bytes:
+        parts, at = list[bytes](), 0
+        while at < len(data):
+            end = data.find(b"\n", at) + 1 or len(data)
+            if self._is_at_line_start:
+                parts += (time_text(times.time_at(position + at)), b" ")
+            parts.append(data[at:end])
+            self._is_at_line_start, at = data.endswith(b"\n", at, end), end
+        return b"".join(parts)

@@ -16,6 +16,7 @@ from node import metrics
 from node.container_config import ContainerConfigs
 from node.environment import ContainerConfigError
 from node.hooks import HttpGetter
+from node.log_watcher import LogWatcher
 from node.pod_status import ContainerView, usual_waiting_reason
 from node.probes import Prober
 from node.runtime.base import NO_SANDBOX, ContainerRuntimeError, ImageError, Runtime
@@ -52,6 +53,7 @@ class WorkerDeps:
     events: Events
     host_ip: str
     ignored_fields: Callable[[Pod], Sequence[str]] = lambda _pod: ()
+    log_watcher: LogWatcher = field(default_factory=LogWatcher)
 
 
 @dataclass(slots=True)

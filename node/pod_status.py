@@ -42,6 +42,7 @@ class ContainerView:
         restart_count: the number of runs before the newest.
         ready: the result of the readiness probe while the container runs; True without a probe.
         started: the result of the startup probe while the container runs; True without a probe.
+        is_unhealthy: whether the newest run is being stopped, or was stopped, because a probe has failed.
         waiting_reason, waiting_message: the reason why a container that should run does not run.
         size: the actual size of the newest run.
         resize_error: the reason why the running container cannot get its allocated size.
@@ -52,6 +53,7 @@ class ContainerView:
     restart_count: int = 0
     ready: bool = False
     started: bool = False
+    is_unhealthy: bool = False
     waiting_reason: str = ""
     waiting_message: str = ""
     size: ContainerSize | None = None

@@ -31,11 +31,12 @@ from node.container_end import end_container
 from node.container_worker import ContainerWorker
 from node.pod_names import hostname_of, why_hostname_invalid
 from node.pod_scope import PodScope, WorkerDeps
-from node.pod_status import RESIZE_PENDING, PodState, build_status, usual_waiting_reason
+from node.pod_status import RESIZE_PENDING, ContainerView, PodState, build_status, usual_waiting_reason
 from node.reconcile import LocalPod, grace_s_of
 from node.resize import Shortage, has_same_size, with_size_of
 from node.restart import ephemeral_containers, is_sidecar
 from node.runtime.base import NO_SANDBOX, ContainerInfo, ContainerRuntimeError, ContainerState, SandboxConfig
+from node.supervision import watching_the_end
 
 __all__ = ["PodWorker"]
 
@@ -234,7 +235,9 @@ class PodWorker:
         worker = self._worker(name)
         if worker is None:
             return None
-        info = worker.view.last if previous else worker.view.current
+        view = worker.view
+        # While a container waits for its restart, the run that has just ended counts as the previous one, too.
+        info = view.last if previous and not view.waiting_reason else view.current
         return info.id if info is not None else None
 
     def waits_for(self, name: str) -> str:
@@ -452,7 +455,8 @@ class PodWorker:
         worker = self._worker(info.name)
         container = worker.container if worker is not None else Container(name=info.name)
         self._scope.event("Normal", "Killing", f"Stopping container {container.name}")
-        await end_container(self._scope, container, info, grace_s)
+        async with watching_the_end(self._scope, container, worker.view if worker else ContainerView(), info):
+            await end_container(self._scope, container, info, grace_s)
 
     def _show_ended(self, worker: ContainerWorker) -> None:
         """Update the state of a container that has ended for good."""

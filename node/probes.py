@@ -1,10 +1,9 @@
 """Startup, readiness and liveness probes of containers.
 
-The timing is that of Kubernetes, with one difference that makes pods ready in fractions of a second. Until its first
-success, a startup or readiness probe is repeated after 100 ms. This pause grows by half each time, up to
-``periodSeconds``. These additional probes can only succeed, because at most one failure in each period counts towards
-``failureThreshold``. ``initialDelaySeconds`` is respected. Failures count only after the container has run for one
-period, which is the time of a kubelet's first probe.
+The rules are those of the kubelet, with one difference that makes pods ready in fractions of a second. Until its first
+success, a startup or readiness probe is repeated after 100 ms, and this pause grows by half each time. These additional
+probes can only succeed: failures count only once in each period, and only after the first period, which is the time of
+a kubelet's first probe. Further successes that ``successThreshold`` requires are a period apart.
 """
 
 from __future__ import annotations
@@ -27,9 +26,12 @@ from yarl import URL
 
 from controlplane.base.clock import Clock
 from controlplane.base.low_ports import on_host
+from controlplane.base.text import printable
+from controlplane.kube.encoding.schema import kubernetes_version
 from controlplane.pb.k8s.core_v1_pb2 import Container, HTTPGetAction, Probe
 from controlplane.pb.k8s.intstr_pb2 import IntOrString
-from node.runtime.base import ContainerRuntimeError, Runtime
+from node.environment import expand
+from node.runtime.base import ContainerRuntimeError, ExecTimeoutError, Runtime
 
 __all__ = [
     "ProbeKind",
@@ -46,9 +48,14 @@ log = logging.getLogger("quarterdeck.probes")
 
 _FAST_FIRST_S: Final = 0.1
 _FAST_GROWTH: Final = 1.5
+#: A sleep may end this much too early, because of the resolution of timers.
+_EARLY_S: Final = 0.005
 #: The limit of Go's HTTP client, which Kubernetes uses.
 _REDIRECTS_MAX: Final = 10
-_BODY_BYTES_MAX: Final = 1024
+_REDIRECTS: Final = (301, 302, 303, 307, 308)
+_BODY_BYTES_MAX: Final = 10 * 1024
+#: The number of attempts in each period while a probe cannot be run at all.
+_TRIES: Final = 3
 
 
 class ProbeKind(Enum):
@@ -61,10 +68,17 @@ class ProbeKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """The result of one probe."""
+    """The result of one probe.
+
+    Attributes:
+        is_unknown: the probe could not be run, so it counts neither as a success nor as a failure.
+        warning: what is doubtful about a success.
+    """
 
     ok: bool
     message: str = ""
+    is_unknown: bool = False
+    warning: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,45 +146,57 @@ async def run_probe(
     prober: Prober,
     clock: Clock,
     *,
-    on_outcome: Callable[[ProbeKind, ProbeOutcome, str], None],
-    on_failure: Callable[[ProbeKind, str], None],
+    on_outcome: Callable[[ProbeKind, ProbeOutcome], None],
+    on_result: Callable[[ProbeKind, ProbeResult], None],
+    age_s: float = 0.0,
+    is_ready: bool = False,
 ) -> None:
-    """Probe a container until this call is cancelled. A startup probe ends with its first outcome.
+    """Probe a container until this call is cancelled. A startup probe ends with its first outcome, and a liveness probe
+    when it has failed.
 
     Args:
-        on_outcome: is called when the outcome changes, with the message of the probe that has changed it.
-        on_failure: is called for each failure that counts.
+        on_outcome: is called when the outcome changes.
+        on_result: is called for each result that counts.
+        age_s: how long the container has run. ``initialDelaySeconds`` counts from its start.
+        is_ready: whether this readiness probe has succeeded before this call, for example under an earlier agent.
     """
     period_s = float(probe.periodSeconds or 10)
-    grace_until_s = clock.monotonic() + period_s
-    if probe.initialDelaySeconds > 0:
-        await clock.sleep(probe.initialDelaySeconds)
-    tracker = ProbeTracker(probe)
-    fast_s = _FAST_FIRST_S
-    # Failures in the first period do not count, because the process may not have opened its port yet.
-    counted_at_s = clock.monotonic()
+    delay_s = max(probe.initialDelaySeconds - age_s, 0.0)
+    # The process may not have opened its port yet, so failures in the first period do not count.
+    is_eager = kind is not ProbeKind.LIVENESS and not is_ready
+    counts_from_s = clock.monotonic() + (delay_s + period_s if is_eager else period_s - age_s)
+    if delay_s:
+        await clock.sleep(delay_s)
+    tracker, fast_s = ProbeTracker(probe), _FAST_FIRST_S
+    due_s = clock.monotonic()
     while True:
-        result = await prober.check(probe, target)
-        now = clock.monotonic()
-        waiting_for_first = kind is not ProbeKind.LIVENESS and tracker.outcome is not ProbeOutcome.SUCCESS
+        began_s = clock.monotonic()
+        is_due = began_s >= due_s - _EARLY_S
+        if is_due:  # as with a ticker, the period runs from start to start, and missed probes are not made up for
+            due_s += period_s * max((began_s - due_s) // period_s + 1, 1)
+        result = await _check(prober, probe, target, _TRIES if is_due else 1)
         before = tracker.outcome
-        if result.ok:
-            tracker.add(ok=True)
-        elif now - counted_at_s >= period_s if waiting_for_first else now >= grace_until_s:
-            counted_at_s = now
-            tracker.add(ok=False)
-            on_failure(kind, result.message)
+        if result.ok or (is_due and began_s >= counts_from_s - _EARLY_S):
+            on_result(kind, result)
+            if not result.is_unknown:
+                tracker.add(ok=result.ok)
+        if result.ok and is_eager:
+            is_eager, due_s, counts_from_s = False, began_s + period_s, began_s
         if tracker.outcome is not before:
-            on_outcome(kind, tracker.outcome, result.message)
-            if kind is ProbeKind.STARTUP:
+            on_outcome(kind, tracker.outcome)
+            if kind is ProbeKind.STARTUP or (kind is ProbeKind.LIVENESS and tracker.outcome is ProbeOutcome.FAILURE):
                 return
-        if waiting_for_first and not result.ok:
-            await clock.sleep(min(fast_s, period_s))
-            fast_s *= _FAST_GROWTH
-        elif waiting_for_first and tracker.outcome is ProbeOutcome.UNDECIDED:
-            await clock.sleep(min(_FAST_FIRST_S, period_s))
-        else:
-            await clock.sleep(period_s)
+        pause_s = max(due_s - clock.monotonic(), 0.0)
+        await clock.sleep(min(fast_s, pause_s) if is_eager else pause_s)
+        fast_s = min(fast_s * _FAST_GROWTH, period_s)
+
+
+async def _check(prober: Prober, probe: Probe, target: ProbeTarget, tries: int) -> ProbeResult:
+    for _ in range(tries):
+        result = await prober.check(probe, target)
+        if not result.is_unknown:
+            break
+    return result
 
 
 class RealProber:
@@ -186,62 +212,95 @@ class RealProber:
             self._http = None
 
     async def check(self, probe: Probe, target: ProbeTarget) -> ProbeResult:
-        """Probe a container once. If the probe cannot run, it counts as failed, and the message is the reason."""
+        """Probe a container once. If the probe cannot be run, the result is unknown, and the message is the reason."""
         timeout_s = float(probe.timeoutSeconds or 1)
         handler = probe.handler
         try:
             if handler.HasField("httpGet"):
-                return await self._get(handler.httpGet, target, timeout_s)
+                return await self._get(handler.httpGet, target, timeout_s, "probe")
             if handler.HasField("tcpSocket"):
                 host = handler.tcpSocket.host or target.ip
                 return await _connect(host, target.port(handler.tcpSocket.port), timeout_s)
             if handler.HasField("exec"):
-                argv = list(handler.exec.command)
+                # As in Kubernetes, only literal values replace $(NAME) here.
+                variables = {one.name: one.value for one in target.container.env}
+                argv = [expand(word, variables) for word in handler.exec.command]
                 result = await self._runtime.exec_sync(target.container_id, argv, timeout_s)
                 return ProbeResult(result.exit_code == 0, result.output.strip() or f"exit code {result.exit_code}")
             if handler.HasField("grpc"):
                 host, port = on_host(target.ip, handler.grpc.port)
-                return await _ask_health(f"{host}:{port}", handler.grpc.service, timeout_s)
+                return await _ask_health(_address(host, port), handler.grpc.service, timeout_s)
+        except ExecTimeoutError as error:
+            return ProbeResult(ok=False, message=f"command timed out: {error}")
         except (ValueError, ContainerRuntimeError) as error:
-            return ProbeResult(ok=False, message=str(error))
+            return ProbeResult(ok=False, message=str(error), is_unknown=True)
         return ProbeResult(
             ok=False, message="this kind of probe is not supported: want exec, grpc, httpGet or tcpSocket"
         )
 
     async def get(self, action: HTTPGetAction, target: ProbeTarget, timeout_s: float) -> ProbeResult:
-        """Send the HTTP GET request of a hook."""
+        """Send the HTTP GET request of a hook. As in Kubernetes, an answer with any status is a success."""
         try:
-            return await self._get(action, target, timeout_s)
+            return await self._get(action, target, timeout_s, "lifecycle")
         except ValueError as error:
             return ProbeResult(ok=False, message=str(error))
 
-    async def _get(self, action: HTTPGetAction, target: ProbeTarget, timeout_s: float) -> ProbeResult:
-        scheme = (action.scheme or "HTTP").lower()
-        url = f"{scheme}://{action.host or target.ip}:{target.port(action.port)}/{action.path.lstrip('/')}"
-        headers = {"User-Agent": "kube-probe/quarterdeck", "Accept": "*/*"}
-        headers.update((header.name, header.value) for header in action.httpHeaders)
+    async def _get(self, action: HTTPGetAction, target: ProbeTarget, timeout_s: float, purpose: str) -> ProbeResult:
+        address = _address(action.host or target.ip, target.port(action.port))
+        at = url = f"{(action.scheme or 'HTTP').lower()}://{address}/{action.path.removeprefix('/')}"
+        headers = _headers(action, purpose)
         if self._http is None:
             # Do not reuse connections, because a probe tests whether the container accepts a *new* client.
-            self._http = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True, limit=0))
-        at = url
+            self._http = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(force_close=True, limit=0),
+                cookie_jar=aiohttp.DummyCookieJar(),
+                skip_auto_headers=("Accept", "Accept-Encoding", "User-Agent"),
+                auto_decompress=False,
+                timeout=aiohttp.ClientTimeout(total=None),
+            )
+        is_answered = False
         try:
             async with asyncio.timeout(timeout_s):
-                for _ in range(_REDIRECTS_MAX + 1):
-                    async with self._http.get(
-                        _moved(at), headers=headers, allow_redirects=False, ssl=False
-                    ) as response:
-                        await response.content.read(_BODY_BYTES_MAX)
-                        location = response.headers.get("Location", "") if 300 <= response.status < 400 else ""
+                for _ in range(_REDIRECTS_MAX):
+                    async with self._http.get(_moved(at), headers=headers, allow_redirects=False, ssl=False) as answer:
+                        location = answer.headers.get("Location", "") if answer.status in _REDIRECTS else ""
                         at = urljoin(at, location)
-                    # A redirect to another host counts as success, because the other host's health does not matter.
-                    if not location or urlsplit(at).hostname != urlsplit(url).hostname:
-                        ok = 200 <= response.status < 400
-                        return ProbeResult(ok, "" if ok else f"HTTP probe failed with statuscode: {response.status}")
-            return ProbeResult(ok=False, message=f'Get "{url}": stopped after {_REDIRECTS_MAX} redirects')
+                        # A redirect to another host is not followed, because that host's health does not matter.
+                        if not location or urlsplit(at).hostname != urlsplit(url).hostname:
+                            is_answered = True
+                            return await _judged(answer) if purpose == "probe" else ProbeResult(ok=True)
+                    if urlsplit(location).netloc:
+                        headers = [one for one in headers if one[0].lower() != "host"]
+            why = f"stopped after {_REDIRECTS_MAX} redirects"
         except TimeoutError:
-            return ProbeResult(ok=False, message=f'Get "{url}": no answer within {timeout_s:g} s')
+            why = f"no answer within {timeout_s:g} s"
         except (aiohttp.ClientError, OSError) as error:
-            return ProbeResult(ok=False, message=f'Get "{url}": {_no_answer(error)}')
+            why = _no_answer(error)
+        return ProbeResult(ok=False, message=f'Get "{url}": {why}', is_unknown=is_answered)
+
+
+def _address(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _headers(action: HTTPGetAction, purpose: str) -> list[tuple[str, str]]:
+    """Return the headers of a request. A header of the pod replaces a default; with an empty value it removes it."""
+    defaults = {"User-Agent": f"kube-{purpose}/{kubernetes_version()}", "Accept": "*/*"}
+    own = [(header.name.title(), header.value) for header in action.httpHeaders]
+    headers = [one for one in defaults.items() if one[0] not in dict(own)] + own
+    return [(name, value) for name, value in headers if value or name not in (*defaults, "Host")]
+
+
+async def _judged(answer: aiohttp.ClientResponse) -> ProbeResult:
+    """Read the beginning of an answer, and decide by its status."""
+    body = b""
+    while len(body) < _BODY_BYTES_MAX and (more := await answer.content.read(_BODY_BYTES_MAX - len(body))):
+        body += more
+    if not 200 <= answer.status < 400:
+        return ProbeResult(ok=False, message=f"HTTP probe failed with statuscode: {answer.status}")
+    text = printable(body[:200].decode(errors="replace").strip())
+    warning = f"Probe terminated redirects, Response body: {text}" if answer.status >= 300 else ""
+    return ProbeResult(ok=True, warning=warning)
 
 
 def _moved(url: str) -> str | URL:
@@ -254,7 +313,8 @@ def _moved(url: str) -> str | URL:
 async def _ask_health(address: str, service: str, timeout_s: float) -> ProbeResult:
     """Probe with gRPC's health protocol, without TLS. Each probe opens a new channel, because it tests whether the
     container accepts a new client."""
-    options = (("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1))
+    agent = f"kube-probe/{kubernetes_version()}"
+    options = (("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1), ("grpc.primary_user_agent", agent))
     async with grpc.aio.insecure_channel(address, options=options) as channel:
         check = channel.unary_unary(
             "/grpc.health.v1.Health/Check",

@@ -46,9 +46,8 @@ __all__ = ["AgentServer"]
 
 log = logging.getLogger("quarterdeck.audit")
 
-_CHUNK_BYTES: Final = 64 * 1024
-#: The interval at which the sizes of the containers' logs are recorded.
-_LOOK_S: Final = 1.0
+#: What a kubelet says instead of the reason why a container waits.
+_WAITING: Final = {"ErrImagePull": "image can't be pulled", "ImagePullBackOff": "trying and failing to pull image"}
 _GRPC_CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 
 _OPTIONS: Final = ServerOptions(
@@ -95,7 +94,6 @@ class AgentServer(AgentServicer):
         self._exec = ExecServer(
             lambda start: self._container_id(start.namespace, start.pod, start.container), runtime, clock
         )
-        self._log_times = logs.LogTimes()
         self._connections = Connections(pods)
         self._usage = UsageMeter(pods, runtime, clock)
         self._https: HttpsApi | None = None
@@ -123,7 +121,7 @@ class AgentServer(AgentServicer):
                 f"--listen {listen}: the address cannot be bound; stop what uses the port, or choose another"
             ) from error
         await self._server.start()
-        self._watching = [asyncio.create_task(self._usage.run()), asyncio.create_task(self._watch_logs())]
+        self._watching = [asyncio.create_task(self._usage.run())]
 
     async def stop(self) -> None:
         """Close the port, and end all streams."""
@@ -148,14 +146,13 @@ class AgentServer(AgentServicer):
             container_id = self._container_id(
                 request.namespace, request.pod, request.container, previous=request.previous
             )
-            if request.timestamps and not self._runtime.status(container_id).log_is_cri:
-                raise StatusError(
-                    Code.INVALID_ARGUMENT,
-                    "timestamps: containers of the process runtime write their logs directly, so the lines have no "
-                    "time",
-                )
-            async for chunk in self._stream(container_id, request):
-                await context.write(LogChunk(data=chunk))
+            left = request.limit_bytes if request.HasField("limit_bytes") else sys.maxsize
+            async with aclosing(self._output(container_id, request)) as chunks:
+                async for chunk in chunks:
+                    await context.write(LogChunk(data=chunk[:left]))
+                    left -= len(chunk)
+                    if left <= 0:
+                        return
 
         await self._serve("Logs", context, send)
 
@@ -250,55 +247,35 @@ class AgentServer(AgentServicer):
             )
         container_id = worker.container_id(container, previous=previous)
         if container_id is None:
-            why = f'container "{container}" in pod "{pod}" is waiting to start: {worker.waits_for(container)}'
+            reason = worker.waits_for(container)
+            why = f'container "{container}" in pod "{pod}" is waiting to start: {_WAITING.get(reason, reason)}'
             if previous:
                 why = f'previous terminated container "{container}" in pod "{pod}" not found'
             raise StatusError(Code.INVALID_ARGUMENT, why)
         return container_id
 
-    async def _watch_logs(self) -> None:
-        while True:
-            self._log_times.look(one.log_path for one in self._runtime.list_containers() if one.log_path.name)
-            await self._clock.sleep(_LOOK_S)
-
-    async def _stream(self, container_id: str, request: LogsRequest) -> AsyncIterator[bytes]:
-        left = request.limit_bytes if request.HasField("limit_bytes") else sys.maxsize
-        log_is_cri = self._runtime.status(container_id).log_is_cri
-        async with (
-            aclosing(self._all(container_id, request)) as chunks,
-            aclosing(cri_logs.read(chunks, timestamps=request.timestamps, since_ms=request.since_ms)) as lines,
-        ):
-            async for chunk in lines if log_is_cri else chunks:
-                yield chunk[:left]
-                left -= len(chunk)
-                if left <= 0:
-                    return
-
-    async def _all(self, container_id: str, request: LogsRequest) -> AsyncGenerator[bytes, None]:
-        path = self._runtime.status(container_id).log_path
-        files = logs.generations(path)
-        plan = [(file, 0) for file in files]
-        if files and request.HasField("since_ms"):
-            plan = self._log_times.since(path, request.since_ms)
-        if files and request.HasField("tail_lines"):
-            plan = logs.later(plan, logs.tail(files, request.tail_lines))
-        offset = 0
-        for file, begin in plan:
-            if file == path:
-                offset = begin
-                continue
-            async for chunk in logs.follow(file, begin, ended=_yes, clock=self._clock, chunk_bytes=_CHUNK_BYTES):
-                yield chunk
-        ended = self._has_ended(container_id) if request.follow else _yes
-        async for chunk in logs.follow(path, offset, ended=ended, clock=self._clock, chunk_bytes=_CHUNK_BYTES):
-            yield chunk
-
-    def _has_ended(self, container_id: str) -> Any:
+    async def _output(self, container_id: str, request: LogsRequest) -> AsyncGenerator[bytes, None]:
         def ended() -> bool:
-            known = {info.id: info.state for info in self._runtime.list_containers()}
-            return known.get(container_id, ContainerState.EXITED) is ContainerState.EXITED
+            running = (one.id for one in self._runtime.list_containers() if one.state is not ContainerState.EXITED)
+            return not request.follow or container_id not in running
 
-        return ended
+        info, clock = self._runtime.status(container_id), self._clock
+        tail_lines = request.tail_lines if request.HasField("tail_lines") else None
+        if info.log_is_cri:
+            source = cri_logs.follow(info.log_path, tail_lines, ended=ended, clock=clock)
+            output = cri_logs.read(source, timestamps=request.timestamps, since_ms=request.since_ms)
+        else:
+            source = output = logs.read(
+                info.log_path,
+                ended=ended,
+                clock=clock,
+                tail_lines=tail_lines,
+                since_ms=request.since_ms or None,
+                timestamps=request.timestamps,
+            )
+        async with aclosing(source), aclosing(output):
+            async for chunk in output:
+                yield chunk
 
 
 def _check_caller(caller: Identity | None, method: str) -> None:
@@ -307,7 +284,3 @@ def _check_caller(caller: Identity | None, method: str) -> None:
     if caller is None or not (caller.kind is IdentityKind.MEMBER or caller.is_admin):
         log.warning("event=denied caller=%r method=%s", str(caller), method)
         raise StatusError(Code.PERMISSION_DENIED, f"only replicas and administrators may call an agent, not {caller}")
-
-
-def _yes() -> bool:
-    return True

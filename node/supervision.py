@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Final
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import Any, Final
 
 from controlplane.pb.k8s.core_v1_pb2 import Container, Probe
 from node import metrics
@@ -17,16 +19,19 @@ from node.container_end import end_container
 from node.hooks import run_hook
 from node.pod_scope import PodScope
 from node.pod_status import ContainerView
-from node.probes import ProbeKind, ProbeOutcome, ProbeTarget, run_probe
-from node.reconcile import GRACE_S_MAX
+from node.probes import ProbeKind, ProbeOutcome, ProbeResult, ProbeTarget, run_probe
+from node.reconcile import GRACE_S_MAX, grace_s_of
+from node.restart import policy_of
 from node.runtime.base import ContainerInfo
 
-__all__ = ["supervise"]
+__all__ = ["supervise", "watching_the_end"]
 
 log = logging.getLogger("quarterdeck.pods")
 
 #: The time limit of a postStart hook. Kubernetes has none, so this one is longer than any reasonable hook.
 _POST_START_S_MAX: Final = 86_400.0
+#: Even if the pod has no grace period, an unhealthy container gets its stop signal and this much time.
+_GRACE_S_MIN: Final = 2.0
 
 
 async def supervise(
@@ -38,70 +43,105 @@ async def supervise(
     Args:
         new: whether the container was just started, and not adopted. Only then does its postStart hook run.
     """
-    probing = asyncio.get_running_loop().create_task(_probe(scope, container, view, current, new))
-    try:
+    async with _beside(scope, current, _RunProbes(scope, container, view, current).run(new=new)):
         return await scope.deps.runtime.wait(current.id)
+
+
+def watching_the_end(
+    scope: PodScope, container: Container, view: ContainerView, current: ContainerInfo
+) -> AbstractAsyncContextManager[None]:
+    """Continue the readiness probe of a container while its pod terminates, so that it can ask for no more traffic."""
+    return _beside(scope, current, _RunProbes(scope, container, view, current).follow_readiness())
+
+
+@asynccontextmanager
+async def _beside(scope: PodScope, current: ContainerInfo, probing: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+    """Run the probes of a container during a block, and record the times of its output if its log has none."""
+    tasks = [asyncio.create_task(probing)]
+    if current.log_path.name and not current.log_is_cri:
+        tasks.append(asyncio.create_task(scope.deps.log_watcher.watch(current.log_path, scope.deps.clock)))
+    try:
+        yield
     finally:
-        probing.cancel()
-        (failed,) = await asyncio.gather(probing, return_exceptions=True)
-        if isinstance(failed, Exception):
-            log.error("cannot probe the container pod=%s container=%s", scope.uid, container.name, exc_info=failed)
+        for task in tasks:
+            task.cancel()
+        for failed in await asyncio.gather(*tasks, return_exceptions=True):
+            if isinstance(failed, Exception):
+                log.error("cannot probe the container pod=%s container=%s", scope.uid, current.name, exc_info=failed)
 
 
-async def _probe(scope: PodScope, container: Container, view: ContainerView, current: ContainerInfo, new: bool) -> None:
-    target = ProbeTarget(ip=scope.ip, container=container, container_id=current.id)
-    if new and container.lifecycle.HasField("postStart") and not await _post_start(scope, container, target):
-        await end_container(scope, container, current, _grace_s(scope, Probe()))
-        return
-    unhealthy = asyncio.Event()
-    failed = Probe()
+class _RunProbes:
+    """The probes of one run of a container."""
 
-    def on_outcome(kind: ProbeKind, outcome: ProbeOutcome, message: str) -> None:
-        success = outcome is ProbeOutcome.SUCCESS
-        if kind is ProbeKind.READINESS:
-            view.ready = success
-        elif kind is ProbeKind.STARTUP and success:
-            view.started = True
-        elif not success:
-            failed.CopyFrom(container.livenessProbe if kind is ProbeKind.LIVENESS else container.startupProbe)
-            unhealthy.set()
-        scope.changed()
+    def __init__(self, scope: PodScope, container: Container, view: ContainerView, current: ContainerInfo) -> None:
+        self._scope = scope
+        self._container = container
+        self._view = view
+        self._current = current
+        self._target = ProbeTarget(ip=scope.ip, container=container, container_id=current.id)
 
-    def on_failure(kind: ProbeKind, message: str) -> None:
-        meta = scope.pod.metadata
-        metrics.PROBES.labels(kind.value, "failed", container.name, meta.name, meta.namespace).inc()
-        scope.event("Warning", "Unhealthy", f"{kind.value} probe failed: {message}")
-
-    async def probe(kind: ProbeKind) -> None:
-        spec = {
-            ProbeKind.STARTUP: container.startupProbe,
-            ProbeKind.READINESS: container.readinessProbe,
-            ProbeKind.LIVENESS: container.livenessProbe,
-        }[kind]
-        await run_probe(
-            kind,
-            spec,
-            target,
-            scope.deps.prober,
-            scope.deps.clock,
-            on_outcome=on_outcome,
-            on_failure=on_failure,
-        )
-
-    async with asyncio.TaskGroup() as group:
-        group.create_task(_kill_when(unhealthy, scope, container, current, failed))
+    async def run(self, *, new: bool) -> None:
+        scope, container, view = self._scope, self._container, self._view
+        if new and container.lifecycle.HasField("postStart") and not await _post_start(scope, container, self._target):
+            await end_container(scope, container, self._current, _grace_s(scope, Probe()))
+            return
         if container.HasField("startupProbe") and not view.started:
-            await probe(ProbeKind.STARTUP)
-            if unhealthy.is_set():
+            await self._probe(ProbeKind.STARTUP, container.startupProbe)
+            if not view.started:
+                await self._kill(ProbeKind.STARTUP, container.startupProbe)
                 return
         view.started = True
         if not container.HasField("readinessProbe"):
             view.ready = True
         scope.changed()
-        if container.HasField("readinessProbe"):
-            group.create_task(probe(ProbeKind.READINESS))
-        if container.HasField("livenessProbe"):
-            group.create_task(probe(ProbeKind.LIVENESS))
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.follow_readiness())
+            if container.HasField("livenessProbe"):
+                await self._probe(ProbeKind.LIVENESS, container.livenessProbe)
+                await self._kill(ProbeKind.LIVENESS, container.livenessProbe)
+
+    async def follow_readiness(self) -> None:
+        if self._view.started and self._container.HasField("readinessProbe"):
+            await self._probe(ProbeKind.READINESS, self._container.readinessProbe)
+
+    async def _probe(self, kind: ProbeKind, probe: Probe) -> None:
+        deps, started_ms = self._scope.deps, self._current.started_at_ms
+        await run_probe(
+            kind,
+            probe,
+            self._target,
+            deps.prober,
+            deps.clock,
+            age_s=max(deps.clock.wall_ms() - started_ms, 0) / 1000 if started_ms else 0.0,
+            is_ready=kind is ProbeKind.READINESS and self._view.ready,
+            on_outcome=self._on_outcome,
+            on_result=self._on_result,
+        )
+
+    def _on_outcome(self, kind: ProbeKind, outcome: ProbeOutcome) -> None:
+        if kind is ProbeKind.READINESS:
+            self._view.ready = outcome is ProbeOutcome.SUCCESS
+        elif kind is ProbeKind.STARTUP:
+            self._view.started = outcome is ProbeOutcome.SUCCESS
+        self._scope.changed()
+
+    def _on_result(self, kind: ProbeKind, result: ProbeResult) -> None:
+        scope, meta = self._scope, self._scope.pod.metadata
+        if result.is_unknown:
+            why = f"{kind.value} probe errored and resulted in unknown state: {result.message}"
+            scope.event("Warning", "Unhealthy", why)
+        elif not result.ok:
+            metrics.PROBES.labels(kind.value, "failed", self._container.name, meta.name, meta.namespace).inc()
+            scope.event("Warning", "Unhealthy", f"{kind.value} probe failed: {result.message}")
+        elif result.warning:
+            scope.event("Warning", "ProbeWarning", f"{kind.value} probe warning: {result.warning}")
+
+    async def _kill(self, kind: ProbeKind, probe: Probe) -> None:
+        scope, container = self._scope, self._container
+        self._view.is_unhealthy = True
+        then = "" if policy_of(scope.pod, container) == "Never" else ", will be restarted"
+        scope.event("Normal", "Killing", f"Container {container.name} failed {kind.value.lower()} probe{then}")
+        await end_container(scope, container, self._current, _grace_s(scope, probe))
 
 
 async def _post_start(scope: PodScope, container: Container, target: ProbeTarget) -> bool:
@@ -119,17 +159,8 @@ async def _post_start(scope: PodScope, container: Container, target: ProbeTarget
     return not wrong
 
 
-async def _kill_when(
-    unhealthy: asyncio.Event, scope: PodScope, container: Container, current: ContainerInfo, failed: Probe
-) -> None:
-    await unhealthy.wait()
-    message = f"Container {container.name} failed its liveness or startup probe, will be restarted"
-    scope.event("Normal", "Killing", message)
-    await end_container(scope, container, current, _grace_s(scope, failed))
-
-
 def _grace_s(scope: PodScope, probe: Probe) -> float:
     """Return the grace period of a probe, or else that of the pod."""
     if probe.HasField("terminationGracePeriodSeconds"):
         return min(float(probe.terminationGracePeriodSeconds), GRACE_S_MAX)
-    return min(float(scope.pod.spec.terminationGracePeriodSeconds or 30), GRACE_S_MAX)
+    return max(grace_s_of(scope.pod), _GRACE_S_MIN)

@@ -8,6 +8,7 @@ terminal. It ends when all processes have closed the terminal.
 
 from __future__ import annotations
 
+import fcntl
 import os
 import select
 import sys
@@ -49,8 +50,12 @@ def main() -> None:
 
 def _log(printed: bytes) -> None:
     try:
-        while printed:
-            printed = printed[os.write(1, printed) :]
+        fcntl.flock(1, fcntl.LOCK_EX)  # the agent may be about to truncate the log
+        try:
+            while printed:
+                printed = printed[os.write(1, printed) :]
+        finally:
+            fcntl.flock(1, fcntl.LOCK_UN)
     except OSError:
         pass  # the disk is full; the container keeps running, as it does without a terminal
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 from pathlib import Path
 
 import pytest
@@ -34,20 +33,16 @@ def test_a_short_log_is_left_alone(tmp_path: Path) -> None:
     assert not rotate(tmp_path / "none", bytes_max=50, files_max=3)
 
 
-def test_older_logs_stay_when_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_logs_stay_when_the_disk_is_full(tmp_path: Path) -> None:
     """Regression: on a full disk, each attempt to rotate the log deleted an older file."""
-
-    def refuse(_source: Path, target: Path) -> None:
-        target.write_bytes(b"x")
-        raise OSError(errno.ENOSPC, "no space")
 
     path = tmp_path / "0.log"
     path.write_bytes(b"x" * 100)
     path.with_name("0.log.1").write_bytes(b"older")
-    monkeypatch.setattr("shutil.copyfile", refuse)
-    with pytest.raises(OSError, match="no space"):
+    path.with_name("0.log.new").symlink_to("/dev/full")
+    with pytest.raises(OSError, match="No space"):
         rotate(path, bytes_max=50, files_max=2)
-    assert {one.name: one.stat().st_size for one in tmp_path.iterdir()} == {"0.log": 100, "0.log.1": 5}
+    assert {one.name: one.stat().st_size for one in generations(path)} == {"0.log": 100, "0.log.1": 5}
 
 
 @pytest.mark.parametrize(

@@ -52,8 +52,8 @@ async def observe(
             TARGET,
             prober,
             clock,
-            on_outcome=lambda _k, outcome, _m: outcomes.append((at(), outcome)),
-            on_failure=lambda _k, _m: failures.append(at()),
+            on_outcome=lambda _k, outcome: outcomes.append((at(), outcome)),
+            on_result=lambda _k, result: None if result.ok else failures.append(at()),
         )
     )
     await clock.run_for(for_s)
@@ -256,7 +256,7 @@ async def test_a_port_name_that_does_not_exist_is_said(prober: RealProber) -> No
     probe.handler.tcpSocket.port.type = 1
     probe.handler.tcpSocket.port.strVal = "nope"
     result = await prober.check(probe, TARGET)
-    assert (result.ok, "nope" in result.message) == (False, True)
+    assert (result.is_unknown, "nope" in result.message) == (True, True)
 
 
 @pytest.mark.parametrize("kind", ["tcpSocket", "httpGet"])

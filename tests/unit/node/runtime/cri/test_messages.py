@@ -271,8 +271,8 @@ async def test_a_log_is_read_as_it_was_printed(chunk_bytes: int) -> None:
 async def test_each_line_can_have_its_time() -> None:
     assert (await printed(timestamps=True)).splitlines() == [
         b"2026-01-02T03:04:05.000000001Z one",
-        b"2026-01-02T03:04:06.5Z two",
-        b"2026-01-02T04:04:07+01:00 ",
+        b"2026-01-02T03:04:06.500000000Z two",
+        b"2026-01-02T03:04:07.000000000Z ",
     ]
 
 
