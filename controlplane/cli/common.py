@@ -6,10 +6,11 @@ import asyncio
 import os
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, replace
 from functools import wraps
 from pathlib import Path
-from typing import IO, Any, NoReturn, ParamSpec, Protocol, TypeVar
+from typing import IO, TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypeVar
 
 import click
 from rich.console import Console
@@ -23,6 +24,9 @@ from controlplane.local import hints
 from controlplane.local.cluster import FOLDER, LocalCluster
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.tls import Reloader, TlsFiles
+
+if TYPE_CHECKING:
+    from controlplane.client.http_client import HttpClient
 
 __all__ = [
     "EXIT_INTERRUPTED",
@@ -102,6 +106,7 @@ class CliSettings:
             TLS.
         namespace: the namespace for commands that name none. Empty: ``default``.
         connect: creates the client for endpoints, instead of GrpcClient.
+        connect_http: the same for the client of the HTTP API.
     """
 
     endpoints: tuple[str, ...] = ()
@@ -109,6 +114,7 @@ class CliSettings:
     tls: TlsFiles | None = None
     connect: Callable[[Sequence[str]], Client] | None = None
     namespace: str = ""
+    connect_http: Callable[[Sequence[str]], AbstractAsyncContextManager[HttpClient]] | None = None
 
     @classmethod
     def said(
@@ -169,10 +175,24 @@ class CliSettings:
         if self.connect is not None:
             return self.connect(endpoints)
         credentials = self.credentials()
+        self._start_looking()
+        return GrpcClient(endpoints, credentials=credentials)
+
+    def http(self) -> AbstractAsyncContextManager[HttpClient]:
+        """Return a client of the cluster's HTTP API, which serves discovery and Tables."""
+        from controlplane.client.http_client import HttpClient  # a slow import: aiohttp
+
+        endpoints = self.resolve_endpoints()
+        if self.connect_http is not None:
+            return self.connect_http(endpoints)
+        credentials = self.credentials()
+        self._start_looking()
+        return HttpClient(endpoints, credentials)
+
+    def _start_looking(self) -> None:
         context = click.get_current_context(silent=True)
         if context is not None:
             context.meta[_LOOK] = asyncio.create_task(self._look(context, asyncio.current_task()))
-        return GrpcClient(endpoints, credentials=credentials)
 
     async def _look(self, context: click.Context, command: asyncio.Task[Any] | None) -> None:
         """End the command if it waits for an answer that cannot come."""

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
-from typing import Any
+from textwrap import indent as indented
+from typing import TYPE_CHECKING
 
 import click
 
-from controlplane.api.codec import to_dict
 from controlplane.base.text import printable
-from controlplane.cli.common import Client, coroutine, err, settings_of
-from controlplane.cli.get import list_all
-from controlplane.cli.kinds import KindType, targets
+from controlplane.cli.common import coroutine, err, settings_of
+from controlplane.cli.kinds import KindType, discover, kind_of, targets
+from controlplane.cli.objects import Found, ObjectPrinter, ObjectQuery
 from controlplane.cli.options import namespace_option
-from controlplane.cli.printers import headings, row
-from controlplane.cli.tables import table
-from controlplane.kube.kinds import KindInfo, info_of
-from controlplane.pb.k8s.core_v1_pb2 import Event, Pod
+
+if TYPE_CHECKING:
+    from controlplane.client.http_client import HttpClient
 
 __all__ = ["describe", "outline"]
 
@@ -36,7 +34,7 @@ def outline(value: object, indent: int = 0, *, verbatim: bool = False) -> list[s
     lines: list[str] = []
     if isinstance(value, dict):
         for key, inner in value.items():
-            if key in _HIDDEN or inner in ({}, []):
+            if key in _HIDDEN or inner in ({}, [], None):
                 continue
             label = f"{pad}{printable(key) if verbatim else key[:1].upper() + key[1:]}:"
             if isinstance(inner, (dict, list)):
@@ -76,46 +74,29 @@ def _lines(text: str) -> list[str]:
 @coroutine
 async def describe(context: click.Context, what: Sequence[str], namespace: str, selector: str) -> None:
     """Show objects in detail, with their events. Without a name, show all objects of the kind."""
-    wanted = targets(what)
-    client = settings_of(context).client()
-    number = 0
-    try:
-        for info, name in wanted:
-            where = namespace if info.namespaced else ""
-            if name:
-                found = [await client.get(info.message, name, namespace=where)]
-            else:
-                found, _ = await list_all(client, info, where, selector)
-            for obj in found:
-                if number:
-                    click.echo("\n")
-                number += 1
-                click.echo("\n".join(outline(to_dict(obj))))
-                if info.kind == "Node":
-                    await _pods_on(client, obj.metadata.name)
-                await _events_of(client, info, obj)
-        if not number:
-            err.print(f"No resources found in {namespace} namespace.")
-    finally:
-        await client.close()
+    separator = ""
+    async with settings_of(context).http() as http:
+        for info, name in targets(what, await discover(http)):
+            for found in (await ObjectQuery(info, namespace, name, "" if name else selector).read(http))[0]:
+                click.echo(separator + await _description(http, found))
+                separator = "\n\n"
+    if not separator:
+        err.print(f"No resources found in {namespace} namespace.")
 
 
-async def _pods_on(client: Client, node: str) -> None:
-    info = info_of(Pod)
-    pods, _ = await list_all(client, info, "", field_selector=f"spec.nodeName={node}")
-    rows = [row(info, pod, time.time(), wide=False, namespaces=True) for pod in pods]
-    text = table(headings(info, wide=False, namespaces=True), rows)
-    click.echo("Pods:\n" + "\n".join(f"  {line}" for line in text.splitlines()))
+async def _description(http: HttpClient, found: Found) -> str:
+    obj, meta, kind = found.obj, found.obj["metadata"], (found.info.api_version, found.info.kind)
+    if kind == ("v1", "Secret"):  # as by kubectl, show only the sizes of the values
+        obj["data"] = {key: f"{len(text.rstrip('=')) * 3 // 4} bytes" for key, text in obj.get("data", {}).items()}
+    lines = outline(obj)
+    if kind == ("v1", "Node"):
+        lines.append(await _related(http, "Pods", "", f"spec.nodeName={meta['name']}"))
+    about = f"involvedObject.kind={found.info.kind},involvedObject.name={meta['name']}"
+    return "\n".join([*lines, await _related(http, "Events", meta.get("namespace", "default"), about)])
 
 
-async def _events_of(client: Client, info: KindInfo, obj: Any) -> None:
-    fields = f"involvedObject.kind={info.kind},involvedObject.name={obj.metadata.name}"
-    event = info_of(Event)
-    found, _ = await list_all(client, event, obj.metadata.namespace or "default", field_selector=fields)
-    found.sort(key=lambda e: e.lastTimestamp.seconds)
-    rows = [row(event, e, time.time(), wide=False, namespaces=False) for e in found]
-    if rows:
-        text = table(headings(event, wide=False, namespaces=False), rows)
-        click.echo("Events:\n" + "\n".join(f"  {line}" for line in text.splitlines()))
-    else:
-        click.echo("Events:  <none>")
+async def _related(http: HttpClient, title: str, namespace: str, fields: str) -> str:
+    found, _ = await ObjectQuery(kind_of(title), namespace, fields=fields, as_table=True).read(http)
+    if not found:
+        return f"{title}:  <none>"
+    return f"{title}:\n{indented(ObjectPrinter(namespaces=not namespace).rows(found), '  ')}"

@@ -3,28 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, ConfigError
-from controlplane.base.rand import SystemRand
 from controlplane.cli.common import Client, coroutine, err, settings_of
-from controlplane.cli.kinds import KindType, short_names, targets
+from controlplane.cli.kinds import BUILT_IN, KindType, discover, kind_of, targets
+from controlplane.cli.objects import Found, ObjectPrinter, ObjectQuery
 from controlplane.cli.options import all_namespaces_option, namespace_option
-from controlplane.cli.show import Found, ObjectPrinter
 from controlplane.cli.tables import table
-from controlplane.client import ExpiredError, NotFoundError, UnavailableError, WatchType
-from controlplane.client.backoff import Backoff
-from controlplane.kube.kinds import KINDS, KindInfo, info_of
-from controlplane.pb.k8s.core_v1_pb2 import Event
+from controlplane.client import ExpiredError, NotFoundError, UnavailableError
+from controlplane.kube.kinds import KindInfo
+
+if TYPE_CHECKING:
+    from controlplane.client.http_client import HttpClient
 
 __all__ = ["api_resources", "events", "follow", "get", "list_all"]
 
 _PAGE = 500
-#: After this many consecutive failures, a watch reports that it is still trying.
-_FAILURES_QUIET = 5
+#: The pause before a watch that has ended is opened again.
+_PAUSE_S = 0.2
 
 
 @click.command()
@@ -53,60 +53,44 @@ async def get(
     no_headers: bool,
     ignore_not_found: bool,
 ) -> None:
-    """Show objects. Examples: qd get pods -o wide; qd get deploy/web -o yaml; qd get pods -l app=web -w"""
-    wanted = targets(what)
-    named = any(name for _, name in wanted)
-    if watch and len(wanted) > 1:
-        raise ConfigError("-w works with one kind or one object only")
-    if named and (selector or field_selector):
-        raise ConfigError("use either names or a selector, not both")
-    if named and all_namespaces:
-        raise ConfigError("-A cannot be used with a name: give the namespace with -n")
-    several = len({info for info, _ in wanted}) > 1
-    show = ObjectPrinter(output, namespaces=all_namespaces, headers=not no_headers, kind_in_name=several)
-    client = settings_of(context).client()
-    try:
+    """Show objects of any kind. Examples: qd get pods -o wide; qd get deploy/web -o yaml; qd get jobs -l app=web -w"""
+    async with settings_of(context).http() as http:
+        wanted = targets(what, await discover(http))
+        named = any(name for _, name in wanted)
+        if watch and len(wanted) > 1:
+            raise ConfigError("-w works with one kind or one object only")
+        if named and (selector or field_selector):
+            raise ConfigError("use either names or a selector, not both")
+        if named and all_namespaces:
+            raise ConfigError("-A cannot be used with a name: give the namespace with -n")
+        several = len({info for info, _ in wanted}) > 1
+        printer = ObjectPrinter(output, namespaces=all_namespaces, headers=not no_headers, kind_in_name=several)
         found: list[Found] = []
         missing: list[str] = []
-        version = ""
         for info, name in wanted:
-            where = _scope(info, namespace, all_namespaces)
-            if not name:
-                items, version = await list_all(client, info, where, selector, field_selector)
-                found += [(info, item) for item in items]
-                continue
+            chosen = ObjectQuery(
+                info, "" if all_namespaces else namespace, name, selector, field_selector, printer.tabular
+            )
             try:
-                found.append((info, await client.get(info.message, name, namespace=where)))
+                more, version = await chosen.read(http)
+                found += more
             except NotFoundError as error:
                 missing.append(error.message)
-        if len(wanted) == 1 and named:
-            for one in found:
-                show.single(one)
-        elif found or not show.tabular:
-            show.listed(found)
-        elif not (named or watch):
+        printer.show(found, as_list=len(wanted) > 1 or not named)
+        if printer.tabular and not (found or named or watch):
             namespaced = any(info.namespaced for info, _ in wanted) and not all_namespaces
             err.print(f"No resources found in {namespace} namespace." if namespaced else "No resources found.")
-        if watch and not missing:
-            info, name = wanted[0]
-            fields = f"metadata.name={name}" if name else field_selector
-            version = found[0][1].metadata.resourceVersion if name else version
-            where = _scope(info, namespace, all_namespaces)
-            await follow(client, show, info, where, selector, fields, version)
         if missing and not ignore_not_found:
             raise NotFoundError(Code.NOT_FOUND, "; ".join(missing), reason="NotFound")
-    finally:
-        await client.close()
-
-
-def _scope(info: KindInfo, namespace: str, all_namespaces: bool) -> str:
-    return namespace if info.namespaced and not all_namespaces else ""
+        if watch and not missing:
+            by_name = chosen._replace(name="", fields=f"metadata.name={chosen.name}")
+            await follow(http, printer, by_name if named else chosen, version)
 
 
 async def list_all(
     client: Client, info: KindInfo, namespace: str, selector: str = "", field_selector: str = ""
 ) -> tuple[list[Any], str]:
-    """Return all selected objects of a kind, and their revision. The pages are read at the same revision."""
+    """Return all selected objects of a built-in kind as messages, and the revision at which all pages are read."""
     items: list[Any] = []
     token = ""
     while True:
@@ -124,49 +108,30 @@ async def list_all(
             return items, page.resource_version
 
 
-async def follow(
-    client: Client,
-    show: ObjectPrinter,
-    info: KindInfo,
-    namespace: str,
-    selector: str,
-    field_selector: str,
-    version: str,
-) -> None:
+async def follow(http: HttpClient, printer: ObjectPrinter, chosen: ObjectQuery, version: str) -> None:
     """Print changes after ``version`` until interrupted.
 
     If a replica fails, the watch continues at the same revision on another replica. That revision may no longer exist,
     because it was compacted or is from before a restore. Then the objects are listed again, with a message.
     """
-    clock = SystemClock()
-    backoff = Backoff(SystemRand(), base_s=0.1, cap_s=2.0)
-    failures = 0
+    is_failing = False
     while True:
         try:
-            async with client.watch(
-                info.message,
-                namespace=namespace,
-                label_selector=selector,
-                field_selector=field_selector,
-                resource_version=version,
-            ) as stream:
-                async for event in stream:
-                    backoff.reset()
-                    failures = 0
-                    version = event.resource_version or version
-                    if event.object is None or event.type is WatchType.BOOKMARK:
-                        continue
-                    show.single((info, event.object))
+            if not version:
+                found, version = await chosen.read(http)
+                printer.show(found)
+            async for event in http.watch(*chosen.request(resourceVersion=version, allowWatchBookmarks="true")):
+                is_failing, version = False, event["object"]["metadata"]["resourceVersion"]
+                if event["type"] != "BOOKMARK":
+                    printer.show(chosen.found_in(event["object"]))
         except UnavailableError as error:
-            failures += 1  # another replica continues from the same revision
-            if failures == _FAILURES_QUIET:
-                err.print(f"watching {info.resource} failed, trying again: {error.message}")
+            if not is_failing:
+                err.print(f"watching {chosen.info.resource} failed, trying again: {error.message}")
+            is_failing = True
         except ExpiredError:
-            err.print(f"some changes to {info.resource} were missed; listing all again")
-            items, version = await list_all(client, info, namespace, selector, field_selector)
-            for item in items:
-                show.single((info, item))
-        await clock.sleep(backoff.next_s())
+            err.print(f"some changes to {chosen.info.resource} were missed; listing all again")
+            version = ""
+        await SystemClock().sleep(_PAUSE_S)
 
 
 @click.command()
@@ -178,30 +143,35 @@ async def follow(
 @coroutine
 async def events(context: click.Context, namespace: str, all_namespaces: bool, target: str, watch: bool) -> None:
     """List events, oldest first."""
-    fields = ""
-    if target:
-        info, name = targets([target])[0]
-        if not name:
-            raise ConfigError(f"--for {target}: must be KIND/NAME, such as pod/web-1")
-        fields = f"involvedObject.kind={info.kind},involvedObject.name={name}"
-    scope = "" if all_namespaces else namespace
-    event = info_of(Event)
-    show = ObjectPrinter(namespaces=all_namespaces)
-    client = settings_of(context).client()
-    try:
-        items, version = await list_all(client, event, scope, "", fields)
-        if items:
-            show.listed([(event, item) for item in items])
-        elif not watch:
-            err.print(f"No events found in {scope} namespace." if scope else "No events found.")
+    scope, printer = "" if all_namespaces else namespace, ObjectPrinter(namespaces=all_namespaces)
+    chosen = ObjectQuery(kind_of("events"), scope, as_table=True)
+    async with settings_of(context).http() as http:
+        if target:
+            info, name = targets([target], await discover(http))[0]
+            if not name:
+                raise ConfigError(f"--for {target}: must be KIND/NAME, such as pod/web-1")
+            chosen = chosen._replace(fields=f"involvedObject.kind={info.kind},involvedObject.name={name}")
+        found, version = await chosen.read(http)
+        printer.show(found)
         if watch:
-            await follow(client, show, event, scope, "", fields, version)
-    finally:
-        await client.close()
+            await follow(http, printer, chosen, version)
+        elif not found:
+            err.print(f"No events found in {scope} namespace." if scope else "No events found.")
 
 
 @click.command("api-resources")
-def api_resources() -> None:
-    """List the kinds that `qd` knows. `kubectl api-resources` lists all that the cluster serves."""
-    rows = [[i.resource, ",".join(short_names(i)), i.api_version, str(i.namespaced).lower(), i.kind] for i in KINDS]
-    click.echo(table(["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND"], rows))
+@click.pass_context
+@coroutine
+async def api_resources(context: click.Context) -> None:
+    """List the kinds that the cluster serves. Without a cluster, list the most common ones."""
+    try:
+        async with settings_of(context).http() as http:
+            served = await discover(http)
+    except ConfigError as error:
+        err.print(f"showing only the most common kinds: {error}")
+        served = BUILT_IN
+    rows: dict[str, list[str]] = {}
+    for info, (short_names, _) in served.items():
+        cells = [info.resource, ",".join(short_names), info.api_version, str(info.namespaced).lower(), info.kind]
+        rows.setdefault(info.qualified, cells)
+    click.echo(table(["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND"], list(rows.values())))

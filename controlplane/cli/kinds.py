@@ -1,26 +1,57 @@
-"""The names under which users can specify a kind: plural, singular and short name. Both ``deployment/web`` and ``deploy
-web`` are accepted."""
+"""The names under which users can specify a kind: plural, singular and short name, each also with its group. Both
+``deployment/web`` and ``deploy web`` are accepted."""
 
 from __future__ import annotations
 
 import difflib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
 
 import click
 from click.shell_completion import CompletionItem
 
-from controlplane.api import registry
 from controlplane.base.errors import ConfigError
 from controlplane.base.text import printable
-from controlplane.kube.kinds import KINDS, KindInfo, info_of
+from controlplane.kube.kinds import KINDS, KindInfo, info_of, names_of
 from controlplane.kube.objects import K8sObject
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
-__all__ = ["KindType", "PodType", "Target", "kind_of", "label_of", "row_of", "short_names", "targets", "title_of"]
+if TYPE_CHECKING:
+    from controlplane.client.http_client import HttpClient
 
-_SHORT = {kind.resource: kind.short_names for kind in registry.KINDS}
-#: The kinds that `get all` shows, as in kubectl.
-_ALL = ("pods", "services", "deployments", "replicasets")
+__all__ = [
+    "BUILT_IN",
+    "KindType",
+    "PodType",
+    "Served",
+    "discover",
+    "kind_of",
+    "label_of",
+    "row_of",
+    "targets",
+    "title_of",
+]
+
+#: Kinds, each with its short names and its categories. Of several kinds with the same name, the first one counts.
+Served = Mapping[KindInfo, tuple[Sequence[str], Sequence[str]]]
+#: The kinds that commands and completion know without asking the cluster.
+BUILT_IN: Served = {info: (names_of(info.api_version, info.kind)[3], ()) for info in KINDS}
+
+
+async def discover(http: HttpClient) -> Served:
+    """Return all kinds that the cluster serves. The core group, and the preferred version of each group, come first."""
+    served = {}
+    for path in ("/api", "/apis"):
+        found = await http.ask(
+            "GET", path, accept="application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
+        )
+        for group, version in ((one, version) for one in found["items"] for version in one.get("versions", ())):
+            api_version = f"{group['metadata'].get('name', '')}/{version['version']}".lstrip("/")
+            for one in version.get("resources", ()):
+                kind, namespaced = one.get("responseKind", {}).get("kind", ""), one["scope"] == "Namespaced"
+                info = KindInfo(Unstructured, kind, api_version, one["resource"], "unstructured", namespaced)
+                served[info] = one.get("shortNames") or (), one.get("categories") or ()
+    return served
 
 
 def _group(info: KindInfo) -> str:
@@ -45,62 +76,51 @@ def row_of(obj: K8sObject) -> KindInfo:
     return info_of(type(obj))
 
 
-_WORDS: dict[str, KindInfo] = {
-    word: info
-    for info in KINDS
-    for word in (
-        info.resource,
-        info.kind.lower(),
-        *_SHORT.get(info.resource, ()),
-        f"{info.resource}{_group(info)}",
-        title_of(info),
-    )
+def _words(served: Served) -> dict[str, KindInfo]:
+    """Return the kind for each word. A short name never hides the plural or the singular of another kind."""
+    names = [(info, name) for info in served for name in (info.resource, info.kind.lower())]
+    names += [(info, name) for info, (short_names, _) in served.items() for name in short_names]
+    return {
+        name + suffix: info
+        for info, name in reversed(names)
+        for suffix in ("", _group(info), f".{info.api_version.rpartition('/')[2]}{_group(info)}")
+    }
+
+
+#: The words that completion offers.
+_WORDS = {
+    word for word, info in _words(BUILT_IN).items() if "." not in word or word in (info.qualified, title_of(info))
 }
 
 
-def kind_of(word: str) -> KindInfo:
-    """Return the kind for a word.
-
-    Raises:
-        ConfigError: there is no such kind. The message suggests the most similar name, lists all kinds, and refers to
-            kubectl for others.
-    """
-    found = _WORDS.get(word.lower())
-    if found is None:
-        near = difflib.get_close_matches(word.lower(), _WORDS, n=1)
-        hint = f"; did you mean {near[0]!r}?" if near else "."
-        known = ", ".join(info.resource for info in KINDS)
-        raise ConfigError(f"qd does not know the kind {word!r}{hint} It knows {known}. Use kubectl for all others")
-    return found
+def kind_of(word: str, served: Served = BUILT_IN) -> KindInfo:
+    """Return the kind for a word. Raises ConfigError with the most similar name if there is no such kind."""
+    words = _words(served)
+    if word.lower() not in words:
+        near = difflib.get_close_matches(word.lower(), words, n=1)
+        hint = f"did you mean {near[0]!r}?" if near else "`qd api-resources` lists all kinds"
+        who = "this command does not take" if served is BUILT_IN else "the cluster does not serve"
+        raise ConfigError(f"{who} the kind {word!r}; {hint}")
+    return words[word.lower()]
 
 
-def short_names(info: KindInfo) -> Sequence[str]:
-    """Return the short names of a kind."""
-    return _SHORT.get(info.resource, ())
-
-
-Target = tuple[KindInfo, str]
-
-
-def targets(arguments: Sequence[str]) -> list[Target]:
-    """Parse ``("deploy", "a", "b")``, ``("deploy/a", "svc/b")`` or ``("pods,svc",)`` into kinds and names. An empty
-    name means all objects.
-
-    Raises:
-        ConfigError: the arguments have neither form.
-    """
+def targets(arguments: Sequence[str], served: Served = BUILT_IN) -> list[tuple[KindInfo, str]]:
+    """Parse ``("deploy", "a", "b")``, ``("deploy/a", "svc/b")``, ``("pods,svc",)`` or a category such as ``("all",)``
+    into kinds and names. An empty name means all objects. Raises ConfigError for other forms."""
     if not arguments:
-        raise ConfigError(f"give a kind: {', '.join(info.resource for info in KINDS)}")
+        raise ConfigError("give a kind, such as pods; `qd api-resources` lists all kinds")
     if any("/" in argument for argument in arguments):
         pairs = []
         for argument in arguments:
             word, separator, name = argument.partition("/")
             if not separator or not name:
                 raise ConfigError(f"{argument!r}: if one argument is KIND/NAME, all must be")
-            pairs.append((kind_of(word), name))
+            pairs.append((kind_of(word, served), name))
         return list(dict.fromkeys(pairs))
-    words = [part for word in arguments[0].split(",") for part in (_ALL if word.lower() == "all" else (word,))]
-    infos = list(dict.fromkeys(kind_of(word) for word in words))
+    infos: dict[KindInfo, None] = {}
+    for word in arguments[0].split(","):
+        members = [info.qualified for info, (_, categories) in served.items() if word.lower() in categories]
+        infos |= dict.fromkeys(kind_of(one, served) for one in members or [word])
     names = list(dict.fromkeys(arguments[1:])) or [""]
     return [(info, name) for info in infos for name in names]
 

@@ -5,28 +5,29 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.cli.common import Client, CommandError, api_error_text, coroutine, err, fail, settings_of
+from controlplane.cli.common import CommandError, api_error_text, coroutine, err, fail, settings_of
 from controlplane.cli.examples import ExampleFile
-from controlplane.cli.get import list_all
-from controlplane.cli.kinds import KindType, kind_of, label_of, row_of, targets, title_of
+from controlplane.cli.kinds import KindType, Served, discover, kind_of, label_of, row_of, targets, title_of
 from controlplane.cli.manifests import LIMIT_NOTE, Manifests, read_manifests, refusal_text
+from controlplane.cli.objects import ObjectQuery
 from controlplane.cli.options import Seconds, all_namespaces_option, namespace_option
 from controlplane.client import ApiError, NotFoundError, UnavailableError
-from controlplane.kube.kinds import KINDS, KindInfo, unwrap_any
+from controlplane.kube.kinds import unwrap_any
 from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyResponse
+
+if TYPE_CHECKING:
+    from controlplane.client.http_client import HttpClient
 
 __all__ = ["apply", "delete", "scale"]
 
 _WORD = {ApplyResponse.CREATED: "created", ApplyResponse.CONFIGURED: "configured", ApplyResponse.UNCHANGED: "unchanged"}
 _POLL_S = 0.1
 _recursive_option = click.option("--recursive", "-R", is_flag=True, help="With -f FOLDER: also read its subfolders.")
-
-#: An object to delete: its kind, its namespace (empty for cluster-scoped objects) and its name.
-_Chosen = tuple[KindInfo, str, str]
 
 
 @click.command()
@@ -112,112 +113,102 @@ async def delete(
     timeout_s: float,
     ignore_not_found: bool,
 ) -> None:
-    """Delete objects by name, by selector, or from manifests."""
+    """Delete objects of any kind by name, by selector, or from manifests."""
     if bool(what) == bool(filenames):
         raise ConfigError("nothing to delete: give KIND NAME, KIND/NAME, KIND -l SELECTOR, KIND --all, or -f FILE")
     grace = 0 if force else None if grace_period_s < 0 else grace_period_s
-    client = settings_of(context).client()
-    gone: list[tuple[_Chosen, str]] = []
+    options = {"gracePeriodSeconds": grace, "propagationPolicy": cascade.capitalize()}
+    gone: list[tuple[ObjectQuery, str]] = []
     missing: list[str] = []
     refused: list[str] = []
-    try:
+    async with settings_of(context).http() as http:
+        served = await discover(http)
         if filenames:
-            chosen, refused = _of_manifests(read_manifests(filenames, recursive=recursive), namespace)
+            chosen, refused = _of_manifests(read_manifests(filenames, recursive=recursive), namespace, served)
         else:
-            chosen = await _of_words(client, what, namespace, all_namespaces, selector, everything)
-        for info, where, name in chosen:
+            wanted = [ObjectQuery(info, namespace, name, selector) for info, name in targets(what, served)]
+            chosen = await _selected(http, wanted, all_namespaces=all_namespaces, everything=everything)
+        for one in chosen:
             try:
-                last = await client.delete(
-                    info.message,
-                    name,
-                    namespace=where,
-                    grace_period_s=grace,
-                    propagation_policy=cascade.capitalize(),
-                )
+                last = await http.ask("DELETE", one.path, body=options)
             except NotFoundError as error:
                 if not selector and not everything:  # otherwise the object was removed meanwhile
                     missing.append(api_error_text(error))
                 continue
-            click.echo(f'{title_of(info)} "{name}" deleted')
-            gone.append(((info, where, name), last.metadata.uid))
+            click.echo(f'{title_of(one.info)} "{one.name}" deleted')
+            gone.append((one, last.get("details" if last.get("kind") == "Status" else "metadata", {}).get("uid", "")))
         if wait:
-            await _wait_gone(client, gone, timeout_s)
-    finally:
-        await client.close()
+            await _wait_gone(http, gone, timeout_s)
     if not ignore_not_found:
         refused += missing
     if refused:
         raise CommandError("\n".join(refused))
 
 
-def _of_manifests(manifests: Manifests, namespace: str) -> tuple[list[_Chosen], list[str]]:
+def _of_manifests(manifests: Manifests, namespace: str, served: Served) -> tuple[list[ObjectQuery], list[str]]:
     """Return the objects that manifests name, and a sentence for each manifest of an unknown kind. Only the kind and
     the name of a manifest are read.
 
     Raises:
         ConfigError: no manifest names an object.
     """
-    chosen: list[_Chosen] = []
+    chosen: list[ObjectQuery] = []
     refused = list(manifests.faults)
     for file, manifest in manifests.found:
         metadata = manifest.get("metadata")
         name = metadata.get("name") if isinstance(metadata, dict) else None
         said = (manifest.get("apiVersion"), manifest.get("kind"))
-        info = next((i for i in KINDS if (i.api_version, i.kind) == said), None)
+        info = next((i for i in served if (i.api_version, i.kind) == said), None)
         if info is None:
-            refused.append(
-                f"{file}: {name!r}: qd does not know the kind {said[1]!r} in version {said[0]!r}; use kubectl for it"
-            )
+            refused.append(f"{file}: {name!r}: the cluster does not serve the kind {said[1]!r} in version {said[0]!r}")
         elif not isinstance(metadata, dict) or not isinstance(name, str) or not name:
             refused.append(f"{file}: a manifest of kind {info.kind} has no metadata.name")
         else:
-            chosen.append((info, str(metadata.get("namespace") or namespace) if info.namespaced else "", name))
+            chosen.append(ObjectQuery(info, str(metadata.get("namespace") or namespace), name))
     if not chosen:
         raise ConfigError("\n".join(refused))
     return chosen, refused
 
 
-async def _of_words(
-    client: Client, what: Sequence[str], namespace: str, all_namespaces: bool, selector: str, everything: bool
-) -> list[_Chosen]:
-    chosen: list[_Chosen] = []
-    for info, name in targets(what):
-        where = namespace if info.namespaced and not all_namespaces else ""
-        if name:
-            if selector or everything or all_namespaces:
-                raise ConfigError("use either a name or -l, --all or -A, not both")
-            chosen.append((info, where, name))
-        elif selector or everything:
-            items, _ = await list_all(client, info, where, selector)
-            chosen += [(info, item.metadata.namespace, item.metadata.name) for item in items]
+async def _selected(
+    http: HttpClient, wanted: Sequence[ObjectQuery], *, all_namespaces: bool, everything: bool
+) -> list[ObjectQuery]:
+    chosen: list[ObjectQuery] = []
+    for one in wanted:
+        if one.name and (one.labels or everything or all_namespaces):
+            raise ConfigError("use either a name or -l, --all or -A, not both")
+        if one.name:
+            chosen.append(one)
+        elif one.labels or everything:
+            found, _ = await one._replace(namespace="" if all_namespaces else one.namespace).read(http)
+            metas = [each.obj["metadata"] for each in found]
+            chosen += [ObjectQuery(one.info, meta.get("namespace", ""), meta["name"]) for meta in metas]
         else:
-            raise ConfigError(
-                f"give the names of the {info.resource} to delete, or select them with -l SELECTOR or --all"
-            )
+            raise ConfigError(f"name the {one.info.resource} to delete, or select them with -l SELECTOR or --all")
     if not chosen:
         err.print("No resources found.")
     return chosen
 
 
-async def _wait_gone(client: Client, gone: Sequence[tuple[_Chosen, str]], timeout_s: float) -> None:
+async def _wait_gone(http: HttpClient, gone: Sequence[tuple[ObjectQuery, str]], timeout_s: float) -> None:
     """Wait until each object is gone, or until another object has the same name."""
     deadline = time.monotonic() + timeout_s
-    for (info, where, name), uid in gone:
+    for one, uid in gone:
         while True:
             try:
-                found = await client.get(info.message, name, namespace=where)
+                meta = (await http.ask("GET", one.path))["metadata"]
             except NotFoundError:
                 break
-            if found.metadata.uid != uid:
+            if meta.get("uid") != uid:
                 break
             if time.monotonic() >= deadline:
-                held = ", ".join(found.metadata.finalizers)
+                held = ", ".join(meta.get("finalizers", ()))
                 why = (
                     f"its finalizers are not removed yet: {held}"
                     if held
                     else "its node has not confirmed the deletion, or it has dependents"
                 )
-                fail(f"{label_of(info, name)} still exists after {timeout_s:g} s; {why}")
+                fail(f"{label_of(one.info, one.name)} still exists after {timeout_s:g} s; {why}")
             await asyncio.sleep(_POLL_S)
 
 

@@ -1,4 +1,5 @@
-"""A command line on a real API server in this process: a real store, a fake Raft that commits at once, and no network.
+"""A command line on a real API server in this process: a real store, a fake Raft that commits at once, and only a
+loopback port for commands that use the HTTP API.
 
 ``Rig.run`` works like a shell: it takes words, and returns exit code, standard output and standard error. As in
 reality, each command has an event loop of its own, and so do the test's own writes.
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Coroutine, Sequence
+from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 import yaml
@@ -16,16 +18,20 @@ from click.testing import CliRunner, Result
 
 from controlplane.api.codec import from_dict
 from controlplane.api.server import ApiServer
+from controlplane.api.service import ResourceService
 from controlplane.base.clock import SystemClock
+from controlplane.base.http import ObservabilityServer
 from controlplane.base.rand import Rand, SeededRand
 from controlplane.cli.common import Client, CliSettings
 from controlplane.cli.main import cli
+from controlplane.client.http_client import HttpClient
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.interface import ApiError
 from controlplane.etcd.kv import LocalKV
 from controlplane.kube.objects import ObjT
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.rest.server import KubernetesApi
 from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft
 
@@ -68,6 +74,7 @@ class Rig:
         self.api = ApiServer(LocalKV(self.raft, store, clock=clock, rand=self.rand), clock=clock, rand=self.rand)
         self.log_answers: list[Sequence[bytes] | ApiError] = []
         self.logs_asked: list[api_pb2.LogsRequest] = []
+        self.http_timeout_ms = 30_000
         self.clients: list[_Client] = []
         asyncio.run(self.api.bootstrap())
 
@@ -77,13 +84,25 @@ class Rig:
         self.clients.append(client)
         return client
 
+    @asynccontextmanager
+    async def connect_http(self, endpoints: Sequence[str] = ()) -> AsyncIterator[HttpClient]:
+        """Serve the HTTP API in the loop of a command, and yield a client of it."""
+        api = KubernetesApi(ResourceService(self.api), self.api.served_kinds, lambda _: {}, SystemClock())
+        server = ObservabilityServer("127.0.0.1:0", {}, routes=api.routes())
+        await server.start()
+        try:
+            async with HttpClient([f"127.0.0.1:{server.port}"], None, timeout_ms=self.http_timeout_ms) as http:
+                yield http
+        finally:
+            await server.stop()
+
     def client(self) -> InProcessClient:
         """The test's own client."""
         return InProcessClient(self.api, clock=SystemClock(), rand=self.rand, timeout_ms=300)
 
     def run(self, *words: str, stdin: str = "") -> Result:
         """Run ``qd WORDS``. Exceptions that no command should let through are raised here."""
-        settings = CliSettings(endpoints=("127.0.0.1:1",), connect=self.connect)
+        settings = CliSettings(endpoints=("127.0.0.1:1",), connect=self.connect, connect_http=self.connect_http)
         result = CliRunner().invoke(cli, list(words), obj=settings, input=stdin, prog_name="qd")
         if result.exception is not None and not isinstance(result.exception, SystemExit):
             raise result.exception

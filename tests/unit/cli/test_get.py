@@ -168,8 +168,8 @@ def test_what_is_there_is_shown_beside_what_is_not(rig: Rig) -> None:
     ("words", "said"),
     [
         (("get", "deploymnt"), "did you mean 'deployment'?"),
-        (("get", "zebra"), "It knows namespaces, nodes, pods"),
-        (("get", "statefulsets"), "Use kubectl for all others"),
+        (("get", "zzz"), "does not serve the kind 'zzz'; `qd api-resources` lists all kinds"),
+        (("delete", "cm", ".."), "cannot be . or .."),
         (("get",), "give a kind"),
         (("get", "pod/a", "b"), "all must be"),
         (("get", "pods", "a", "-l", "x=y"), "either names or a selector"),
@@ -195,6 +195,7 @@ def test_a_malformed_selector_is_the_servers_to_refuse(rig: Rig) -> None:
 
 def test_without_a_quorum_the_exit_code_is_3_and_the_endpoints_are_named(rig: Rig) -> None:
     rig.raft.set_leader(None)
+    rig.http_timeout_ms = 0
     result = rig.run("get", "pods")
     assert result.exit_code == 3
     assert "127.0.0.1:1" in result.stderr

@@ -10,13 +10,17 @@ import yaml
 
 from controlplane.api.codec import from_dict
 from controlplane.api.columns import node_status, pod_status
+from controlplane.api.registry import kind_of_resource
 from controlplane.cli.diff import show_difference
-from controlplane.cli.printers import row
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.recovery.resources import Difference, ObjectId
 
 NOW_S = 1_700_000_000
+
+
+def row(obj: Any) -> list[str]:
+    return kind_of_resource(info_of(type(obj)).resource).table.cells(obj, NOW_S, wide=True)
 
 
 def pod_of(status: str, *, spec: str = "containers: [{name: a}]", meta: str = "") -> Pod:
@@ -91,7 +95,7 @@ def test_a_pod_that_is_being_deleted_is_terminating_whatever_else() -> None:
 def test_restarts_say_when_the_last_was() -> None:
     ago = f"lastState: {{terminated: {{exitCode: 1, finishedAt: '{_time(NOW_S - 180)}'}}}}"
     pod = pod_of(f"containerStatuses: [{{name: a, restartCount: 2, {ago}}}, {{name: b, restartCount: 1}}]")
-    assert row(info_of(Pod), pod, NOW_S, wide=False, namespaces=False)[3] == "3 (3m ago)"
+    assert row(pod)[3] == "3 (3m ago)"
 
 
 def _time(seconds: int) -> str:
@@ -103,7 +107,7 @@ def test_readiness_gates_count_those_that_passed() -> None:
         "conditions: [{type: g1, status: 'True'}, {type: g2, status: 'False'}]",
         spec="containers: [{name: a}], readinessGates: [{conditionType: g1}, {conditionType: g2}]",
     )
-    assert row(info_of(Pod), pod, NOW_S, wide=True, namespaces=False)[-1] == "1/2"
+    assert row(pod)[-1] == "1/2"
 
 
 @pytest.mark.parametrize(
@@ -143,13 +147,13 @@ def test_a_nodes_status(ready: str, suspect: str, unschedulable: bool, shown: st
 def test_a_services_external_address(spec: str, status: str, external: str) -> None:
     text = f"{{apiVersion: v1, kind: Service, metadata: {{name: s}}, spec: {{{spec}}}, status: {{{status}}}}}"
     service: Any = from_dict(yaml.safe_load(text))
-    assert row(info_of(Service), service, NOW_S, wide=False, namespaces=False)[3] == external
+    assert row(service)[3] == external
 
 
 def test_a_node_port_stands_between_port_and_protocol() -> None:
     service = Service()
     service.spec.ports.add(port=80, nodePort=30080, protocol="TCP")
-    assert row(info_of(Service), service, NOW_S, wide=False, namespaces=False)[4] == "80:30080/TCP"
+    assert row(service)[4] == "80:30080/TCP"
 
 
 def test_a_difference_shows_control_characters_escaped(capsys: pytest.CaptureFixture[str]) -> None:

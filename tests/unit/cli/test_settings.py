@@ -104,7 +104,7 @@ def test_help_names_every_command_and_imports_nothing_heavy() -> None:
 
 
 def test_output_that_finds_no_space_is_an_error_in_one_line() -> None:
-    program = "import sys\nfrom controlplane.cli.main import main\nsys.argv = ['qd', 'api-resources']\nmain()"
+    program = "import sys\nfrom controlplane.cli.main import main\nsys.argv = ['qd', 'completion', 'bash']\nmain()"
     with Path("/dev/full").open("w") as full:
         done = subprocess.run(
             [sys.executable, "-c", program], stdout=full, stderr=subprocess.PIPE, text=True, timeout=60, check=False

@@ -60,7 +60,6 @@ def test_targets_come_as_kind_and_names_or_as_pairs() -> None:
     assert targets(["pods", "a", "b", "a"]) == [(pods, "a"), (pods, "b")]
     assert targets(["pod/a", "svc/b"]) == [(pods, "a"), (services, "b")]
     assert targets(["pods,services,po"]) == [(pods, ""), (services, "")]
-    assert [info.resource for info, _ in targets(["all"])] == ["pods", "services", "deployments", "replicasets"]
 
 
 @pytest.mark.parametrize("words", [[], ["pod/"], ["pod/a", "b"], ["podd"]])

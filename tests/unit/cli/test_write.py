@@ -170,9 +170,7 @@ def test_a_kind_that_is_not_served_does_not_keep_the_others_from_being_deleted(r
     assert (result.exit_code, result.stdout) == (1, 'configmap "settings" deleted\n')
     first, second = result.stderr.splitlines()
     assert first.startswith(f"{tmp_path}/b.yaml: not valid YAML: ")
-    assert second.startswith(
-        f"{tmp_path}/a.yaml: 'ahoy': qd does not know the kind 'Ship' in version 'v9'; use kubectl for it"
-    )
+    assert second.startswith(f"{tmp_path}/a.yaml: 'ahoy': the cluster does not serve the kind 'Ship' in version 'v9'")
 
 
 def test_a_write_of_unknown_fate_says_so(rig: Rig) -> None:
