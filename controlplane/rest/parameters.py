@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from typing import Any, Final
 
 from aiohttp import web
@@ -32,7 +31,6 @@ __all__ = [
     "path_attributes",
     "path_parts",
     "request_attributes",
-    "since_ms",
     "target_of",
     "timeout_s",
     "verb_of",
@@ -186,24 +184,6 @@ def timeout_s(request: web.Request) -> float | None:
         raise bad_request(f"invalid timeout specified in the request URL: {text[:64]!r} is not a duration such as 30s")
     seconds = sum(float(amount) * _UNIT_S[unit] for amount, unit in _DURATION_PART.findall(text))
     return seconds if seconds and not text.startswith("-") else None
-
-
-def since_ms(request: web.Request, now_ms: int) -> int | None:
-    """The time of the first log line to send, in milliseconds since 1970, or None to send all lines."""
-    since_s, since = number(request, "sinceSeconds"), request.query.get("sinceTime", "")
-    if since_s is None and not since:
-        return None
-    if since_s is not None and since:
-        raise bad_request("at most one of sinceTime or sinceSeconds may be specified")
-    if since_s is not None:
-        return max(now_ms - since_s * 1000, 0)
-    try:
-        at = datetime.fromisoformat(since)
-    except ValueError:
-        at = None
-    if at is None or at.tzinfo is None:
-        raise bad_request(f"sinceTime: Invalid value: {since[:64]!r}: must be a time such as 2026-01-31T08:00:00Z")
-    return max(int(at.timestamp() * 1000), 0)
 
 
 # -- the headers ------------------------------------------------------------------------------------------------------

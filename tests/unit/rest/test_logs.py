@@ -40,12 +40,15 @@ async def test_times_and_lengths_reach_the_node_and_nonsense_does_not() -> None:
         assert before_ms <= latest.since_ms + 10_000 <= after_ms
         assert latest.limit_bytes == 7
         assert dated.since_ms == 1_769_842_800_500
-        for query, why in (
-            ("sinceSeconds=1&sinceTime=2026-01-31T08:00:00Z", "at most one of"),
-            ("sinceTime=yesterday", "sinceTime: Invalid value"),
-            ("sinceTime=2026-01-31T08:00:00", "sinceTime: Invalid value"),
-            ("limitBytes=-1", "limitBytes: Invalid value"),
+        for query, code, why in (
+            ("sinceSeconds=1&sinceTime=2026-01-31T08:00:00Z", 422, "at most one of"),
+            ("sinceTime=yesterday", 400, "sinceTime: Invalid value"),
+            ("sinceTime=2026-01-31T08:00:00", 400, "sinceTime: Invalid value"),
+            ("tailLines=all", 400, "tailLines: Invalid value"),
+            ("tailLines=-1", 422, 'PodLogOptions "web" is invalid: tailLines: Invalid value: -1'),
+            ("limitBytes=0", 422, "limitBytes: Invalid value: 0: must be greater than 0"),
+            ("sinceSeconds=0", 422, "sinceSeconds: Invalid value: 0: must be greater than 0"),
         ):
             status, refused = await site.ask("GET", f"{PATH}?{query}")
-            assert (status, why in refused["message"]) == (400, True)
+            assert (status, why in refused["message"]) == (code, True)
         assert len(agents.asked) == 3
