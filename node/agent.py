@@ -37,6 +37,8 @@ from controlplane.transport.tls import Reloader
 from node import metrics
 from node.agent_network import AgentNetwork
 from node.api_variables import ApiVariables
+from node.backup.jobs import VolumeJobs
+from node.backup.pause import PatientProber, PausedContainers
 from node.config import AgentConfig
 from node.container_config import ContainerConfigs
 from node.eviction import Evictions
@@ -54,7 +56,6 @@ from node.pod_scope import WorkerDeps
 from node.pod_sources import ApiSources
 from node.podips import PodIPs, RuntimeIPs
 from node.pods import NodePods
-from node.probes import RealProber
 from node.runtime.base import Runtime
 from node.runtime.cri.runtime import CriRuntime
 from node.runtime.process import ProcessRuntime
@@ -116,7 +117,8 @@ class Agent:
         self._image_server: ImageServer | None = None
         if images is not None:
             self._image_server = ImageServer(config.name, self._layout.root, images, self._users_of_images)
-        self._prober = RealProber(self.runtime)
+        pauses = PausedContainers()
+        self._prober = PatientProber(self.runtime, pauses, clock)
         self.session = AgentSession(
             config.endpoints, self, clock=clock, rand=rand, credentials=self._tls, discover=config.discover
         )
@@ -175,8 +177,25 @@ class Agent:
             pod_grace_s_max=config.eviction_pod_grace_s_max,
         )
         self._volumes = PersistentVolumes(self._layout, clock)
+        self._volume_jobs = VolumeJobs(
+            self._layout,
+            self._volumes,
+            self.runtime,
+            pauses,
+            pod_of=lambda uid: worker.pod if (worker := self.pods.workers.get(uid)) else None,
+            silent_s=lambda: 0.0 if self.session.connected else self.session.silent_s,
+            clock=clock,
+            rand=rand,
+        )
         self._server = AgentServer(
-            self.pods, self.runtime, clock, self._tls, self._volumes, images, replicas=config.endpoints
+            self.pods,
+            self.runtime,
+            clock,
+            self._tls,
+            self._volumes,
+            images,
+            replicas=config.endpoints,
+            volume_jobs=self._volume_jobs,
         )
         self._http = ObservabilityServer(config.metrics_listen, {"session": self._session_check})
         #: The server that replicas reach at the node's address, for the subresource nodes/proxy.
@@ -318,6 +337,7 @@ class Agent:
                 self.pods.run(),
                 self.pods.refresh_volumes(),
                 self._volumes.run(),
+                self._volume_jobs.run(),
                 self._housekeep(),
                 self._evictions.run(),
                 self._keep_static(),

@@ -52,6 +52,7 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "member": ("controlplane.cli.member", "member", "List, add, remove and promote replicas"),
     "leader": ("controlplane.cli.member", "leader", "Move the leader to another replica"),
     "diff": ("controlplane.cli.diff", "diff", "Show how the cluster differs from a snapshot"),
+    "backup": ("controlplane.cli.backup", "backup", "Back up the cluster with its volumes, and restore them"),
     "snapshot": ("controlplane.cli.snapshot", "snapshot", "Save, verify and restore snapshots of the whole state"),
     "certs": ("controlplane.cli.certs", "certs", "Make, renew and show certificates"),
     "local": ("controlplane.cli.local", "local", "Run a whole cluster on this machine"),

@@ -85,7 +85,7 @@ class ClusterClient:
         self._clock = clock
         self._rand = rand
         self._etcd = EtcdClient([endpoint], credentials=admin, clock=clock, rand=rand)
-        self._api = GrpcClient([endpoint], credentials=admin)
+        self.api = GrpcClient([endpoint], credentials=admin)
         self._members = MembersClient([endpoint], credentials=admin)
         self.tokens = JoinTokens(self._etcd, clock=clock, rand=rand)
 
@@ -97,7 +97,7 @@ class ClusterClient:
 
     async def has_node(self, name: str) -> bool:
         try:
-            await self._api.get(Node, name)
+            await self.api.get(Node, name)
         except NotFoundError:
             return False
         return True
@@ -145,9 +145,13 @@ class ClusterClient:
         leader = await self._members.leader()
         return any(one.name == name and leader == one.ID for one in await self._members.members())
 
+    async def cluster_id(self) -> str:
+        """Return the id by which agents and the settings of backups know this cluster."""
+        return f"{(await self._etcd.status()).header.cluster_id:016x}"
+
     async def close(self) -> None:
         """Close all connections."""
-        for client in (self._etcd, self._api, self._members):
+        for client in (self._etcd, self.api, self._members):
             await client.close()
 
 

@@ -72,6 +72,7 @@ from controlplane.pb.quarterdeck.internal.v1 import manager_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2_grpc, operator_pb2
 from controlplane.raft.membership import Founding
 from controlplane.server.backend import EmbeddedBackend, certificate_behind, make_backend
+from controlplane.server.backup_status import BackupFollower
 from controlplane.server.custom_kinds import CustomKinds
 from controlplane.server.diagnosis import ReplicaDiagnosis
 from controlplane.server.flow_schemas import follow_flow_schemas
@@ -352,6 +353,13 @@ class App:
         self._spawn(self.recorder.run(), "events")
         self._spawn(self.caller_loads.run(), "caller-loads")
         self._spawn(self.diagnosis.run(), "diagnosis")
+        if self._alone:
+            backups = BackupFollower(
+                self._config, self.backend, self.client, lambda: self._led_term is not None,
+                clock=self._clock, rand=self._rand,
+            )  # fmt: skip
+            self.diagnosis.sources.append(backups.findings)
+            self._spawn(backups.run(), "backup-status")
         self._spawn(self._follow_leadership(), "leadership")
         self._spawn(self._start_later(), "start-later")
 

@@ -42,6 +42,7 @@ from controlplane.raft.membership import Founding
 from controlplane.raft.replica import Replica
 from controlplane.raft.types import RaftHandle
 from controlplane.recovery import quarantine
+from controlplane.recovery.recording import RecordingStore
 from controlplane.server.member import is_here, keep_published
 from controlplane.server.slow_leader import SlowLeader
 from controlplane.store.kv import KVStore
@@ -199,11 +200,8 @@ class EmbeddedBackend:
         self._cluster_id = cluster_id
         self._rand = rand
         self.store = Store(cluster_id=cluster_id)
-        self._noted = None
-        if config.backup is not None and config.backup.interval_ms:  # snapshots alone need no work for each write
-            from controlplane.recovery.archiver import RecordingStore
-
-            self._noted = RecordingStore(self.store, clock)
+        # Snapshots alone need no work for each write. `qd backup enable` may start the recording later.
+        self.recording = RecordingStore(self.store, clock, records=bool(config.backup and config.backup.interval_ms))
         self._backups: Backups | None = None
         self.raft = Replica(
             config=RaftConfig.of(
@@ -216,7 +214,7 @@ class EmbeddedBackend:
             members=members,
             name=config.name,
             data_dir=config.data_dir,
-            state_machine=self._noted or self.store,
+            state_machine=self.recording,
             create_data_dir=True,
             had_data=had_data,
             member_id=None if founding is None else founding.member_id,
@@ -356,7 +354,7 @@ class EmbeddedBackend:
             return None
         from controlplane.recovery.backups import Backups
 
-        note = self._noted.note if self._noted is not None else lambda _index: None
+        note = self.recording.note
         return Backups(
             config.backup, self.raft, note, self.kv, cluster_id=self._cluster_id, name=config.name,
             data_dir=config.data_dir, clock=self._clock, rand=self._rand,
