@@ -75,6 +75,12 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
 @click.option(
     "--archive-snapshot-every", default=SNAPSHOT_EVERY, help="Time between two snapshots, such as 15m or 6h; 0 is none."
 )
+@click.option(
+    "--archive-by",
+    type=click.Choice(["leader", "all"]),
+    default="leader",
+    help="Who archives the log: the leader, or all replicas if each has its own archive.",
+)
 @click.option("--archive-keep", default=str(KEEP), help="Snapshots to keep, with the log after them.")
 @click.option(
     "--archive-recipients", type=_FILE, help="File of public keys (qd snapshot keygen) that encrypt all backups."
@@ -146,6 +152,7 @@ def main(
     archive: str | None,
     archive_interval_ms: int,
     archive_snapshot_every: str,
+    archive_by: str,
     archive_keep: str,
     archive_recipients: Path | None,
     encryption_provider_config: Path | None,
@@ -190,7 +197,9 @@ def main(
         if archive is not None:
             every_s = parse_age_s(archive_snapshot_every) if archive_snapshot_every != "0" else 0
             keep = KeepRules.parse(archive_keep)
-            backup = BackupConfig(archive, archive_interval_ms, every_s, keep, archive_recipients)
+            backup = BackupConfig(
+                archive, archive_interval_ms, every_s, keep, archive_recipients, archive_by == "leader"
+            )
         if (audit_policy_file is None) != (audit_log_path is None):
             raise ConfigError("--audit-policy-file and --audit-log-path go together")
         audit = None

@@ -13,6 +13,7 @@ import logging
 import os
 import stat
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +29,8 @@ log = logging.getLogger("quarterdeck.volumes")
 
 #: The prefix of directories whose files are being deleted.
 _GOING: Final = ".going-"
+#: The prefix of directories into which backups are being restored.
+_STAGED: Final = ".staged-"
 _AGAIN_S: Final = 300.0
 #: The permissions of regular files and of directories for the group in the pod's ``fsGroup``.
 _GROUP_FILE: Final = 0o060
@@ -56,7 +59,7 @@ class PersistentVolumes:
     def make(self, handle: str) -> None:
         """Create the directory of a volume, unless it exists."""
         try:
-            path = self._path(handle)
+            path = self.path(handle)
             path.mkdir()
             # As in an emptyDir, containers of any user can write, unless all of them run as the agent's user.
             path.chmod(0o777 if os.geteuid() == 0 or subordinate_ids.find().as_root else 0o700)
@@ -68,11 +71,11 @@ class PersistentVolumes:
 
     def remove(self, handle: str) -> None:
         """Remove a volume, if it exists. :meth:`run` deletes its files later."""
-        path = self._path(handle)
+        path = self.path(handle)
         if not os.path.lexists(path):
             return
-        if uid := self._user_of(path):
-            raise StatusError(Code.FAILED_PRECONDITION, f"volume {handle} is still used by pod {uid}")
+        if uids := self.users_of(handle):
+            raise StatusError(Code.FAILED_PRECONDITION, f"volume {handle} is still used by pod {uids[0]}")
         try:
             place = Path(tempfile.mkdtemp(prefix=_GOING, dir=self._layout.persistent))
             path.rename(place / path.name)
@@ -96,19 +99,43 @@ class PersistentVolumes:
             except OSError as error:
                 log.warning("event=volume_stays path=%s reason=%s", place, error)
 
-    def _path(self, handle: str) -> Path:
+    def path(self, handle: str) -> Path:
+        """Return the directory of a volume, which may not exist. Raises StatusError if the handle is invalid."""
         try:
             return self._layout.persistent_volume(handle)
         except UnsafeNameError as error:
             raise StatusError(Code.INVALID_ARGUMENT, str(error)) from error
 
-    def _user_of(self, path: Path) -> str:
-        """Return the UID of a pod on this node that uses the volume. Empty if there is none."""
+    def handles(self) -> list[str]:
+        """Return the handles of all volumes. Raises OSError."""
+        return sorted(name for name in os.listdir(self._layout.persistent) if not name.startswith("."))
+
+    def users_of(self, handle: str) -> list[str]:
+        """Return the UIDs of the pods on this node that use a volume."""
+        path, found = str(self.path(handle)), []
         for uid in self._layout.pod_uids():
             with contextlib.suppress(FileNotFoundError), os.scandir(self._layout.volumes(uid)) as entries:
-                if any(entry.is_symlink() and os.readlink(entry.path) == str(path) for entry in entries):
-                    return uid
-        return ""
+                if any(entry.is_symlink() and os.readlink(entry.path) == path for entry in entries):
+                    found.append(uid)
+        return found
+
+    @contextlib.contextmanager
+    def staging(self) -> Iterator[Path]:
+        """Provide a directory in which a restore builds a volume. Its contents are deleted later. Raises OSError."""
+        directory = Path(tempfile.mkdtemp(prefix=_STAGED, dir=self._layout.persistent))
+        try:
+            yield directory
+        finally:
+            self._discard(directory)
+
+    def discard_staged(self) -> None:
+        """Delete the incomplete restores of an earlier agent. Raises OSError."""
+        for directory in list(self._layout.persistent.glob(f"{_STAGED}*")):
+            self._discard(directory)
+
+    def _discard(self, directory: Path) -> None:
+        directory.rename(directory.with_name(_GOING + directory.name))
+        self._removed.set()
 
 
 def give_to_group(directory: Path, gid: int) -> None:

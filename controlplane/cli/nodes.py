@@ -9,11 +9,14 @@ from collections.abc import Sequence
 import click
 
 from controlplane.base.errors import ConfigError
+from controlplane.cli.backup.move import check_movable, move_living, volumes_on
 from controlplane.cli.common import Client, coroutine, err, fail, settings_of
 from controlplane.cli.get import list_all
 from controlplane.cli.options import Seconds
 from controlplane.client import ApiError, ConflictError, NotFoundError
+from controlplane.kube.backups import claim_of
 from controlplane.kube.kinds import info_of
+from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
 __all__ = ["cordon", "drain", "uncordon"]
@@ -84,6 +87,11 @@ async def uncordon(context: click.Context, nodes: Sequence[str]) -> None:
 @click.option(
     "--delete-emptydir-data", is_flag=True, help="Also evict pods with emptyDir volumes; their data is deleted."
 )
+@click.option(
+    "--move-volumes",
+    is_flag=True,
+    help="Also move persistent volumes to other nodes, through the backups, without loss.",
+)
 @click.pass_context
 @coroutine
 async def drain(
@@ -94,12 +102,15 @@ async def drain(
     force: bool,
     ignore_daemonsets: bool,
     delete_emptydir_data: bool,
+    move_volumes: bool = False,
 ) -> None:
     """Cordon a node and evict its pods. Returns when all evicted pods are gone."""
     name = _node_name(node)
     grace = grace_period_s if grace_period_s is not None and grace_period_s >= 0 else None
     client = settings_of(context).client()
     try:
+        if move_volumes:
+            await check_movable(client, name)
         await _mark(client, name, unschedulable=True)
         pods = await _pods_of(client, name)
         daemons = [_label(pod) for pod in pods if _is_daemon(pod)]
@@ -122,6 +133,11 @@ async def drain(
                 f"{', '.join(local)}; node/{name} stays cordoned"
             )
         await _evict_all(client, name, pods, grace, timeout_s)
+        if move_volumes:
+            await move_living(client, name)
+        elif any(map(claims_of, pods)) and (staying := await volumes_on(client, name)):
+            claims = ", ".join(map(claim_of, staying))
+            err.print(f"these claims stay on {name}, so their pods cannot run (use --move-volumes): {claims}")
         click.echo(f"node/{name} drained")
     finally:
         await client.close()

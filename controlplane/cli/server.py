@@ -17,12 +17,13 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.process import setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import coroutine, err, fail
-from controlplane.cli.snapshot.source import Source, snapshot_file
+from controlplane.cli.server_restore import restore_cluster
+from controlplane.cli.snapshot.source import Source
 from controlplane.machine import life
-from controlplane.machine.backups import BACKUP_KEY, KEYS_FILE, ClusterKeys, backup_flags
+from controlplane.machine.backups import BACKUP_KEY, KEYS_FILE, backup_flags
 from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.cluster_settings import PROXY_MODES
-from controlplane.machine.founding import choose_settings, found, restore
+from controlplane.machine.founding import choose_settings, found
 from controlplane.machine.requirements import HostFacts, check_machine
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import MAKE_ROOM, SIGNALS, MachineProcesses, MachineRemovedError, begin_anew
@@ -38,7 +39,6 @@ from controlplane.machine.settings import (
 )
 from controlplane.machine.tokens import NODE, REPLICA
 from controlplane.machine.unit import EXIT_REMOVED, check_unit, install, is_installed, speaks_to_journal
-from controlplane.recovery.object_store import is_url
 from controlplane.transport.tls import Reloader
 
 __all__ = [
@@ -149,7 +149,12 @@ async def until_stopped(work: Coroutine[Any, Any, T], *, anew: Callable[[], None
     help="Whether pods can use the API. Default for a new cluster: yes.",
 )
 @click.option("--restore", "source", metavar="PLACE", help="Create the cluster from these backups, or from a snapshot.")
-@click.option("--key-file", type=_FILE, help="With --restore: the secret key of encrypted backups.")
+@click.option("--key-file", type=_FILE, help="With --restore: a file with the secret of the backups.")
+@click.option("--to-time", metavar="TIME", help="With --restore: the state at this time, not the newest.")
+@click.option("--cluster", "old_cluster", metavar="ID", help="With --restore: the cluster, if PLACE has several.")
+@click.option(
+    "--keep-node", multiple=True, metavar="NAME", help="With --restore: this machine survived with its volumes."
+)
 @click.option("--cluster-keys", type=_FILE, help=f"With --restore: the file {KEYS_FILE}, if it is not in PLACE.")
 @click.option("--new-authority", is_flag=True, help="With --restore: refuse all certificates of the old cluster.")
 @coroutine
@@ -158,6 +163,9 @@ async def server(
     installs: bool,
     source: str | None,
     key_file: Path | None,
+    to_time: str | None,
+    old_cluster: str | None,
+    keep_node: tuple[str, ...],
     cluster_keys: Path | None,
     new_authority: bool,
     **options: Any,
@@ -169,6 +177,8 @@ async def server(
     folder, words = read_machine_settings(config, options)
     if source is None and (key_file or cluster_keys or new_authority):
         raise ConfigError("--key-file, --cluster-keys and --new-authority need --restore")
+    if source is None and (to_time or old_cluster or keep_node):
+        raise ConfigError("--to-time, --cluster and --keep-node need --restore")
     if installs:
         check_unit(folder)
     log_what_matters()
@@ -186,8 +196,9 @@ async def server(
                 check_machine(machine, HostFacts.inspect())
             machine.save(folder)
         elif source is not None:
+            chosen = Source(source, to_time=to_time, key_file=key_file, cluster=old_cluster)
             machine = await restore_cluster(
-                Source(source, key_file=key_file), cluster_keys, new, folder, new_authority=new_authority
+                chosen, cluster_keys, new, folder, new_authority=new_authority, survivors=keep_node
             )
         else:
             machine = found(choose_settings(new, HostFacts.inspect()), folder, rand=SystemRand())
@@ -197,37 +208,6 @@ async def server(
             await run(running, machine, greeting)
     if installs:
         await _install(machine, folder, founded=founded)
-
-
-async def restore_cluster(
-    source: Source, keys_file: Path | None, options: dict[str, Any], folder: Path, *, new_authority: bool
-) -> MachineSettings:
-    """Create the first machine of a cluster from backups. Raises ConfigError, or an error of ``snapshot_file``."""
-    if not is_url(source.url) and not Path(source.url).exists():
-        raise ConfigError(f"{source.url} does not exist: give --restore a folder of backups, a snapshot or a URL")
-    beside = (Path(source.url) / name for name in (KEYS_FILE, f"{KEYS_FILE}.age"))
-    keys_file = keys_file or next(filter(Path.is_file, beside), None)
-    if keys_file is not None:
-        keys = ClusterKeys.read(keys_file, source.key_file)
-    elif {"cluster_cidr", "service_cidr"} <= options.keys():
-        keys = ClusterKeys({}, {})
-    else:
-        raise ConfigError(
-            f"{source.url} has no {KEYS_FILE}: give that file of the old cluster's backups with --cluster-keys. If it "
-            "is lost, give the old cluster's --cluster-cidr and --service-cidr"
-        )
-    if new_authority:
-        if pki_of(folder).exists:
-            raise ConfigError(
-                f"{pki_of(folder).folder} has a certificate authority: remove it, or use another --data-dir"
-            )
-        keys = ClusterKeys(keys.options, {})
-    machine = choose_settings({**keys.options, **options}, HostFacts.inspect())
-    async with snapshot_file(source) as snapshot:
-        machine = restore(machine, folder, snapshot, keys, rand=SystemRand())
-    kept = "its certificates stay valid" if "ca.key" in keys.files else "machines and users need new certificates"
-    err.print(f"restored the cluster from {source.url}; {kept}")
-    return machine
 
 
 async def _install(machine: MachineSettings, folder: Path, *, founded: bool) -> None:

@@ -13,6 +13,7 @@ import asyncio
 import base64
 import io
 import json
+import logging
 import os
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -21,13 +22,15 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, Self
 
-from controlplane.base.errors import ConfigError, StorageError
+from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
 from controlplane.base.pki import write_private
+from controlplane.kube.backups import BackupSettings
 from controlplane.machine.settings import MachineSettings, backups_of, flag_value, pki_of
 from controlplane.recovery import encryption
 from controlplane.recovery.config import BackupConfig, KeepRules
 from controlplane.recovery.names import AGE_SUFFIX
 from controlplane.recovery.object_store import check_reserve, open_objects
+from controlplane.recovery.place import BackupPlace
 from controlplane.recovery.repository import BackupKeys, Repository, clusters
 from controlplane.recovery.retention import prune
 
@@ -40,8 +43,11 @@ __all__ = [
     "fill_outbox",
     "read_outbox",
     "save_keys",
+    "save_keys_in",
     "without_default_backups",
 ]
+
+log = logging.getLogger("quarterdeck.machine")
 
 KEYS_FILE: Final = "cluster-keys.json"
 #: The key of the copies on machines without a replica, in the folder ``pki``.
@@ -112,14 +118,20 @@ class ClusterKeys:
                 plain = io.BytesIO()
                 encryption.decrypt(io.BytesIO(data), plain, encryption.read_identities(key_file), str(path))
                 data = plain.getvalue()
-            raw = json.loads(data)
-            if raw["version"] > _FORMAT:
-                raise ConfigError(f"{path} has format version {raw['version']}; use the newer program that wrote it")
-            return cls(dict(raw["options"]), {n: str(raw["files"][n]) for n in _PKI_FILES if n in raw["files"]})
         except OSError as error:
             raise ConfigError(f"cannot read {path}: {error.strerror}") from error
+        return cls.decode(data, str(path))
+
+    @classmethod
+    def decode(cls, data: bytes, where: str) -> Self:
+        """Parse the result of :meth:`encode`. Raises ConfigError."""
+        try:
+            raw = json.loads(data)
+            if raw["version"] > _FORMAT:
+                raise ConfigError(f"{where} has format version {raw['version']}; use the newer program that wrote it")
+            return cls(dict(raw["options"]), {n: str(raw["files"][n]) for n in _PKI_FILES if n in raw["files"]})
         except (ValueError, TypeError, KeyError) as error:
-            raise ConfigError(f"{path} is damaged: {error!r}") from error
+            raise ConfigError(f"{where} is damaged: {error!r}") from error
 
 
 def save_keys(machine: MachineSettings, folder: Path) -> None:
@@ -131,6 +143,19 @@ def save_keys(machine: MachineSettings, folder: Path) -> None:
     if not path.exists() or path.read_bytes() != data:
         write_private(path, data)
         (folder / _OUTBOX / (KEYS_FILE + AGE_SUFFIX)).unlink(missing_ok=True)
+
+
+def save_keys_in(settings: BackupSettings, machine: MachineSettings, folder: Path) -> None:
+    """Write the cluster's keys into a place, unless they are unchanged. A machine without the authority's key does not
+    replace a copy that has it. Blocks."""
+    place, keys = BackupPlace(settings), ClusterKeys.of(machine, folder)
+    try:
+        stored = place.cluster_keys()
+    except CorruptStateError as error:
+        log.warning("event=cluster_keys_replaced reason=%r", str(error))
+        stored = None
+    if stored is None or (stored != keys.encode() and "ca.key" in keys.files):
+        place.save_cluster_keys(keys.encode())
 
 
 def fill_outbox(folder: Path) -> None:

@@ -15,6 +15,7 @@ from controlplane.local.pki import ADMIN, Pki
 from controlplane.machine.backups import ClusterKeys
 from controlplane.machine.cluster_settings import NFTABLES, USERSPACE, ClusterSettings
 from controlplane.machine.requirements import HostFacts, check_machine
+from controlplane.machine.restored import VolumeRecovery
 from controlplane.machine.routes import default_pods, is_loopback
 from controlplane.machine.running import check_ports
 from controlplane.machine.settings import MachineSettings, flag_value, pki_of, split_options
@@ -61,10 +62,17 @@ def found(machine: MachineSettings, folder: Path, *, rand: Rand) -> MachineSetti
 
 
 def restore(
-    machine: MachineSettings, folder: Path, snapshot: Path, keys: ClusterKeys, *, rand: Rand
+    machine: MachineSettings,
+    folder: Path,
+    snapshot: Path,
+    keys: ClusterKeys,
+    *,
+    rand: Rand,
+    recovery: VolumeRecovery | None = None,
 ) -> MachineSettings:
     """Create a cluster that consists of this machine, with the state of a snapshot. It keeps the old certificate
     authority if ``keys`` has its key. Replicas of the old cluster cannot take part, because the token is new.
+    ``recovery`` is carried out when the machine serves.
 
     Raises:
         ConfigError, CorruptStateError: the snapshot or a setting is invalid. The folder is unchanged then.
@@ -86,5 +94,7 @@ def restore(
         pki.issue(ADMIN)
     elif not pki.exists:
         Pki.create(pki.folder)
+    if recovery is not None:
+        recovery.save(folder)
     machine.save(folder)
     return machine

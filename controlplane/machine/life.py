@@ -18,6 +18,7 @@ from controlplane.machine.cluster import ClusterClient, JoinableCluster
 from controlplane.machine.discovery import answering, find_replicas, forget_moved, load_moved, save_moved
 from controlplane.machine.join_server import JoinServer
 from controlplane.machine.newcomer import JoinError, renew
+from controlplane.machine.restored import finish_recovery
 from controlplane.machine.routes import watch_network
 from controlplane.machine.running import MachineProcesses, check_ports
 from controlplane.machine.settings import MachineSettings, pki_of
@@ -79,6 +80,7 @@ async def _serve_replica(running: MachineProcesses, machine: MachineSettings, se
             machine = replace(MachineSettings.load(folder) or machine, started=True)
             machine.save(folder)
             running.start_agent(machine)
+            await finish_recovery(folder, machine.client, running.say, clock)
             upkeep = ReplicaUpkeep(running, machine, cluster)
             upkeep.write_kubeconfig([], "")
             await run_until_first(

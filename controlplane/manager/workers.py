@@ -21,6 +21,7 @@ from controlplane.client.fenced import FencedClient
 from controlplane.client.typed import TypedClient
 from controlplane.cloud.leader import CloudOfLeader
 from controlplane.cloud.provider import load_provider
+from controlplane.controllers.backups.controller import BackupController
 from controlplane.controllers.bundle import all_controllers
 from controlplane.controllers.load_balancer import NodeLoadBalancer
 from controlplane.controllers.manager import ControllerManager
@@ -87,6 +88,7 @@ class Workers:
             lambda env: RootCertificates(env, authorities),
             lambda env: PodAutoscaler(env, usage, read_extension),
             lambda env: VolumeController(env, agents, cluster_id),
+            lambda env: BackupController(env, agents, cluster_id),
         )
         self._client = client
         self._name = name

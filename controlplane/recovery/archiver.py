@@ -23,22 +23,22 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.limits import MIB
 from controlplane.pb.quarterdeck.internal.v1.archive_pb2 import ArchivedEntry, SegmentHeader
-from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Proposal
 from controlplane.raft.types import LogTail, RaftLogReader
 from controlplane.recovery import metrics
 from controlplane.recovery.names import ArchivedLog, SegmentName
+from controlplane.recovery.recording import NOTES_MAX, AppliedEntryNote, RecordingStore
 from controlplane.recovery.repository import PackedSegment, Repository
 from controlplane.recovery.saver import Saver, Worker
-from controlplane.store.store import SnapshotInstall, Store
+
+__all__ = ["NOTES_MAX", "AppliedEntryNote", "Archiver", "RecordingStore"]
 
 log = logging.getLogger("quarterdeck.archive")
 #: Limits of one segment. A single entry may be bigger (BATCH_BYTES_MAX and one request).
@@ -59,6 +59,12 @@ class Archiver:
     Args:
         note: returns the recorded result of an applied log entry.
         interval_s: maximum age of acknowledged writes that are not archived yet, while the archive can be reached.
+        is_measured: whether the metrics of the lag and the position describe this archive. A replica may have two.
+        is_shared: whether the other replicas use the same archive. If not, this replica also archives as a follower.
+
+    Attributes:
+        revision: the newest revision that is known to be in the archive; 0: none is known.
+        failure: why the last attempt has failed, or an empty string.
     """
 
     def __init__(
@@ -72,7 +78,13 @@ class Archiver:
         name: str,
         interval_s: float,
         clock: Clock,
+        is_measured: bool = True,
+        is_shared: bool = True,
     ) -> None:
+        self.revision = 0
+        self.failure = ""
+        self._is_measured = is_measured
+        self._is_shared = is_shared
         self._reader = reader
         self._note = note
         self._repository = repository
@@ -87,7 +99,8 @@ class Archiver:
         #: Segments published since the last pack.
         self._loose: list[tuple[SegmentName, PackedSegment]] = []
         self._loose_since_s = 0.0
-        metrics.ARCHIVE_LAG_S.set_function(lambda: math.nan if self._leads_since_ms is None else self.lag_s())
+        if is_measured:
+            metrics.ARCHIVE_LAG_S.set_function(lambda: math.nan if self._leads_since_ms is None else self.lag_s())
 
     def lag_s(self) -> float:
         """Return the seconds since the oldest unarchived entry was applied, or 0 if all entries are archived or this
@@ -108,17 +121,19 @@ class Archiver:
     async def _run(self) -> None:
         while True:
             began_s = self._clock.monotonic()
-            if not self._reader.leads:
+            works = self._reader.leads or not self._is_shared
+            if not works:
                 # Another replica may lead now and continue the archive. Read the position from the archive again later.
                 self._position = self._leads_since_ms = None
                 self._loose.clear()
             elif self._leads_since_ms is None:
                 self._leads_since_ms = self._clock.wall_ms()
             try:
-                more = self._reader.leads and await self._step()
+                more = works and await self._step()
                 await self._pack_when_due()
             except Exception as error:  # catches defects too: an archive failure must not stop the replica
                 metrics.ARCHIVE_FAILURES.inc()
+                self.failure = str(error)
                 log.error(
                     "event=archive-failed url=%s retry_s=%.1f lag_s=%.1f error=%r",
                     self._repository.url, self._retry_s, self.lag_s(), str(error),
@@ -127,7 +142,7 @@ class Archiver:
                 await self._clock.sleep(self._retry_s)
                 self._retry_s = min(2 * self._retry_s, _RETRY_MAX_S)
                 continue
-            self._retry_s = _RETRY_MIN_S
+            self._retry_s, self.failure = _RETRY_MIN_S, ""
             if not more:
                 await self._clock.sleep(max(0.0, self._period_s - (self._clock.monotonic() - began_s)))
 
@@ -153,7 +168,9 @@ class Archiver:
             self._loose_since_s = self._clock.monotonic()
         self._loose.append(published)
         self._position = _Position(last_index, last_term)
-        metrics.ARCHIVED_INDEX.set(last_index)
+        self.revision = published[0].revision or self.revision
+        if self._is_measured:
+            metrics.ARCHIVED_INDEX.set(last_index)
         return more
 
     def _tail(self, position: _Position) -> LogTail | None:
@@ -179,6 +196,7 @@ class Archiver:
         positions += [_Position(s.index, s.term) for s in sorted(snapshots) if (s.term, s.index) > behind]
         found = next((position for position in positions if self._tail(position) is not None), positions[0])
         log.info("event=archive-goes-on url=%s behind_index=%d", self._repository.url, found.index)
+        self.revision = max(snapshots[0].revision, tip.revision if tip is not None else 0)
         if tip is not None and found is not positions[0]:
             self._note_gap(tip.last)
         return found
@@ -193,6 +211,7 @@ class Archiver:
             "event=archive-begins url=%s behind_index=%d revision=%d bytes=%d",
             self._repository.url, name.index, name.revision, manifest.file_bytes,
         )  # fmt: skip
+        self.revision = name.revision
         return _Position(name.index, name.term)
 
     async def _publish(self, position: _Position, tail: LogTail) -> tuple[SegmentName, PackedSegment]:
@@ -238,71 +257,3 @@ def _entry(index: int, term: int, batch: bytes | None, note: AppliedEntryNote | 
     if note is not None:
         entry.applied_at_ms, entry.revision, entry.state_hash = note.applied_at_ms, note.revision, note.state_hash
     return entry
-
-
-# -- the store's state after each entry ------------------------------------------------------------------------------
-
-
-#: Must exceed the number of entries that a replica's log keeps in memory: 10,000, or eight times as many for a large
-#: state, plus 2,000.
-NOTES_MAX: Final = 100_000
-
-
-class AppliedEntryNote(NamedTuple):
-    """The store's state after one log entry. ``state_hash`` covers the whole state, and is empty if it is no longer
-    known."""
-
-    applied_at_ms: int
-    revision: int
-    state_hash: bytes
-
-
-class RecordingStore:
-    """The store as Raft's state machine, which also records the result of each entry. Satisfies
-    ``raft.types.StateMachine``."""
-
-    def __init__(self, store: Store, clock: Clock) -> None:
-        self._store = store
-        self._clock = clock
-        self._notes: deque[tuple[int, int, int]] = deque(maxlen=NOTES_MAX)
-
-    def note(self, index: int) -> AppliedEntryNote | None:
-        """Return the recorded result of an entry. Return None if the entry was applied too long ago or came in a
-        snapshot."""
-        notes = self._notes
-        if not notes or not notes[0][0] <= index <= notes[-1][0]:
-            return None
-        found, applied_at_ms, revision = notes[index - notes[0][0]]
-        assert found == index
-        return AppliedEntryNote(applied_at_ms, revision, self._store.hash_at(index) or b"")
-
-    # -- the state machine
-
-    def apply(self, index: int, term: int, proposals: Sequence[Proposal], batch_format: int) -> list[bytes]:
-        replies = self._store.apply(index, term, proposals, batch_format)
-        notes = self._notes
-        if notes and notes[-1][0] != index - 1:
-            notes.clear()
-        notes.append((index, self._clock.wall_ms(), self._store.revision))
-        return replies
-
-    def snapshot(self) -> Iterable[bytes]:
-        return self._store.snapshot()
-
-    def restore(self, chunks: Iterable[bytes]) -> None:
-        self._store.restore(chunks)
-
-    def begin_restore(self) -> SnapshotInstall:
-        return self._store.begin_restore()
-
-    @property
-    def applied_index(self) -> int:
-        return self._store.applied_index
-
-    @property
-    def revision(self) -> int:
-        return self._store.revision
-
-    @property
-    def snapshot_bytes(self) -> int:
-        return self._store.snapshot_bytes

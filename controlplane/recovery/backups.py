@@ -18,11 +18,12 @@ from controlplane.client.fenced import LEADER_KEY
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.raft.types import RaftLogReader
 from controlplane.recovery import metrics
-from controlplane.recovery.archiver import AppliedEntryNote, Archiver
+from controlplane.recovery.archiver import Archiver
 from controlplane.recovery.config import BackupConfig, KeepRules
 from controlplane.recovery.encryption import read_recipients
 from controlplane.recovery.names import ArchivedLog, ClusterName
 from controlplane.recovery.object_store import BackupStorage, open_objects
+from controlplane.recovery.recording import AppliedEntryNote
 from controlplane.recovery.repository import BackupKeys, Repository
 from controlplane.recovery.retention import prune
 from controlplane.recovery.saver import LONG_S, Saver, Worker
@@ -83,7 +84,7 @@ class Backups:
         if part == "archive":
             return Archiver(
                 self._reader, self._note, repository, saver, worker,
-                name=self._name, interval_s=config.interval_ms / 1000, clock=self._clock,
+                name=self._name, interval_s=config.interval_ms / 1000, clock=self._clock, is_shared=config.is_shared,
             )  # fmt: skip
         return SnapshotSchedule(
             repository, saver, worker,
@@ -146,6 +147,8 @@ class SnapshotSchedule:
         self._worker = worker
         self._every_s = every_s
         self._keep = keep
+        #: Why the last run has failed, or an empty string.
+        self.failure = ""
         self._clock = clock
         self._rand = rand
 
@@ -154,9 +157,10 @@ class SnapshotSchedule:
         await self._clock.sleep(min(_FIRST_S, self._every_s) * self._rand.random())
         while True:
             try:
-                wait_s = await self.turn()
+                wait_s, self.failure = await self.turn(), ""
             except Exception as error:  # catches defects too: a backup failure must not stop the replica
                 metrics.SNAPSHOT_FAILURES.inc()
+                self.failure = str(error)
                 log.error(
                     "event=backup-failed url=%s error=%r", self._repository.url, str(error),
                     exc_info=None if isinstance(error, QuarterdeckError) else error,

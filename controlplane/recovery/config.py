@@ -86,6 +86,7 @@ class BackupConfig:
             snapshots that it needs.
         keep: rules that choose which snapshots to keep after each save.
         recipients: a file of public keys to which all backups are encrypted. None: backups are not encrypted.
+        is_shared: whether all replicas use the same place, so that only the leader archives the log.
     """
 
     url: str
@@ -93,6 +94,7 @@ class BackupConfig:
     snapshot_every_s: int = parse_age_s(SNAPSHOT_EVERY)
     keep: KeepRules = KEEP
     recipients: Path | None = None
+    is_shared: bool = True
 
     def validate(self) -> None:
         """Raises ConfigError, which names the invalid setting."""
@@ -108,5 +110,7 @@ class BackupConfig:
         yield from ("--archive-interval-ms", str(self.interval_ms))
         yield from ("--archive-snapshot-every", f"{self.snapshot_every_s}s" if self.snapshot_every_s else "0")
         yield from ("--archive-keep", str(self.keep))
+        if not self.is_shared:
+            yield from ("--archive-by", "all")
         if self.recipients is not None:
             yield from ("--archive-recipients", str(self.recipients.absolute()))

@@ -243,7 +243,7 @@ def generate_key_file(path: Path, *, now: datetime | None = None) -> str:
         ConfigError: the file exists already, or cannot be written.
     """
     identity = X25519PrivateKey.generate()
-    secret = bech32_encode(_IDENTITY_KIND, identity.private_bytes_raw()).upper()
+    secret = identity_text(identity)
     recipient = _recipient_text(identity.public_key())
     created = (now or datetime.fromtimestamp(SystemClock().wall_ms() / 1000, UTC)).strftime("%Y-%m-%dT%H:%M:%SZ")
     try:
@@ -282,6 +282,26 @@ def read_identities(path: Path) -> list[X25519PrivateKey]:
     if not keys:
         raise ConfigError(f"{path} contains no secret key; want a line AGE-SECRET-KEY-1…")
     return keys
+
+
+def new_identity() -> str:
+    """Return a new secret key as text."""
+    return identity_text(X25519PrivateKey.generate())
+
+
+def identity_text(identity: X25519PrivateKey) -> str:
+    return bech32_encode(_IDENTITY_KIND, identity.private_bytes_raw()).upper()
+
+
+def parse_identity(text: str) -> X25519PrivateKey:
+    """Parse a secret key. Raises ConfigError, which does not quote the text."""
+    try:
+        kind, data = bech32_decode(text.strip())
+    except ValueError:
+        kind, data = "", b""
+    if kind != _IDENTITY_KIND or len(data) != _KEY_BYTES:
+        raise ConfigError("the secret is incomplete or mistyped; it has 74 characters and begins with AGE-SECRET-KEY-1")
+    return X25519PrivateKey.from_private_bytes(data)
 
 
 def read_recipients(path: Path) -> list[X25519PublicKey]:

@@ -87,6 +87,12 @@ def materialize(
     return search.run()
 
 
+def restore_state(repository: Repository, goal: RestoreTarget, scratch: Path) -> RestoredState:
+    """Do the work of :func:`materialize` for an open repository."""
+    _make_scratch(scratch)
+    return _Search(repository, goal, scratch, lambda _: None).run()
+
+
 @dataclass(frozen=True, slots=True)
 class RestoredState:
     """The restored state, and the plain snapshot file that contains it.

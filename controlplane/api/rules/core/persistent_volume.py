@@ -15,6 +15,7 @@ from controlplane.api.rules.core.pod_volume_sources import (
 )
 from controlplane.api.rules.core.pod_warnings import node_term_warnings
 from controlplane.api.rules.core.quantities import round_up
+from controlplane.kube.backups import RESTORE, is_local
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_label, check_name_subdomain
@@ -195,11 +196,17 @@ def validate_volume_update(new: PersistentVolume, old: PersistentVolume, faults:
     sources.CopyFrom(spec.persistentVolumeSource)
     if sources.HasField("csi") and not stored.persistentVolumeSource.csi.HasField("controllerExpandSecretRef"):
         sources.csi.ClearField("controllerExpandSecretRef")
-    if not same(sources, stored.persistentVolumeSource):
+    # A restore gives a volume of our own provisioner another directory, perhaps on another node.
+    is_moving = RESTORE in old.metadata.annotations and is_local(old) and is_local(new)
+    if not is_moving and not same(sources, stored.persistentVolumeSource):
         faults.forbidden("spec.persistentvolumesource", "spec.persistentvolumesource is immutable after creation")
     if spec.volumeMode != stored.volumeMode:
         faults.invalid("volumeMode", spec.volumeMode, "field is immutable")
-    if stored.HasField("nodeAffinity") and not _keeps_affinity(spec.nodeAffinity, stored.nodeAffinity):
+    if (
+        not is_moving
+        and stored.HasField("nodeAffinity")
+        and not _keeps_affinity(spec.nodeAffinity, stored.nodeAffinity)
+    ):
         faults.invalid("nodeAffinity", "(changed)", "field is immutable, except for updating from beta label to GA")
     if stored.HasField("volumeAttributesClassName") and not spec.HasField("volumeAttributesClassName"):
         faults.forbidden("spec.volumeAttributesClassName", "may not be removed")

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from controlplane.pb.quarterdeck.v1 import api_pb2 as controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2
+from controlplane.pb.quarterdeck.v1 import backup_pb2 as controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2
 from controlplane.pb.quarterdeck.v1 import node_pb2 as controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -138,6 +139,11 @@ class AgentStub:
                 request_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.VolumeRequest.SerializeToString,
                 response_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.VolumeResponse.FromString,
                 _registered_method=True)
+        self.RunVolumeJobs = channel.unary_unary(
+                '/quarterdeck.v1.Agent/RunVolumeJobs',
+                request_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.VolumeJobsRequest.SerializeToString,
+                response_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.VolumeJobsResponse.FromString,
+                _registered_method=True)
         self.Image = channel.unary_stream(
                 '/quarterdeck.v1.Agent/Image',
                 request_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.ImageRequest.SerializeToString,
@@ -185,6 +191,12 @@ class AgentServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RunVolumeJobs(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Image(self, request, context):
         """Called by agents of other nodes, too, while the registry of an image cannot be reached.
         """
@@ -224,6 +236,11 @@ def add_AgentServicer_to_server(servicer, server):
                     servicer.RemoveVolume,
                     request_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.VolumeRequest.FromString,
                     response_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.VolumeResponse.SerializeToString,
+            ),
+            'RunVolumeJobs': grpc.unary_unary_rpc_method_handler(
+                    servicer.RunVolumeJobs,
+                    request_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.VolumeJobsRequest.FromString,
+                    response_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.VolumeJobsResponse.SerializeToString,
             ),
             'Image': grpc.unary_stream_rpc_method_handler(
                     servicer.Image,
@@ -394,6 +411,33 @@ class Agent:
             '/quarterdeck.v1.Agent/RemoveVolume',
             controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.VolumeRequest.SerializeToString,
             controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.VolumeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RunVolumeJobs(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quarterdeck.v1.Agent/RunVolumeJobs',
+            controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.VolumeJobsRequest.SerializeToString,
+            controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2.VolumeJobsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -5,6 +5,7 @@ Node sessions (docs/architecture.md): one bidirectional stream per node agent, a
 
 from collections import abc as _abc
 from controlplane.pb.quarterdeck.v1 import api_pb2 as _api_pb2
+from controlplane.pb.quarterdeck.v1 import backup_pb2 as _backup_pb2
 from controlplane.pb.quarterdeck.v1 import node_pb2 as _node_pb2
 from grpc import aio as _aio
 import abc as _abc_1
@@ -62,6 +63,7 @@ class AgentStub:
     Usage: _grpc.UnaryUnaryMultiCallable[_api_pb2.UsageRequest, _api_pb2.UsageResponse]
     MakeVolume: _grpc.UnaryUnaryMultiCallable[_node_pb2.VolumeRequest, _node_pb2.VolumeResponse]
     RemoveVolume: _grpc.UnaryUnaryMultiCallable[_node_pb2.VolumeRequest, _node_pb2.VolumeResponse]
+    RunVolumeJobs: _grpc.UnaryUnaryMultiCallable[_backup_pb2.VolumeJobsRequest, _backup_pb2.VolumeJobsResponse]
     Image: _grpc.UnaryStreamMultiCallable[_node_pb2.ImageRequest, _node_pb2.ImageChunk]
     """Called by agents of other nodes, too, while the registry of an image cannot be reached."""
 
@@ -76,6 +78,7 @@ class AgentAsyncStub(AgentStub):
     Usage: _aio.UnaryUnaryMultiCallable[_api_pb2.UsageRequest, _api_pb2.UsageResponse]  # type: ignore[assignment]
     MakeVolume: _aio.UnaryUnaryMultiCallable[_node_pb2.VolumeRequest, _node_pb2.VolumeResponse]  # type: ignore[assignment]
     RemoveVolume: _aio.UnaryUnaryMultiCallable[_node_pb2.VolumeRequest, _node_pb2.VolumeResponse]  # type: ignore[assignment]
+    RunVolumeJobs: _aio.UnaryUnaryMultiCallable[_backup_pb2.VolumeJobsRequest, _backup_pb2.VolumeJobsResponse]  # type: ignore[assignment]
     Image: _aio.UnaryStreamMultiCallable[_node_pb2.ImageRequest, _node_pb2.ImageChunk]  # type: ignore[assignment]
     """Called by agents of other nodes, too, while the registry of an image cannot be reached."""
 
@@ -123,6 +126,13 @@ class AgentServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.VolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.VolumeResponse, _abc.Awaitable[_node_pb2.VolumeResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RunVolumeJobs(
+        self,
+        request: _backup_pb2.VolumeJobsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backup_pb2.VolumeJobsResponse, _abc.Awaitable[_backup_pb2.VolumeJobsResponse]]: ...
 
     @_abc_1.abstractmethod
     def Image(

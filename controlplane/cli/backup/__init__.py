@@ -1,0 +1,30 @@
+"""``qd backup`` sets up backups of the whole cluster with its volumes, shows them, and restores parts of them.
+
+The commands only write settings, requests and orders (``kube.backups``), and follow the reports. Replicas and agents do
+the work. ``common`` has what the commands share, and ``orders`` gives and follows restore orders.
+"""
+
+from __future__ import annotations
+
+import click
+
+from controlplane.cli.lazy import LazyGroup
+
+__all__ = ["backup"]
+
+_HERE = "controlplane.cli.backup"
+_VERBS = {
+    "enable": (f"{_HERE}.enable", "enable", "Back up objects and volumes to a directory or a bucket"),
+    "disable": (f"{_HERE}.enable", "disable", "Make no more backups"),
+    "now": (f"{_HERE}.requests", "now", "Back up all volumes and objects now"),
+    "trial": (f"{_HERE}.requests", "trial", "Prove now that the newest backup can be restored"),
+    "list": (f"{_HERE}.show", "list_", "List the backups"),
+    "status": (f"{_HERE}.show", "status", "Show recovery points, trials and problems"),
+    "restore": (f"{_HERE}.restore", "restore", "Restore a namespace or a claim, also under another name"),
+    "move": (f"{_HERE}.move", "move", "Restore the volumes of a lost machine on other machines"),
+}
+
+
+@click.group(cls=LazyGroup, table=_VERBS)
+def backup() -> None:
+    """Back up the cluster with its volumes. After the loss of all machines, use `qd server --restore PLACE`."""

@@ -1,0 +1,122 @@
+"""``qd backup move`` restores the volumes of a lost machine elsewhere. ``qd drain`` moves those of a living one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import click
+
+from controlplane.base.clock import SystemClock
+from controlplane.cli.backup.common import connected, current_status
+from controlplane.cli.backup.orders import follow_orders
+from controlplane.cli.common import Client, coroutine, err, fail
+from controlplane.cli.tables import table
+from controlplane.client import NotFoundError
+from controlplane.client.backup_objects import give_order, list_backups, list_local_volumes
+from controlplane.kube.backups import (
+    DIRECTORY_MISSING,
+    RestoreOrder,
+    claim_of,
+    current_backup,
+    moment_text,
+    node_of,
+    order_of,
+    span_text,
+)
+from controlplane.kube.objects import node_is_ready
+from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume
+
+__all__ = ["check_movable", "move", "move_living", "volumes_on"]
+
+
+async def volumes_on(client: Client, node: str) -> list[PersistentVolume]:
+    """Return the bound volumes whose only files are on a node."""
+
+    def is_there(volume: PersistentVolume) -> bool:
+        order = order_of(volume)
+        is_leaving = order is not None and not order.lost and order.step in ("stopping", "saving")
+        return node == (order.old_node if order is not None and is_leaving else node_of(volume))
+
+    volumes = (one for one in await list_local_volumes(client) if one.status.phase == "Bound")
+    return sorted(filter(is_there, volumes), key=claim_of)
+
+
+async def _last_seen_ms(client: Client, name: str) -> int | None:
+    """Return when a node has stopped being ready, or now if that is unknown. None if it is ready."""
+    try:
+        node = await client.get(Node, name)
+    except NotFoundError:
+        return SystemClock().wall_ms()
+    if node_is_ready(node):
+        return None
+    since_s = next((one.lastTransitionTime.seconds for one in node.status.conditions if one.type == "Ready"), 0)
+    return 1000 * (since_s + 1) if since_s else SystemClock().wall_ms()
+
+
+@click.command()
+@click.argument("nodes", nargs=-1, required=True, metavar="NODE...")
+@click.option("--dry-run", is_flag=True, help="Only show how much each volume would lose.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.pass_context
+@coroutine
+async def move(context: click.Context, nodes: Sequence[str], dry_run: bool, yes: bool) -> None:
+    """Restore the volumes of lost machines from their last backups, wherever their pods can run.
+
+    Writes after the last backup are lost; the command first shows how much time that is. If a machine returns, its pods
+    are killed, and its old directories are kept but not used. On a node that is ready, the command restores the volumes
+    whose directories are missing. To move volumes without loss, use `qd drain NODE --move-volumes`.
+    """
+    async with connected(context) as client:
+        status = await current_status(client)
+        backups = await list_backups(client, status.plan.place_id)
+        rows, chosen, without = [], [], []
+        for node in dict.fromkeys(name.removeprefix("node/") for name in nodes):
+            seen_ms, volumes = await _last_seen_ms(client, node), await volumes_on(client, node)
+            if not volumes:
+                err.print(f"node {node} has no volumes")
+            elif seen_ms is None:
+                volumes = [
+                    one for one in volumes if DIRECTORY_MISSING in status.volumes.failures.get(claim_of(one), "")
+                ]
+                if not volumes:
+                    fail(
+                        f"node {node} is ready and has its volumes; to move them, run `qd drain {node} --move-volumes`"
+                    )
+            for volume in volumes:
+                if (backup := current_backup(volume, backups)) is None:
+                    without.append(claim_of(volume))
+                    continue
+                loss = span_text((seen_ms or SystemClock().wall_ms()) - backup.time_ms)
+                rows.append((claim_of(volume), node, moment_text(backup.time_ms), f"up to {loss}"))
+                chosen.append((volume, backup))
+        if rows:
+            click.echo(table(("CLAIM", "NODE", "LAST BACKUP", "LOSES"), rows))
+        if chosen and not dry_run:
+            if not yes:
+                question = "Are the machines switched off or wiped? Restore these volumes, and lose the later writes?"
+                click.confirm(question, abort=True, err=True)
+            for volume, backup in chosen:
+                await give_order(client, volume, RestoreOrder(backup=backup.name, lost=True))
+            await follow_orders(client, [volume.metadata.name for volume, _ in chosen])
+    if without:
+        fail(f"without a backup, and so not moved: {', '.join(without)}. To start one empty, delete its claim and pod")
+
+
+async def check_movable(client: Client, node: str) -> None:
+    """End the command unless the volumes of a node can move without loss."""
+    if not await volumes_on(client, node):
+        return
+    await current_status(client)
+    if await _last_seen_ms(client, node) is not None:
+        fail(
+            f"node {node} is not ready, so its latest files cannot be read; if it is lost, run `qd backup move {node}`"
+        )
+
+
+async def move_living(client: Client, node: str) -> None:
+    """Move the volumes of a cordoned node through the place of the backups, and wait for the end."""
+    volumes = await volumes_on(client, node)
+    for volume in volumes:
+        if order_of(volume) is None:
+            await give_order(client, volume, RestoreOrder())
+    await follow_orders(client, [volume.metadata.name for volume in volumes])

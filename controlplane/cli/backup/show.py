@@ -1,0 +1,106 @@
+"""``qd backup list`` and ``qd backup status``."""
+
+from __future__ import annotations
+
+import json
+
+import click
+
+from controlplane.base.clock import SystemClock
+from controlplane.base.text import printable
+from controlplane.cli.backup.common import connected, current_status
+from controlplane.cli.common import EXIT_REFUSED, coroutine
+from controlplane.cli.options import offer_namespaces, output_option
+from controlplane.cli.tables import table
+from controlplane.client.backup_objects import OBJECT_BACKUPS, list_backups, list_local_volumes, list_objects
+from controlplane.kube.backup_health import problems_of, summary_of
+from controlplane.kube.backups import VolumeBackup, claim_of, current_backup, moment_text, node_of, size_text, span_text
+from controlplane.kube.encoding.unstructured import fields_of
+
+__all__ = ["list_", "status"]
+
+
+def _consistency(backup: VolumeBackup) -> str:
+    pause = f"paused {span_text(backup.pause_ms)}" if backup.pause_ms else ""
+    return ", ".join(filter(None, ("hooks" if backup.method == "hooks" else "", pause))) or "unchanged"
+
+
+@click.command("list")
+@click.option("--namespace", "-n", shell_complete=offer_namespaces, help="List only the volumes of this namespace.")
+@output_option
+@click.pass_context
+@coroutine
+async def list_(context: click.Context, namespace: str | None, output: str) -> None:
+    """List the backups of volumes, and the snapshots of the objects. `kubectl get backups` shows the same."""
+    async with connected(context) as client:
+        backups = await list_backups(client, (await current_status(client)).plan.place_id)
+        snapshots = [fields_of(one).get("spec", {}) for one in await list_objects(client, OBJECT_BACKUPS)]
+    backups = sorted(
+        (one for one in backups if namespace in (None, one.claim.partition("/")[0])), key=lambda one: one.claim
+    )
+    snapshots.sort(key=lambda one: str(one.get("time")))
+    if output == "json":
+        volumes = [{"name": one.name, "time": moment_text(one.time_ms), **one.to_json()} for one in backups]
+        click.echo(json.dumps({"objects": snapshots, "volumes": volumes}, indent=2))
+        return
+    rows = [
+        (one.claim, moment_text(one.time_ms), size_text(one.size_bytes), size_text(one.added_bytes), _consistency(one),
+         one.node, one.snapshot[:8])
+        for one in backups
+    ]  # fmt: skip
+    click.echo(
+        table(("CLAIM", "TIME", "SIZE", "NEW", "CONSISTENCY", "NODE", "SNAPSHOT"), rows) if rows else "no volumes"
+    )
+    if snapshots:
+        first, last = snapshots[0], snapshots[-1]
+        click.echo(
+            printable(
+                f"objects: every revision since {first.get('revision')} ({first.get('time')}); {len(snapshots)} "
+                f"snapshots, the newest of revision {last.get('revision')} ({last.get('time')})"
+            )
+        )
+
+
+@click.command()
+@output_option
+@click.option("--check", is_flag=True, help="Exit with code 1 if there is a problem.")
+@click.pass_context
+@coroutine
+async def status(context: click.Context, output: str, check: bool) -> None:
+    """Show what a disaster would lose now, the last trial, and problems (!)."""
+    async with connected(context) as client:
+        state = await current_status(client)
+        backups = await list_backups(client, state.plan.place_id)
+        volumes = [one for one in await list_local_volumes(client) if claim_of(one)]
+    now_ms = SystemClock().wall_ms()
+    problems = [f"{one.what}. {one.remedy}" for one in problems_of(state, now_ms)]
+    current = [(volume, current_backup(volume, backups)) for volume in sorted(volumes, key=claim_of)]
+    if output == "json":
+        shown = {
+            "plan": state.plan.to_json(), "objects": state.objects.to_json(), "volumes": state.volumes.to_json(),
+            "trials": {part: trial.to_json() for part, trial in state.trials.items()},
+            "claims": {claim_of(volume): backup and backup.to_json() for volume, backup in current},
+            "problems": problems,
+        }  # fmt: skip
+        click.echo(json.dumps(shown, indent=2))
+    else:
+        lines = [f"{heading}: {text}" for heading, text in summary_of(state, now_ms).items()]
+        rows = [(claim_of(volume), node_of(volume) or "-", *_cells(backup, now_ms)) for volume, backup in current]
+        if rows:
+            lines += ["", table(("CLAIM", "NODE", "RECOVERY POINT", "AGE", "SIZE", "CONSISTENCY"), rows)]
+        lines += [f"{subject}: {text}" for subject, text in state.volumes.progress.items()]
+        lines += [f"{subject} {text}" for subject, text in state.volumes.notes.items()]
+        click.echo(printable("\n".join([*lines, *(f"! {one}" for one in problems)]), keep="\n"))
+    if check and problems:
+        context.exit(EXIT_REFUSED)
+
+
+def _cells(backup: VolumeBackup | None, now_ms: int) -> tuple[str, ...]:
+    if backup is None:
+        return ("none", "-", "-", "-")
+    return (
+        moment_text(backup.time_ms),
+        span_text(now_ms - backup.time_ms),
+        size_text(backup.size_bytes),
+        _consistency(backup),
+    )

@@ -1,0 +1,207 @@
+"""Reads and writes the objects of ``kube.backups``. All coroutines raise ApiError."""
+
+from __future__ import annotations
+
+import base64
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from controlplane.base.rand import SystemRand
+from controlplane.client.fenced import FencedClient
+from controlplane.client.interface import ApiClient, NotFoundError
+from controlplane.client.storage_objects import read
+from controlplane.kube.backups import (
+    GROUP,
+    NAME,
+    NAMESPACE,
+    RESTORE,
+    BackupSettings,
+    BackupStatus,
+    JsonRecord,
+    RestoreOrder,
+    VolumeBackup,
+    handle_of,
+    is_local,
+    moment_text,
+    size_text,
+)
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.kinds import KindInfo, info_of
+from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
+from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+
+log = logging.getLogger("quarterdeck.backup")
+
+
+def _kind(name: str) -> KindInfo:
+    return KindInfo(Unstructured, name, f"{GROUP}/v1", f"{name.lower()}s.v1.{GROUP}", "unstructured", namespaced=False)
+
+
+VOLUME_BACKUPS: Final[Any] = _kind("VolumeBackup")
+OBJECT_BACKUPS: Final[Any] = _kind("ObjectBackup")
+VOLUMES: Final[Any] = info_of(PersistentVolume).as_type
+CLAIMS: Final[Any] = info_of(PersistentVolumeClaim).as_type
+_SECRETS: Final[Any] = info_of(Secret).as_type
+_SETTINGS_KEY: Final = "settings.json"
+_PAGE: Final = 500
+#: The columns of ``kubectl get``: heading, type and field of the spec.
+_COLUMNS: Final = {
+    VOLUME_BACKUPS: (
+        ("Claim", "string", "claim"), ("Time", "string", "time"), ("Size", "string", "size"),
+        ("Method", "string", "method"), ("Pause-ms", "integer", "pauseMs"), ("Node", "string", "node"),
+    ),
+    OBJECT_BACKUPS: (("Revision", "integer", "revision"), ("Time", "string", "time")),
+}  # fmt: skip
+
+
+ObjectClient = ApiClient | FencedClient
+
+
+def definitions() -> list[dict[str, Any]]:
+    """The manifests of the two kinds. ``kubectl get backups`` lists both."""
+    return [_definition(kind) for kind in _COLUMNS]
+
+
+def _definition(kind: KindInfo) -> dict[str, Any]:
+    columns = [{"name": name, "type": type_, "jsonPath": f".spec.{key}"} for name, type_, key in _COLUMNS[kind]]
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    version = {"name": "v1", "served": True, "storage": True, "schema": schema, "additionalPrinterColumns": columns}
+    names = {"kind": kind.kind, "plural": f"{kind.kind.lower()}s", "categories": ["backups"]}
+    return {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": kind.qualified},
+        "spec": {"group": GROUP, "scope": "Cluster", "names": names, "versions": [version]},
+    }
+
+
+def new_object(kind: KindInfo, name: str, fields: Mapping[str, Any]) -> Unstructured:
+    made = Unstructured(api_version=kind.api_version, kind=kind.kind)
+    made.metadata.name = name
+    set_fields(made, fields)
+    return made
+
+
+def backup_object(backup: VolumeBackup) -> Unstructured:
+    shown = {"time": moment_text(backup.time_ms), "size": size_text(backup.size_bytes)}
+    return new_object(VOLUME_BACKUPS, backup.name, {"spec": backup.to_json() | shown})
+
+
+async def list_objects(client: ObjectClient, kind: Any, namespace: str = "") -> list[Any]:
+    """List all objects of a kind, page by page."""
+    found, token = [], ""
+    while True:
+        if isinstance(client, FencedClient):
+            page = await client.list(kind, namespace=namespace, limit=_PAGE, token=token)
+        else:
+            page = await client.list(kind, namespace=namespace, limit=_PAGE, continue_token=token)
+        found += page.items
+        if not (token := page.continue_token):
+            return found
+
+
+async def list_backups(client: ObjectClient, place_id: str) -> list[VolumeBackup]:
+    """List the backups of volumes in a place, the oldest first."""
+    try:
+        objects = await list_objects(client, VOLUME_BACKUPS)
+    except NotFoundError:  # a user has deleted the definition
+        return []
+    found = (backup for backup in map(backup_in, objects) if backup is not None and backup.place_id == place_id)
+    return sorted(found, key=lambda one: one.time_ms)
+
+
+def backup_in(obj: Unstructured) -> VolumeBackup | None:
+    """Parse a VolumeBackup. If it is invalid, log an error and return None."""
+    try:
+        return VolumeBackup.from_json(fields_of(obj).get("spec"))
+    except ValueError as error:
+        log.error("event=unusable_object kind=%s key=%s reason=%s", obj.kind, obj.metadata.name, error)
+        return None
+
+
+async def list_local_volumes(client: ObjectClient) -> list[PersistentVolume]:
+    volumes = (read(one, PersistentVolume) for one in await list_objects(client, VOLUMES))
+    return [volume for volume in volumes if volume is not None and is_local(volume)]
+
+
+def settings_data(settings: BackupSettings) -> dict[str, str]:
+    """The field ``data`` of the Secret."""
+    return {_SETTINGS_KEY: base64.b64encode(settings.encode().encode()).decode()}
+
+
+def settings_in(secret: Unstructured) -> BackupSettings | None:
+    """Parse the Secret. Return None if it is invalid."""
+    text = (fields_of(secret).get("data") or {}).get(_SETTINGS_KEY, "")
+    return BackupSettings.decode(base64.b64decode(text).decode(errors="replace"))
+
+
+async def read_settings(client: ObjectClient) -> BackupSettings | None:
+    """Return None if backups have never been enabled."""
+    try:
+        return settings_in(await client.get(_SECRETS, NAME, namespace=NAMESPACE))
+    except NotFoundError:
+        return None
+
+
+async def write_settings(client: ApiClient, settings: BackupSettings) -> None:
+    """Store the settings, and then their copy in the ConfigMap, which makes the cluster read them."""
+    for kind, data in ((_SECRETS, settings_data(settings)), (ConfigMap, {"plan": settings.plan.encode()})):
+        try:
+            await client.patch(kind, NAME, {"data": data}, namespace=NAMESPACE)
+        except NotFoundError:
+            made: Any = new_object(kind, NAME, {"data": data}) if kind is _SECRETS else ConfigMap(data=data)
+            made.metadata.name, made.metadata.namespace = NAME, NAMESPACE
+            await client.create(made)
+
+
+async def give_order(client: ApiClient, volume: PersistentVolume, order: RestoreOrder) -> None:
+    """Give a volume an order. Raises ConflictError if the volume has got another directory since it was read."""
+    order = order if order.id else replace(order, id=SystemRand().token(4).hex())
+    live = read(await client.get(VOLUMES, volume.metadata.name), PersistentVolume)
+    version = (live if live is not None and handle_of(live) == handle_of(volume) else volume).metadata.resourceVersion
+    patch = {"metadata": {"resourceVersion": version, "annotations": {RESTORE: order.encode()}}}
+    await client.patch(VOLUMES, volume.metadata.name, patch)
+
+
+async def claim_place(client: ObjectClient, cluster_id: str) -> None:
+    """Record which cluster writes to the place, unless the settings name one."""
+    secret = await client.get(_SECRETS, NAME, namespace=NAMESPACE)
+    settings = settings_in(secret)
+    if settings is not None and not settings.cluster_id:
+        data = settings_data(replace(settings, cluster_id=cluster_id))
+        patch = {"metadata": {"resourceVersion": secret.metadata.resourceVersion}, "data": data}
+        await client.patch(_SECRETS, NAME, patch, namespace=NAMESPACE)
+
+
+async def read_status(client: ObjectClient) -> BackupStatus | None:
+    """Return None if backups have never been enabled."""
+    try:
+        return BackupStatus.of((await client.get(ConfigMap, NAME, namespace=NAMESPACE)).data)
+    except NotFoundError:
+        return None
+
+
+async def write_status(client: ObjectClient, key: str, value: JsonRecord) -> None:
+    """Replace one key of the ConfigMap."""
+    await client.patch(ConfigMap, NAME, {"data": {key: value.encode()}}, namespace=NAMESPACE)
+
+
+def recreated_pod(pod: Pod) -> Pod | None:
+    """Return the pod to create in place of one that must be deleted for a restore. None if a controller replaces the
+    pod, or if it has ended or was being deleted anyway."""
+    meta = pod.metadata
+    is_owned = any(owner.controller for owner in meta.ownerReferences) or MIRROR_ANNOTATION in meta.annotations
+    if is_owned or pod_is_finished(pod) or meta.HasField("deletionTimestamp"):
+        return None
+    kept = ObjectMeta(
+        name=meta.name, namespace=meta.namespace, labels=meta.labels, annotations=meta.annotations,
+        ownerReferences=meta.ownerReferences,
+    )  # fmt: skip
+    again = Pod(metadata=kept, spec=pod.spec)
+    again.spec.ClearField("nodeName")
+    again.spec.ClearField("ephemeralContainers")
+    return again

@@ -1,0 +1,72 @@
+"""Describes the state of a cluster's backups for people: its recovery points, its trials and its problems."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from controlplane.kube.backups import BackupStatus, moment_text, span_text
+
+__all__ = ["OBJECTS_REPORT_S", "BackupProblem", "problems_of", "summary_of"]
+
+#: The leader repeats its report about the objects after this time.
+OBJECTS_REPORT_S: Final = 30
+#: Work is overdue after one and a half intervals, plus this time.
+_GRACE_S: Final = 120
+_SEE_STATUS: Final = "See `qd backup status`"
+
+
+class BackupProblem(NamedTuple):
+    """Something that the operator must fix. ``cause`` is a label of metrics."""
+
+    cause: str
+    what: str
+    remedy: str
+
+
+def _is_overdue(last_ms: int, every_s: int, now_ms: int) -> bool:
+    return now_ms > last_ms + 1000 * (1.5 * every_s + _GRACE_S)
+
+
+def problems_of(status: BackupStatus, now_ms: int) -> Iterator[BackupProblem]:
+    """Yield the problems. Overdue work is found by the clock, so it is found even if its process has died."""
+    plan, objects, volumes = status.plan, status.objects, status.volumes
+    for subject, why in (*objects.failures.items(), *volumes.failures.items()):
+        yield BackupProblem("backup_failed", f"{subject}: {why}", "When that is fixed, run `qd backup now`")
+    if not plan.enabled:
+        return
+    if _is_overdue(max(objects.checked_ms, plan.since_ms), OBJECTS_REPORT_S, now_ms):
+        what = "no replica reports that it archives the objects"
+        yield BackupProblem("backup_overdue", what, "Upgrade all replicas, and see the log of the leader")
+    if volumes.waiting_since_ms and _is_overdue(max(volumes.waiting_since_ms, plan.since_ms), plan.every_s, now_ms):
+        what = f"a volume has had no backup since {moment_text(volumes.waiting_since_ms)}"
+        yield BackupProblem("backup_overdue", what, _SEE_STATUS)
+    for part, trial in status.trials.items():
+        if trial.ended_ms and not trial.passed:
+            what = f"the restore trial of the {part} failed: {trial.result}"
+            remedy = "Repair the place, or choose a new one with `qd backup enable`; then run `qd backup trial`"
+            yield BackupProblem("backup_trial_failed", what, remedy)
+        elif _is_overdue(trial.ended_ms or plan.since_ms, plan.trial_every_s, now_ms):
+            what = f"the restore trial of the {part} is overdue"
+            yield BackupProblem("backup_trial_overdue", what, "Run `qd backup trial`")
+
+
+def summary_of(status: BackupStatus, now_ms: int) -> dict[str, str]:
+    """Return the facts to show, by heading."""
+    plan, objects, volumes = status.plan, status.objects, status.volumes
+    shown = {"place": plan.place if plan.enabled else f"{plan.place} (disabled)", "objects": "no backup yet"}
+    if objects.point_ms:
+        shown["objects"] = (
+            f"revision {objects.revision}, recovery point {moment_text(objects.point_ms)}; the archive was "
+            f"{span_text(objects.checked_ms - objects.point_ms)} behind {span_text(now_ms - objects.checked_ms)} ago"
+        )
+    elif objects.notes:
+        shown["objects"] = "; ".join(objects.notes.values())
+    shown["volumes"] = f"every {span_text(plan.every_s * 1000)}"
+    if volumes.point_ms:
+        age = span_text(now_ms - volumes.point_ms)
+        shown["volumes"] += f"; oldest recovery point {moment_text(volumes.point_ms)} ({age} ago)"
+    for part, trial in status.trials.items():
+        times = f"{span_text(now_ms - trial.ended_ms)} ago, in {span_text(trial.took_ms)}"
+        shown[f"trial of {part}"] = f"{trial.outcome} {times}: {trial.result}" if trial.ended_ms else "none yet"
+    return shown

@@ -1,0 +1,366 @@
+"""The objects in which a cluster stores the settings, the progress and the results of its backups.
+
+- The Secret ``kube-system/quarterdeck-backup`` has the :class:`BackupSettings`.
+- The ConfigMap with the same name has the :class:`BackupStatus`. Each of its keys has one writer: ``qd backup``, the
+  backup controller, or the leading replica.
+- A VolumeBackup stands for one volume in a snapshot of restic, and an ObjectBackup for a snapshot of the store.
+- An annotation of a PersistentVolume has its :class:`RestoreOrder`.
+
+All of them are JSON with Kubernetes' spelling of names. Readers ignore unknown fields.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any, Final, Self
+
+from controlplane.kube.encoding.jsonpb import time_text
+from controlplane.kube.volumes import LOCAL_PROVISIONER
+from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, PersistentVolumeClaim
+
+GROUP: Final = "backup.quarterdeck.dev"
+NAMESPACE: Final = "kube-system"
+NAME: Final = "quarterdeck-backup"
+#: Annotations or labels of a claim.
+EXCLUDE: Final = f"{GROUP}/exclude"
+FAILOVER: Final = f"{GROUP}/failover"
+#: Annotations of a PersistentVolume: the order in progress, and the last order that has ended.
+RESTORE: Final = f"{GROUP}/restore"
+RESTORED: Final = f"{GROUP}/restored"
+#: An agent pauses the pods of claims with :data:`FAILOVER` after this time without a session.
+FENCE_S: Final = 30.0
+#: The volumes of such claims move when their node has not been ready for this time. It must exceed :data:`FENCE_S`.
+FAILOVER_S: Final = 60.0
+#: The progress of an order whose claim has no pod. The pod will choose the node.
+WAITS_FOR_POD: Final = "is restored when a pod uses it"
+#: Part of the failure of a volume whose node is ready, but has lost the files.
+DIRECTORY_MISSING: Final = "its directory is missing"
+#: The subject of the failure of a restored cluster that has not taken over the place.
+SUSPENDED: Final = "backups"
+_VELERO_EXCLUDE: Final = "velero.io/exclude-from-backup"
+
+
+def _camel(name: str) -> str:
+    return re.sub(r"_([a-z])", lambda found: found[1].upper(), name)
+
+
+@dataclass(frozen=True, slots=True)
+class JsonRecord:
+    """A dataclass that is stored as a JSON object. Every field has a default."""
+
+    def to_json(self) -> dict[str, Any]:
+        return {_camel(one.name): getattr(self, one.name) for one in fields(self)}
+
+    def encode(self) -> str:
+        return json.dumps(self.to_json(), sort_keys=True)
+
+    @classmethod
+    def from_json(cls, values: object) -> Self:
+        """Raises ValueError if a value has the wrong type."""
+        if not isinstance(values, dict):
+            raise ValueError("must be a JSON object")
+        defaults, found = cls(), {}
+        for one in fields(cls):
+            default = getattr(defaults, one.name)
+            value = values.get(_camel(one.name), default)
+            inner = value.values() if isinstance(value, dict) else ()
+            if type(value) is not type(default) or not all(isinstance(text, str) for text in inner):
+                raise ValueError(f"{_camel(one.name)} has the wrong type")
+            found[one.name] = value
+        return cls(**found)
+
+    @classmethod
+    def decode(cls, text: str) -> Self | None:
+        """Return None if the text is empty or invalid."""
+        try:
+            return cls.from_json(json.loads(text))
+        except (ValueError, RecursionError):
+            return None
+
+
+@dataclass(frozen=True, slots=True)
+class BackupPlan(JsonRecord):
+    """The settings that are no secret.
+
+    Attributes:
+        place: a directory that all machines share, or the URL of a bucket.
+        place_id: a random name in the place's marker file. It stays the same if the place is copied or moved.
+        enabled: whether new backups are made. Restores work in both cases.
+        every_s, trial_every_s: the time between two backups of a volume, and between two trials.
+        keep_last, keep_hourly, keep_daily: the backups to keep, as in ``recovery.config.KeepRules``.
+        since_ms: the time of ``qd backup enable``.
+    """
+
+    place: str = ""
+    place_id: str = ""
+    enabled: bool = True
+    every_s: int = 3_600
+    trial_every_s: int = 86_400
+    keep_last: int = 8
+    keep_hourly: int = 24
+    keep_daily: int = 7
+    since_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class BackupSettings(BackupPlan):
+    """All settings.
+
+    Attributes:
+        key: the user's secret. It is the age identity of the objects' backups, and a password of restic's repository.
+        node_key_id: the id of restic's key for :attr:`node_password`. Empty: the repository does not exist, because
+            restic was missing.
+        environment: the variables with the credentials of a bucket.
+        cluster_id: the cluster that may write to the place. Empty: the controller has not filled it in yet. A copy
+            of the cluster that was restored from a snapshot has another id, and so leaves the place alone.
+    """
+
+    key: str = field(default="", repr=False)
+    node_key_id: str = ""
+    environment: dict[str, str] = field(default_factory=dict, repr=False)
+    cluster_id: str = ""
+
+    @property
+    def plan(self) -> BackupPlan:
+        return BackupPlan.from_json(self.to_json())
+
+    @property
+    def node_password(self) -> str:
+        """The password of restic's repository for agents. It does not open the objects, which include Secrets."""
+        return hashlib.sha256(b"volumes\0" + self.key.encode()).hexdigest()
+
+    def is_active_in(self, cluster_id: str) -> bool:
+        """Whether this cluster makes new backups and deletes old ones."""
+        return self.enabled and self.cluster_id in ("", cluster_id)
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeBackup(JsonRecord):
+    """One complete and consistent backup of a volume.
+
+    Attributes:
+        claim: ``namespace/name``.
+        handle: the name of the volume's directory, on the node and in the snapshot.
+        time_ms: the recovery point. The backup has every write that ended before it.
+        method: why the backup is consistent: ``unchanged``, ``paused`` or ``hooks``.
+        added_bytes: the new data in the snapshot, which all volumes of a pod share.
+        draft: the snapshot of the first pass, until it is deleted.
+        capacity, storage_class, reclaim_policy: for creating the volume again.
+    """
+
+    volume: str = ""
+    claim: str = ""
+    node: str = ""
+    handle: str = ""
+    place_id: str = ""
+    snapshot: str = ""
+    time_ms: int = 0
+    size_bytes: int = 0
+    files: int = 0
+    sparse: bool = False
+    method: str = ""
+    pause_ms: int = 0
+    added_bytes: int = 0
+    draft: str = ""
+    capacity: str = ""
+    storage_class: str = ""
+    reclaim_policy: str = "Retain"
+
+    @property
+    def name(self) -> str:
+        """The name of its object."""
+        return f"{self.volume[:200].rstrip('.-')}-{self.snapshot[:8]}"
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreOrder(JsonRecord):
+    """The order to give a PersistentVolume a new directory, with the files of a backup.
+
+    Attributes:
+        backup: the name of the VolumeBackup. Empty: move the volume, by a last backup after its pods have stopped.
+        lost: the old directory cannot be reached. Otherwise it is backed up first, and removed at the end.
+        node: the node of the new directory. Empty: the node that the scheduler chooses for the claim's pod.
+        step: see ``controllers.backups.restores``.
+        old_node, old_hostname, old_handle: the old directory.
+        error: why the order has failed and was undone.
+    """
+
+    id: str = ""
+    backup: str = ""
+    lost: bool = False
+    node: str = ""
+    step: str = ""
+    old_node: str = ""
+    old_hostname: str = ""
+    old_handle: str = ""
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class BackupReport(JsonRecord):
+    """The state of the backups of the objects, or of the volumes.
+
+    Attributes:
+        checked_ms: when the leader wrote this report about the objects.
+        point_ms: the recovery point; for volumes, that of the volume with the oldest backup. 0: there is none.
+        waiting_since_ms: the same, but a volume without a backup counts with the time of its creation.
+        request: the number of the last request that has been carried out.
+        progress, failures, notes: messages by claim, or by another subject. A note needs no action.
+    """
+
+    checked_ms: int = 0
+    point_ms: int = 0
+    waiting_since_ms: int = 0
+    revision: int = 0
+    pause_ms: int = 0
+    request: int = 0
+    progress: dict[str, str] = field(default_factory=dict)
+    failures: dict[str, str] = field(default_factory=dict)
+    notes: dict[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class TrialReport(JsonRecord):
+    """The result of the last trial of the objects, or of the volumes. ``result`` says what was read or what failed.
+    ``skipped``: there is nothing to try."""
+
+    ended_ms: int = 0
+    took_ms: int = 0
+    passed: bool = False
+    result: str = ""
+    request: int = 0
+    skipped: bool = False
+
+    @property
+    def outcome(self) -> str:
+        return "skipped" if self.skipped else "passed" if self.passed else "FAILED"
+
+
+@dataclass(frozen=True, slots=True)
+class BackupRequests(JsonRecord):
+    """Counters that ``qd backup`` raises to ask for work."""
+
+    volumes: int = 0
+    objects: int = 0
+    trial: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class BackupStatus:
+    """The keys of the ConfigMap. ``plan`` is a copy for display; a change tells readers to read the Secret again."""
+
+    plan: BackupPlan
+    requests: BackupRequests
+    objects: BackupReport
+    volumes: BackupReport
+    objects_trial: TrialReport
+    volumes_trial: TrialReport
+
+    @classmethod
+    def of(cls, data: Mapping[str, str]) -> Self:
+        """Parse the data of the ConfigMap. Invalid values count as absent."""
+        return cls(
+            BackupPlan.decode(data.get("plan", "")) or BackupPlan(enabled=False),
+            BackupRequests.decode(data.get("requests", "")) or BackupRequests(),
+            BackupReport.decode(data.get("objects", "")) or BackupReport(),
+            BackupReport.decode(data.get("volumes", "")) or BackupReport(),
+            TrialReport.decode(data.get("objects-trial", "")) or TrialReport(),
+            TrialReport.decode(data.get("volumes-trial", "")) or TrialReport(),
+        )
+
+    @property
+    def trials(self) -> dict[str, TrialReport]:
+        return {"objects": self.objects_trial, "volumes": self.volumes_trial}
+
+
+def is_trial_due(plan: BackupPlan, last: TrialReport, requests: BackupRequests, now_ms: int) -> bool:
+    """Whether a trial must start. The first one starts after ten minutes, and a failed one is repeated every hour."""
+    if requests.trial > last.request:
+        return True
+    if last.ended_ms < plan.since_ms:
+        return now_ms >= plan.since_ms + 1000 * min(plan.trial_every_s, 600)
+    return now_ms >= last.ended_ms + 1000 * (plan.trial_every_s if last.passed else min(plan.trial_every_s, 3_600))
+
+
+# -- volumes and claims ----------------------------------------------------------------------------------------------
+
+
+def is_local(volume: PersistentVolume) -> bool:
+    """Whether the volume is a directory that an agent manages. Only such volumes are backed up."""
+    return volume.spec.persistentVolumeSource.csi.driver == LOCAL_PROVISIONER
+
+
+def node_of(volume: PersistentVolume) -> str:
+    """The node of a local volume. Empty while a restore waits for the scheduler."""
+    return volume.spec.persistentVolumeSource.csi.volumeAttributes.get("node", "")
+
+
+def handle_of(volume: PersistentVolume) -> str:
+    return volume.spec.persistentVolumeSource.csi.volumeHandle
+
+
+def claim_of(volume: PersistentVolume) -> str:
+    """``namespace/name`` of the volume's claim, or an empty string."""
+    reference = volume.spec.claimRef
+    return f"{reference.namespace}/{reference.name}" if reference.name else ""
+
+
+def order_of(volume: PersistentVolume, annotation: str = RESTORE) -> RestoreOrder | None:
+    return RestoreOrder.decode(volume.metadata.annotations.get(annotation, ""))
+
+
+def _is_marked(claim: PersistentVolumeClaim, key: str) -> bool:
+    return any(marks.get(key, "").lower() == "true" for marks in (claim.metadata.annotations, claim.metadata.labels))
+
+
+def is_excluded(claim: PersistentVolumeClaim) -> bool:
+    """Whether a claim has opted out of backups. The claim of an ephemeral volume always has."""
+    is_ephemeral = any(owner.controller and owner.kind == "Pod" for owner in claim.metadata.ownerReferences)
+    return is_ephemeral or _is_marked(claim, EXCLUDE) or _is_marked(claim, _VELERO_EXCLUDE)
+
+
+def wants_failover(claim: PersistentVolumeClaim) -> bool:
+    return _is_marked(claim, FAILOVER)
+
+
+def current_backup(volume: PersistentVolume, backups: Iterable[VolumeBackup]) -> VolumeBackup | None:
+    """The backup that replaces the volume's directory if that is lost.
+
+    This is not always the newest backup. After a restore to an earlier time, the newest backup has the files that the
+    user has discarded.
+    """
+    order, restored, known = order_of(volume), order_of(volume, RESTORED), list(backups)
+    if order is not None and order.backup and not order.error:
+        return next((one for one in known if one.name == order.backup), None)
+    handle = order.old_handle if order is not None and order.old_handle else handle_of(volume)
+    own = [one for one in known if (one.volume, one.handle) == (volume.metadata.name, handle)]
+    origin = (one for one in known if restored is not None and one.name == restored.backup)
+    return max(own, key=lambda one: one.time_ms, default=None) or next(origin, None)
+
+
+# -- words -----------------------------------------------------------------------------------------------------------
+
+
+def moment_text(time_ms: int) -> str:
+    """Format a time in UTC with milliseconds, which ``--to-time`` accepts."""
+    return f"{time_text(time_ms // 1000).removesuffix('Z')}.{time_ms % 1000:03}Z"
+
+
+def span_text(span_ms: int) -> str:
+    """Format a duration, such as ``0.8 s`` or ``3 h``."""
+    seconds = max(0, span_ms) / 1000
+    for unit_s, unit in ((86_400, "days"), (3_600, "h"), (60, "min")):
+        if seconds >= 2 * unit_s or (seconds and seconds == unit_s != 86_400):
+            return f"{seconds / unit_s:.0f} {unit}"
+    return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:.0f} s"
+
+
+def size_text(size_bytes: int) -> str:
+    for unit_bytes, unit in ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")):
+        if size_bytes >= unit_bytes:
+            return f"{size_bytes / unit_bytes:.1f} {unit}"
+    return f"{size_bytes} B"

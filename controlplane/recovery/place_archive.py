@@ -1,0 +1,234 @@
+"""Archives the objects in the place of ``qd backup enable``, and reports on it. This runs on the leading replica."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import shutil
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.errors import QuarterdeckError
+from controlplane.base.rand import Rand
+from controlplane.base.tether import tethered
+from controlplane.client.backup_objects import OBJECT_BACKUPS, list_objects, new_object, write_status
+from controlplane.client.interface import AlreadyExistsError, ApiClient, ApiError, NotFoundError
+from controlplane.kube.backup_health import OBJECTS_REPORT_S
+from controlplane.kube.backups import (
+    BackupReport,
+    BackupSettings,
+    BackupStatus,
+    TrialReport,
+    is_trial_due,
+    moment_text,
+)
+from controlplane.raft.types import RaftLogReader
+from controlplane.recovery.archiver import Archiver
+from controlplane.recovery.backups import FoundingKey, SnapshotSchedule
+from controlplane.recovery.config import INTERVAL_MS, SNAPSHOT_EVERY, KeepRules, parse_age_s
+from controlplane.recovery.names import ClusterName
+from controlplane.recovery.place import BackupPlace, keys_of
+from controlplane.recovery.recording import RecordingStore
+from controlplane.recovery.repository import Repository
+from controlplane.recovery.saver import Saver, Worker
+from controlplane.store.kv import KVStore
+
+__all__ = ["TRIAL_VARIABLE", "ArchivedReplica", "PlaceArchive"]
+
+log = logging.getLogger("quarterdeck.backup")
+
+#: The variable in which the process of a trial gets its task. The task has the secret.
+TRIAL_VARIABLE: Final = "QUARTERDECK_TRIAL"
+_LOOK_S: Final = 0.25
+#: A trial waits this long for the archive to reach the present, and may take this long in all.
+_CATCH_UP_S: Final = 10.0
+_TRIAL_S: Final = 3_600.0
+
+
+@dataclass(frozen=True, slots=True)
+class ArchivedReplica:
+    """The parts of a replica that the archive needs. ``scratch`` is a folder on its disk that nothing else uses."""
+
+    name: str
+    cluster_id: int
+    log: RaftLogReader
+    recording: RecordingStore
+    kv: KVStore
+    scratch: Path
+    encryption_config: Path | None = None
+
+
+class PlaceArchive:
+    """The archive for one set of settings. ``status`` returns the last known content of the ConfigMap."""
+
+    def __init__(
+        self,
+        settings: BackupSettings,
+        replica: ArchivedReplica,
+        client: ApiClient,
+        status: Callable[[], BackupStatus],
+        *,
+        clock: Clock,
+        rand: Rand,
+    ) -> None:
+        self._settings = settings
+        self._replica = replica
+        self._client = client
+        self._status = status
+        self._clock = clock
+        self._rand = rand
+        self._request = status().objects.request
+        self._request_failure = ""
+
+    async def run(self) -> None:
+        """Archive until cancelled. Raises ConfigError if the settings are invalid."""
+        settings, replica, clock = self._settings, self._replica, self._clock
+        founding = FoundingKey(replica.kv, replica.log, replica.cluster_id, _never, clock=clock, rand=self._rand)
+        cluster = await founding.find()
+        replica.recording.start()
+        with contextlib.ExitStack() as stack:
+
+            def tools(part: str) -> tuple[Repository, Saver, Worker]:
+                """Each part has its own thread, so that a big snapshot does not delay the log."""
+                scratch, worker = (
+                    replica.scratch / part,
+                    stack.enter_context(contextlib.closing(Worker(f"place-{part}"))),
+                )
+                repository = Repository(BackupPlace(settings, scratch), cluster, keys_of(settings))
+                saver = Saver(replica.log, repository, worker, scratch=scratch, name=replica.name, clock=clock)
+                return repository, saver, worker
+
+            archiver = Archiver(
+                replica.log, replica.recording.note, *tools("log"),
+                name=replica.name, interval_s=INTERVAL_MS / 1000, clock=clock, is_measured=False,
+            )  # fmt: skip
+            keep = KeepRules(max(1, settings.keep_last), settings.keep_hourly, settings.keep_daily)
+            schedule = SnapshotSchedule(
+                *tools("schedule"), every_s=parse_age_s(SNAPSHOT_EVERY), keep=keep, clock=clock, rand=self._rand
+            )
+            await run_until_first(
+                founding.keep(cluster),
+                archiver.run(),
+                schedule.run(),
+                self._serve_requests(*tools("request")),
+                self._report(archiver, schedule),
+                self._run_trials(archiver, cluster),
+            )
+
+    async def _serve_requests(self, repository: Repository, saver: Saver, worker: Worker) -> None:
+        """Save a snapshot for each ``qd backup now``, and keep an ObjectBackup for each snapshot."""
+        listed_s = self._clock.monotonic() - OBJECTS_REPORT_S + 2
+        while True:
+            await self._clock.sleep(_LOOK_S)
+            request = self._status().requests.objects
+            if request <= self._request and self._clock.monotonic() - listed_s < OBJECTS_REPORT_S:
+                continue
+            try:
+                if request > self._request or self._request_failure:
+                    await saver.save()
+                await self._show_snapshots(repository, worker)
+                self._request_failure = ""
+            except ApiError as error:
+                log.warning("event=object-backups-not-shown error=%r", str(error))
+            except QuarterdeckError as error:
+                self._request_failure = str(error)
+            self._request, listed_s = max(request, self._request), self._clock.monotonic()
+
+    async def _show_snapshots(self, repository: Repository, worker: Worker) -> None:
+        snapshots = {
+            f"objects-{one.revision}-{one.created_at_ms}": one for one in await worker.run(repository.snapshots)
+        }
+        shown = {one.metadata.name for one in await list_objects(self._client, OBJECT_BACKUPS)}
+        with contextlib.suppress(AlreadyExistsError, NotFoundError):  # by a former leader; the next round continues
+            for name in sorted(snapshots.keys() - shown):
+                one = snapshots[name]
+                spec = {
+                    "revision": one.revision,
+                    "time": moment_text(one.created_at_ms),
+                    "file": repository.locate(one),
+                }
+                await self._client.create(new_object(OBJECT_BACKUPS, name, {"spec": spec}))
+            for name in shown - snapshots.keys():
+                await self._client.delete(OBJECT_BACKUPS, name)
+
+    async def _report(self, archiver: Archiver, schedule: SnapshotSchedule) -> None:
+        written = replace(self._status().objects, checked_ms=0)
+        while True:
+            await self._clock.sleep(_LOOK_S)
+            now_ms, failure = self._clock.wall_ms(), archiver.failure or self._request_failure or schedule.failure
+            failures = {"objects": f"the archive on {self._replica.name} fails: {failure}"} if failure else {}
+            is_news = (failures.keys(), self._request) != (written.failures.keys(), written.request)
+            is_due = now_ms - written.checked_ms >= 1000 * OBJECTS_REPORT_S
+            if not (is_news or is_due) or not (archiver.revision or failure):
+                continue
+            report = BackupReport(
+                now_ms, written.point_ms, revision=written.revision, request=self._request, failures=failures
+            )
+            if archiver.revision:
+                report = replace(report, point_ms=now_ms - round(1000 * archiver.lag_s()), revision=archiver.revision)
+            try:
+                await write_status(self._client, "objects", report)
+                written = report
+            except ApiError as error:
+                log.warning("event=backup-report-not-written error=%r", str(error))
+                await self._clock.sleep(OBJECTS_REPORT_S / 10)
+
+    async def _run_trials(self, archiver: Archiver, cluster: ClusterName) -> None:
+        last, clock = self._status().objects_trial, self._clock
+        while True:
+            await clock.sleep(_LOOK_S)
+            requests, began_s = self._status().requests, clock.monotonic()
+            if not is_trial_due(self._settings, last, requests, clock.wall_ms()):
+                continue
+            revision = self._replica.recording.revision
+            while archiver.revision < revision and clock.monotonic() - began_s < _CATCH_UP_S:
+                await clock.sleep(_LOOK_S)
+            passed, result = await self._try(cluster, revision)
+            trial = TrialReport(
+                clock.wall_ms(), round(1000 * (clock.monotonic() - began_s)), passed, result, requests.trial
+            )
+            log.info("event=backup-trial passed=%s result=%r", passed, result)
+            try:
+                await write_status(self._client, "objects-trial", trial)
+                last = trial
+            except ApiError as error:
+                log.warning("event=backup-report-not-written error=%r", str(error))
+                await clock.sleep(OBJECTS_REPORT_S)
+
+    async def _try(self, cluster: ClusterName, revision: int) -> tuple[bool, str]:
+        """Run ``local.trial``. It needs a process of its own, because it takes much memory and processor time."""
+        replica, scratch = self._replica, self._replica.scratch.absolute() / "trial"
+        task = {
+            "settings": self._settings.to_json(), "cluster": str(cluster), "revision": revision,
+            "scratch": str(scratch),
+            "encryption": str(replica.encryption_config or ""), "limit_s": _TRIAL_S,
+        }  # fmt: skip
+        argv = [sys.executable, "-m", "controlplane.local.trial"]
+        try:
+            async with tethered(argv, env={**os.environ, TRIAL_VARIABLE: json.dumps(task)}) as program:
+                output = await program.output.read()
+                if await program.wait() != 0:
+                    return False, program.errors[-1][:1_000] if program.errors else "its process was killed"
+        except OSError as error:
+            return False, f"cannot start its process: {error}"
+        finally:
+            shutil.rmtree(scratch, ignore_errors=True)
+        found = json.loads(output)
+        # The cluster may have forgotten that hash by now. The replay has compared the hashes in the archive anyway.
+        if replica.recording.state_hash(found["revision"]) not in ("", found["hash"]):
+            return False, f"the state hash at revision {found['revision']} differs from that of the cluster"
+        return True, (
+            f"a temporary control plane served {found['keys']} keys of revision {found['revision']} "
+            f"({moment_text(found['time_ms'])}), with the cluster's state hash {found['hash'][:12]}"
+        )
+
+
+async def _never(_cluster: ClusterName) -> bool:
+    """A place is younger than the founding numbers, so it has no folder without one."""
+    return False

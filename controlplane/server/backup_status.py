@@ -1,0 +1,172 @@
+"""Follows the settings of ``qd backup enable`` in a replica.
+
+Every replica turns the state of the backups into metrics and findings. The leader also archives the objects.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import logging
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+from prometheus_client import Gauge
+
+from controlplane.base.clock import Clock
+from controlplane.base.errors import QuarterdeckError
+from controlplane.base.rand import Rand
+from controlplane.client.backup_objects import read_settings, write_status
+from controlplane.client.interface import ApiClient, ApiError, NotFoundError
+from controlplane.config import ReplicaConfig
+from controlplane.diagnosis.finding import ClusterFinding
+from controlplane.kube.backup_health import OBJECTS_REPORT_S, problems_of
+from controlplane.kube.backups import NAME, NAMESPACE, BackupPlan, BackupReport, BackupStatus, TrialReport, is_trial_due
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
+from controlplane.server.backend import Backend, EmbeddedBackend
+
+__all__ = ["BackupFollower"]
+
+log = logging.getLogger("quarterdeck.backup")
+
+#: The time between two reads of the ConfigMap: on a leader with backups, and otherwise.
+_LEADER_S: Final = 0.25
+_OTHER_S: Final = 2.0
+_ON_ETCD: Final = "etcd stores the objects, so back them up with etcdctl"
+
+_POINT = Gauge("quarterdeck_backup_recovery_point_timestamp_seconds", "Time of the last write in a backup.", ["part"])
+_TRIAL_END = Gauge("quarterdeck_backup_trial_timestamp_seconds", "End of the last restore trial.", ["part"])
+_TRIAL_TOOK = Gauge("quarterdeck_backup_trial_duration_seconds", "Duration of the last restore trial.", ["part"])
+_TRIAL_PASSED = Gauge("quarterdeck_backup_trial_success", "Whether the last restore trial passed.", ["part"])
+_PAUSE = Gauge("quarterdeck_backup_pause_seconds", "Longest pause of a pod for its last backup.", ["part"])
+
+
+class BackupFollower:
+    """Call :meth:`run` while the replica runs. ``leads`` returns whether the replica is the leader."""
+
+    def __init__(
+        self,
+        config: ReplicaConfig,
+        backend: Backend,
+        client: ApiClient,
+        leads: Callable[[], bool],
+        *,
+        clock: Clock,
+        rand: Rand,
+    ) -> None:
+        self._config = config
+        self._backend = backend
+        self._client = client
+        self._leads = leads
+        self._clock = clock
+        self._rand = rand
+        self._status = BackupStatus.of({})
+
+    def findings(self) -> Iterator[ClusterFinding]:
+        for problem in problems_of(self._status, self._clock.wall_ms()):
+            yield ClusterFinding(*problem)
+
+    async def run(self) -> None:
+        """Follow the settings until cancelled."""
+        work: asyncio.Task[None] | None = None
+        working_for: BackupPlan | None = None
+        try:
+            while True:
+                await self._clock.sleep(_OTHER_S if work is None else _LEADER_S)
+                await self._read()
+                wanted = self._status.plan if self._leads() and self._status.plan.enabled else None
+                if wanted != working_for or (work is not None and work.done()):
+                    await _cancel(work)
+                    work, working_for = asyncio.create_task(self._lead()) if wanted else None, wanted
+        finally:
+            await _cancel(work)
+
+    async def _read(self) -> None:
+        try:
+            status = BackupStatus.of(
+                (await self._client.get(ConfigMap, NAME, namespace=NAMESPACE, serializable=True)).data
+            )
+        except NotFoundError:
+            status = BackupStatus.of({})
+        except ApiError as error:
+            log.debug("event=backup-status-unknown error=%r", str(error))
+            return
+        if status != self._status:
+            self._status = status
+            _measure(status)
+
+    async def _lead(self) -> None:
+        """Do the leader's work. If that is not possible, return after a while."""
+        try:
+            await self._archive()
+        except Exception as error:  # catches defects too: a backup failure must not stop the replica
+            log.error("event=backup-failed error=%r", str(error), exc_info=not isinstance(error, QuarterdeckError))
+            if not isinstance(error, ApiError):
+                failures = {"objects": f"{self._config.name} cannot archive them: {error}"}
+                await self._write(BackupReport(request=self._status.requests.objects, failures=failures))
+        await self._clock.sleep(_OTHER_S)
+
+    async def _write(self, report: BackupReport) -> None:
+        try:
+            if report != self._status.objects:
+                await write_status(self._client, "objects", report)
+        except ApiError as error:
+            log.warning("event=backup-report-not-written error=%r", str(error))
+
+    async def _archive(self) -> None:
+        settings, backend, config = await read_settings(self._client), self._backend, self._config
+        cluster_id = backend.group.status().cluster_id
+        if settings is None or not settings.is_active_in(f"{cluster_id:016x}"):
+            return
+        if not isinstance(backend, EmbeddedBackend):
+            await self._report_etcd()
+            return
+        # Most replicas never need this module, and importing it would block the event loop.
+        module = await asyncio.to_thread(importlib.import_module, "controlplane.recovery.place_archive")
+        scratch = Path(config.data_dir, "backup.tmp", "place")
+        replica = module.ArchivedReplica(
+            config.name,
+            cluster_id,
+            backend.raft,
+            backend.recording,
+            backend.kv,
+            scratch,
+            config.encryption_provider_config,
+        )
+        await module.PlaceArchive(
+            settings, replica, self._client, lambda: self._status, clock=self._clock, rand=self._rand
+        ).run()
+
+    async def _report_etcd(self) -> None:
+        """Answer requests, so that ``qd backup`` does not wait for an archive that cannot exist."""
+        status, now_ms = self._status, self._clock.wall_ms()
+        if (
+            now_ms - status.objects.checked_ms >= 1000 * OBJECTS_REPORT_S
+            or status.requests.objects > status.objects.request
+        ):
+            await self._write(BackupReport(now_ms, request=status.requests.objects, notes={"objects": _ON_ETCD}))
+        if is_trial_due(status.plan, status.objects_trial, status.requests, now_ms):
+            trial = TrialReport(now_ms, passed=True, result=_ON_ETCD, request=status.requests.trial, skipped=True)
+            await write_status(self._client, "objects-trial", trial)
+
+
+async def _cancel(task: asyncio.Task[None] | None) -> None:
+    if task is not None:
+        task.cancel()
+        await asyncio.wait({task})
+
+
+def _measure(status: BackupStatus) -> None:
+    for gauge in (_POINT, _TRIAL_END, _TRIAL_TOOK, _TRIAL_PASSED, _PAUSE):
+        gauge.clear()
+    for part, report in (("objects", status.objects), ("volumes", status.volumes)):
+        if report.point_ms:
+            _POINT.labels(part).set(report.point_ms / 1000)
+    if status.volumes.point_ms:
+        _PAUSE.labels("volumes").set(status.volumes.pause_ms / 1000)
+    for part, trial in status.trials.items():
+        if trial.ended_ms and not trial.skipped:
+            _TRIAL_END.labels(part).set(trial.ended_ms / 1000)
+            _TRIAL_TOOK.labels(part).set(trial.took_ms / 1000)
+            _TRIAL_PASSED.labels(part).set(trial.passed)

@@ -1,0 +1,10 @@
+"""Backs up and restores the persistent volumes of this node, when the backup controller asks for it.
+
+``jobs``          receives the controller's requests and runs the jobs; start reading here
+``saving``        makes a consistent snapshot of volumes that pods write to
+``reading``       restores a volume, and reads samples for the trial
+``hooks``         the commands in Velero's annotations
+``pause``         stops and resumes the processes of pods
+``fence``         pauses pods whose volumes may have moved to another node
+``files``         examines and changes the files of volumes, through ``files_helper``
+"""

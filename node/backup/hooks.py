@@ -1,0 +1,79 @@
+"""Reads the annotations that control the backup of a pod's volumes. All functions are pure.
+
+Hooks have Velero's format; see https://velero.io/docs/main/backup-hooks/. As in Velero, an invalid ``on-error`` or
+``timeout`` means the default.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass
+from typing import Final
+
+from controlplane.kube.backups import GROUP
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+
+__all__ = ["PAUSE_LIMIT", "BackupHook", "pause_limit_s", "post_hook", "pre_hook"]
+
+PAUSE_LIMIT: Final = f"{GROUP}/pause-limit"
+_PAUSE_LIMIT_S: Final = 60.0
+_TIMEOUT_S: Final = 30.0
+_DURATION_S_MAX: Final = 86_400.0
+_UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3_600.0}
+_PART: Final = re.compile(rf"([0-9]{{1,20}}(?:\.[0-9]*)?|\.[0-9]+)({'|'.join(_UNITS_S)})")
+
+
+@dataclass(frozen=True, slots=True)
+class BackupHook:
+    """A command for a container. It runs without a shell. ``required``: if it fails, the backup fails."""
+
+    container: str
+    argv: tuple[str, ...]
+    timeout_s: float
+    required: bool
+
+
+def pre_hook(pod: Pod) -> BackupHook | None:
+    """The hook to run before the backup. Velero's first releases had no prefix."""
+    return _hook(pod, "pre.") or _hook(pod, "")
+
+
+def post_hook(pod: Pod) -> BackupHook | None:
+    return _hook(pod, "post.")
+
+
+def pause_limit_s(pod: Pod) -> float:
+    """The longest time for which a backup may pause the pod."""
+    return _seconds(pod.metadata.annotations.get(PAUSE_LIMIT, "")) or _PAUSE_LIMIT_S
+
+
+def _hook(pod: Pod, prefix: str) -> BackupHook | None:
+    def value(key: str) -> str:
+        return pod.metadata.annotations.get(f"{prefix}hook.backup.velero.io/{key}", "")
+
+    if not value("command"):
+        return None
+    return BackupHook(
+        container=value("container") or pod.spec.containers[0].name,
+        argv=_argv(value("command")),
+        timeout_s=_seconds(value("timeout")) or _TIMEOUT_S,
+        required=value("on-error") != "Continue",
+    )
+
+
+def _argv(text: str) -> tuple[str, ...]:
+    """Parse a JSON array of strings. Any other text is the name of a program."""
+    try:
+        words = json.loads(text) if text.startswith("[") else None
+    except (ValueError, RecursionError):
+        words = None
+    return tuple(words) if words and all(isinstance(word, str) for word in words) else (text,)
+
+
+def _seconds(text: str) -> float:
+    """Parse a duration of Go, such as ``1m30s``. Return 0 if it is invalid."""
+    text = text.removeprefix("+")
+    if len(text) > 64 or _PART.sub("", text):
+        return 0.0
+    return min(sum(float(number) * _UNITS_S[unit] for number, unit in _PART.findall(text)), _DURATION_S_MAX)
