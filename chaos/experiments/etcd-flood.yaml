@@ -51,6 +51,6 @@ extensions:
       elections: 0
       sessions_lost: 0
       memory_mib: 400
-    workload: [kv, watch, lease, http, api]
+    workload: [kv, txn, watch, lease, http, api]
     proves: [load-under-fault]
     replicas_min: 3

@@ -111,7 +111,8 @@ class _Generated(Fault):
         name, order = injection.args["generator"], await self._order(cluster, injection)
         prefix = cluster.local.enter(injection.victims[0]) if injection.victims else ()
         await run_in_thread(Generators(cluster.local.root).start, name, order, prefix)
-        await until_tally(cluster, name, lambda tally: tally.at_s > 0, _STARTED_S, "the load generator has started")
+        # On a busy machine, the start and the handshakes take seconds, which must not count as time of the fault.
+        await until_tally(cluster, name, lambda tally: tally.ended > 0, _STARTED_S, "a client gets its first answer")
         return {}
 
     async def _order(self, cluster: TestCluster, injection: Injection) -> GeneratorOrder:

@@ -78,6 +78,11 @@ class GeneratorTally:
     away: int = 0
     lost: int = 0
 
+    @property
+    def ended(self) -> int:
+        """The number of requests that have ended in any way."""
+        return self.answered + self.refused + self.denied + self.failed
+
 
 class GeneratorFiles:
     """The order and the tally of one generator. Readers never see a partly written file."""

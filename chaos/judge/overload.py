@@ -94,5 +94,5 @@ def strain_findings(observed: Mapping[str, Any], healed: Sequence[Mark], budgets
 def _reached(fault: str, proof: Mapping[str, Any]) -> Finding:
     counts = [f"{proof[what]} {what}" for what in ("answered", "refused", "denied", "failed") if proof.get(what)]
     note = ", ".join(counts) + (f", the last with {proof.get('last_failure')}" if proof.get("failed") else "")
-    rule = f"the {fault} of {proof.get('clients')} clients reached the cluster"
+    rule = f"{fault} of {proof.get('clients')} clients reached the cluster"
     return judge(rule, int(proof["answered"]) + int(proof.get("refused", 0)), [], note=note)
