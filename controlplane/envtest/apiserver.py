@@ -3,10 +3,10 @@ FLAG...``."""
 
 from __future__ import annotations
 
-import gc
+from controlplane.envtest.quick_start import prepare_imports
 
 if __name__ == "__main__":
-    gc.disable()  # imports create no garbage; the control plane enables the collector when it is ready
+    prepare_imports()
 
 import asyncio
 import http.client
@@ -30,6 +30,8 @@ from controlplane.external.config import SCHEME, StoreConfig
 __all__ = ["main"]
 
 _ETCD_S: Final = 10.0
+#: On a real etcd, a busy machine must not cost the only replica its leadership.
+_LEASE_S: Final = 15
 
 
 def main(parent: int, words: Sequence[str]) -> int:
@@ -45,7 +47,8 @@ def main(parent: int, words: Sequence[str]) -> int:
         if (data_dir := _data_dir(flags.etcd_servers)) is not None:
             folders.append(data_dir)
         else:
-            store = StoreConfig.parse(SCHEME + ",".join(url.removeprefix("http://") for url in flags.etcd_servers))
+            endpoints = ",".join(url.removeprefix("http://") for url in flags.etcd_servers)
+            store = StoreConfig.parse(SCHEME + endpoints, lease_ttl_s=_LEASE_S)
         uvloop.run(_serve(parent, flags, folders[-1] / "quarterdeck", nodes, store))
     except QuarterdeckError as error:
         report(parent, f"error: {error}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import os
 import shlex
 import signal
@@ -19,6 +18,7 @@ import click
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import EXIT_INTERRUPTED, EXIT_USAGE, coroutine, fail
+from controlplane.envtest.quick_start import prepare_imports
 from controlplane.envtest.scripts import default_folder, variables, write_scripts
 
 __all__ = ["envtest"]
@@ -151,7 +151,7 @@ async def _serve(
     words: Sequence[str],
 ) -> None:
     """Run a control plane until ``use`` has returned, which gets its kubeconfig and URL, or until told to stop."""
-    gc.disable()  # imports create no garbage; the control plane enables the collector when it is ready
+    prepare_imports()
     from controlplane.envtest import control_plane
     from controlplane.envtest.standalone import Preparation
     from controlplane.testing.guard import Guard

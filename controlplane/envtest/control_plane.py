@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from controlplane.api.admission.claims import make_local_class
+from controlplane.api.flow.defaults import default_schemas
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import SystemClock, run_until_first
@@ -52,7 +53,7 @@ _AWAITED: Final = (
     ("endpoints", "default", "kubernetes"),
     ("configmaps", "kube-system", "extension-apiserver-authentication"),
     ("apiservices", "", "v1."),
-    ("flowschemas", "", "catch-all"),
+    ("flowschemas", "", default_schemas()[-1].metadata.name),
 )
 _LOOK_S: Final = 0.005
 _START_S: Final = 120.0

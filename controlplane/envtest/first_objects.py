@@ -21,9 +21,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.api import lifecycle
 from controlplane.api.access.permissions import enforce_roles
-from controlplane.api.codec import decode
+from controlplane.api.codec import read_object
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.ownership.managers import API_SERVER
 from controlplane.api.ownership.recording import FieldWriter, record_create
@@ -34,7 +33,7 @@ from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op
 from controlplane.base.limits import TXN_OPS_MAX
 from controlplane.base.rand import Rand, new_uuid
 from controlplane.kube.encoding.jsonpb import time_text
-from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.encoding.unstructured import from_values
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 
 __all__ = ["create_first_objects"]
@@ -46,20 +45,26 @@ Manifest = dict[str, Any]
 async def create_first_objects(store: ObjectStore, service_cidr: str, *, now_s: int, rand: Rand) -> None:
     """Create the missing objects, and let only roles decide what users may do. Raises ApiError.
 
-    The objects go to the store in few transactions and without validation, because a test waits for them.
+    The objects go to the store in few transactions and without defaults or validation, because a test waits for them.
     """
     kinds, missing = ServedKinds(), {}
+    owners: dict[tuple[str, ...], Any] = {}  # objects with the same fields have the same managedFields
     for manifest in (*_roles_and_bindings(), *_others(service_cidr, now_s, rand)):
         kind, meta = kinds.of_manifest(manifest["apiVersion"], manifest["kind"]), manifest["metadata"]
         key = storage.storage_key(kind, meta.get("namespace", ""), meta["name"])
         with kv_errors():
             if (await store.kv.range(RangeRequest(key=key, keys_only=True, serializable=True))).kvs:
                 continue
-        made = decode(manifest, kinds.of_manifest).message
-        lifecycle.prepare_create(kind, made, now_s=now_s, rand=rand, by_control_plane=True)
-        record_create(kind, made, FieldWriter(API_SERVER, now_s))
-        if "status" in manifest:  # a create drops it
-            set_fields(made, {**fields_of(made), "status": manifest["status"]})
+        made = read_object(kind, manifest) if kind.is_typed else from_values(manifest, kind.api_version, kind.kind)
+        made.metadata.uid, made.metadata.creationTimestamp.seconds = new_uuid(rand), now_s
+        if kind.has_generation:
+            made.metadata.generation = 1
+        shape = (kind.kind, *manifest, *meta.get("labels", ()))
+        if shape in owners:
+            made.metadata.managedFields.extend(owners[shape])
+        else:
+            record_create(kind, made, FieldWriter(API_SERVER, now_s))
+            owners[shape] = made.metadata.managedFields
         missing[key] = storage.encode(kind, made)[0]
     keys = list(missing)
     for start in range(0, len(keys), TXN_OPS_MAX):
@@ -117,7 +122,11 @@ def _describe(made: Manifest, words: list[str]) -> None:
 
 def _others(service_cidr: str, now_s: int, rand: Rand) -> Iterator[Manifest]:
     for name, value in SYSTEM.items():
-        yield {**_manifest("scheduling.k8s.io/v1", "PriorityClass", name), "value": value}
+        yield {
+            **_manifest("scheduling.k8s.io/v1", "PriorityClass", name),
+            "value": value,
+            "preemptionPolicy": "PreemptLowerPriority",
+        }
     tracking = _manifest("v1", "ConfigMap", "kube-system/kube-apiserver-legacy-service-account-token-tracking")
     yield {**tracking, "data": {"since": time_text(now_s).partition("T")[0]}}
     ready = {"type": "Ready", "status": "True", "reason": "", "message": "", "lastTransitionTime": time_text(now_s)}

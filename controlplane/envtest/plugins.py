@@ -1,4 +1,4 @@
-"""Admission steps that a kube-apiserver's flags can ask for, and that our clusters do not have."""
+"""Admission steps that only tests get: those that kube-apiserver's flags ask for, and its differences from us."""
 
 from __future__ import annotations
 
@@ -10,11 +10,17 @@ from typing import Any, Final
 from controlplane.api.access.gate import attributes_of
 from controlplane.api.admission.step import Step, Write
 from controlplane.api.kind import invalid
+from controlplane.api.ownership.fields import schema_errors
+from controlplane.api.ownership.go_values import go_values
 from controlplane.api.server import ApiServer
+from controlplane.base.errors import Code
 from controlplane.kube.encoding.jsonpb import to_json
+from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.values import at, items_at
+from controlplane.kube.errors import ApiError
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.pb.quarterdeck.v1.api_pb2 import GetRequest
 
 __all__ = ["OPTIONAL_PLUGINS", "PluginSettings", "add_plugins"]
 
@@ -29,6 +35,7 @@ _POD_SPECS: Final = {
     **dict.fromkeys(("replicationcontrollers", "jobs.batch", "daemonsets.apps"), _TEMPLATE),
     **dict.fromkeys(("deployments.apps", "replicasets.apps", "statefulsets.apps"), _TEMPLATE),
 }
+_NOT_IN_SCHEMAS: Final = ("apiVersion", "kind", "metadata")
 _POD_WRITES: Final = ("CREATE,UPDATE pods", "UPDATE pods/ephemeralcontainers")
 
 
@@ -61,6 +68,7 @@ def add_plugins(api: ApiServer, settings: PluginSettings) -> None:
             api.chain.plug_in(step)
     if "DefaultTolerationSeconds" not in settings.disabled:
         api.chain.plug_in(Step("DefaultTolerationSeconds", mutate={"CREATE,UPDATE pods": partial(_tolerate, settings)}))
+    api.chain.plug_in(Step("older-versions", validate={"UPDATE */*": partial(_fit_older_versions, api)}))
     if not settings.allows_privileged:
         writes = (*(f"CREATE,UPDATE {resource}" for resource in _POD_SPECS), _POD_WRITES[1])
         api.chain.plug_in(Step("allow-privileged", validate=dict.fromkeys(writes, _refuse_privileged)))
@@ -73,6 +81,29 @@ async def _tolerate(settings: PluginSettings, write: Write) -> None:
     for state, seconds in (("not-ready", settings.not_ready_s), ("unreachable", settings.unreachable_s)):
         if tolerated.isdisjoint(("", key := f"node.kubernetes.io/{state}")):
             spec.tolerations.add(key=key, operator="Exists", effect="NoExecute", tolerationSeconds=seconds)
+
+
+async def _fit_older_versions(api: ApiServer, write: Write) -> None:
+    """Refuse an apply to a custom object whose fields are unknown in a version that one of its managers has used.
+
+    This is a defect of Kubernetes, which compares the object in each such version without pruning it. Our clusters
+    accept the apply, but an operator will meet the defect in production, and some suites test their way around it.
+    """
+    kind = write.kind
+    if not write.is_apply or not kind.is_custom or kind.conversion is not None:
+        return
+    used = {one.apiVersion for one in write.old.metadata.managedFields} - {kind.api_version}
+    if not used:
+        return
+    definition = await api.stored(GetRequest(resource="customresourcedefinitions", name=kind.qualified))
+    for version in items_at(fields_of(definition.message()), "spec", "versions"):  # also those that are not served
+        if (name := f"{kind.group}/{version['name']}") in used:
+            schema = Schema(at(version, "schema", "openAPIV3Schema") or {})
+            for obj in (write.old, write.new):
+                content = {key: value for key, value in go_values(obj).items() if key not in _NOT_IN_SCHEMAS}
+                for error in schema_errors(content, schema):
+                    text = f"failed to convert merged object at version {name}: {error}"
+                    raise ApiError(Code.INTERNAL, text, reason="InternalError")
 
 
 def _containers(pod: Any) -> Iterator[Any]:

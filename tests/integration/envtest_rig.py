@@ -24,7 +24,7 @@ class EnvtestUser:
     def __init__(self, run, name="", groups=(), *, token=""):
         authority = run.prepared.authority.pair
         self._address = run.prepared.url.removeprefix("https://")
-        self._headers = {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
+        self._headers = {"Authorization": f"Bearer {token}"} if token else {}
         self._tls = ssl.create_default_context(cadata=authority.certificate.decode())
         if name:
             with tempfile.NamedTemporaryFile() as file:
@@ -32,10 +32,11 @@ class EnvtestUser:
                 file.flush()
                 self._tls.load_cert_chain(file.name)
 
-    def ask(self, method, path, body=None):
+    def ask(self, method, path, body=None, content_type="application/json"):
         """Return the status code and the JSON of the answer."""
         with closing(http.client.HTTPSConnection(self._address, context=self._tls, timeout=60)) as connection:
-            connection.request(method, path, None if body is None else json.dumps(body), self._headers)
+            headers = {**self._headers, "Content-Type": content_type}
+            connection.request(method, path, None if body is None else json.dumps(body), headers)
             answer = connection.getresponse()
             return answer.status, json.loads(answer.read())
 

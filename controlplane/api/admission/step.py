@@ -30,6 +30,7 @@ class Write:
             it is repeated.
         compare: keys with the revisions that they must still have when the write commits. Steps add to it.
         namespace: the namespace of the object, once a step has read it.
+        is_apply: whether a server-side apply changes a stored object.
     """
 
     request: Request
@@ -43,6 +44,7 @@ class Write:
     serializable: bool = False
     compare: dict[bytes, int] = field(default_factory=dict)
     namespace: Stored | None = None
+    is_apply: bool = False
 
     def forbidden(self, why: str, *causes: FieldCause) -> ApiError:
         """The error with which a step refuses this write."""
