@@ -349,6 +349,7 @@ class Writes:
         """Apply a change to a stored object, check the result, and prepare its transaction. ``sent_bytes`` is the size
         of what the client sent."""
         kind, old, request = write.kind, write.old, write.request
+        write.is_apply = verb == "apply"
         write.new = await call_cooperatively(len(stored.raw) + sent_bytes, change, old)
         if verb != "delete":
             await take_from_other_versions(self._store.converter, kind, write.new, old, force=force or verb != "apply")
