@@ -26,12 +26,14 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import (
     UsageRequest,
     UsageResponse,
 )
+from controlplane.pb.quarterdeck.v1.backup_pb2 import VolumeJobsRequest, VolumeJobsResponse
 from controlplane.pb.quarterdeck.v1.node_pb2 import ImageChunk, ImageRequest, VolumeRequest, VolumeResponse
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentServicer, add_AgentServicer_to_server
 from controlplane.transport.server import ServerOptions, new_server
 from controlplane.transport.server import listen as listen_on
 from controlplane.transport.tls import Reloader, caller_of, warn_if_open
 from node import logs
+from node.backup.jobs import VolumeJobs
 from node.exec import ExecServer
 from node.forward import Connections
 from node.https import HttpsApi
@@ -76,6 +78,7 @@ class AgentServer(AgentServicer):
         images: ImageStore | None = None,
         *,
         replicas: Sequence[str] = (),
+        volume_jobs: VolumeJobs | None = None,
     ) -> None:
         """
         Args:
@@ -84,7 +87,9 @@ class AgentServer(AgentServicer):
             volumes: the persistent volumes of this node; None: there are none.
             images: the images that other nodes may copy; None: other nodes cannot copy images.
             replicas: ``host:port`` of the replicas that decide who may read metrics.
+            volume_jobs: the backups and restores of this node; None: there are none.
         """
+        self._volume_jobs = volume_jobs
         self._images = images
         self._volumes = volumes
         self._tls = tls
@@ -184,6 +189,17 @@ class AgentServer(AgentServicer):
     async def RemoveVolume(self, request: VolumeRequest, context: _Context) -> VolumeResponse:  # noqa: N802
         """Remove a volume with its data."""
         return await self._change_volumes("RemoveVolume", request, context, PersistentVolumes.remove)
+
+    async def RunVolumeJobs(self, request: VolumeJobsRequest, context: _Context) -> VolumeJobsResponse:  # noqa: N802
+        """Back up and restore volumes."""
+
+        async def work() -> VolumeJobsResponse:
+            if self._volume_jobs is None:
+                raise StatusError(Code.UNIMPLEMENTED, "this node makes no backups")
+            return await self._volume_jobs.answer(request)
+
+        answer: VolumeJobsResponse = await self._serve("RunVolumeJobs", context, work)
+        return answer
 
     async def Image(  # type: ignore[override]  # noqa: N802
         self, request: ImageRequest, context: _Context
