@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import sys
+from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, Final
@@ -17,7 +19,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.cli.common import EXIT_INTERRUPTED, EXIT_USAGE, fail
 from controlplane.cli.examples import ExampleFile
-from controlplane.testing.operators.faults import Fault
+from controlplane.testing.operators.faults import Fault, FaultPoint
 from controlplane.testing.operators.options import BUDGET_S, PATIENCE_S, QUIET_S, sweep_options
 from controlplane.testing.operators.report import Replay, finding_text, replay_command, summary_text
 from controlplane.testing.operators.report_files import html_report, junit_report
@@ -28,15 +30,17 @@ from controlplane.testing.operators.sweep import OperatorSweep
 
 __all__ = ["operator"]
 
+_Command = Callable[..., None]
+
 _INPUT: Final = ExampleFile(exists=True, path_type=Path)
 _OUTPUT: Final = click.Path(dir_okay=False, writable=True, path_type=Path)
 #: Without a terminal, progress is a line at this interval.
 _LINE_S: Final = 15.0
 #: The options that decide the outcome of a trial.
-_REPLAYED: Final = ("apply", "scenarios", "samples", "ignore", "checks", "quiet_s", "patience_s")
+_REPLAYED: Final = ("apply", "scenarios", "samples", "ignore", "checks", "patience_s")
 
 
-def _duration(flag: str, name: str, default_s: float, text: str) -> Any:
+def _duration(flag: str, name: str, default_s: float, text: str) -> Callable[[_Command], _Command]:
     default = f"{default_s:g}s" if default_s % 60 else f"{default_s / 60:g}m"
     return click.option(flag, name, type=seconds_of, default=default, show_default=True, metavar="TIME", help=text)
 
@@ -83,7 +87,10 @@ def test(
     \b
     qd operator test --apply config/crd/bases --sample config/samples/page.yaml -- ./bin/manager
     """
-    replay = replay_command(_words(context), command)
+
+    def replay(point: FaultPoint | None) -> str:
+        quiet = [] if sweep.result.quiet_s == QUIET_S else ["--quiet", f"{sweep.result.quiet_s:g}s"]
+        return replay_command([*_words(context), *quiet], command)(point)
 
     def show(finding: OperatorFinding) -> None:
         click.echo(finding_text(len(sweep.result.findings), finding, replay))
@@ -93,7 +100,8 @@ def test(
             file.parent.mkdir(parents=True, exist_ok=True)
         sweep = OperatorSweep(sweep_options(command, **given), show)
         was_interrupted = asyncio.run(_run(sweep, given["budget_s"]))
-        click.echo(summary_text(sweep.result))
+        if sweep.result.has_learned or not was_interrupted:
+            click.echo(summary_text(sweep.result))
         _write(sweep.result, replay, html, junit, role)
     except QuarterdeckError as error:
         fail(str(error), EXIT_USAGE)
@@ -123,7 +131,8 @@ async def _run(sweep: OperatorSweep, budget_s: float) -> bool:
         asyncio.get_running_loop().add_signal_handler(number, lambda: running.cancelling() or running.cancel())
     console, clock = Console(stderr=True, highlight=False, soft_wrap=True), SystemClock()
     began_s = clock.monotonic()
-    with Live(console=console, transient=True, auto_refresh=False) if console.is_terminal else nullcontext() as live:
+    status = Live(console=console, transient=True, auto_refresh=False, redirect_stdout=sys.stdout.isatty())
+    with status if console.is_terminal else nullcontext() as live:
         while not running.done():
             line = Text(f"[{clock.monotonic() - began_s:.0f} s of {budget_s:g}] {_progress(sweep.result)}")
             if live:

@@ -63,8 +63,9 @@ def sweep_options(
         raise ConfigError(f"two scenarios are named {repeated}; rename a file")
     commands = tuple(Condition(command=one) for one in checks)
     return SweepOptions(
-        OperatorSetup(list(command), [_slim(one) for one in manifests], quiet_s, patience_s),
+        OperatorSetup(list(command), [_slim(one) for one in manifests], patience_s),
         [dataclasses.replace(one, ignore=(*one.ignore, *ignore), checks=one.checks + commands) for one in found],
+        quiet_s=quiet_s,
         made_up=bool(sample),
         faults=[fault_named(name.strip()) for names in faults for name in names.split(",")] or list(Fault),
         budget_s=budget_s,

@@ -30,13 +30,11 @@ class OperatorSetup:
 
     Attributes:
         manifests: objects that exist before the operator starts.
-        quiet_s: a run without faults goes on to the next step after this time without a change.
         patience_s: a wrong state is final after this time without a change.
     """
 
     command: list[str]
     manifests: list[Manifest]
-    quiet_s: float
     patience_s: float
 
 
@@ -151,6 +149,7 @@ class TrialRecord:
         error: why the trial could not run. ``step_refused``: because the API refused a step.
         ports: the TCP ports on which the operator listened.
         has_lock: the operator takes part in a leader election.
+        longest_pause_s: the longest time in a step after which the state has changed again.
     """
 
     states: list[StepState | None] = field(default_factory=list)
@@ -164,6 +163,7 @@ class TrialRecord:
     step_refused: bool = False
     ports: list[int] = field(default_factory=list)
     has_lock: bool = False
+    longest_pause_s: float = 0.0
     log: str = ""
 
     @classmethod
@@ -184,6 +184,7 @@ class TrialOrder:
     """A trial to run.
 
     Attributes:
+        quiet_s: a run without faults goes on to the next step after this time without a change.
         point: None for a run without faults.
         references: the runs without faults, which a trial is compared with.
         lingers: wait at the end of the last step as long as a trial waits for a repair.
@@ -191,6 +192,7 @@ class TrialOrder:
     """
 
     scenario: Scenario
+    quiet_s: float
     point: FaultPoint | None = None
     references: tuple[TrialRecord, ...] = ()
     lingers: bool = False
@@ -201,6 +203,7 @@ class TrialOrder:
         """Undo ``dataclasses.asdict``."""
         return cls(
             Scenario.from_json(values["scenario"]),
+            values["quiet_s"],
             values["point"] and FaultPoint(*values["point"]),
             tuple(map(TrialRecord.from_json, values["references"])),
             values["lingers"],

@@ -256,15 +256,13 @@ class OperatorRelay:
                     return
                 await deliver(line)
 
-        async def listen() -> None:
-            async for _ in socket or ():  # answers pings, and ends when the client closes
-                pass
-
         self._watches.add(watch)
         self._record(relayed, answer.status)
         try:
             await response.prepare(request)
-            await run_until_first(carry(), asyncio.wait({watch.end}), *([] if socket is None else [listen()]))
+            await run_until_first(
+                carry(), asyncio.wait({watch.end}), *([] if socket is None else [_until_closed(socket)])
+            )
             how = watch.end.result() if watch.end.done() else "closed"
             if how == "expired":
                 await deliver(
@@ -309,6 +307,11 @@ def _after_write(call: OperatorCall, answer: bytes, revision: int) -> OperatorCa
     removes = call.verb.startswith("delete") or call.resource.endswith("/eviction") or at(metadata, "deletionTimestamp")
     name = at(metadata, "name") if call.verb == "create" and "/" not in call.resource else None
     return call._replace(changed=bool(is_newer or removes), name=name or call.name)
+
+
+async def _until_closed(socket: web.WebSocketResponse) -> None:
+    async for _ in socket:  # this also answers pings
+        pass
 
 
 async def _lines(answer: aiohttp.ClientResponse) -> AsyncIterator[bytes]:

@@ -134,6 +134,8 @@ def verdict_line(result: SweepResult) -> str:
     counts, found = result.counts(), len(result.findings)
     tried = len(result.trials) - counts[TrialStatus.NOT_TRIED] - counts[TrialStatus.UNDECIDED]
     extent = f"{tried} of {len(result.trials)} trials in {result.seconds:.0f} s"
+    if undecided := counts[TrialStatus.UNDECIDED]:
+        extent += f", {undecided} more undecided"
     if found:
         return f"FAIL: {found} finding{'s' * (found > 1)}; {extent}"
     if result.exit_code == 0:

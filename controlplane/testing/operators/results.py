@@ -60,6 +60,7 @@ class SweepResult:
         trials: every point, in the order in which they are tried.
         inapplicable: the faults that have no point with this operator.
         has_learned: the runs without faults are complete.
+        quiet_s: the time without a change after which these runs went on to the next step.
     """
 
     findings: list[OperatorFinding] = field(default_factory=list)
@@ -69,6 +70,7 @@ class SweepResult:
     permissions: set[UsedPermission] = field(default_factory=set)
     notes: list[str] = field(default_factory=list)
     has_learned: bool = False
+    quiet_s: float = 0.0
     seconds: float = 0.0
 
     def counts(self, fault: str = "") -> Counter[TrialStatus]:

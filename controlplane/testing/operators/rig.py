@@ -34,9 +34,12 @@ _BUSY_S: Final = 10.0
 _IDLE_S: Final = 4.0
 #: A request shows progress only the first few times in a step. After that it is probably made by a timer.
 _NEW_WRITES: Final = 5
-#: A step ends after this many changes of one object, or when it has taken this much longer than the patience.
+#: A step is given up after this many changes of one object, after this time without a rest, or when it has taken this
+#: much longer than the patience.
 _REWRITES_MAX: Final = 160
+_RESTLESS_S: Final = 45.0
 _STEP_S: Final = 120.0
+_RESTLESS_CHANGES: Final = 20
 _RESTART_S_MAX: Final = 10.0
 
 
@@ -46,6 +49,7 @@ class OperatorRig:
     Attributes:
         state: the cluster's state, as of the last poll.
         should_watch: the kinds that the operator is expected to watch. It is not quiet before it does.
+        longest_pause_s: the longest time in a step after which the state has changed again.
         on_idle: is called when the rig has begun to wait for a repair.
     """
 
@@ -67,6 +71,7 @@ class OperatorRig:
         self.state = StepState([], [], [])
         self.should_watch: set[str] = set()
         self.on_idle: Callable[[], None] = lambda: None
+        self.longest_pause_s = self._changed_s = 0.0
         self._seen = Counter[tuple[str, int]]()
         self._started_s = self._active_s = self._rewritten_s = self._watches_due_s = 0.0
         self._has_called = False
@@ -98,6 +103,7 @@ class OperatorRig:
         self.relay.step = self.recorder.step = number
         self._seen.clear()
         self.mark("step", text)
+        self._changed_s = self._active_s
 
     def restart(self, after_s: float = 0.0) -> None:
         """Kill the operator now. The next poll after ``after_s`` starts it again."""
@@ -153,28 +159,27 @@ class OperatorRig:
         """Wait until the operator is quiet and ``judge`` finds nothing wrong. Otherwise return what is wrong when
         nothing has changed for ``patience_s``, or when the changes do not end."""
         self.recorder.rewrites.clear()
-        began_s, is_idle = self.now_s(), False
+        began_s = rested_s = self.now_s()
+        is_idle = False
         while True:
             await self._clock.sleep(_POLL_S)
             await self.poll()
             now_s = self.now_s()
             if not self._has_called and self._exits == 0:  # the time of a start does not count
-                began_s = now_s
+                began_s = rested_s = now_s
                 continue
-            calm_s = now_s - self._active_s
-            has_rested = now_s - self._rewritten_s >= min(quiet_s, REST_S)
-            rewrites = max(self.recorder.rewrites.values(), default=0)
-            is_looping = rewrites > _REWRITES_MAX or (rewrites > _REWRITES_MAX / 4 and now_s - began_s >= patience_s)
-            is_final = calm_s >= max(patience_s, quiet_s + _BUSY_S) or (
-                calm_s >= patience_s and self._is_quiet(quiet_s)
-            )
-            if is_final or is_looping or now_s - began_s >= _STEP_S + max(patience_s, quiet_s):
-                is_restless = not has_rested or calm_s < min(quiet_s, _IDLE_S)
-                return [*(self._restless() if is_restless else ()), *await judge()]
-            if has_rested and self._is_quiet(quiet_s):
+            calm_s, is_quiet = now_s - self._active_s, self._is_quiet(quiet_s)
+            if now_s - self._rewritten_s >= min(quiet_s, REST_S):
+                rested_s = now_s
+            if is_quiet and rested_s == now_s:
                 wrong = await judge()
-                if all(one.is_final for one in wrong):
+                if calm_s >= patience_s or all(one.is_final for one in wrong):
                     return wrong
+            rewrites = max(self.recorder.rewrites.values(), default=0)
+            is_looping = rewrites > (_RESTLESS_CHANGES if now_s - rested_s >= _RESTLESS_S else _REWRITES_MAX)
+            if is_looping or now_s - began_s >= _STEP_S + max(patience_s, quiet_s):
+                self.longest_pause_s = 0.0  # no quiet time is long enough for such an operator
+                return [*(self._restless() if is_looping or calm_s < _IDLE_S else ()), *await judge()]
             if calm_s >= _IDLE_S:
                 if not is_idle and (quiet_s >= patience_s or calm_s > quiet_s + _POLL_S):
                     is_idle = True
@@ -185,6 +190,9 @@ class OperatorRig:
         before, self.state, self._is_outdated = self.state, self.recorder.state(), False
         if {one.id: one.fields for one in before.objects} != {one.id: one.fields for one in self.state.objects}:
             self._active_s = self.now_s()
+            if self.relay.step:
+                self.longest_pause_s = max(self.longest_pause_s, self._active_s - self._changed_s)
+            self._changed_s = self._active_s
 
     def _is_quiet(self, quiet_s: float) -> bool:
         now_s = self.now_s()
@@ -201,7 +209,7 @@ class OperatorRig:
                 0, "restless", f"the operator never becomes quiet: {label_of(name)} keeps changing", False, False
             )
             for name, count in self.recorder.rewrites.most_common(1)
-            if count >= _NEW_WRITES
+            if count >= _RESTLESS_CHANGES
         ]
 
     def _note_call(self, call: OperatorCall) -> None:

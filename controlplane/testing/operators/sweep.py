@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import math
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -30,6 +31,11 @@ __all__ = ["OperatorSweep", "SweepOptions"]
 _REFERENCE_RUNS: Final = 3
 _REPETITIONS_MAX: Final = 2
 _LOG_LINES: Final = 20
+#: This many steps are watched for an operator that works on after a pause. With a longer pause than the maximum, the
+#: runs without faults would use up the budget.
+_LOOKOUTS_MAX: Final = 3
+_PAUSE_S_MAX: Final = 35.0
+_PAUSE_MARGIN_S: Final = 3.0
 #: Many operators wait a minute after an error and then recover, so a wrong state is not yet worth a repetition.
 _OFTEN_REPAIRED: Final = (Fault.REFUSED, Fault.LOST_ANSWER, Fault.DEAD_LEADER)
 
@@ -46,6 +52,7 @@ class SweepOptions:
 
     setup: OperatorSetup
     scenarios: Sequence[Scenario]
+    quiet_s: float
     made_up: bool = False
     faults: Collection[str] = tuple(Fault)
     budget_s: float = 600.0
@@ -69,7 +76,7 @@ class OperatorSweep:
     def __init__(self, options: SweepOptions, on_finding: Callable[[OperatorFinding], None] = lambda one: None) -> None:
         self._options = options
         self._on_finding = on_finding
-        self.result = SweepResult()
+        self.result = SweepResult(quiet_s=options.quiet_s)
         self._isolated = False
         self._learned: dict[str, _Learned] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -93,9 +100,7 @@ class OperatorSweep:
                         ) as self._budget:
                             await self._sweep()
                 finally:
-                    for task in self._tasks:
-                        task.cancel()
-                    await asyncio.gather(*self._tasks, return_exceptions=True)
+                    await self._cancel_all()
         finally:
             self.result.seconds = clock.monotonic() - began_s
         return self.result
@@ -109,20 +114,63 @@ class OperatorSweep:
                 names = ", ".join(one.name for one in options.scenarios)
                 raise ConfigError(f"there is no scenario {replay.scenario!r} to replay; there are: {names}")
         await self._probe(scenarios[0])
+        await self._learn_all(scenarios)
+        if replay is None:
+            trials = self._spawn(self._try_all())
+            if not (pause_s := await self._overlooked_pause_s()):
+                await trials
+                return
+            await self._cancel_all()
+            result.quiet_s = math.ceil(pause_s + _PAUSE_MARGIN_S)
+            result.notes.append(f"The operator pauses for {pause_s:.0f} s; save time with --quiet {result.quiet_s}s.")
+            await self._learn_all(scenarios)
+        await self._try_all()
+
+    async def _learn_all(self, scenarios: list[Scenario]) -> None:
+        options, result = self._options, self.result
+        self._learned, result.scenarios, result.trials, result.has_learned = {}, [], {}, False
         await asyncio.gather(*(self._spawn(self._learn(one)) for one in scenarios))
-        if replay:
-            self._check_replay(replay)
-        rated = [point for one in self._learned.values() for point in points_of(one.scenario, one.right)]
-        points = [replay] if replay else in_order(rated, options.faults)
-        result.trials = dict.fromkeys(points, TrialStatus.NOT_TRIED)
-        result.inapplicable = [] if replay else [one for one in options.faults if one not in {p.fault for p in points}]
-        result.has_learned = True
+        order = [one.name for one in scenarios]
+        result.scenarios.sort(key=lambda one: order.index(one.name) if one.name in order else len(order))
+        self._learned = {one.name: self._learned[one.name] for one in result.scenarios if one.name in self._learned}
+        if options.replay:
+            self._check_replay(options.replay)
+            points = [options.replay]
+        else:
+            rated = [point for one in self._learned.values() for point in points_of(one.scenario, one.right)]
+            points = in_order(rated, options.faults)
+            result.inapplicable = [name for name in options.faults if all(one.fault != name for one in points)]
+        result.trials, result.has_learned = dict.fromkeys(points, TrialStatus.NOT_TRIED), True
+
+    async def _try_all(self) -> None:
         trials = []
-        for point in points:
+        for point in self.result.trials:
             started = asyncio.Event()
             trials.append(self._spawn(self._try(point, started)))
             await started.wait()
         await asyncio.gather(*trials)
+
+    async def _overlooked_pause_s(self) -> float:
+        """Wait long after some steps. If the operator goes on with its work, return the length of its pause, else 0."""
+        steps = [
+            (one, step)
+            for one in self._learned.values()
+            for step in range(max(1, one.scenario.first_new_step), len(one.scenario.steps) + 1)
+            if one.scenario.steps[step - 1].action != "pods"
+        ][:_LOOKOUTS_MAX]
+        controls = [self._control(one, step, lingers=True) for one, step in steps]
+        for (learned, step), control in zip(steps, controls, strict=True):
+            run = await asyncio.shield(control)
+            is_overlooked = self.result.quiet_s < run.longest_pause_s <= _PAUSE_S_MAX and run.last_step == step
+            if is_overlooked and (state := run.states[step]) and learned.right.discrepancies(step, state, None, ()):
+                return run.longest_pause_s
+        return 0.0
+
+    async def _cancel_all(self) -> None:
+        tasks = list(self._tasks)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
     def _check_replay(self, point: FaultPoint) -> None:
         learned = self._learned.get(point.scenario)
@@ -137,7 +185,8 @@ class OperatorSweep:
 
     async def _run(self, scenario: Scenario, **fields: Any) -> TrialRecord:
         hooks = {name: fields.pop(name) for name in ("urgent", "on_start", "on_idle") if name in fields}
-        record = await self._workers.run(TrialOrder(scenario, isolated=self._isolated, **fields), **hooks)
+        order = TrialOrder(scenario, self.result.quiet_s, isolated=self._isolated, **fields)
+        record = await self._workers.run(order, **hooks)
         self.result.permissions |= permissions_in(record.calls)
         whole = self._learned[scenario.name].scenario if scenario.name in self._learned else scenario
         if (check := self._options.check) and record.last_step == len(whole.steps) > 0 and not record.discrepancies:

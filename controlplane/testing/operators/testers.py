@@ -97,11 +97,12 @@ class OperatorTester:
         # A loop of its own leaves the event loop of this thread as it is.
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
             result = runner.run(OperatorSweep(options).run())
+
+        def replay_call(point: FaultPoint | None) -> str:
+            return f"sweep(..., quiet={result.quiet_s:g}, replay={str(point or '')!r})"
+
         if result.exit_code:
-            findings = [
-                finding_text(number, one, lambda point: f"sweep(..., replay={str(point)!r})" if point else "sweep(...)")
-                for number, one in enumerate(result.findings, 1)
-            ]
+            findings = [finding_text(number, one, replay_call) for number, one in enumerate(result.findings, 1)]
             raise AssertionError("\n".join(["the operator has not passed", *findings, summary_text(result)]))
         return result
 
@@ -126,19 +127,11 @@ class RunningOperator:
         async def make(site: InProcessCluster) -> OperatorRig:
             return OperatorRig(site, ScenarioUser(site, "default"), command, folder, ())
 
-        async def start(site: InProcessCluster) -> None:
-            site.answer_every_exec()
-            await self._rig.user.install(manifests)
-            await self._rig.start()
-            await self._settle(REST_S)
-            self._rig.should_watch = self._rig.relay.watched()
-            self._supervising = asyncio.create_task(self._supervise())
-
-        self._supervising: asyncio.Task[None] | None = None
-        self._rig = self._do(make)
+        self._rig: OperatorRig = self._do(make)
         self._rig.process.on_start = cluster._guard.watch
+        self._supervising: asyncio.Task[None] | None = None
         cleanup.callback(self._do, lambda site: self._stop())
-        self._do(start)
+        self._do(lambda site: self._start(manifests))
 
     @property
     def log(self) -> str:
@@ -173,6 +166,15 @@ class RunningOperator:
         if not injection.has_struck:
             made = dict.fromkeys(one.target() for one in self._rig.relay.calls if one.step == self._steps)
             raise AssertionError(f"the fault {name} at {at} has not happened; the requests were: {', '.join(made)}")
+
+    async def _start(self, manifests: list[Manifest]) -> None:
+        rig = self._rig
+        rig.site.answer_every_exec()
+        await rig.user.install(manifests)
+        await rig.start()
+        await self._settle(REST_S)
+        rig.should_watch = rig.relay.watched()
+        self._supervising = asyncio.create_task(self._supervise())
 
     async def _begin(self, injection: Injection) -> None:
         if injection.point.fault == Fault.DEAD_LEADER and len(self._rig.site.replicas.running) < 3:

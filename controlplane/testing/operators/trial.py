@@ -8,6 +8,7 @@ import os
 import signal
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -135,6 +136,7 @@ class _Trial:
             if wrong or (injection and not self._fault and number >= injection.point.step and not injection.has_struck):
                 break
         record.calls, record.changes = sorted(rig.relay.calls), rig.recorder.changes
+        record.longest_pause_s = rig.longest_pause_s
         record.marks, record.objects = rig.marks, rig.recorder.objects()
         record.injected, record.has_lock = bool(injection and injection.has_struck), bool(rig.relay.locks)
 
@@ -152,11 +154,12 @@ class _Trial:
                 return None
             self._fault = None
             await fault.finish()
-        for wait in step.waits if step else ():
+        waits = step.waits if step else ()
+        for wait in waits:
             if wait.seconds:
                 await rig.sleep(wait.seconds)
-            elif wait is not step.waits[-1]:  # it may hold only for a moment
-                await rig.until(lambda: rig.user.holds(wait), self._setup.patience_s)  # noqa: B023
+            elif wait is not waits[-1]:  # the last one must still hold when the operator is quiet
+                await rig.until(partial(rig.user.holds, wait), self._setup.patience_s)
         wrong = await self._settle(number, is_disturbed=fault is not None)
         if not wrong and self._fault and number >= min(self._fault.point.last_step, self._last_step):
             fault, self._fault = self._fault, None
@@ -178,14 +181,16 @@ class _Trial:
         if self._order.lingers and number == self._last_step:
             quiet_s = setup.patience_s
         elif self._right is None:
-            quiet_s = setup.quiet_s if number else min(setup.quiet_s, REST_S * 2)
+            quiet_s = self._order.quiet_s if number else min(self._order.quiet_s, REST_S * 2)
         else:
-            quiet_s = min(setup.quiet_s, REST_S if is_disturbed else _BRIEF_S)
+            quiet_s = min(self._order.quiet_s, REST_S if is_disturbed else _BRIEF_S)
         return await self._rig.settle(quiet_s, setup.patience_s, lambda: self._judge(number))
 
     async def _judge(self, number: int) -> list[Discrepancy]:
         scenario, rig = self._order.scenario, self._rig
-        wrong = [*self._stuck_finalizers(), *self._leaks()]
+        # A deletion may wait for a later step, but not for one that creates objects.
+        must_be_gone = all(step.action == "apply" for step in scenario.steps[number : number + 1])
+        wrong = [*self._stuck_finalizers(), *self._leaks()] if must_be_gone else []
         # A run that lingers shows what happens without a fault, so its last state is not held against others.
         if self._right is not None and not (self._order.lingers and number == self._last_step):
             if self._compared[0] != (number, rig.state):

@@ -1,0 +1,71 @@
+"""The verdict, the reports and the roles."""
+
+from __future__ import annotations
+
+import xml.etree.ElementTree as ET
+
+import pytest
+import yaml
+
+from controlplane.testing.operators.faults import FaultPoint
+from controlplane.testing.operators.records import Discrepancy, TimelineMark
+from controlplane.testing.operators.report import finding_text, replay_command, summary_text
+from controlplane.testing.operators.report_files import html_report, junit_report
+from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
+from controlplane.testing.operators.role import permissions_in, roles_yaml
+from controlplane.testing.operators.scenario import Scenario, Step
+from tests.unit.testing.operators.support import call, run, state
+
+REPLAY = replay_command(["qd", "operator", "test"], ["./manager"])
+POINTS = [FaultPoint("create", 1, "crash", f"create/Pod/{name}") for name in ("a-*", "b", "c")]
+HOSTILE = "<script>\x1b[2J\x00"
+
+
+def failed() -> SweepResult:
+    calls = [call("create", "Pod/a-x", code=0, at_s=1.0)]
+    record = run(state({}), calls=calls, marks=[TimelineMark(2.0, "fault", "killed")], log=HOSTILE)
+    wrong = [Discrepancy(1, "", "Secret/a is missing"), Discrepancy(2, "", HOSTILE)]
+    finding = OperatorFinding(Scenario("create", (Step("apply", "Page/a"),)), POINTS[0], record, wrong)
+    statuses = (TrialStatus.FOUND, TrialStatus.PASSED, TrialStatus.NOT_TRIED)
+    return SweepResult([finding], dict(zip(POINTS, statuses, strict=True)), has_learned=True)
+
+
+def test_a_finding_has_a_sentence_a_marked_timeline_and_a_replay() -> None:
+    text = finding_text(1, failed().findings[0], REPLAY)
+    assert "When the operator crashes after `create Pod/a-*`, Secret/a is missing." in text
+    assert text.index("create Pod/a-x -> no answer, stored") < text.index(">>> FAULT: killed")
+    assert "Replay: qd operator test --replay 'create:1:crash:create/Pod/a-*' -- ./manager" in text
+    assert "\x1b" not in text
+
+
+def test_the_summary_names_what_was_not_tried() -> None:
+    assert f"Not tried: {POINTS[2]}" in summary_text(failed())
+
+
+def test_text_from_the_operator_stays_text_in_html() -> None:
+    assert "<script>" not in html_report(failed(), REPLAY)
+
+
+def test_junit_has_a_case_for_each_trial() -> None:
+    (suite,) = ET.fromstring(junit_report(failed(), REPLAY))
+    assert [suite.get(name) for name in ("tests", "failures", "skipped")] == ["3", "1", "1"]
+
+
+@pytest.mark.parametrize(
+    ("statuses", "code"),
+    [
+        ([TrialStatus.PASSED, TrialStatus.NOT_TRIED], 0),
+        ([TrialStatus.NOT_REACHED, TrialStatus.NOT_TRIED], 2),
+        ([TrialStatus.PASSED, TrialStatus.FAILED], 2),
+        ([], 2),
+    ],
+)
+def test_passing_needs_a_trial_that_has_passed_and_none_that_could_not_run(statuses, code) -> None:
+    assert SweepResult(trials=dict(zip(POINTS, statuses, strict=False))).exit_code == code
+
+
+def test_requests_across_namespaces_need_a_cluster_role_and_are_not_repeated_in_the_role() -> None:
+    calls = [call("list", "Pod", namespace=""), call("list", "Pod"), call("patch", "Secret/a", code=201)]
+    cluster_role, role = yaml.safe_load_all(roles_yaml(permissions_in(calls)))
+    assert cluster_role["rules"] == [{"apiGroups": [""], "resources": ["pods"], "verbs": ["list"]}]
+    assert role["rules"] == [{"apiGroups": [""], "resources": ["secrets"], "verbs": ["create", "patch"]}]
