@@ -38,10 +38,11 @@ log = logging.getLogger(__name__)
 BYSTANDER_PARTS: Final = frozenset({"api", "dns"})
 _OWN_NAMESPACE, _ACCOUNT = "chaos-bystander", "renewer"
 _LEASES: Final = f"/apis/coordination.k8s.io/v1/namespaces/{_OWN_NAMESPACE}/leases"
+_DEPLOYMENT: Final = f"/apis/apps/v1/namespaces/{NAMESPACE}/deployments/{WORKLOAD}"
 _RATE_PER_S: Final = 10.0
 #: Each Lease is renewed every two seconds, as in a leader election of client-go.
 _LEASE_COUNT: Final = 20
-_NEXT_REPLICA_S: Final = 0.01
+_NEXT_REPLICA_S, _READY_S = 0.01, 1.0
 _DNS_RETRY_S: Final = 0.25
 #: The time for new permissions to reach all replicas, and for the removal of the namespace to be accepted.
 _PERMITTED_S, _REMOVAL_S = 30.0, 5.0
@@ -99,12 +100,18 @@ class Bystanders:
         self._timeout_s = timeout_s
         self._stack = AsyncExitStack()
         self._streaks: list[QuickStreak] = []
+        #: The URLs of replicas whose connection has failed, and that have not been ready since.
+        self._down: set[str] = set()
 
     async def start(self, stopping: asyncio.Event) -> list[Coroutine[Any, Any, None]]:
         """Prepare the clients, and return them. They run until ``stopping`` is set. Raises FaultError."""
         requests: dict[str, _Request] = {}
+        beside = []
         if "api" in self._parts:
-            requests |= await self._api_requests()
+            admin = await self._session(client_context(self._local.pki.admin) if self._local.spec.tls else None, "")
+            read = partial(self._send, admin, "GET", _DEPLOYMENT, None)
+            requests |= {"renewal": await self._renewer(), "admin": read}
+            beside.append(self._check_readiness(admin, stopping))
         if "dns" in self._parts:
             resolvers = []
             for node in self._local.spec.nodes:
@@ -112,7 +119,7 @@ class Bystanders:
                 resolvers.append(_Resolver(udp, dns.server_of(self._local, node.name)))
                 self._stack.callback(resolvers[-1].close)
             requests["dns"] = lambda number: resolvers[number % len(resolvers)].resolve(number)
-        return [self._repeat(part, request, stopping) for part, request in requests.items()]
+        return [*beside, *(self._repeat(part, request, stopping) for part, request in requests.items())]
 
     def recovered_s(self, after_s: float) -> float | None:
         """Return the moment after ``after_s`` from which all clients were served quickly, or None if there is none."""
@@ -123,7 +130,8 @@ class Bystanders:
         """Close the connections, and delete the namespace."""
         await self._stack.aclose()
 
-    async def _api_requests(self) -> dict[str, _Request]:
+    async def _renewer(self) -> _Request:
+        """Create a service account with Leases, and return its request once every replica permits it."""
         local, secure = self._local, self._local.spec.tls
         self._stack.push_async_callback(self._remove)
         async with tenant.administrator(local) as client:
@@ -131,7 +139,6 @@ class Bystanders:
             await client.create(_LEASES, ({"metadata": {"name": f"lease-{n}"}} for n in range(_LEASE_COUNT)))
             token = await tenant.token_of(client, _OWN_NAMESPACE, _ACCOUNT) if secure else ""
         renewer = await self._session(ssl.create_default_context(cafile=local.pki.ca) if secure else None, token)
-        admin = await self._session(client_context(local.pki.admin) if secure else None, "")
 
         def renew(number: int) -> Awaitable[str]:
             now = datetime.fromtimestamp(self._clock.wall_ms() / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
@@ -144,8 +151,7 @@ class Bystanders:
                 if self._clock.monotonic() > deadline_s:
                     raise FaultError(f"a new service account cannot renew its Lease: {why}")
                 await self._clock.sleep(1 / _RATE_PER_S)
-        read = partial(self._send, admin, "GET", f"/apis/apps/v1/namespaces/{NAMESPACE}/deployments/{WORKLOAD}", None)
-        return {"renewal": renew, "admin": read}
+        return renew
 
     async def _session(self, tls: ssl.SSLContext | None, token: str) -> aiohttp.ClientSession:
         headers = {"Content-Type": "application/merge-patch+json"} | (
@@ -160,11 +166,14 @@ class Bystanders:
         """Send a request as client-go does behind a load balancer: try the next replica if the connection fails, and
         repeat a refused request only after ``Retry-After``."""
         while True:
-            urls = tenant.http_urls(self._local)
+            every = tenant.http_urls(self._local)
+            urls = [url for url in every if url not in self._down] or every
+            url = urls[number % len(urls)]
             try:
-                async with session.request(method, urls[number % len(urls)] + path, json=body) as answer:
+                async with session.request(method, url + path, json=body) as answer:
                     text = await answer.text()
             except aiohttp.ClientError:
+                self._down.add(url)
                 pause_s = _NEXT_REPLICA_S
             else:
                 if answer.ok:
@@ -174,6 +183,15 @@ class Bystanders:
                 pause_s = float(answer.headers["Retry-After"])
             number += 1
             await self._clock.sleep(pause_s)
+
+    async def _check_readiness(self, session: aiohttp.ClientSession, stopping: asyncio.Event) -> None:
+        """Use a replica again when it is ready. One that starts accepts connections long before it can answer."""
+        while not stopping.is_set():
+            await self._clock.sleep(1 / _RATE_PER_S)
+            for url in sorted(self._down):
+                with suppress(aiohttp.ClientError, TimeoutError):  # the replica is still down
+                    async with asyncio.timeout(_READY_S), session.get(f"{url}/readyz", raise_for_status=True):
+                        self._down.discard(url)
 
     async def _limited(self, request: _Request, number: int) -> str:
         try:
