@@ -8,6 +8,7 @@ because they must not repeat.
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import ipaddress
 import os
@@ -35,6 +36,7 @@ __all__ = [
     "KeyPair",
     "SigningRequest",
     "issued_by",
+    "issuers_of",
     "read_certificate",
     "split_certificates",
     "write_private",
@@ -82,6 +84,10 @@ class Certificate:
     names: tuple[str, ...]
     is_authority: bool
     issuer: str
+
+    def is_valid_at(self, now_s: float) -> bool:
+        """Whether the certificate has begun and has not expired."""
+        return self.not_before_s <= now_s < self.not_after_s
 
     @property
     def identity(self) -> Identity:
@@ -174,6 +180,27 @@ class Authority:
     def load(cls, certificate: Path, key: Path) -> Authority:
         """Load an authority. Raises ConfigError if a file is missing or damaged."""
         return cls(KeyPair(_read(certificate), _read(key)))
+
+    def backdated(self, now_ms: int) -> Authority:
+        """Return this authority with a certificate that is valid already, for one that was made while the clock was
+        ahead. Key, subject and end stay the same, so either certificate verifies all that the authority has issued."""
+        old = self._certificate
+        if old.not_valid_before_utc <= _utc(now_ms):
+            return self
+        builder = _builder(old.subject, old.issuer, self._key.public_key(), now_ms, None, until=old.not_valid_after_utc)
+        for extension in old.extensions:
+            builder = builder.add_extension(extension.value, extension.critical)
+        return Authority(_pair(builder.sign(self._key, hashes.SHA256()), self._key))
+
+    def backdate_list(self, lists: bytes, now_ms: int) -> bytes:
+        """Return a file of revocation lists, with this authority's list made anew if it is not valid yet."""
+        public, pem = self._key.public_key(), serialization.Encoding.PEM
+        return b"".join(
+            self.revoke(sorted(self.revoked(lists)), now_ms=now_ms)
+            if found.is_signature_valid(public) and found.last_update_utc > _utc(now_ms)
+            else found.public_bytes(pem)
+            for found in _lists(lists)
+        )
 
     def issue(self, identity: Identity, *, names: Sequence[str] = (), now_ms: int, days: int = LEAF_DAYS) -> KeyPair:
         """Issue a certificate with a new key for ``identity``. Members and nodes can use it as servers and clients, and
@@ -311,6 +338,17 @@ def issued_by(authorities: bytes, certificate: bytes) -> bool:
     return False
 
 
+def issuers_of(authorities: bytes, certificate: bytes) -> list[Certificate]:
+    """Return the authorities that signed a certificate; both are PEM. Raises ConfigError if either is damaged."""
+    signed = x509.load_pem_x509_certificate(split_certificates(certificate)[0]).public_bytes(serialization.Encoding.DER)
+    found = []
+    for authority in split_certificates(authorities):
+        if issued_by(authority, signed):
+            with contextlib.suppress(ConfigError):  # a foreign authority may have a subject that we cannot represent
+                found.append(read_certificate(authority))
+    return found
+
+
 def split_certificates(data: bytes) -> list[bytes]:
     """Split a PEM file into its certificates, each as PEM. Raises ConfigError if there is none, or one is damaged."""
     try:
@@ -396,12 +434,12 @@ def _builder(
     issuer: x509.Name,
     public: CertificatePublicKeyTypes,
     now_ms: int,
-    days: float,
+    days: float | None,
     *,
     until: dt.datetime | None = None,
 ) -> x509.CertificateBuilder:
     now = _utc(now_ms)
-    end = now + dt.timedelta(days=days)
+    ends = filter(None, (None if days is None else now + dt.timedelta(days=days), until))
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -409,7 +447,7 @@ def _builder(
         .public_key(public)
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - _BACKDATE)
-        .not_valid_after(min(end, until) if until is not None else end)
+        .not_valid_after(min(ends))
     )
 
 

@@ -214,13 +214,21 @@ async def _servers_of_machines(settings: CliSettings) -> dict[str, dict[str, str
 @click.pass_context
 @coroutine
 async def renew(context: click.Context, names: tuple[str, ...], days: int) -> None:
-    """Renew the certificates of NAMES (r1, node-1, admin), or all of them, with new keys."""
+    """Renew the certificates of NAMES (r1, node-1, admin), or all of them, with new keys.
+
+    An authority that was made while the clock was ahead is made valid too.
+    """
     pki = _pki(context)
     leaves = [issued for issued in pki.all() if not issued.certificate.is_authority]
     unknown = set(names) - {issued.path.stem for issued in leaves}
     if unknown:
         raise click.UsageError(
             f"no certificate of {', '.join(sorted(unknown))} in {pki.folder}; `qd certs show` lists the names"
+        )
+    if leaves and pki.backdate():
+        err.print(
+            f"the authority or its revocation list was not valid yet, and is now: copy {_trusted(pki)} to all machines "
+            "and clients that have a copy, and make new join tokens"
         )
     _print([pki.renew(issued.path, days=days) for issued in leaves if not names or issued.path.stem in names])
 
@@ -261,7 +269,7 @@ async def retire(context: click.Context) -> None:
 @click.pass_context
 @coroutine
 async def show(context: click.Context, output: str) -> None:
-    """List the certificates and their expiry. Exit code 1 if one has expired or none exists."""
+    """List the certificates and their expiry. Exit code 1 if one is not valid now, or none exists."""
     found = _pki(context).all()
     if not found:
         err.print(f"no certificates in {_pki(context).folder}. {_WHERE}")
@@ -270,7 +278,7 @@ async def show(context: click.Context, output: str) -> None:
         click.echo(json.dumps([_as_dict(issued) for issued in found], indent=2))
     else:
         _print(found)
-    if any(issued.certificate.not_after_s <= SystemClock().wall_ms() / 1000 for issued in found):
+    if not all(issued.certificate.is_valid_at(SystemClock().wall_ms() / 1000) for issued in found):
         context.exit(1)
 
 
@@ -303,6 +311,7 @@ def _print(found: list[IssuedCertificate]) -> None:
         left_s = certificate.not_after_s - now_s
         ends = dt.datetime.fromtimestamp(certificate.not_after_s, dt.UTC).strftime("%Y-%m-%d %H:%M")
         left = "EXPIRED" if left_s <= 0 else f"{left_s / 86_400:.0f}d"
+        left = "NOT VALID YET" if now_s < certificate.not_before_s else left
         names = ",".join(certificate.names) or ",".join(certificate.organizations) or "-"
         rows.append([_who(certificate), ends, left, f"{certificate.serial:x}"[:16], names, str(issued.path)])
     click.echo(table(["WHO", "ENDS (UTC)", "LEFT", "SERIAL", "NAMES OR GROUPS", "FILE"], rows))

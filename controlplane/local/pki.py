@@ -173,16 +173,29 @@ class Pki:
         return IssuedCertificate(files.cert, read_certificate(pair.certificate))
 
     def ensure(self, identity: Identity, names: Sequence[str], *, left_days: int = 30) -> TlsFiles:
-        """Return the files of ``identity``. They are created or renewed if they are missing or expire within
-        ``left_days``."""
+        """Return the files of ``identity``. They are created or renewed if they are missing, are not valid
+        yet, or expire within ``left_days``."""
         files = self.files(identity)
         if not (files.cert.is_file() and files.key.is_file()) or self.left_s(files.cert) < left_days * 86_400:
             self.issue(identity, names)
         return files
 
     def left_s(self, path: Path) -> float:
-        """Return the seconds until a certificate expires. Negative if it has expired."""
-        return self._read(path).not_after_s - self._clock.wall_ms() / 1000
+        """Return the seconds until a certificate expires. Negative if it has expired or is not valid yet."""
+        found, now_s = self._read(path), self._clock.wall_ms() / 1000
+        return now_s - found.not_before_s if now_s < found.not_before_s else found.not_after_s - now_s
+
+    def backdate(self) -> bool:
+        """Make the newest authority and its revocation list valid, if they were made while the clock was ahead. Return
+        whether a file has changed. Raises ConfigError."""
+        old, now_ms = self._authority(), self._clock.wall_ms()
+        lists = self.revoked.read_bytes() if self.revoked.is_file() else b""
+        new, new_lists = old.backdated(now_ms), old.backdate_list(lists, now_ms)
+        if new is not old:
+            write_public(self.ca, b"".join((new.pair.certificate, *(pem for pem, _ in self._authorities()[1:]))))
+        if new_lists != lists:
+            write_public(self.revoked, new_lists)
+        return new is not old or new_lists != lists
 
     def renew(self, path: Path, *, days: int = LEAF_DAYS) -> IssuedCertificate:
         """Replace a certificate with a new one for the same identity and names. Raises ConfigError."""

@@ -173,6 +173,12 @@ def _authorities(files: TlsFiles) -> bytes:
     return files.ca.read_bytes() + (files.revoked.read_bytes() if files.revoked.is_file() else b"")
 
 
+def _issuers(authorities: bytes, certificate: bytes) -> list[Certificate]:
+    from controlplane.base.pki import issuers_of
+
+    return issuers_of(authorities, certificate)
+
+
 def _issued(authorities: bytes, certificate: bytes) -> bool:
     from controlplane.base.pki import issued_by
 
@@ -377,16 +383,24 @@ class Reloader:
         except OSError as error:
             raise ConfigError(f"TLS files: cannot read {error.filename}: {error.strerror}") from error
         leaf, authority = _read_certificate(cert), _read_certificate(ca)
-        if not leaf.not_before_s <= self._clock.wall_ms() / 1000 < leaf.not_after_s:
+        self._check_dates(self.files.cert, leaf, "`qd certs renew` makes the certificate anew")
+        issuers = _issuers(ca, cert)
+        if issuers and not any(one.is_valid_at(self._clock.wall_ms() / 1000) for one in issuers):
+            has_expired = issuers[0].not_after_s <= self._clock.wall_ms() / 1000
+            command = "`qd certs init --force` with `qd certs renew`" if has_expired else "`qd certs renew`"
+            self._check_dates(self.files.ca, issuers[0], f"{command} makes the authority anew")
+        return _Loaded(stamp, _authorities(self.files), ca, cert, key, leaf, authority, leaf.identity, client)
+
+    def _check_dates(self, path: Path, certificate: Certificate, remedy: str) -> None:
+        if not certificate.is_valid_at(now_s := self._clock.wall_ms() / 1000):
             now, begin, end = (
                 datetime.fromtimestamp(at_s, UTC).isoformat(timespec="seconds")
-                for at_s in (self._clock.wall_ms() / 1000, leaf.not_before_s, leaf.not_after_s)
+                for at_s in (now_s, certificate.not_before_s, certificate.not_after_s)
             )
             raise ConfigError(
-                f"{self.files.cert}: expired, or not valid yet: it is good from {begin} to {end}, and this machine's "
-                f"clock says {now}. Set the clock if that is wrong, else `qd certs renew` makes the certificate anew"
+                f"{path}: expired, or not valid yet: it is good from {begin} to {end}, and this machine's clock says "
+                f"{now}. Set the clock if that is wrong, else {remedy}"
             )
-        return _Loaded(stamp, _authorities(self.files), ca, cert, key, leaf, authority, leaf.identity, client)
 
     def _note(self) -> None:
         now = self._now
