@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base import process
+from controlplane.base.packages import with_our_node
 from controlplane.local import native
 from controlplane.local.spec import ClusterSpec, NodeSpec, ReplicaSpec
 from controlplane.transport.tls import TlsFiles
@@ -125,7 +126,7 @@ def environment() -> dict[str, str]:
     """Return the environment of every process: the inherited variables, and variables that keep the logs readable."""
     kept = {k: v for k, v in os.environ.items() if k in _ENVIRONMENT or k.startswith(_ENVIRONMENT_PREFIXES)}
     if (path := native.python_path(kept.get("PYTHONPATH"))) is not None:
-        kept["PYTHONPATH"] = path
+        kept["PYTHONPATH"] = with_our_node(path)
     # gRPC's own log would fill ours with failed connection attempts, which are normal here.
     return kept | {"GRPC_VERBOSITY": "NONE", "PYTHONUNBUFFERED": "1"}
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import gc
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib import util
 from types import ModuleType
 
 from prometheus_client import REGISTRY
 
+from controlplane.base.packages import NODE_PACKAGE, is_node_hidden
 from controlplane.testing.metrics import METRICS
 
 __all__ = ["load"]
@@ -27,12 +31,37 @@ def load() -> ModuleType:
     collects = gc.isenabled()
     gc.disable()
     try:
-        from controlplane.manager import workers  # noqa: F401 - replicas import these modules later
-        from controlplane.server import leader_tasks  # noqa: F401 - see the previous line
-        from controlplane.testing import cluster
+        with _our_node_package():
+            from controlplane.manager import workers  # noqa: F401 - replicas import these modules later
+            from controlplane.server import leader_tasks  # noqa: F401 - see the previous line
+            from controlplane.testing import cluster
     finally:
         sys.meta_path[:0] = rewriters
         del vars(REGISTRY)["register"]
         if collects:
             gc.enable()
     return cluster
+
+
+@contextmanager
+def _our_node_package() -> Iterator[None]:
+    """Make the name ``node`` mean the agent's package inside this block. If the user's project has a module of that
+    name, the name means the user's module again afterwards."""
+    if not is_node_hidden() or "controlplane.testing.cluster" in sys.modules:
+        yield
+        return
+    theirs = _forget_node()
+    try:
+        spec = util.spec_from_file_location("node", NODE_PACKAGE / "__init__.py")
+        assert spec is not None
+        assert spec.loader is not None
+        sys.modules["node"] = package = util.module_from_spec(spec)
+        spec.loader.exec_module(package)
+        yield
+    finally:
+        _forget_node()
+        sys.modules.update(theirs)
+
+
+def _forget_node() -> dict[str, ModuleType]:
+    return {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] == "node"}

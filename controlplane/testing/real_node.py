@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import subprocess
 import sys
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.packages import with_our_node
 from controlplane.base.rand import SystemRand
 from controlplane.kube.objects import node_is_ready
 from controlplane.local import pods
@@ -38,11 +40,14 @@ class RealNode:
     def __init__(self, directory: Path, endpoint: str, guard: Guard) -> None:
         self._directory = directory
         self._log = directory.with_suffix(".log")
+        # Keep the user's folder out of the module path, because it may contain a module named "node".
+        directory = directory.absolute()
+        path = {"PYTHONPATH": with_our_node(os.environ["PYTHONPATH"])} if "PYTHONPATH" in os.environ else {}
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "node", "--name", _NAME, "--endpoints", endpoint, "--state-dir", str(directory),
                  "--shutdown-grace", "1"],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=directory.parent, env={**os.environ, **path},
             )  # fmt: skip
         guard.watch(self._process.pid)
 
