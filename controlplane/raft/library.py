@@ -13,7 +13,9 @@ compiled.
 
 from __future__ import annotations
 
+import _socket
 import logging
+import socket
 from collections.abc import Callable
 from operator import attrgetter
 from types import FunctionType, MethodType
@@ -36,6 +38,8 @@ COMMAND: Final = 0
 #: A time later than any clock reaches, which still allows addition.
 NEVER_S: Final = 1e18
 
+# The library replaces this function with one that works only on Windows, for the whole process.
+socket.inet_ntop = _socket.inet_ntop
 # The library warns of truncation below the applied index on every resend. The journal never truncates matching entries.
 logging.getLogger(library.__name__).addFilter(lambda record: "truncating already-applied" not in record.msg)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import inspect
 import re
+import socket
 from typing import Any
 
 import pysyncobj
@@ -163,3 +164,8 @@ def test_an_engine_opens_no_pipe_and_starts_no_thread() -> None:
     before = set(threading.enumerate())  # threads of earlier tests, some of which may end meanwhile
     assert not hasattr(engine(), "_SyncObj__pipeNotifier")
     assert set(threading.enumerate()) <= before
+
+
+def test_importing_the_library_leaves_inet_ntop_working() -> None:
+    """Regression: in a process with a replica, psutil and DNS answers failed with a TypeError."""
+    assert socket.inet_ntop(socket.AF_INET, bytes([127, 0, 0, 1])) == "127.0.0.1"
