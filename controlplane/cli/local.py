@@ -108,6 +108,7 @@ async def up(
     settings = settings_of(context)
     began = time.monotonic()
     root = settings.folder or Path(FOLDER)
+    warnings = asyncio.get_running_loop().run_in_executor(None, _warn_about_machine, root, nodes)
     cluster = await bring_up(
         root,
         replicas=replicas,
@@ -121,8 +122,18 @@ async def up(
         manifest=manifest,
         timeout_s=timeout_s,
     )
+    await warnings
     err.print(f"serving after {time.monotonic() - began:.1f} s")
     await _show(settings, cluster)
+
+
+def _warn_about_machine(root: Path, nodes: int) -> None:
+    """Print the warnings of `qd doctor`. This runs while the cluster starts."""
+    from controlplane.doctor import checkup  # a slow import
+    from controlplane.doctor.check import Role
+
+    for warning in checkup.warnings(Role(root, is_local=True, node=nodes > 0)):
+        err.print(warning)
 
 
 def _place_of(archive: str) -> str:

@@ -1,0 +1,156 @@
+"""Collects the files of ``qd doctor --bundle``.
+
+Only the files that this module names are included: no keys, no kubeconfig, no objects, no logs of pods, and no
+environment. Everything passes ``doctor.redaction``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import io
+import json
+import os
+import platform
+import tarfile
+from collections.abc import Iterator
+from dataclasses import asdict
+from http.client import HTTPException
+from importlib import metadata
+from pathlib import Path
+from typing import Final
+from urllib.request import ProxyHandler, build_opener
+
+import psutil
+
+from controlplane.base.clock import SystemClock
+from controlplane.base.errors import QuarterdeckError
+from controlplane.base.limits import MIB
+from controlplane.base.pki import write_private
+from controlplane.base.process import version
+from controlplane.cli.common import CliSettings, err
+from controlplane.cli.status import ClusterStatus, gather
+from controlplane.client import GrpcClient
+from controlplane.doctor.redaction import Redactor
+from controlplane.kube.kinds import info_of
+from controlplane.local.cluster import LocalCluster
+from controlplane.machine.settings import MachineSettings
+from controlplane.pb.k8s.core_v1_pb2 import Secret
+
+__all__ = ["write_bundle"]
+
+#: The end of each log, and the number of logs.
+_LOG_BYTES_MAX, _LOGS_MAX = 2 * MIB, 64
+_TIMEOUT_S: Final = 20.0
+_METRICS_S: Final = 3.0
+_SECRETS_PER_PAGE: Final = 100
+_SETTINGS: Final = ("machine.json", "cluster-settings.json", "cluster.json", "upgrade.json", "chaos/undo.json")
+_TOP: Final = "quarterdeck-bundle"
+
+
+async def write_bundle(path: Path, settings: CliSettings, folder: Path, checks: str) -> list[str]:
+    """Write the bundle, also if the cluster does not answer. Return the names of its files. Raises ConfigError.
+
+    Args:
+        folder: the folder of the machine or of the local cluster.
+        checks: the output of ``qd doctor``.
+    """
+    files = {"doctor.txt": checks, "system.txt": _system(), **dict(_saved_files(folder))}
+    secrets, metrics = _own_facts(folder)
+    try:
+        async with asyncio.timeout(_TIMEOUT_S):
+            status = await gather(settings)
+            secrets += await _stored_secrets(settings, status)
+        # The status quotes messages of pods, so it is included only if the Secrets could be read.
+        files["status.json"] = json.dumps(asdict(status), indent=1, ensure_ascii=False)
+    except (QuarterdeckError, TimeoutError) as error:
+        files["status.txt"] = f"the status is unknown: {str(error) or 'no answer in time'}"
+        err.print(files["status.txt"])
+    texts = await asyncio.gather(*(asyncio.to_thread(_metrics_at, address) for address in metrics.values()))
+    files |= {f"metrics/{name}.txt": text for name, text in zip(metrics, texts, strict=True)}
+    redactor, packed = Redactor(secrets), io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w:gz") as archive:
+        for name, text in files.items():
+            data = f"{redactor.clean(text).rstrip()}\n".encode(errors="replace")
+            entry = tarfile.TarInfo(f"{_TOP}/{name}")
+            entry.size, entry.mtime = len(data), SystemClock().wall_ms() // 1000
+            archive.addfile(entry, io.BytesIO(data))
+    write_private(path, packed.getvalue())
+    return [*files]
+
+
+def _system() -> str:
+    packages = sorted(f"{one.name} {one.version}" for one in metadata.distributions())
+    memory = psutil.virtual_memory()
+    return "\n".join(
+        (
+            f"quarterdeck {version()}",
+            f"Python {platform.python_version()} on {platform.platform()}, user {os.geteuid()}",
+            f"{os.cpu_count()} processors, load {os.getloadavg()[0]:.1f}",
+            f"{memory.available // MIB} of {memory.total // MIB} MiB of memory are available",
+            "",
+            *packages,
+        )
+    )
+
+
+def _saved_files(folder: Path) -> Iterator[tuple[str, str]]:
+    logs = sorted(file for name in ("log", "logs") for file in (folder / name).glob("*.log"))[:_LOGS_MAX]
+    for file in (*(folder / name for name in _SETTINGS), *logs):
+        if file.is_file() and not file.is_symlink():
+            yield str(file.relative_to(folder)), _end_of(file)
+
+
+def _end_of(file: Path) -> str:
+    """Return the last whole lines of a file, or the reason why it cannot be read."""
+    try:
+        with file.open("rb") as opened:
+            if (size := opened.seek(0, os.SEEK_END)) > _LOG_BYTES_MAX:
+                opened.seek(size - _LOG_BYTES_MAX)
+                opened.readline()  # the rest of a secret would not be recognized
+            else:
+                opened.seek(0)
+            return opened.read(_LOG_BYTES_MAX).decode(errors="replace")
+    except OSError as error:
+        return f"cannot read {file}: {error.strerror}"
+
+
+def _own_facts(folder: Path) -> tuple[list[bytes], dict[str, str]]:
+    """Return the secrets in the folder's settings and in the environment, and the HTTP ports of its processes."""
+    words = ("SECRET", "PASSWORD", "TOKEN", "ACCESS_KEY")
+    secrets = [os.fsencode(value) for name, value in os.environ.items() if any(word in name for word in words)]
+    if LocalCluster.exists(folder):
+        spec = LocalCluster.open(folder).spec
+        ports = {one.name: one.metrics for one in spec.replicas} | {one.name: one.metrics for one in spec.nodes}
+        return [*secrets, spec.token.encode()], ports
+    if (machine := MachineSettings.load(folder)) is None:
+        return secrets, {}
+    ports = ({"replica": machine.http} if machine.replica else {}) | (
+        {"agent": machine.agent_http} if machine.node else {}
+    )
+    return [*secrets, machine.cluster_token.encode()], ports
+
+
+async def _stored_secrets(settings: CliSettings, status: ClusterStatus) -> list[bytes]:
+    """Return the values of the cluster's Secrets, so that they can be removed. Raises ApiError."""
+    answering = [replica.client_endpoint for replica in status.replicas if replica.version]
+    if not answering:
+        return []
+    values: list[bytes] = []
+    kind, token = info_of(Secret).as_type, ""
+    async with GrpcClient(answering, credentials=settings.credentials()) as client:
+        while True:
+            page = await client.list(kind, limit=_SECRETS_PER_PAGE, continue_token=token, serializable=True)
+            stored = (json.loads(secret.fields.text or b"{}").get("data") or {} for secret in page.items)
+            values += [base64.b64decode(value) for data in stored for value in data.values()]
+            if not (token := page.continue_token):
+                return values
+
+
+def _metrics_at(address: str) -> str:
+    try:
+        with build_opener(ProxyHandler({})).open(f"http://{address}/metrics", timeout=_METRICS_S) as answer:
+            text: str = answer.read(_LOG_BYTES_MAX).decode(errors="replace")
+            return text
+    except (OSError, HTTPException) as error:
+        return f"# no metrics from {address}: {error}"

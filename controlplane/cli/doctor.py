@@ -1,0 +1,91 @@
+"""``qd doctor`` checks this machine, and prints the command that fixes each problem."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import click
+
+from controlplane.base.errors import ConfigError
+from controlplane.base.options import split_address
+from controlplane.base.text import printable
+from controlplane.cli.bundle import write_bundle
+from controlplane.cli.common import EXIT_REFUSED, CliSettings, coroutine, err, find_folder, settings_of
+from controlplane.doctor.check import Checked, Host, Role
+from controlplane.doctor.checkup import check_up, role_of_machine
+from controlplane.local.cluster import LocalCluster
+from controlplane.machine.newcomer import entrance_at
+from controlplane.machine.settings import PORT, default_folder
+
+__all__ = ["doctor"]
+
+_NAME_WIDTH = 17
+
+
+@click.command()
+@click.argument("other", metavar="[ADDRESS]", required=False)
+@click.option(
+    "--data-dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="The data directory. Default: the local cluster of this folder, or else that of `qd server`.",
+)
+@click.option("--port", type=click.IntRange(1, 65_529), help=f"Before joining: the first port. Default: {PORT}.")
+@click.option(
+    "--bundle",
+    metavar="FILE",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Also write status, settings and logs without secrets to this .tar.gz file, for a bug report.",
+)
+@click.pass_context
+@coroutine
+async def doctor(
+    context: click.Context, other: str | None, data_dir: Path | None, port: int | None, bundle: Path | None
+) -> None:
+    """Check this machine, before or after it joins a cluster. Nothing is changed.
+
+    Run it as the user who runs the cluster. With the ADDRESS of `qd join`, it also checks the way to that machine and
+    compares the clocks. The exit code is 1 if there is a problem, unless a bundle was written.
+    """
+    settings = settings_of(context)
+    if bundle is not None and not bundle.absolute().parent.is_dir():
+        raise ConfigError(f"cannot write {bundle}: the folder {bundle.parent} does not exist")
+    folder = (data_dir or settings.folder or (None if other else find_folder()) or default_folder()).absolute()
+    role = _role(folder, other, port)
+    lines, problems = [], 0
+    checks = check_up(role, Host())
+    while (result := await asyncio.to_thread(next, checks, None)) is not None:
+        problems += len(result[1].defects)
+        for line in _lines(*result):
+            lines.append(line)
+            click.echo(line)
+    click.echo(f"{problems or 'no'} problem{'' if problems == 1 else 's'} on this machine; for the cluster: qd status")
+    if bundle is not None:
+        names = await write_bundle(bundle, _of_folder(settings, folder), folder, "\n".join(lines))
+        err.print(f"wrote {bundle} with {len(names)} files. Secrets are removed; names and addresses are not")
+    elif problems:
+        context.exit(EXIT_REFUSED)
+
+
+def _role(folder: Path, other: str | None, port: int | None) -> Role:
+    if LocalCluster.exists(folder):
+        return Role(folder, is_local=True)
+    role = role_of_machine(folder, {} if port is None else {"port": port})
+    if other is None:
+        return role
+    entrance = entrance_at(other)
+    return replace(role, replicas=[f"{entrance.rpartition(':')[0]}:{split_address(entrance)[1] + 1}"])
+
+
+def _of_folder(settings: CliSettings, folder: Path) -> CliSettings:
+    return settings if settings.endpoints else replace(settings, folder=folder)
+
+
+def _lines(name: str, checked: Checked) -> Iterator[str]:
+    if not checked.defects:
+        yield printable(f"ok {name:<{_NAME_WIDTH}}{checked.note}")
+    for defect in checked.defects:
+        yield printable(f"!  {name:<{_NAME_WIDTH}}{defect.what}")
+        yield printable(f"   {'':<{_NAME_WIDTH}}fix: {defect.fix}")

@@ -1,0 +1,15 @@
+"""Checks a machine before and after it joins a cluster: ``qd doctor``, and the warnings at the start of a cluster.
+
+=============  =====================================================================================
+module         content
+=============  =====================================================================================
+``check``      what is checked, and the result of a check; start here
+``checkup``    the list of all checks
+``system``     user namespaces, subordinate IDs, control groups, open files, disk
+``network``    forwarding, firewalls, ports, the replicas' ports
+``clock``      the clock, and certificates that depend on it
+``redaction``  removes secrets from the files of a bug report
+=============  =====================================================================================
+
+The checks block, and change nothing on the machine.
+"""

@@ -1,0 +1,79 @@
+"""Chooses the checks for a machine, and runs them."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from controlplane.base.errors import ConfigError
+from controlplane.doctor import clock, network, system
+from controlplane.doctor.check import Checked, Host, Role
+from controlplane.machine.routes import default_pods, is_loopback
+from controlplane.machine.running import COMMAND, processes_of
+from controlplane.machine.settings import PORT, MachineSettings, own_address
+
+__all__ = ["check_up", "role_of_machine", "warn_about_machine", "warnings"]
+
+_Check = Callable[[Role, Host], Checked]
+
+
+def role_of_machine(folder: Path, options: Mapping[str, Any]) -> Role:
+    """Return the role of the machine in a folder. If there is none yet, return the role that ``qd server`` would give
+    it with these options. Raises ConfigError."""
+    machine = MachineSettings.load(folder)
+    if machine is None:
+        pods = options.get("cluster_cidr") or default_pods(options.get("address") or own_address())
+        role = Role(folder, node=options.get("node", True), port=options.get("port", PORT), pods=pods)
+    else:
+        role = Role(
+            folder, replica=machine.replica, node=machine.node and not machine.kubelet, address=machine.address,
+            port=machine.port, pods=machine.cluster_cidr, replicas=machine.endpoints,
+            is_running=processes_of(folder).pid(COMMAND) is not None,
+        )  # fmt: skip
+    return replace(role, pods="") if is_loopback(role.pods) else role
+
+
+def check_up(role: Role, host: Host, *, is_starting: bool = False) -> Iterator[tuple[str, Checked]]:
+    """Run the checks that apply to a machine. Yield the name and the result of each.
+
+    Args:
+        is_starting: leave out the checks whose problems the start solves or reports itself.
+    """
+    has_peers = not role.is_local and not is_loopback(role.address)
+    checks: list[tuple[str, _Check, bool]] = [
+        ("user namespaces", system.user_namespaces, role.node),
+        ("uidmap", system.uidmap, role.node),
+        ("control groups", system.control_groups, role.node),
+        ("open files", system.open_files, True),
+        ("forwarding", network.forwarding, not role.is_local),
+        ("firewall", network.firewall, has_peers),
+        ("ports", network.ports, not role.is_local and not is_starting),
+        ("replicas", network.replicas, bool(role.replicas) and not is_starting),
+        ("clock", clock.wall_clock, True),
+        ("certificates", clock.certificates, not is_starting),
+        ("disk", system.disk, True),
+    ]
+    if is_starting:
+        role = replace(role, is_running=False, replicas=())
+    for name, check, applies in checks:
+        if applies:
+            try:
+                yield name, check(role, host)
+            except (ConfigError, OSError, ValueError, subprocess.TimeoutExpired) as error:
+                yield name, Checked.bad(f"the check has failed: {error}", "sudo qd doctor  # if it lacked permission")
+
+
+def warnings(role: Role, host: Host | None = None) -> Iterator[str]:
+    """Yield a text for each defect of a machine that is about to start."""
+    for name, checked in check_up(role, host or Host(), is_starting=True):
+        for defect in checked.defects:
+            yield f"warning: {name}: {defect.what}\n  to fix this: {defect.fix}"
+
+
+def warn_about_machine(folder: Path, options: Mapping[str, Any], say: Callable[[str], None]) -> None:
+    """Tell the warnings for a machine that ``qd server`` or ``qd join`` is about to start. Raises ConfigError."""
+    for warning in warnings(role_of_machine(folder, options)):
+        say(warning)

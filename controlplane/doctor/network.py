@@ -1,0 +1,222 @@
+"""Checks that a machine can reach the others, and that they and their pods can reach it."""
+
+from __future__ import annotations
+
+import errno
+import re
+import socket
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from ipaddress import IPv4Network
+from typing import Final
+
+import psutil
+
+from controlplane.base.options import split_address
+from controlplane.doctor.check import Checked, Defect, Host, Role, install_command
+from controlplane.network.commands import NetworkError
+from controlplane.network.firewall import Firewall
+
+__all__ = ["firewall", "forwarding", "ports", "replicas"]
+
+_TCP_PORTS, _UDP_PORTS = 6, 2
+_CONNECT_S: Final = 2.0
+_SYSCTL_FOLDERS: Final = ("etc/sysctl.d", "run/sysctl.d", "usr/lib/sysctl.d")
+_FORWARD: Final = "net.ipv4.ip_forward"
+_FORWARD_SETTING: Final = re.compile(r"^\s*-?net[./]ipv4[./]ip_forward\s*=\s*(\d)", re.MULTILINE)
+_NFT_INPUT: Final = re.compile(r"^\tchain (\S+) \{\n\t\ttype filter hook input (.*?)^\t\}", re.MULTILINE | re.DOTALL)
+
+
+def forwarding(role: Role, host: Host) -> Checked:
+    """Check that the machine can forward the packets of pods."""
+    if not role.pods:
+        return Checked("not needed: pods have loopback addresses")
+    defects = [
+        Defect(f"the program {program} is missing, which pods and Services need", install_command(package, host))
+        for program, package in (("ip", "iproute2"), ("nft", "nftables"))
+        if host.is_root and not host.which(program)
+    ]
+    is_on = host.read("/proc/sys/net/ipv4/ip_forward") == "1"
+    if role.is_running and not is_on:
+        what = f"{_FORWARD} is off, so pods cannot reach other machines"
+        defects.append(Defect(what, f"sudo sysctl -w {_FORWARD}=1"))
+    if file := _file_against_forwarding(host):
+        what = f"{file} turns {_FORWARD} off whenever the settings are loaded again, which cuts off the pods"
+        defects.append(Defect(what, f"sudo sed -i '/ip_forward/d' {file}"))
+    return Checked(f"{_FORWARD} is {'on' if is_on else 'off; `qd server` and `qd join` turn it on'}", defects)
+
+
+def _file_against_forwarding(host: Host) -> str:
+    """Return the file with the last word on forwarding, if it turns forwarding off."""
+    by_name = {file.name: file for folder in _SYSCTL_FOLDERS[::-1] for file in (host.files / folder).glob("*.conf")}
+    files = [f"/{by_name[name].relative_to(host.files)}" for name in sorted(by_name)]
+    values = [(f, value) for f in (*files, "/etc/sysctl.conf") for value in _FORWARD_SETTING.findall(host.read(f))]
+    return values[-1][0] if values and values[-1][1] == "0" else ""
+
+
+# -- firewalls --------------------------------------------------------------------------------------------------------
+
+
+def firewall(role: Role, host: Host) -> Checked:
+    """Check that no firewall of this machine blocks the cluster's ports or its pods."""
+    if not host.is_root:
+        return Checked("not checked: only root can read the rules")
+    iptables = _output(host, "iptables", "--wait", "--list-rules")
+    defects = [*_closed_by_iptables(role, iptables), *_closed_by_nftables(role, host, has_iptables=bool(iptables))]
+    if role.pods:
+        for problem in Firewall().problems(IPv4Network(role.pods)):
+            what, _, fix = problem.partition(": run ")
+            defects.append(Defect(what, fix.replace("`", "").replace(", and add", "  # and add")))
+    if "-P FORWARD DROP" in iptables:
+        return Checked("iptables has the policy FORWARD DROP; the agent adds rules for pods", defects)
+    return Checked("no rule of this machine blocks the cluster", defects)
+
+
+def _closed_by_iptables(role: Role, rules: str) -> Iterator[Defect]:
+    if not re.search(r"^-P INPUT DROP|^-A INPUT -j (DROP|REJECT)", rules, re.MULTILINE):
+        return
+    accepting = [
+        rule for rule in rules.splitlines() if "-j ACCEPT" in rule and not re.match(r"-A \S*(?i:forward|output)", rule)
+    ]
+    if spans := _closed_spans(role, accepting):
+        commands = (
+            f"sudo ufw allow {first}:{last}/{protocol}"
+            if "ufw-user-input" in rules
+            else f"sudo iptables -I INPUT -p {protocol} --dport {first}:{last} -j ACCEPT"
+            for protocol, first, last in spans
+        )
+        yield Defect(f"iptables drops packets to {_named(spans)}", " && ".join(commands))
+
+
+def _closed_by_nftables(role: Role, host: Host, *, has_iptables: bool) -> Iterator[Defect]:
+    for family, table in re.findall(r"^table (ip|inet) (\S+)", _output(host, "nft", "list", "tables"), re.MULTILINE):
+        if table.startswith("quarterdeck") or (has_iptables and (family, table) == ("ip", "filter")):
+            continue
+        text = _output(host, "nft", "list", "table", family, table)
+        drops = r"policy drop;|^\s*(counter .*? bytes \d+ )?(drop|reject)\b"
+        chains = [name for name, body in _NFT_INPUT.findall(text) if re.search(drops, body, re.MULTILINE)]
+        spans = _closed_spans(
+            role, [rule for rule in text.splitlines() if rule.endswith("accept") or " accept " in rule]
+        )
+        if not (chains and spans):
+            continue
+        if table == "firewalld":
+            opened = " ".join(f"--add-port={first}-{last}/{protocol}" for protocol, first, last in spans)
+            fix = f"sudo firewall-cmd --permanent {opened} && sudo firewall-cmd --reload"
+        else:
+            fix = " && ".join(
+                f"sudo nft insert rule {family} {table} {chain} {protocol} dport {first}-{last} accept"
+                for chain in chains
+                for protocol, first, last in spans
+            )
+        yield Defect(f"the nftables table {family} {table} drops packets to {_named(spans)}", fix)
+
+
+def _closed_spans(role: Role, accepting: Sequence[str]) -> list[tuple[str, int, int]]:
+    """Return the ranges of the machine's ports that none of these rules accepts. A rule that names no port, but
+    another machine or a real interface, counts as accepting all ports."""
+    closed = []
+    for protocol, count in (("tcp", _TCP_PORTS), ("udp", _UDP_PORTS)):
+        wanted = set(range(role.port, role.port + count))
+        for rule in accepting:
+            if found := re.search(r"dports? (\{[^}]*\}|\S+)", rule):
+                spans = re.findall(r"(\d+)(?:[-:](\d+))?", found[1]) if protocol in rule or "th dport" in rule else ()
+                wanted = {port for port in wanted if not any(int(a) <= port <= int(b or a) for a, b in spans)}
+            elif _trusts_machines(rule, role):
+                wanted.clear()
+        if wanted:
+            closed.append((protocol, role.port, role.port + count - 1))
+    return closed
+
+
+def _trusts_machines(rule: str, role: Role) -> bool:
+    source = re.search(r'(?: -s| -i|saddr|iif|iifname) "?([^\s"]+)', rule)
+    is_narrow = re.search(r"state|icmp|sport", rule, re.IGNORECASE) is not None
+    return (
+        source is not None and not is_narrow and not re.match(rf"lo$|127\.|::1|qd|{re.escape(role.pods)}$", source[1])
+    )
+
+
+def _named(spans: Sequence[tuple[str, int, int]]) -> str:
+    names = " and ".join(f"{protocol.upper()} {first} to {last}" for protocol, first, last in spans)
+    return f"the ports {names}, which other machines need"
+
+
+def _output(host: Host, *command: str) -> str:
+    try:
+        return host.run(*command)
+    except NetworkError:  # the program is missing or has no tables here, so it is not this machine's firewall
+        return ""
+
+
+# -- ports ------------------------------------------------------------------------------------------------------------
+
+
+def ports(role: Role, host: Host) -> Checked:
+    """Check that the machine's ports are free before its start, and served afterwards."""
+    span = f"{role.port} to {role.port + _TCP_PORTS - 1}"
+    if role.is_running:
+        served = [*((0, 1, 2, 3) if role.replica else ()), *((4,) if role.node else ())]
+        if silent := [str(role.port + offset) for offset in served if _why_closed(role.address, role.port + offset)]:
+            what = f"this machine runs, but nothing answers at {role.address} on port {', '.join(silent)}"
+            return Checked.bad(
+                what, f"tail {role.folder}/log/*.log  # if its address has changed: qd server --address NEW"
+            )
+        return Checked(f"{span} are served")
+    try:
+        taken = _taken(role.address, role.port)
+    except OSError as error:
+        return Checked.bad(f"cannot listen at {role.address}: {error.strerror}", "qd server --address ADDRESS")
+    if not taken:
+        return Checked(f"{span} are free")
+    free = next((port for port in range(role.port + 10, 65_500, 10)[:100] if not _taken(role.address, port)), "PORT")
+    what = ", ".join(f"{protocol} port {port} is used by {_user_of(port)}" for protocol, port in taken)
+    return Checked.bad(what, f"qd server --port {free}  # or the same with qd join; or stop that program")
+
+
+def _taken(address: str, first: int) -> list[tuple[str, int]]:
+    taken = []
+    for protocol, kind, count in (("TCP", socket.SOCK_STREAM, _TCP_PORTS), ("UDP", socket.SOCK_DGRAM, _UDP_PORTS)):
+        for port in range(first, first + count):
+            with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind) as probe:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, protocol == "TCP")
+                try:
+                    probe.bind((address, port))
+                except OSError as error:
+                    if error.errno != errno.EADDRINUSE:
+                        raise
+                    taken.append((protocol, port))
+    return taken
+
+
+def _user_of(port: int) -> str:
+    with suppress(psutil.Error):  # the process has ended, or belongs to another user
+        for one in psutil.net_connections():
+            if one.laddr and one.laddr.port == port and one.pid:
+                return f"{psutil.Process(one.pid).name()} (pid {one.pid})"
+    return "another program"
+
+
+def replicas(role: Role, host: Host) -> Checked:
+    """Check that this machine reaches the ports of the other replicas."""
+    offsets = (-1, 0, 1, 2) if role.replica else (-1, 0, 1)  # the join server, clients, HTTP and peers
+    defects = []
+    for address, client in map(split_address, role.replicas):
+        numbers = [client + offset for offset in offsets]
+        with ThreadPoolExecutor(len(numbers)) as threads:
+            errors = [*threads.map(_why_closed, [address] * len(numbers), numbers)]
+        if closed := [str(port) for port, why in zip(numbers, errors, strict=True) if why]:
+            what = f"cannot connect to port {', '.join(closed)} of {address}: {next(filter(None, errors))}"
+            defects.append(
+                Defect(what, f"qd doctor  # on {address}; if that finds nothing, check the firewalls between")
+            )
+    return Checked(f"{', '.join(role.replicas)} can be reached", defects)
+
+
+def _why_closed(address: str, port: int) -> str:
+    try:
+        socket.create_connection((address, port), _CONNECT_S).close()
+    except OSError as error:
+        return error.strerror or str(error)
+    return ""

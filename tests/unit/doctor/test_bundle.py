@@ -1,0 +1,76 @@
+"""The bundle for a bug report has the logs and the settings, and no secrets."""
+
+from __future__ import annotations
+
+import tarfile
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from controlplane.base.errors import ConfigError
+from controlplane.cli import bundle, doctor
+from controlplane.cli.common import CliSettings
+from controlplane.doctor.check import Checked
+from controlplane.doctor.redaction import Redactor
+from controlplane.local.pki import Pki
+from controlplane.machine.settings import MachineSettings
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "password=SeCrEt-123 next=1",
+        '{"cluster_token": "SeCrEt-123", "next": 1}',
+        "url=s3://key:SeCrEt-123@bucket/next",
+        "url=https://user:SeCrEt-123@x@host/next",
+        "Authorization: Bearer SeCrEt-123-SeCrEt next",
+        '["--store-password",\n "SeCrEt-123", "next"]',
+        "--cluster-token SeCrEt-123 --next",
+        "https://host/a?X-Amz-Signature=SeCrEt-123&next",
+        "AWS_SECRET_ACCESS_KEY='SeCrEt 123' next",
+        "-----BEGIN EC PRIVATE KEY-----\nSeCrEt\n-----END EC PRIVATE KEY-----\nnext",
+        "said eyJhbGciOiJSUzI1.eyJhdWQiOlsi.SeCrEt next",
+        f"qd join 10.0.0.1 secret.{'a' * 26}.{'b' * 56} next",
+        "the container printed secret-of-a-pod, next",
+        "in Base64: c2VjcmV0LW9mLWEtcG9k next",
+    ],
+)
+def test_credentials_and_known_values_are_removed_and_the_rest_stays(text: str) -> None:
+    cleaned = Redactor([b"secret-of-a-pod", b"next"]).clean(text)
+    assert not [part for part in ("SeCrEt", "secret-of", "secret.a", "c2VjcmV0") if part in cleaned]
+    assert "next" in cleaned
+
+
+def test_ordinary_log_lines_stay_as_they_are() -> None:
+    line = "2026-01-01T10:00:00Z I quarterdeck.api event=token_algorithm url=https://10.0.0.1:7410/x secrets=3"
+    assert Redactor([]).clean(line) == line
+
+
+def test_a_machine_that_is_down_gives_a_bundle_without_keys_and_tokens(tmp_path: Path, monkeypatch) -> None:
+    async def unreachable(_: object) -> None:
+        raise ConfigError("nothing answers")
+
+    folder, file = tmp_path / "m1", tmp_path / "report.tar.gz"
+    Pki.create(folder / "pki")
+    arguments = ("--archive=s3://id:bucket-password@b/x",)
+    MachineSettings("m1", "127.0.0.1", cluster_token="f00dfeedcafe", replica_args=arguments).save(folder)
+    (folder / "log").mkdir()
+    (folder / "log" / "replica.log").write_text("old line\n" * 300_000 + "started with f00dfeedcafe\n")
+    monkeypatch.setattr(bundle, "gather", unreachable)
+    monkeypatch.setattr(bundle, "_metrics_at", lambda _: "up 1")
+    monkeypatch.setattr(bundle, "_LOG_BYTES_MAX", 100)
+    monkeypatch.setattr(doctor, "role_of_machine", lambda *_: None)
+    monkeypatch.setattr(doctor, "check_up", lambda *_: iter([("disk", Checked.bad("it is slow", "buy another"))]))
+
+    assert CliRunner().invoke(doctor.doctor, ["--data-dir", str(folder)], obj=CliSettings()).exit_code == 1
+    result = CliRunner().invoke(doctor.doctor, ["--data-dir", str(folder), "--bundle", str(file)], obj=CliSettings())
+
+    assert result.exit_code == 0, result.output
+    assert file.stat().st_mode & 0o777 == 0o600
+    with tarfile.open(file) as archive:
+        texts = {one.name.partition("/")[2]: archive.extractfile(one).read().decode() for one in archive}
+    assert texts["log/replica.log"] == "old line\n" * 8 + "started with [removed]\n"
+    assert "fix: buy another" in texts["doctor.txt"]
+    assert "nothing answers" in texts["status.txt"]
+    assert not [word for word in ("f00dfeedcafe", "bucket-password", "PRIVATE KEY") if word in str(texts)]

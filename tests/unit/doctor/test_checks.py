@@ -1,0 +1,197 @@
+"""Each check of `qd doctor` finds its problem on a fake machine, and names the command that fixes it."""
+
+from __future__ import annotations
+
+import resource
+import socket
+import threading
+from collections.abc import Mapping
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+
+import pytest
+
+from controlplane.base import subordinate_ids
+from controlplane.base.clock import ManualClock, SystemClock
+from controlplane.base.user_namespaces import explain
+from controlplane.doctor import checkup, clock, network, system
+from controlplane.doctor.check import Checked, Host, Role
+from controlplane.local.pki import Pki
+from controlplane.network.commands import NetworkError
+
+PODS = "240.42.0.0/16"
+UFW = """-P INPUT DROP
+-P FORWARD DROP
+-A ufw-before-input -i lo -j ACCEPT
+-A ufw-before-input -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+-A ufw-before-input -p udp -m udp --sport 67 --dport 68 -j ACCEPT
+-A ufw-before-output -o lo -j ACCEPT
+-A ufw-user-input -p tcp -m tcp --dport 22 -j ACCEPT
+"""
+NFT = """table inet filter {
+\tchain input {
+\t\ttype filter hook input priority filter; policy drop;
+\t\tiif "lo" accept
+\t\tct state established,related accept
+\t\t%s
+\t}
+}
+"""
+
+
+def host(
+    root: Path,
+    files: Mapping[str, str] | None = None,
+    outputs: Mapping[str, str] | None = None,
+    *,
+    programs: str = "apt-get ip nft",
+    is_root: bool = True,
+) -> Host:
+    """A machine with these files. ``outputs`` maps the beginnings of commands to their output; others fail."""
+    for name, text in (files or {}).items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+    def run(*command: str) -> str:
+        for start, output in (outputs or {}).items():
+            if " ".join(command).startswith(start):
+                return output
+        raise NetworkError(f"{command[0]} is missing")
+
+    return Host(is_root, root, run, lambda name: name if name in programs.split() else None)
+
+
+def fixes(checked: Checked) -> list[str]:
+    return [defect.fix for defect in checked.defects]
+
+
+def test_apparmors_restriction_is_named_with_its_sysctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ubuntu = host(tmp_path, {"proc/sys/kernel/apparmor_restrict_unprivileged_userns": "1"}, is_root=False)
+    monkeypatch.setattr(system, "find_obstacle", lambda: explain(tmp_path / "proc/sys"))
+    (defect,) = system.user_namespaces(Role(tmp_path), ubuntu).defects
+    assert "AppArmor" in defect.what
+    assert "sysctl -w kernel.apparmor_restrict_unprivileged_userns=0" in defect.fix
+    assert not system.user_namespaces(Role(tmp_path), host(tmp_path, outputs={"unshare": ""})).defects
+
+
+def test_missing_subordinate_ids_get_a_package_or_a_free_range(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    none = subordinate_ids.SubordinateIds(why_none="/etc/subuid has no range for the user 1001")
+    monkeypatch.setattr(subordinate_ids, "find", lambda: none)
+    files = {"etc/subuid": "first:100000:65536\n# a comment", "etc/subgid": "first:200000:65536"}
+    for programs, fix in (
+        ("apt-get", "sudo apt-get install uidmap"),
+        ("dnf", "sudo dnf install shadow-utils"),
+        ("newuidmap newgidmap", 'sudo usermod --add-subuids 265536-331071 --add-subgids 265536-331071 "$(id -un)"'),
+    ):
+        assert fixes(system.uidmap(Role(tmp_path), host(tmp_path, files, programs=programs, is_root=False))) == [fix]
+
+
+@pytest.mark.parametrize(
+    ("mounts", "controllers", "fix"),
+    [
+        ("cgroup2 /sys/fs/cgroup cgroup2 rw 0 0", "cpu memory pids", None),
+        ("c /a cgroup rw,memory 0 0\nc /b cgroup rw,cpu,cpuacct 0 0\nc /sys/fs/cgroup cgroup2 rw 0 0", "", None),
+        ("cgroup2 /sys/fs/cgroup cgroup2 rw 0 0", "cpu pids", "cgroup_enable=memory"),
+        ("cgroup2 /sys/fs/cgroup cgroup2 ro 0 0", "cpu memory", "--privileged"),
+        ("proc /proc proc rw 0 0", "", "mount -t cgroup2"),
+    ],
+)
+def test_control_groups(tmp_path: Path, mounts: str, controllers: str, fix: str | None) -> None:
+    machine = host(tmp_path, {"proc/self/mounts": mounts, "sys/fs/cgroup/cgroup.controllers": controllers})
+    found = fixes(system.control_groups(Role(tmp_path), machine))
+    assert [fix in one for one in found] == ([True] if fix else [])
+
+
+def test_only_a_low_hard_limit_of_open_files_is_a_problem(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for limits, count in (((1024, 524_288), 0), ((1024, 4096), 1)):
+        monkeypatch.setattr(resource, "getrlimit", lambda _, limits=limits: limits)
+        assert len(system.open_files(Role(tmp_path), host(tmp_path)).defects) == count
+
+
+def test_a_slow_disk_is_named_with_its_latency_and_no_file_is_left(tmp_path: Path, monkeypatch) -> None:
+    time = ManualClock()
+    monkeypatch.setattr(system.os, "fdatasync", lambda _: time.advance(0.04))
+    found = system.disk(Role(tmp_path / "not" / "yet", is_local=True), host(tmp_path), time)
+    assert "takes 40.0 ms" in found.defects[-1].what
+    assert not list(tmp_path.iterdir())
+
+
+def test_forwarding_is_a_problem_if_it_is_off_while_pods_run_or_a_file_turns_it_off(tmp_path: Path) -> None:
+    fresh = host(tmp_path, {"proc/sys/net/ipv4/ip_forward": "0"})
+    assert fixes(network.forwarding(Role(tmp_path, pods=PODS), fresh)) == []
+    running = Role(tmp_path, pods=PODS, is_running=True)
+    assert fixes(network.forwarding(running, fresh)) == ["sudo sysctl -w net.ipv4.ip_forward=1"]
+    hardened = host(tmp_path, {"etc/sysctl.d/50-hard.conf": "net.ipv4.ip_forward = 0"}, programs="apt-get ip")
+    assert fixes(network.forwarding(Role(tmp_path, pods=PODS), hardened)) == [
+        "sudo apt-get install nftables",
+        "sudo sed -i '/ip_forward/d' /etc/sysctl.d/50-hard.conf",
+    ]
+    overruled = host(tmp_path, {"etc/sysctl.d/99-mine.conf": "net.ipv4.ip_forward=1"})
+    assert fixes(network.forwarding(Role(tmp_path, pods=PODS), overruled)) == []
+
+
+@pytest.mark.parametrize(
+    ("rules", "expected"),
+    [
+        (UFW, ["sudo ufw allow 7409:7414/tcp && sudo ufw allow 7409:7410/udp"]),
+        (
+            UFW + "-A ufw-user-input -p tcp -m multiport --dports 80,7400:7500 -j ACCEPT",
+            ["sudo ufw allow 7409:7410/udp"],
+        ),
+        (UFW + "-A ufw-user-input -s 10.0.0.0/24 -j ACCEPT", []),
+        ("-P INPUT ACCEPT\n-P FORWARD DROP", []),
+    ],
+)
+def test_ports_that_iptables_closes(tmp_path: Path, rules: str, expected: list[str]) -> None:
+    assert fixes(network.firewall(Role(tmp_path), host(tmp_path, outputs={"iptables": rules}))) == expected
+
+
+def test_ports_that_nftables_closes(tmp_path: Path) -> None:
+    outputs = {"nft list tables": "table inet filter", "nft list table": NFT % "tcp dport { 22, 7409-7414 } accept"}
+    assert fixes(network.firewall(Role(tmp_path), host(tmp_path, outputs=outputs))) == [
+        "sudo nft insert rule inet filter input udp dport 7409-7410 accept"
+    ]
+
+
+def test_a_used_port_is_named_with_its_program_and_a_free_port(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        (defect,) = network.ports(Role(tmp_path, address="127.0.0.1", port=port - 1), host(tmp_path)).defects
+    assert f"TCP port {port} is used by " in defect.what
+    assert defect.fix.startswith("qd server --port ")
+
+
+def test_a_clock_that_differs_from_a_replicas_or_has_no_time_server_is_named(tmp_path: Path) -> None:
+    class Late(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response_only(200)
+            self.send_header("Date", self.date_time_string(SystemClock().wall_ms() / 1000 - 3_600))
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Late) as replica:
+        serving = threading.Thread(target=replica.handle_request)
+        serving.start()
+        role = Role(tmp_path, replicas=[f"127.0.0.1:{replica.server_port - 1}"])
+        ahead, drifting = clock.wall_clock(role, host(tmp_path, outputs={"timedatectl": "no\n"})).defects
+        serving.join()
+    assert "s ahead of that of 127.0.0.1" in ahead.what
+    assert drifting.fix == "sudo timedatectl set-ntp true"
+
+
+def test_certificates_that_are_not_valid_yet_are_named(tmp_path: Path) -> None:
+    Pki.create(tmp_path / "pki")
+    assert not clock.certificates(Role(tmp_path), host(tmp_path)).defects
+    found = clock.certificates(Role(tmp_path), host(tmp_path), ManualClock(wall_ms=1_000_000))
+    assert ["certs renew" in fix for fix in fixes(found)] == [True, True]
+
+
+def test_a_check_that_fails_is_a_warning_and_the_others_still_run(tmp_path: Path, monkeypatch) -> None:
+    def broken(*_: object) -> Checked:
+        raise OSError("no such luck")
+
+    monkeypatch.setattr(system, "uidmap", broken)
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, 1024))
+    said = "\n".join(checkup.warnings(Role(tmp_path, is_local=True), host(tmp_path, outputs={"unshare": ""})))
+    assert "warning: uidmap: the check has failed: no such luck" in said
+    assert "warning: open files: the hard limit of 1,024" in said
+    assert "to fix this: sudo prlimit" in said
