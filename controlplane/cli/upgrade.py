@@ -205,7 +205,7 @@ class _Run:
         name = self.machine.name
         if dry_run:
             decided = await self._plan()
-            _tell(name, version(), decided)
+            _tell(name, decided)
             if (holder := await self.turn.holder()) not in (None, name):
                 decided = UpgradePlan(refusals=(*decided.refusals, _not_our_turn(str(holder))))
             _refuse(name, decided)
@@ -226,7 +226,7 @@ class _Run:
                 await self._do(step)
             (self.folder / _PROGRESS).unlink(missing_ok=True)
             self._remove_old_snapshots()
-            await self._tell_next()
+            await self._tell_next(has_changed=bool(decided.steps) or self.begun is not None)
         except asyncio.CancelledError:
             in_between = done in (UpgradeStep.REPLACE, UpgradeStep.WAIT)
             err.print(_interrupted(name, replaced=in_between))
@@ -391,21 +391,28 @@ class _Run:
             "without later writes"
         )
 
-    async def _tell_next(self) -> None:
+    async def _tell_next(self, *, has_changed: bool) -> None:
         parts, _ = await self._look()
         left = to_do(version(), parts)
-        click.echo(f"{self.machine.name} runs {version()}")
+        click.echo(f"{self.machine.name} runs {version()}" if has_changed else _runs_already(self.machine.name))
         if left:
             leads = next((part.name for part in parts if part.leads), "")
             names = [f"{name} (the leader)" if name == leads else name for name in left[:10]]
             click.echo(f"next: {', then '.join(names)}{' and others' if len(left) > 10 else ''}")
         else:
-            click.echo("every machine is upgraded")
+            click.echo("every machine is upgraded" if has_changed else "every machine runs this release")
 
 
-def _tell(name: str, build: str, decided: UpgradePlan) -> None:
+def _runs_already(name: str) -> str:
+    return (
+        f"{name} runs {version()}: nothing to do, because the installed code already runs. If you expected another "
+        f"release, install it first: {sys.executable} -m pip install --upgrade …"
+    )
+
+
+def _tell(name: str, decided: UpgradePlan) -> None:
     if not decided.steps and not decided.refusals:
-        click.echo(f"{name} runs {build}: nothing to do")
+        click.echo(_runs_already(name))
     for number, step in enumerate(decided.steps, 1):
         click.echo(f"{number}. {step.value}")
     for warning in decided.warnings:
@@ -485,7 +492,7 @@ async def _agent_alone(folder: Path, machine: MachineSettings, timeout_s: float,
     lock is not needed, because neither the quorum nor the pods depend on the agent."""
     build = version()
     if await _agent_runs(machine) == build:
-        click.echo(f"{machine.name} runs {build}: nothing to do")
+        click.echo(_runs_already(machine.name))
         return
     replicas = [_http_of(endpoint) for endpoint in machine.endpoints]
     runs = await asyncio.gather(*map(_build_at, replicas))

@@ -2,28 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
-import json
-import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Self
 
 import pytest
 
-from controlplane.client import EtcdClient
-from controlplane.client.etcd_client import Acknowledged
 from controlplane.machine.settings import pki_of
 from controlplane.transport.tls import Reloader
 from tests.e2e.machines import PATIENCE_S, Machines, machines_on, release
 from tests.e2e.support import wait_until
+from tests.e2e.upgrades import SteadyClient, container_pids
 from tests.unit.cli.commands import qd
 
 pytestmark = [pytest.mark.slow, pytest.mark.hosts, pytest.mark.timeout(600)]
 
 _NAMES = ("m1", "m2", "m3")
-#: The limit for the acknowledgement of each write. It is generous, because the machine may be busy.
-_WRITE_S_MAX = 60.0
 #: Pods that stay on their nodes, however long a machine takes to start its agent.
 _PODS = """
 apiVersion: apps/v1
@@ -46,44 +39,6 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
         yield made
 
 
-class Client:
-    """Writes one key after the other in a thread of its own, during a ``with`` block."""
-
-    def __init__(self, endpoints: list[str], admin: Reloader) -> None:
-        self._endpoints = endpoints
-        self._admin = admin
-        self._stopped = threading.Event()
-        self._thread = threading.Thread(target=lambda: asyncio.run(self._run()))
-        self.acknowledged = 0
-        self.failed: list[object] = []
-        self.kept = 0
-
-    def __enter__(self) -> Self:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stopped.set()
-        self._thread.join()
-
-    async def _run(self) -> None:
-        async with EtcdClient(self._endpoints, credentials=self._admin, timeout_ms=int(_WRITE_S_MAX * 1000)) as client:
-            while not self._stopped.is_set():
-                outcome = await client.put(b"upgrade/%d" % self.acknowledged, b"x")
-                if isinstance(outcome, Acknowledged):
-                    self.acknowledged += 1
-                else:
-                    self.failed.append(outcome)
-                await asyncio.sleep(0.2)
-            self.kept = len((await client.get_prefix(b"upgrade/")).kvs)
-
-
-def processes(machines: Machines, name: str) -> list[int]:
-    """The processes of the started containers on a machine."""
-    records = (machines.folder / name / "node" / "pods").glob("*/.agent/containers/*.json")
-    return sorted(filter(None, (json.loads(path.read_text())["pid"] for path in records)))
-
-
 def test_machines_are_upgraded_one_after_another_while_a_client_writes(machines: Machines) -> None:
     old = release(machines.folder / "old")
     machines.install("m1", old)
@@ -102,10 +57,10 @@ def test_machines_are_upgraded_one_after_another_while_a_client_writes(machines:
     files = ("--ca", str(admin.ca), "--cert", str(admin.cert), "--key", str(admin.key))
     applied = qd("--endpoints", endpoints[0], *files, "apply", "-f", str(machines.folder / "pods.yaml"))
     assert applied.exit_code == 0, applied.output
-    wait_until(lambda: len(processes(machines, "m1")) == 2, PATIENCE_S)
-    pods = processes(machines, "m1")
+    wait_until(lambda: len(container_pids(machines, "m1")) == 2, PATIENCE_S)
+    pods = container_pids(machines, "m1")
 
-    with Client(endpoints, Reloader(admin)) as client:
+    with SteadyClient(endpoints, Reloader(admin)) as client:
         wait_until(lambda: client.acknowledged > 0, PATIENCE_S)
         name, upgraded = "m2", []
         while name:
@@ -117,4 +72,4 @@ def test_machines_are_upgraded_one_after_another_while_a_client_writes(machines:
     assert "every machine is upgraded" in said
     assert not client.failed
     assert client.kept == client.acknowledged
-    assert processes(machines, "m1") == pods, "pods did not run on"
+    assert container_pids(machines, "m1") == pods, "pods did not run on"

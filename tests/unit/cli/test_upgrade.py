@@ -96,6 +96,18 @@ async def test_the_steps_are_done_in_one_turn_and_the_next_machine_is_named(
     assert capsys.readouterr().out == f"m2 runs {NEW}\nnext: m3, then m1 (the leader)\n"
 
 
+async def test_it_says_so_if_the_installed_code_already_runs(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Regression: pip had installed nothing, and the command reported a successful upgrade."""
+    run = Run(tmp_path, VirtualClock())
+    run.parts = [MachineState(part.name, NEW, NEW) for part in run.parts]
+    await run.replica_and_agent(dry_run=False)
+    said = capsys.readouterr().out
+    assert "the installed code already runs" in said
+    assert "upgraded" not in said
+
+
 async def test_a_kubelet_is_no_machine_to_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: every upgrade ended with "next: k1"."""
     run, api = Run(tmp_path, VirtualClock()), FakeApi()
