@@ -31,3 +31,19 @@ def test_each_alert_has_a_case_a_way_out_and_metrics_that_exist() -> None:
         assert rule["annotations"].keys() == {"summary", "action"}
         named = set(re.findall(r"quarterdeck_[a-z_]+", rule["expr"]))
         assert {name.removesuffix("_bucket") for name in named} <= made.keys()
+
+
+def test_every_cause_of_the_diagnosis_has_an_alert() -> None:
+    """The general rule fires for all causes, except those whose own rules are listed here."""
+    own = {
+        "no_leader": "NoLeader", "states_differ": "StatesDiffer", "store_nearly_full": "StoreNearlyFull",
+        "replica_slow": "LoopSlow", "requests_refused": "RequestsRefused", "inbox_drops": "InboxDrops",
+        "archive_behind": "ArchiveBehind", "archive_gap": "ArchiveGap", "nodes_silent": "NodesSilent",
+        "certificate_expires": "CertificateExpires", "certificate_refused": "CertificateNotTaken",
+    }  # fmt: skip
+    rules = {rule["alert"]: rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]}
+    excepted = "|".join(re.findall(r'cause!~"([^"]*)"', rules["QuarterdeckProblem"]["expr"])).split("|")
+    assert sorted(excepted) == sorted(own)
+    assert {f"Quarterdeck{name}" for name in own.values()} <= rules.keys()
+    sources = "".join(path.read_text() for path in (ROOT / "controlplane" / "diagnosis").glob("*.py"))
+    assert [cause for cause in own if f'"{cause}"' not in sources] == []

@@ -215,6 +215,15 @@ async def test_a_dead_replica_shows_as_down_and_the_majority_names_the_leader(cl
     assert not next(r for r in found.replicas if r.name == cluster.dead).healthy
 
 
+async def test_status_check_exits_with_1_exactly_if_a_problem_is_marked(cluster: Cluster) -> None:
+    code, out, _ = await qd(cluster, "status", "--check")
+    assert (code, "\n! " in out) == (0, False)
+    with_dead = [*cluster.endpoints, cluster.dead]
+    code, out, _ = await qd(cluster, "status", "--check", endpoints=with_dead)
+    assert (code, f"\n! Replica {cluster.dead}: does not answer" in out) == (1, True)
+    assert (await qd(cluster, "status", endpoints=with_dead))[0] == 0
+
+
 async def test_replicas_that_were_not_named_are_found_through_those_that_were(cluster: Cluster) -> None:
     found = await gather(CliSettings((cluster.endpoints[1],)))
     assert [r.client_endpoint for r in found.replicas] == cluster.endpoints

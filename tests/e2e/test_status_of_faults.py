@@ -1,0 +1,82 @@
+"""`qd status --check` names every fault that a chaos run leaves behind, and passes again once the fault is healed."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from chaos.ctk.calls import on_trial
+from chaos.faults import REGISTRY
+from chaos.run.actions import ACTIONS
+from chaos.run.trial import Trial
+from tests.e2e.support import PATIENCE_S, REPOSITORY, Qd, wait_until
+from tests.unit.diagnosis.symptoms import CAUSE_OF
+
+pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(600)]
+
+PORT_BASE = "15250"
+#: Arguments other than the defaults.
+ARGUMENTS: dict[str, dict[str, Any]] = {
+    "partition": {"target": "follower", "others": "replicas"},
+    "latency": {"target": "follower", "others": "replicas", "jitter_ms": 0},
+    "monotonic-jump": {"target": "follower", "jump_s": 30},
+    "memory-pressure": {"mib": 64},
+    "scale": {"replicas": 2},
+    "crowd": {"clients": 5},
+    "flood": {"clients": 5},
+    "dns-flood": {"clients": 5},
+}
+#: The faults that a fault needs first.
+AFTER = {
+    "flood": ["tenant"], "crowd": ["tenant"], "disconnect": ["tenant", "crowd"],
+    "kubelet-kill": ["kubelet-add"], "kubelet-cut-off": ["kubelet-add"],
+}  # fmt: skip
+#: Causes that a busy machine has without any fault, and the gap that `snapshot-cut` may leave in the archive.
+UNRELATED = {"replica_slow", "archive_gap"}
+
+
+@pytest.fixture(scope="module")
+def qd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
+    made = Qd(tmp_path_factory.mktemp("status"))
+    try:
+        web = str(REPOSITORY / "examples" / "web.yaml")
+        made.ok("local", "up", "--hosts", "netns", "--port-base", PORT_BASE, "--apply", web, "--timeout", "150")
+        yield made
+    finally:
+        made.run("chaos", "heal")
+        made.run("local", "down", "--destroy")
+
+
+def causes(qd: Qd) -> set[str]:
+    done = qd.run("status", "--check", "-o", "json")
+    findings = json.loads(done.stdout)["findings"]
+    assert done.returncode == bool(findings)
+    assert all(one["remedy"] for one in findings)
+    return {one["cause"] for one in findings}
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param(name, marks=[pytest.mark.needs("kubeadm", "kubernetes-node")] * name.startswith("kubelet-"))
+        for name in REGISTRY
+    ],
+)
+def test_a_fault_that_is_left_behind_is_a_problem(qd: Qd, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def inject(trial: Trial) -> None:
+        if fault == "lose-control-plane":
+            await ACTIONS["snapshot_save"].do(trial)
+        for name in (*AFTER.get(fault, ()), fault):
+            await trial.inject(name, ARGUMENTS.get(name, {}))
+
+    monkeypatch.setenv("QD_FOLDER", str(qd.root))
+    monkeypatch.setenv("QD_CHAOS_ALLOW_QUORUM_LOSS", "1")
+    try:
+        on_trial(inject)
+        wait_until(lambda: {"chaos_fault", CAUSE_OF.get(fault, "chaos_fault")} <= causes(qd), PATIENCE_S)
+    finally:
+        qd.ok("chaos", "heal")
+    wait_until(lambda: causes(qd) <= UNRELATED, 2 * PATIENCE_S)

@@ -1,0 +1,65 @@
+"""Problems of nodes and pods. The console's tests check how pods are grouped."""
+
+from __future__ import annotations
+
+from controlplane.diagnosis.workload import CrashOnsets, of_nodes, of_pods
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from tests.unit.console.rig import node, pod
+
+START_S = 1_700_000_000
+
+
+def restarting(restarts: int, at_s: int, *, is_running: bool, ran_s: int = 1) -> Pod:
+    """A pod without probes, whose container ended at this time. It is Ready whenever the container runs."""
+    made = pod("web", "node-1", ready=is_running)
+    made.metadata.uid, made.status.startTime.seconds = "uid", START_S
+    made.status.conditions[0].lastTransitionTime.seconds = at_s
+    status = made.status.containerStatuses.add(name="app", restartCount=restarts, ready=is_running)
+    ended = status.lastState.terminated
+    ended.exitCode, ended.startedAt.seconds, ended.finishedAt.seconds = 1, at_s - ran_s, at_s
+    if is_running:
+        status.state.running.startedAt.seconds = at_s
+    else:
+        status.state.waiting.reason = "CrashLoopBackOff"
+    return made
+
+
+def test_a_broken_pod_network_is_a_problem_of_a_ready_node_and_a_cordon_is_none() -> None:
+    """Regression: `qd status` showed nothing while pods could not reach each other."""
+    degraded = node("m1")
+    degraded.spec.unschedulable = True
+    condition = degraded.status.conditions.add(type="PodNetworkDegraded", status="False", message="UDP is dropped")
+    assert list(of_nodes([degraded])) == []
+    condition.status = "True"
+    (found,) = of_nodes([degraded])
+    assert str(found).startswith("Node m1: PodNetworkDegraded: UDP is dropped. Run `qd doctor`")
+    assert not found.blocks_upgrade
+
+
+def test_a_crashing_pod_is_a_problem_also_in_the_moment_in_which_it_runs() -> None:
+    """Regression: it counted as Running."""
+    crashing = restarting(3, START_S + 60, is_running=True)
+    (found,) = of_pods([crashing], (START_S + 61) * 1000)
+    assert (found.cause, found.status) == ("pod_crashing", "CrashLoopBackOff")
+    assert of_pods([crashing], (START_S + 120) * 1000) == []
+    assert of_pods([restarting(3, START_S + 9_000, is_running=True, ran_s=3_000)], (START_S + 9_001) * 1000) == []
+
+
+def test_since_of_a_pod_that_has_always_crashed_is_its_start() -> None:
+    """Regression: "since" moved with each restart."""
+    for restarts, age_s in ((1, 3), (3, 75), (20, 4_800)):
+        (found,) = of_pods([restarting(restarts, START_S + age_s, is_running=False)], (START_S + age_s + 1) * 1000)
+        assert found.since_ms == START_S * 1000
+
+
+def test_since_of_an_old_pod_stays_at_its_first_crash_until_it_runs_for_a_while() -> None:
+    onsets, first_s = CrashOnsets(), START_S + 86_400
+
+    def since(crashing: Pod, now_s: int) -> list[int | None]:
+        return [one.since_ms for one in of_pods([crashing], now_s * 1000, onsets.update([crashing], now_s * 1000))]
+
+    for restarts, after_s, is_running in ((1, 0, False), (2, 20, True), (2, 21, False), (3, 60, False)):
+        at_s = first_s + after_s
+        assert since(restarting(restarts, at_s, is_running=is_running), at_s) == [first_s * 1000]
+    assert since(restarting(4, first_s + 100, is_running=True), first_s + 200) == []
+    assert since(restarting(4, first_s + 900, is_running=False), first_s + 900) == [(first_s + 900) * 1000]

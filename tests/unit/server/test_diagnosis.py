@@ -1,0 +1,55 @@
+"""A replica shows the problems that it knows in its status, and in the metric of the alert rules."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+from prometheus_client import CollectorRegistry
+
+from controlplane.diagnosis.finding import ClusterFinding
+from controlplane.diagnosis.published import publish_request
+from controlplane.pb.etcd.rpc_pb2 import PutRequest
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
+from controlplane.server.diagnosis import ReplicaDiagnosis
+from tests.unit.api.support import Cluster
+from tests.unit.console.rig import crashing, node
+from tests.unit.node.virtual import VirtualClock
+
+
+async def test_published_findings_and_the_leaders_crashing_pods_reach_the_metric() -> None:
+    store, clock, registry = await Cluster().start(), VirtualClock(), CollectorRegistry()
+    role = SimpleNamespace(role="leader")
+    objects = {Node: [node("node-1")], Pod: [crashing(f"web-{n}", "node-1", owner="web") for n in range(300)]}
+
+    def status() -> StatusResponse:
+        diagnosis.add_to(made := StatusResponse(name="r1", leader="r1"))
+        return made
+
+    async def problems_after(seconds: float) -> dict[str, float]:
+        await clock.run_for(seconds)
+        return {one.labels["cause"]: one.value for metric in registry.collect() for one in metric.samples}
+
+    diagnosis = ReplicaDiagnosis(
+        SimpleNamespace(kv=store.kv, status=status, group=SimpleNamespace(status=lambda: role)),
+        SimpleNamespace(of=lambda kind: SimpleNamespace(list=lambda: objects[kind])),
+        SimpleNamespace(noisiest=lambda _: []),
+        registry, heartbeat_s=0.05, clock=clock, api_clock=clock,
+    )  # fmt: skip
+    registry.register(diagnosis)
+    overdue = ClusterFinding("backup_overdue", "no backup today", "Make one", since_ms=clock.wall_ms() + 60_000)
+    await store.kv.put(publish_request("backup", [overdue]))
+    running = asyncio.create_task(diagnosis.run())
+    try:
+        assert await problems_after(6) == {"pod_crashing": 300}
+        role.role = "follower"
+        assert await problems_after(60) == {"backup_overdue": 1}
+        assert [ClusterFinding.from_message(one) for one in status().findings] == [overdue]
+        await store.kv.put(publish_request("backup", []))
+        assert await problems_after(6) == {}
+        await store.kv.put(PutRequest(key=b"/quarterdeck/findings/other", value=b"\xff"))
+        assert await problems_after(6) == {"key_damaged": 1}
+    finally:
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
