@@ -10,14 +10,14 @@ from typing import Any
 
 from controlplane.base.errors import ConfigError
 from controlplane.doctor import clock, network, system
-from controlplane.doctor.check import Checked, Host, Role
+from controlplane.doctor.check import CheckOutcome, Host, Role
 from controlplane.machine.routes import default_pods, is_loopback
 from controlplane.machine.running import COMMAND, processes_of
 from controlplane.machine.settings import PORT, MachineSettings, own_address
 
 __all__ = ["check_up", "role_of_machine", "warn_about_machine", "warnings"]
 
-_Check = Callable[[Role, Host], Checked]
+_Check = Callable[[Role, Host], CheckOutcome]
 
 
 def role_of_machine(folder: Path, options: Mapping[str, Any]) -> Role:
@@ -36,7 +36,7 @@ def role_of_machine(folder: Path, options: Mapping[str, Any]) -> Role:
     return replace(role, pods="") if is_loopback(role.pods) else role
 
 
-def check_up(role: Role, host: Host, *, is_starting: bool = False) -> Iterator[tuple[str, Checked]]:
+def check_up(role: Role, host: Host, *, is_starting: bool = False) -> Iterator[tuple[str, CheckOutcome]]:
     """Run the checks that apply to a machine. Yield the name and the result of each.
 
     Args:
@@ -63,7 +63,10 @@ def check_up(role: Role, host: Host, *, is_starting: bool = False) -> Iterator[t
             try:
                 yield name, check(role, host)
             except (ConfigError, OSError, ValueError, subprocess.TimeoutExpired) as error:
-                yield name, Checked.bad(f"the check has failed: {error}", "sudo qd doctor  # if it lacked permission")
+                yield (
+                    name,
+                    CheckOutcome.bad(f"the check has failed: {error}", "sudo qd doctor  # if it lacked permission"),
+                )
 
 
 def warnings(role: Role, host: Host | None = None) -> Iterator[str]:

@@ -14,7 +14,7 @@ from typing import Final
 import psutil
 
 from controlplane.base.options import split_address
-from controlplane.doctor.check import Checked, Defect, Host, Role, install_command
+from controlplane.doctor.check import CheckOutcome, Defect, Host, Role, install_command
 from controlplane.network.commands import NetworkError
 from controlplane.network.firewall import Firewall
 
@@ -28,10 +28,10 @@ _FORWARD_SETTING: Final = re.compile(r"^\s*-?net[./]ipv4[./]ip_forward\s*=\s*(\d
 _NFT_INPUT: Final = re.compile(r"^\tchain (\S+) \{\n\t\ttype filter hook input (.*?)^\t\}", re.MULTILINE | re.DOTALL)
 
 
-def forwarding(role: Role, host: Host) -> Checked:
+def forwarding(role: Role, host: Host) -> CheckOutcome:
     """Check that the machine can forward the packets of pods."""
     if not role.pods:
-        return Checked("not needed: pods have loopback addresses")
+        return CheckOutcome("not needed: pods have loopback addresses")
     defects = [
         Defect(f"the program {program} is missing, which pods and Services need", install_command(package, host))
         for program, package in (("ip", "iproute2"), ("nft", "nftables"))
@@ -44,7 +44,7 @@ def forwarding(role: Role, host: Host) -> Checked:
     if file := _file_against_forwarding(host):
         what = f"{file} turns {_FORWARD} off whenever the settings are loaded again, which cuts off the pods"
         defects.append(Defect(what, f"sudo sed -i '/ip_forward/d' {file}"))
-    return Checked(f"{_FORWARD} is {'on' if is_on else 'off; `qd server` and `qd join` turn it on'}", defects)
+    return CheckOutcome(f"{_FORWARD} is {'on' if is_on else 'off; `qd server` and `qd join` turn it on'}", defects)
 
 
 def _file_against_forwarding(host: Host) -> str:
@@ -58,10 +58,10 @@ def _file_against_forwarding(host: Host) -> str:
 # -- firewalls --------------------------------------------------------------------------------------------------------
 
 
-def firewall(role: Role, host: Host) -> Checked:
+def firewall(role: Role, host: Host) -> CheckOutcome:
     """Check that no firewall of this machine blocks the cluster's ports or its pods."""
     if not host.is_root:
-        return Checked("not checked: only root can read the rules")
+        return CheckOutcome("not checked: only root can read the rules")
     iptables = _output(host, "iptables", "--wait", "--list-rules")
     defects = [*_closed_by_iptables(role, iptables), *_closed_by_nftables(role, host, has_iptables=bool(iptables))]
     if role.pods:
@@ -69,8 +69,8 @@ def firewall(role: Role, host: Host) -> Checked:
             what, _, fix = problem.partition(": run ")
             defects.append(Defect(what, fix.replace("`", "").replace(", and add", "  # and add")))
     if "-P FORWARD DROP" in iptables:
-        return Checked("iptables has the policy FORWARD DROP; the agent adds rules for pods", defects)
-    return Checked("no rule of this machine blocks the cluster", defects)
+        return CheckOutcome("iptables has the policy FORWARD DROP; the agent adds rules for pods", defects)
+    return CheckOutcome("no rule of this machine blocks the cluster", defects)
 
 
 def _closed_by_iptables(role: Role, rules: str) -> Iterator[Defect]:
@@ -153,26 +153,26 @@ def _output(host: Host, *command: str) -> str:
 # -- ports ------------------------------------------------------------------------------------------------------------
 
 
-def ports(role: Role, host: Host) -> Checked:
+def ports(role: Role, host: Host) -> CheckOutcome:
     """Check that the machine's ports are free before its start, and served afterwards."""
     span = f"{role.port} to {role.port + _TCP_PORTS - 1}"
     if role.is_running:
         served = [*((0, 1, 2, 3) if role.replica else ()), *((4,) if role.node else ())]
         if silent := [str(role.port + offset) for offset in served if _why_closed(role.address, role.port + offset)]:
             what = f"this machine runs, but nothing answers at {role.address} on port {', '.join(silent)}"
-            return Checked.bad(
+            return CheckOutcome.bad(
                 what, f"tail {role.folder}/log/*.log  # if its address has changed: qd server --address NEW"
             )
-        return Checked(f"{span} are served")
+        return CheckOutcome(f"{span} are served")
     try:
         taken = _taken(role.address, role.port)
     except OSError as error:
-        return Checked.bad(f"cannot listen at {role.address}: {error.strerror}", "qd server --address ADDRESS")
+        return CheckOutcome.bad(f"cannot listen at {role.address}: {error.strerror}", "qd server --address ADDRESS")
     if not taken:
-        return Checked(f"{span} are free")
+        return CheckOutcome(f"{span} are free")
     free = next((port for port in range(role.port + 10, 65_500, 10)[:100] if not _taken(role.address, port)), "PORT")
     what = ", ".join(f"{protocol} port {port} is used by {_user_of(port)}" for protocol, port in taken)
-    return Checked.bad(what, f"qd server --port {free}  # or the same with qd join; or stop that program")
+    return CheckOutcome.bad(what, f"qd server --port {free}  # or the same with qd join; or stop that program")
 
 
 def _taken(address: str, first: int) -> list[tuple[str, int]]:
@@ -198,7 +198,7 @@ def _user_of(port: int) -> str:
     return "another program"
 
 
-def replicas(role: Role, host: Host) -> Checked:
+def replicas(role: Role, host: Host) -> CheckOutcome:
     """Check that this machine reaches the ports of the other replicas."""
     offsets = (-1, 0, 1, 2) if role.replica else (-1, 0, 1)  # the join server, clients, HTTP and peers
     defects = []
@@ -211,7 +211,7 @@ def replicas(role: Role, host: Host) -> Checked:
             defects.append(
                 Defect(what, f"qd doctor  # on {address}; if that finds nothing, check the firewalls between")
             )
-    return Checked(f"{', '.join(role.replicas)} can be reached", defects)
+    return CheckOutcome(f"{', '.join(role.replicas)} can be reached", defects)
 
 
 def _why_closed(address: str, port: int) -> str:

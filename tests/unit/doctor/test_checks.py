@@ -15,7 +15,7 @@ from controlplane.base import subordinate_ids
 from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.base.user_namespaces import explain
 from controlplane.doctor import checkup, clock, network, system
-from controlplane.doctor.check import Checked, Host, Role
+from controlplane.doctor.check import CheckOutcome, Host, Role
 from controlplane.local.pki import Pki
 from controlplane.network.commands import NetworkError
 
@@ -61,7 +61,7 @@ def host(
     return Host(is_root, root, run, lambda name: name if name in programs.split() else None)
 
 
-def fixes(checked: Checked) -> list[str]:
+def fixes(checked: CheckOutcome) -> list[str]:
     return [defect.fix for defect in checked.defects]
 
 
@@ -186,7 +186,7 @@ def test_certificates_that_are_not_valid_yet_are_named(tmp_path: Path) -> None:
 
 
 def test_a_check_that_fails_is_a_warning_and_the_others_still_run(tmp_path: Path, monkeypatch) -> None:
-    def broken(*_: object) -> Checked:
+    def broken(*_: object) -> CheckOutcome:
         raise OSError("no such luck")
 
     monkeypatch.setattr(system, "uidmap", broken)
