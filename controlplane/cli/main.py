@@ -27,6 +27,7 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "join": ("controlplane.cli.join", "join", "Add this machine to a running cluster"),
     "token": ("controlplane.cli.token", "token", "Make, list and revoke tokens for joining machines"),
     "upgrade": ("controlplane.cli.upgrade", "upgrade", "Upgrade this machine to the installed release"),
+    "doctor": ("controlplane.cli.doctor", "doctor", "Check this machine, or collect logs for a bug report"),
     "uninstall": ("controlplane.cli.uninstall", "uninstall", "Remove this machine and all its data"),
     "api-address": ("controlplane.cli.api_address", "api_address", "Give the API an address that survives machines"),
     "get": ("controlplane.cli.get", "get", "Show objects, as a table, YAML or JSON"),
