@@ -25,6 +25,7 @@ import signal
 import socket
 import ssl
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -237,7 +238,8 @@ class App:
             self.group,
             machine_clock,
             settling_s=settling_s,
-            cut_snapshot=raft.cut_snapshot if raft is not None else None,
+            # Without the tail of the log, the archive would get a gap.
+            cut_snapshot=partial(raft.cut_snapshot, keep_tail=True) if raft is not None else None,
         )
         self.client = InProcessClient(self.api, clock=clock, rand=rand)
         self.informers = SharedInformers(self.client, clock=clock, rand=rand)

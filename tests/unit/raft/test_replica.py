@@ -277,6 +277,16 @@ async def test_a_snapshot_cut_on_demand_drops_the_log_it_holds_so_that_who_was_a
     assert cluster.machines["r3"].state_hash == cluster.machines["r1"].state_hash
 
 
+async def test_a_snapshot_on_demand_can_keep_the_tail_of_the_log_for_the_archive(cluster: Cluster) -> None:
+    """Regression: the snapshot before the relocation of a new cluster's keys left a gap in the archive."""
+    await cluster.until(cluster.leader)
+    for n in range(3):
+        await cluster.put("r1", f"s{n}".encode())
+    replica = cluster.replicas["r1"]
+    cut = await replica.cut_snapshot(keep_tail=True)
+    assert replica.tail(cut.index - 1, entries_max=1, bytes_max=1_000) is not None
+
+
 async def test_a_snapshot_asked_for_on_a_disk_that_refuses_is_refused_and_the_log_stays(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
