@@ -1,22 +1,23 @@
 """The default backups of a machine, in its folder ``backups``.
 
-Each replica saves snapshots there, so a cluster with several replicas has them on several machines. A snapshot alone
-does not restore a cluster, so the folder also has the cluster's settings and keys, in ``cluster-keys.json``.
+Each replica saves snapshots and archives its log there, so every machine with a replica has the last second. They alone
+do not restore a cluster, so the folder also has the cluster's settings and keys, in ``cluster-keys.json``.
 
-If the cluster has only one replica, its machine keeps an encrypted copy in ``outbox``, and the other machines fetch
-that. They must not read Secrets or the authority's key, so they never get the key of the copy, ``pki/backup.key``.
+A machine with a replica keeps an encrypted copy in ``outbox``, which the machines without a replica fetch. They must
+not read Secrets or the authority's key, so they never get the key of the copy, ``pki/backup.key``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import io
 import json
 import logging
 import os
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -28,7 +29,7 @@ from controlplane.kube.backups import BackupSettings
 from controlplane.machine.settings import MachineSettings, backups_of, flag_value, pki_of
 from controlplane.recovery import encryption
 from controlplane.recovery.config import BackupConfig, KeepRules
-from controlplane.recovery.names import AGE_SUFFIX
+from controlplane.recovery.names import AGE_SUFFIX, SegmentName, SnapshotName
 from controlplane.recovery.object_store import check_reserve, open_objects
 from controlplane.recovery.place import BackupPlace
 from controlplane.recovery.repository import BackupKeys, Repository, clusters
@@ -41,6 +42,7 @@ __all__ = [
     "backup_flags",
     "fetch_copy",
     "fill_outbox",
+    "is_outbox_wanted",
     "read_outbox",
     "save_keys",
     "save_keys_in",
@@ -58,7 +60,11 @@ _PKI_FILES: Final = ("ca.crt", "ca.key", "ca.crt.crl", BACKUP_KEY)
 _COPIES_KEPT: Final = KeepRules(last=2)
 _CHUNK_BYTES: Final = 512 * 1024
 #: The paths of all files in an outbox.
-_COPIED: Final = re.compile(r"cluster-keys\.json\.age|[-0-9a-f]+/snapshots/[-0-9a-f]+\.qdsnap\.age(\.json)?")
+_COPIED: Final = re.compile(
+    r"cluster-keys\.json\.age|[-0-9a-f]+/(snapshots/[-0-9a-f]+\.qdsnap\.age(\.json)?|log/[-0-9a-f]+\.(qdlog\.age|qdpack))"
+)
+#: A file in the outbox. It exists if a machine has asked for the copy since it was last brought up to date.
+_WANTED: Final = ".wanted"
 
 
 def backup_flags(machine: MachineSettings, folder: Path) -> list[str]:
@@ -71,7 +77,7 @@ def backup_flags(machine: MachineSettings, folder: Path) -> list[str]:
 
 
 def _default_backups(folder: Path) -> BackupConfig:
-    return BackupConfig(str(backups_of(folder)), interval_ms=0, snapshot_every_s=12 * 3600, keep=KeepRules(last=6))
+    return BackupConfig(str(backups_of(folder)), snapshot_every_s=3600, keep=KeepRules(last=6, daily=3), is_shared=False)
 
 
 def without_default_backups(flags: Sequence[str], folder: Path) -> list[str]:
@@ -159,8 +165,9 @@ def save_keys_in(settings: BackupSettings, machine: MachineSettings, folder: Pat
 
 
 def fill_outbox(folder: Path) -> None:
-    """Put encrypted copies of the newest snapshot and of the keys into the outbox. Call :func:`save_keys` first. This
-    reads a whole snapshot, so call it in a thread."""
+    """Put encrypted copies of the newest snapshot, of the log after it and of the keys into the outbox. Call
+    :func:`save_keys` first. This reads a whole snapshot, so call it in a thread."""
+    (folder / _OUTBOX / _WANTED).unlink(missing_ok=True)
     own = open_objects(str(backups_of(folder)))
     saved = [(name, cluster) for cluster in clusters(own) for name in Repository(own, cluster).snapshots()]
     plain = [(name, cluster) for name, cluster in saved if not name.encrypted]
@@ -173,9 +180,15 @@ def fill_outbox(folder: Path) -> None:
     if all(name.created_at_ms < newest.created_at_ms for name in outbox.snapshots()):
         outbox.save(Path(Repository(own, cluster).locate(newest)), saved_by="qd server")
         prune(outbox, _COPIES_KEPT, newest.created_at_ms)
+    outbox.mirror_log(Repository(own, cluster), after=min(name.index for name in outbox.snapshots()))
     if not (folder / _OUTBOX / (KEYS_FILE + AGE_SUFFIX)).exists():
         with objects.writing(KEYS_FILE + AGE_SUFFIX) as target:
             encryption.encrypt(io.BytesIO((backups_of(folder) / KEYS_FILE).read_bytes()), target, recipients)
+
+
+def is_outbox_wanted(folder: Path) -> bool:
+    """Whether a machine waits for a newer copy."""
+    return (folder / _OUTBOX / _WANTED).exists()
 
 
 def read_outbox(folder: Path, request: Mapping[str, Any]) -> dict[str, Any]:
@@ -186,9 +199,15 @@ def read_outbox(folder: Path, request: Mapping[str, Any]) -> dict[str, Any]:
     """
     outbox = folder / _OUTBOX
     if "file" not in request:
-        return {"files": {name: (outbox / name).stat().st_size for name in _copied_files(outbox)}}
+        outbox.mkdir(mode=0o700, exist_ok=True)
+        (outbox / _WANTED).touch()
+        sizes = {}
+        for name in _copied_files(outbox):
+            with contextlib.suppress(FileNotFoundError):  # a segment was merged meanwhile
+                sizes[name] = (outbox / name).stat().st_size
+        return {"files": sizes}
     name, offset = request["file"], request.get("offset")
-    if name not in _copied_files(outbox) or not isinstance(offset, int) or not 0 <= offset < 1 << 60:
+    if not (isinstance(name, str) and _COPIED.fullmatch(name)) or not isinstance(offset, int) or not 0 <= offset < 1 << 60:
         raise ValueError("no such file or offset")
     with (outbox / name).open("rb") as file:
         file.seek(offset)
@@ -215,13 +234,23 @@ async def fetch_copy(folder: Path, ask: Callable[[Mapping[str, Any]], Awaitable[
     if not any(name.endswith(".json") for name in offered):
         return
     missing = sorted(offered.keys() - _copied_files(place))
-    keys = {KEYS_FILE + AGE_SUFFIX} & offered.keys() if missing else set()  # this file changes under the same name
+    has_news = any(name.endswith(".json") for name in missing)
+    keys = {KEYS_FILE + AGE_SUFFIX} & offered.keys() if has_news else set()  # this file changes under the same name
     for name in sorted({*missing, *keys}):
         await _fetch_file(place / name, name, offered[name], ask)
-    replaced = {Path(name).parent for name in offered if name.endswith(".json")}
-    for name in sorted(set(_copied_files(place)) - offered.keys(), reverse=True):
-        if Path(name).parent in replaced:
-            (place / name).unlink()
+    present = _copied_files(place)
+    for cluster in {name.partition("/")[0] for name in offered if name.endswith(".json")}:
+        if _last_index(offered, cluster) >= _last_index(present, cluster):  # otherwise that replica is behind
+            for name in sorted(set(present) - offered.keys(), reverse=True):
+                if name.startswith(f"{cluster}/"):
+                    (place / name).unlink()
+
+
+def _last_index(names: Iterable[str], cluster: str) -> int:
+    """Return the last log entry in the files of a cluster."""
+    files = [name.rpartition("/")[2] for name in names if name.startswith(f"{cluster}/")]
+    indexes = [one.last for one in map(SegmentName.parse, files) if one is not None]
+    return max([*indexes, *(one.index for one in map(SnapshotName.parse, files) if one is not None)], default=0)
 
 
 async def _fetch_file(path: Path, name: str, size: int, ask: Callable[[Mapping[str, Any]], Awaitable[Any]]) -> None:

@@ -23,8 +23,8 @@ from __future__ import annotations
 import io
 import json
 import struct
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
 from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
@@ -233,6 +233,24 @@ class Repository:
         for packed, _ in parts:
             self.remove_segment(packed)
         return name
+
+    def mirror_log(self, plain: Repository, *, after: int) -> None:
+        """Make this log an encrypted copy of the entries after an index in an unencrypted repository. Raises
+        StorageError, also if that repository merges segments meanwhile, and CorruptStateError."""
+
+        def sealed(data: bytes) -> bytes:
+            target = io.BytesIO()
+            encryption.encrypt(io.BytesIO(data), target, self._keys.recipients)
+            return target.getvalue()
+
+        wanted = {replace(name, encrypted=not name.packed): name for name in plain.segments() if name.last > after}
+        present = set(self.segments())
+        for name in sorted(wanted.keys() - present):
+            data = plain._objects.read(plain._path(wanted[name]))
+            parts = (part._replace(data=sealed(part.data)) for part in _parts(data, plain.locate(name)))
+            self._put(name, encode_pack(list(parts)) if name.packed else sealed(data))
+        for name in present - wanted.keys():
+            self.remove_segment(name)
 
     def read_segment(self, name: SegmentName, index: int) -> tuple[SegmentHeader, list[ArchivedEntry]]:
         """Read the segment that contains an entry, which is either this segment or part of this pack. The result is
@@ -482,6 +500,13 @@ def find_part(data: bytes, index: int, where: str) -> bytes:
         CorruptStateError: the data is not a pack, or does not contain the entry.
         ConfigError: a newer version wrote it.
     """
+    for part in _parts(data, where):
+        if part.first <= index <= part.last:
+            return part.data
+    raise CorruptStateError(f"pack {where} does not contain entry {index}")
+
+
+def _parts(data: bytes, where: str) -> Iterator[PackedSegment]:
     if len(data) < _PREFIX.size or not data.startswith(_PACK_MAGIC):
         raise CorruptStateError(f"{where} is not a pack of segments, or its beginning is damaged")
     _, version, count = _PREFIX.unpack_from(data)
@@ -491,7 +516,5 @@ def find_part(data: bytes, index: int, where: str) -> bytes:
     if at > len(data):
         raise CorruptStateError(f"pack {where} ends inside its index")
     for first, last, length in _PART.iter_unpack(data[_PREFIX.size : at]):
-        if first <= index <= last:
-            return data[at : at + length]
+        yield PackedSegment(first, last, data[at : at + length])
         at += length
-    raise CorruptStateError(f"pack {where} does not contain entry {index}")

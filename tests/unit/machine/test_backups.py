@@ -70,14 +70,14 @@ def flags(machine: MachineSettings) -> dict[str, Any]:
 
 
 def test_a_replica_saves_a_snapshot_twice_a_day_unless_the_user_has_chosen_otherwise() -> None:
-    assert (flags(OLD)["archive"], flags(OLD)["archive_snapshot_every"]) == ("/d/backups", "43200s")
+    assert (flags(OLD)["archive"], flags(OLD)["archive_snapshot_every"]) == ("/d/backups", "3600s")
     own = flags(replace(OLD, replica_args=("--archive=s3://bucket",)))
     assert (own["archive"], own["archive_interval_ms"]) == ("s3://bucket", 1000)
     assert flags(replace(OLD, replica_args=("--store=etcd://etcd:2379",)))["archive"] is None
 
 
 def test_a_new_replica_gets_the_users_schedule_but_not_the_folder_of_another_machine() -> None:
-    reported = ["--no-scheduler", *(one.replace("43200s", "60s") for one in backups.backup_flags(OLD, Path("/m1")))]
+    reported = ["--no-scheduler", *(one.replace("3600s", "60s") for one in backups.backup_flags(OLD, Path("/m1")))]
     given = backups.without_default_backups(reported, Path("/m1"))
     joined = flags(replace(OLD, cluster_flags=tuple(given)))
     assert (joined["archive"], joined["archive_snapshot_every"], joined["scheduler"]) == ("/d/backups", "60s", False)
