@@ -240,8 +240,9 @@ async def _introduce(machine: MachineSettings, cluster: ClusterClient, folder: P
     err.print(f"for kubectl: export KUBECONFIG={folder / 'kubeconfig'}")
     if backup_flags(machine, folder):
         err.print(
-            f"each machine archives the objects in {backups_of(folder)}; {pki_of(folder).folder / BACKUP_KEY} opens the "
-            "archives on machines without a replica. For a copy outside the cluster, with volumes: qd backup enable PLACE"
+            f"each machine archives the objects in {backups_of(folder)}; {pki_of(folder).folder / BACKUP_KEY} opens "
+            "the archives on machines without a replica\nfor backups outside the cluster, with volumes: qd backup "
+            "enable PLACE"
         )
     if speaks_to_journal():
         return  # other users can read the journal, so do not print tokens there

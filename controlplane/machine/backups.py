@@ -77,7 +77,9 @@ def backup_flags(machine: MachineSettings, folder: Path) -> list[str]:
 
 
 def _default_backups(folder: Path) -> BackupConfig:
-    return BackupConfig(str(backups_of(folder)), snapshot_every_s=3600, keep=KeepRules(last=6, daily=3), is_shared=False)
+    return BackupConfig(
+        str(backups_of(folder)), snapshot_every_s=3600, keep=KeepRules(last=6, daily=3), is_shared=False
+    )
 
 
 def without_default_backups(flags: Sequence[str], folder: Path) -> list[str]:
@@ -207,7 +209,11 @@ def read_outbox(folder: Path, request: Mapping[str, Any]) -> dict[str, Any]:
                 sizes[name] = (outbox / name).stat().st_size
         return {"files": sizes}
     name, offset = request["file"], request.get("offset")
-    if not (isinstance(name, str) and _COPIED.fullmatch(name)) or not isinstance(offset, int) or not 0 <= offset < 1 << 60:
+    if (
+        not (isinstance(name, str) and _COPIED.fullmatch(name))
+        or not isinstance(offset, int)
+        or not 0 <= offset < 1 << 60
+    ):
         raise ValueError("no such file or offset")
     with (outbox / name).open("rb") as file:
         file.seek(offset)

@@ -14,6 +14,7 @@ from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.options import split_address
 from controlplane.base.pki import read_certificate
+from controlplane.client.backup_objects import read_settings
 from controlplane.local.kubeconfig import kubeconfig_of, save
 from controlplane.local.pki import ADMIN
 from controlplane.machine import backups
@@ -33,6 +34,9 @@ _MEMBERS_S: Final = 2.0
 _ADDRESS_S: Final = 4.0
 _NODE_S: Final = 20.0
 _BACKUPS_S: Final = 15.0
+#: Together they limit how far the archive of a machine without a replica is behind.
+_OUTBOX_S: Final = 0.5
+_FETCH_S: Final = 2.0
 _CERTIFICATES_S: Final = 60.0
 _LEFT_S_MIN: Final = 30 * 86_400.0
 
@@ -55,6 +59,8 @@ class ReplicaUpkeep:
             _repeat(self.certify_api_address, _MEMBERS_S, "api_address_not_certified", clock),
             _repeat(self._cluster.address_watch(self._machine.name).check, _ADDRESS_S, "api_address_unknown", clock),
             _repeat(self.complete_backups, _BACKUPS_S, "backup_incomplete", clock),
+            _repeat(self.refresh_outbox, _OUTBOX_S, "backup_not_offered", clock),
+            _repeat(self.save_keys_in_place, _BACKUPS_S, "cluster_keys_not_saved", clock),
             _repeat(self.renew_certificates, _CERTIFICATES_S, "not_renewed", clock),
         )
 
@@ -100,10 +106,19 @@ class ReplicaUpkeep:
         return host_of(self._api_address) not in names
 
     async def complete_backups(self) -> None:
-        """Add the cluster's keys to the backups. The only replica also prepares a copy for the other machines."""
+        """Add the cluster's keys to the backups."""
         backups.save_keys(self._machine, self._folder)
-        if not self._machine.endpoints:
+
+    async def refresh_outbox(self) -> None:
+        """Bring the encrypted copy of the backups up to date, if a machine without a replica fetches it."""
+        if backups.is_outbox_wanted(self._folder):
             await asyncio.to_thread(backups.fill_outbox, self._folder)
+
+    async def save_keys_in_place(self) -> None:
+        """Keep the cluster's keys in the place of ``qd backup enable``."""
+        settings = await read_settings(self._cluster.api)
+        if settings is not None and settings.is_active_in(await self._cluster.cluster_id()):
+            await asyncio.to_thread(backups.save_keys_in, settings, self._machine, self._folder)
 
     async def renew_certificates(self) -> None:
         """Renew the certificates that expire soon. Without the authority's key, ask another machine."""
@@ -132,7 +147,7 @@ class NodeUpkeep:
         """Repeat all steps until cancelled."""
         await run_until_first(
             _repeat(partial(self.follow_replicas, clock), _NODE_S, "not_renewed", clock),
-            _repeat(self.fetch_backup, _NODE_S, "backup_not_copied", clock),
+            _repeat(self.fetch_backup, _FETCH_S, "backup_not_copied", clock),
         )
 
     async def follow_replicas(self, clock: Clock) -> None:
@@ -155,10 +170,9 @@ class NodeUpkeep:
             self._machine = changed
 
     async def fetch_backup(self) -> None:
-        """Keep a copy of the backups while the cluster has only one replica."""
-        if len(self._machine.endpoints) == 1:
-            ask = partial(ask_replicas, entrances_of(self._machine), self._files, "/v1/backup")
-            await backups.fetch_copy(self._running.folder, ask)
+        """Keep an encrypted copy of a replica's backups."""
+        ask = partial(ask_replicas, entrances_of(self._machine), self._files, "/v1/backup")
+        await backups.fetch_copy(self._running.folder, ask)
 
 
 async def _repeat(step: Callable[[], Awaitable[None]], period_s: float, event: str, clock: Clock) -> None:

@@ -18,6 +18,9 @@ from controlplane.machine import backups
 from controlplane.machine.cluster_settings import ClusterSettings
 from controlplane.machine.running import replica_argv
 from controlplane.machine.settings import MachineSettings, backups_of, pki_of
+from controlplane.recovery.object_store import open_objects
+from controlplane.recovery.point_in_time import materialize
+from controlplane.recovery.repository import Repository
 from controlplane.transport.tls import TlsFiles
 from tests.unit.cli.commands import qd
 from tests.unit.recovery.support import Life
@@ -147,6 +150,23 @@ async def test_the_copy_of_a_node_is_unreadable_there_and_restores_with_the_key(
     assert pki_of(new).ca.read_bytes() == pki_of(old).ca.read_bytes()
 
 
+async def test_a_node_has_the_writes_after_the_last_snapshot(old: Path, state: Life, tmp_path: Path) -> None:
+    node = tmp_path / "m2"
+    for count in range(1, 5):
+        state.put(b"later", b"swordfish")
+        state.archive(state.index, state.index)
+        if count == 3:
+            state.pack(3)
+        await copy(old, node)
+    assert sorted(path.suffix for path in node.glob("backups/*/log/*")) == [".age", ".qdpack"]
+    with pytest.raises(ConfigError, match="is encrypted"):
+        Repository(open_objects(str(backups_of(node))), state.repository.cluster).read_segment(
+            state.repository.segments()[0], state.index - 1
+        )
+    restored = materialize(str(backups_of(node)), key_file=old / "pki" / "backup.key", scratch=tmp_path / "scratch")
+    assert (restored.index, restored.notes) == (state.index, ())
+
+
 async def test_a_node_keeps_two_copies_also_if_the_replica_has_lost_its_own(
     old: Path, state: Life, tmp_path: Path
 ) -> None:
@@ -156,6 +176,7 @@ async def test_a_node_keeps_two_copies_also_if_the_replica_has_lost_its_own(
         await copy(old, node)
     kept = sorted(node.rglob("*.qdsnap.age"))
     assert [path.name for path in kept] == [f"{name}.age" for name in sorted(state.repository.snapshots())[-2:]]
+    (tmp_path / "empty").mkdir()
     await copy(tmp_path / "empty", node)
     assert sorted(node.rglob("*.qdsnap.age")) == kept
 
