@@ -6,17 +6,20 @@ Passwords and credentials are passed in the environment, because all users of a 
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import re
 import shutil
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
+from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.limits import MIB
 from controlplane.base.tether import TetheredProgram, tethered
@@ -30,6 +33,7 @@ _INHERITED: Final = ("PATH", "HOME", "TMPDIR", "SSL_CERT_FILE", "HTTPS_PROXY", "
 _RESERVE_BYTES: Final = 256 * MIB
 #: The exit code of a backup that has written a snapshot, but could not read every file.
 _INCOMPLETE: Final = 3
+_PIPE_POLL_S: Final = 0.02
 _MESSAGE_MAX: Final = 500
 #: Lines of stack traces, and advice that does not fit a cluster.
 _NOISE: Final = re.compile(r"[\w./()*-]+(:\d+( \+0x\w+)?)?|Is there a repository.*|.*`unlock` command.*")
@@ -118,12 +122,34 @@ class Restic:
         return keeps_holes or not sparse
 
     async def backup(
-        self, parent: Path, names: Sequence[str], options: Sequence[str], progress: Callable[[int, int], None]
+        self,
+        parent: Path,
+        names: Sequence[str],
+        options: Sequence[str],
+        progress: Callable[[int, int], None],
+        when_ready: Callable[[], Awaitable[None]],
     ) -> ResticSnapshot:
-        """Save the directories ``names`` of ``parent``. ``progress`` receives the bytes read and the total."""
+        """Save the directories ``names`` of ``parent``.
+
+        Args:
+            progress: receives the bytes read and the total.
+            when_ready: runs when restic has opened the repository, which takes a second, and before it reads a file.
+                For this, restic must read its empty list of excluded files from a named pipe.
+        """
         await self._check_space()
         summary: dict[str, Any] = {}
-        async with self._start("backup", "--json", *options, "--", *names, cwd=parent) as program:
+        async with AsyncExitStack() as stack:
+            pipe = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="qd-restic-")), "excluded")
+            os.mkfifo(pipe)
+            arguments = ("backup", "--json", f"--exclude-file={pipe}", *options, "--", *names)
+            program = await stack.enter_async_context(self._start(*arguments, cwd=parent))
+            if (descriptor := await _open_when_read(pipe, program)) is None:
+                await program.wait()
+                raise self._failure("backup", program)
+            try:
+                await when_ready()
+            finally:
+                os.close(descriptor)
             async for message in _messages(program):
                 if message.get("message_type") == "summary":
                     summary = message
@@ -169,6 +195,18 @@ class Restic:
             if count < bytes_max and await program.wait() != 0:
                 raise self._failure("dump", program)
         return count
+
+
+async def _open_when_read(pipe: Path, program: TetheredProgram) -> int | None:
+    """Open a named pipe for writing as soon as a program reads it. Return None if the program ends before."""
+    while not program.has_ended:
+        try:
+            return os.open(pipe, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        except OSError as error:
+            if error.errno != errno.ENXIO:
+                raise
+        await SystemClock().sleep(_PIPE_POLL_S)
+    return None
 
 
 async def _messages(program: TetheredProgram) -> AsyncIterator[dict[str, Any]]:

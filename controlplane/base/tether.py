@@ -35,6 +35,10 @@ class TetheredProgram:
                 self.errors.append(text)
                 self.error_count += 1
 
+    @property
+    def has_ended(self) -> bool:
+        return self._process.returncode is not None
+
     def interrupt(self) -> None:
         """Send SIGINT, and SIGKILL after five seconds."""
         assert self._process.stdin is not None

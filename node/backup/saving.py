@@ -10,7 +10,7 @@ A pod with a hook before the backup is not paused: as with Velero, its hook is r
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -107,19 +107,26 @@ class VolumeSaver:
             await clock.sleep(_UNUSED_POLL_S)
         began_ms = clock.wall_ms()
         before = await self._scan(handles)
-        first = await self._pass(restic, job, job.parent, "first", tell)
+        first = await self._pass(restic, job, job.parent, "first", tell, _nothing)
         pods = self._users.pods(self._users.uids(handles))
         has_hooks = any(hooks.pre_hook(pod) or hooks.post_hook(pod) for pod in pods)
         if not (has_hooks or first.unread or any(one.mapped for one in before)) and before == await self._scan(handles):
             return _result(handles, before, first, SaveResult(time_ms=began_ms, method="unchanged"))
         result = SaveResult(draft=first.id, added_bytes=first.added_bytes)
-        async with self._at_rest(pods, result):
-            result.time_ms = result.time_ms or clock.wall_ms()
-            is_checked = result.method == "paused"
-            before = await self._scan(handles, touch_since_ms=began_ms - _COARSE_MS if is_checked else 0)
-            last = await self._pass(restic, job, first.id, "last", tell)
+        at_rest: list[files.VolumeScan] = []
+        async with AsyncExitStack() as stack:
+
+            async def come_to_rest() -> None:
+                if not at_rest:  # a repeated attempt of the pass finds the pods at rest
+                    await stack.enter_async_context(self._at_rest(pods, result))
+                    result.time_ms = result.time_ms or clock.wall_ms()
+                    since_ms = began_ms - _COARSE_MS if result.method == "paused" else 0
+                    at_rest.extend(await self._scan(handles, touch_since_ms=since_ms))
+
+            last = await self._pass(restic, job, first.id, "last", tell, come_to_rest)
             after = await self._scan(handles, before_touch=True)
-        if is_checked and [one.digest for one in before] != [one.digest for one in after]:
+        is_checked = result.method == "paused"
+        if is_checked and [one.digest for one in at_rest] != [one.digest for one in after]:
             raise VolumeJobError(
                 "files changed while the pods were paused: a container started, or another program writes"
             )
@@ -138,7 +145,13 @@ class VolumeSaver:
         ]
 
     async def _pass(
-        self, restic: Restic, job: SaveVolumes, parent: str, name: str, tell: Callable[[str], None]
+        self,
+        restic: Restic,
+        job: SaveVolumes,
+        parent: str,
+        name: str,
+        tell: Callable[[str], None],
+        when_ready: Callable[[], Awaitable[None]],
     ) -> ResticSnapshot:
         def progress(done_bytes: int, total_bytes: int) -> None:
             tell(f"{name} pass: {size_text(done_bytes)} of {size_text(total_bytes)}")
@@ -148,7 +161,7 @@ class VolumeSaver:
         for _ in range(_LOCKED_TRIES - 1):
             try:
                 options = [*tags, *([f"--parent={parent}"] if parent else [])]
-                return await restic.backup(self._layout.persistent, job.handles, options, progress)
+                return await restic.backup(self._layout.persistent, job.handles, options, progress, when_ready)
             except ResticError as error:
                 if "already locked" in str(error):
                     await restic.run("unlock")  # removes only the locks of processes that have died
@@ -156,7 +169,7 @@ class VolumeSaver:
                     parent = ""
                 else:
                     raise
-        return await restic.backup(self._layout.persistent, job.handles, tags, progress)
+        return await restic.backup(self._layout.persistent, job.handles, tags, progress, when_ready)
 
     @asynccontextmanager
     async def _at_rest(self, pods: Sequence[Pod], result: SaveResult) -> AsyncIterator[None]:
@@ -212,6 +225,10 @@ class VolumeSaver:
             raise VolumeJobError(f"a backup hook of pod {queue_key(pod)} failed: {why}")
         log.warning("event=backup_hook_failed pod=%s reason=%r", queue_key(pod), why)
         return False
+
+
+async def _nothing() -> None:
+    """The first pass needs no preparation."""
 
 
 def _has_vanished(message: str) -> bool:

@@ -9,7 +9,7 @@ that really run, whatever the API reports.
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 from unittest.mock import patch
@@ -63,12 +63,12 @@ class Disks:
 class Fleet(Replica):
     """A control plane with nodes, as the module describes. To isolate a node, add its name to ``silent``."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, more: Sequence[Any] = ()) -> None:
         table = SessionTable()
         self.disks = Disks()
         super().__init__(
             cluster,
-            [lambda env: NodeLifecycle(env, table), lambda env: VolumeController(env, self.disks, lambda: "c1")],
+            [lambda env: NodeLifecycle(env, table), lambda env: VolumeController(env, self.disks, lambda: "c1"), *more],
         )
         self.silent: set[str] = set()
         #: Maps UIDs to running pods.
@@ -158,9 +158,11 @@ class Fleet(Replica):
 
 
 @asynccontextmanager
-async def fleet(nodes: int = 3, labels: Mapping[str, str] | None = None) -> AsyncIterator[Fleet]:
+async def fleet(
+    nodes: int = 3, labels: Mapping[str, str] | None = None, more: Sequence[Any] = ()
+) -> AsyncIterator[Fleet]:
     """A leader with this number of nodes. The test fails if the API finds a status of a controller invalid, because
-    that controller would repeat the write for ever."""
+    that controller would repeat the write for ever. ``more`` creates further controllers."""
     refused: list[str] = []
     update_status = FencedClient.update_status
 
@@ -171,7 +173,7 @@ async def fleet(nodes: int = 3, labels: Mapping[str, str] | None = None) -> Asyn
             refused.append(str(error))
             raise
 
-    made = Fleet(await Cluster().start())
+    made = Fleet(await Cluster().start(), more)
     try:
         for i in range(nodes):
             await add_node(made, f"node-{i}", labels)

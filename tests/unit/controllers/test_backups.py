@@ -1,0 +1,245 @@
+"""The backup controller on the real API, with the scheduler and with agents that keep their files in a dict."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from controlplane.client import backup_objects as stored
+from controlplane.client.interface import InvalidError
+from controlplane.controllers.backups.backups_decide import expired, groups
+from controlplane.controllers.backups.controller import BackupController
+from controlplane.kube.backup_health import problems_of
+from controlplane.kube.backups import (
+    EXCLUDE,
+    FAILOVER,
+    FAILOVER_S,
+    RESTORED,
+    BackupPlan,
+    BackupRequests,
+    BackupSettings,
+    BackupStatus,
+    RestoreOrder,
+    TrialReport,
+    VolumeBackup,
+    current_backup,
+    handle_of,
+    node_of,
+    order_of,
+)
+from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume
+from controlplane.pb.quarterdeck.v1.backup_pb2 import SavedVolume, VolumeJob, VolumeJobsResponse, VolumeJobStatus
+from tests.unit.controllers.workload_rig import Fleet, fleet
+
+pytestmark = pytest.mark.slow
+
+DATABASE = """
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: db}
+spec:
+  selector: {matchLabels: {app: db}}
+  template:
+    metadata: {labels: {app: db}}
+    spec: {containers: [{name: main, image: host, command: [sleep], volumeMounts: [{name: data, mountPath: /data}]}]}
+  volumeClaimTemplates:
+  - metadata: {name: data}
+    spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+"""
+HOUR_MS = 3_600_000
+
+
+class BackupRig:
+    """A cluster with one database. ``files`` has the content of each directory, and jobs in ``failing`` fail."""
+
+    f: Fleet
+
+    def __init__(self) -> None:
+        self.files: dict[str, str] = {}
+        self.snapshots: dict[str, str] = {}
+        self.failing: set[str] = set()
+        self.fenced: dict[str, list[str]] = {}
+        self._results: dict[str, VolumeJobStatus] = {}
+
+    async def ask(self, node: Node, method: str, request: Any, *, timeout_s: float) -> Any:
+        if method != "RunVolumeJobs":
+            return await self.f.disks.ask(node, method, request, timeout_s=timeout_s)
+        await asyncio.sleep(0)
+        name = node.metadata.name
+        self.fenced[name] = list(request.fenced_handles)
+        for job in request.jobs:
+            if job.id not in self._results:
+                self._results[job.id] = self._run(name, job)
+        handles = [handle for handle, at in self.f.disks.there.items() if at == name]
+        return VolumeJobsResponse(jobs=[self._results[job.id] for job in request.jobs], handles=handles)
+
+    def _run(self, node: str, job: VolumeJob) -> VolumeJobStatus:
+        status = VolumeJobStatus(id=job.id, done=True, error="broken" if job.WhichOneof("kind") in self.failing else "")
+        if job.HasField("save") and not status.error:
+            snapshot, handle = f"{len(self._results):08}", job.save.handles[0]
+            self.snapshots[snapshot], status.saved.time_ms = self.files.get(handle, ""), self.f.clock.wall_ms()
+            status.saved.volumes.append(SavedVolume(snapshot=snapshot, handle=handle))
+        elif job.HasField("restore") and not status.error:
+            self.files[job.restore.handle] = self.snapshots[job.restore.source.snapshot]
+            self.f.disks.there[job.restore.handle] = node
+        for snapshot in job.forget.snapshots:
+            del self.snapshots[snapshot]
+        return status
+
+    async def volume(self) -> PersistentVolume:
+        return (await stored.list_local_volumes(self.f.client))[0]
+
+    async def backups(self) -> list[VolumeBackup]:
+        return await stored.list_backups(self.f.client, "p1")
+
+    async def status(self) -> BackupStatus:
+        status = await stored.read_status(self.f.client)
+        assert status is not None
+        return status
+
+    async def write(self, text: str) -> None:
+        self.files[handle_of(await self.volume())] = text
+
+    async def mark(self, annotation: str) -> None:
+        patch = {"metadata": {"annotations": {annotation: "true"}}}
+        await self.f.client.patch(stored.CLAIMS, "data-db-0", patch, namespace="default")
+
+    async def order(self, **fields: Any) -> PersistentVolume:
+        await stored.give_order(self.f.client, await self.volume(), RestoreOrder(**fields))
+        await self.f.pass_time(6)
+        return await self.volume()
+
+
+@asynccontextmanager
+async def database(**settings: Any) -> AsyncIterator[BackupRig]:
+    """A database with the content "monday", and its first backup."""
+    rig = BackupRig()
+    async with fleet(2, more=[lambda env: BackupController(env, rig, lambda: "c1")]) as rig.f:
+        for definition in stored.definitions():
+            await rig.f.client.apply(definition)
+        await rig.f.apply(DATABASE)
+        await rig.f.live(1)
+        await rig.write("monday")
+        chosen = BackupSettings(place="/place", place_id="p1", node_key_id="k", since_ms=rig.f.clock.wall_ms())
+        await stored.write_settings(rig.f.client, replace(chosen, **settings))
+        await rig.f.pass_time(2)
+        yield rig
+
+
+async def test_a_move_takes_the_latest_files_along_and_removes_the_old_directory() -> None:
+    async with database() as rig:
+        await rig.write("tuesday")
+        old = await rig.volume()
+        await rig.f.client.patch(Node, node_of(old), {"spec": {"unschedulable": True}})
+        new = await rig.order()
+        assert order_of(new) is None
+        assert rig.files[handle_of(new)] == "tuesday"
+        assert rig.f.disks.there == {handle_of(new): node_of(new)}
+        assert (await rig.f.pods())["db-0"].spec.nodeName == node_of(new) != node_of(old)
+
+
+@pytest.mark.parametrize("failing", ["save", "restore"])
+async def test_a_failed_restore_gives_the_volume_its_old_directory_back(failing: str) -> None:
+    async with database() as rig:
+        old = await rig.volume()
+        rig.failing = {failing}
+        new = await rig.order(backup=(await rig.backups())[0].name, node=node_of(old))
+        assert new.spec == old.spec
+        assert "broken" in (order_of(new, RESTORED) or RestoreOrder()).error
+        assert rig.f.disks.there == {handle_of(old): node_of(old)}
+
+
+async def test_after_a_restore_to_an_earlier_time_the_discarded_files_are_kept_but_are_not_current() -> None:
+    async with database() as rig:
+        (monday,), node = await rig.backups(), node_of(await rig.volume())
+        await rig.write("vandalized")
+        new = await rig.order(backup=monday.name, node=node)
+        assert rig.files[handle_of(new)] == "monday"
+        earlier = [one for one in await rig.backups() if one.handle != handle_of(new)]
+        assert [rig.snapshots[one.snapshot] for one in earlier] == ["monday", "vandalized"]
+        assert current_backup(new, earlier) == monday
+
+
+@pytest.mark.parametrize("asks", [True, False])
+async def test_a_volume_fails_over_only_if_its_claim_asks_and_only_after_the_agent_has_fenced_it(asks: bool) -> None:
+    async with database() as rig:
+        old = await rig.volume()
+        if asks:
+            await rig.mark(FAILOVER)
+        await rig.f.pass_time(3)
+        assert rig.fenced[node_of(old)] == [handle_of(old)] * asks
+        rig.f.silent.add(node_of(old))
+        await rig.f.pass_time(FAILOVER_S - 1)
+        assert (await rig.volume()).spec == old.spec
+        await rig.f.pass_time(25)
+        new = await rig.volume()
+        assert (node_of(new) != node_of(old), rig.files[handle_of(new)]) == (asks, "monday")
+        assert rig.f.disks.there[handle_of(old)] == node_of(old)
+        assert asks or f"qd backup move {node_of(old)}" in (await rig.status()).volumes.failures["default/data-db-0"]
+
+
+async def test_old_backups_expire_and_a_claim_can_opt_out() -> None:
+    async with database(every_s=10, keep_last=2, keep_hourly=0, keep_daily=0) as rig:
+        await rig.f.pass_time(24)
+        made = await rig.backups()
+        await rig.mark(EXCLUDE)
+        await rig.f.pass_time(14)
+        assert len(made) == 3
+        assert await rig.backups() == made[1:]
+        assert rig.snapshots.keys() == {one.snapshot for one in made[1:]}
+
+
+async def test_a_requested_backup_that_fails_is_reported() -> None:
+    async with database() as rig:
+        rig.failing = {"save", "read"}
+        await stored.write_status(rig.f.client, "requests", BackupRequests(volumes=1, trial=1))
+        await rig.f.pass_time(3)
+        status = await rig.status()
+        assert (status.volumes.request, status.volumes_trial.request) == (1, 1)
+        causes = [one.cause for one in problems_of(status, rig.f.clock.wall_ms())]
+        assert causes == ["backup_failed", "backup_trial_failed"]
+
+
+async def test_a_restored_copy_of_the_cluster_leaves_the_place_alone() -> None:
+    async with database(cluster_id="the original") as rig:
+        assert not rig.snapshots
+        assert "run `qd backup enable` again" in (await rig.status()).volumes.failures["backups"]
+
+
+async def test_a_volume_without_an_order_cannot_change_its_directory() -> None:
+    async with database() as rig:
+        with pytest.raises(InvalidError, match="immutable"):
+            await rig.f.client.patch(
+                stored.VOLUMES, (await rig.volume()).metadata.name, {"spec": {"csi": {"volumeHandle": "x"}}}
+            )
+
+
+def test_volumes_that_share_a_pod_are_saved_together() -> None:
+    found = groups({"data": ["db"], "alone": [], "cache": ["web"], "other": ["job"], "log": ["db", "web"]})
+    assert sorted(found) == [["alone"], ["cache", "data", "log"], ["other"]]
+
+
+@pytest.mark.parametrize(
+    ("existing", "needed", "days_later", "kept_hours"),
+    [(["v"], [], 100, [47, 71, 72]), ([], [], 29, [47, 71, 72]), ([], [], 31, []), ([], ["v-00000003"], 31, [3])],
+)
+def test_retention(existing: list[str], needed: list[str], days_later: int, kept_hours: list[int]) -> None:
+    backups = [VolumeBackup(volume="v", snapshot=f"{hour:08}", time_ms=hour * HOUR_MS) for hour in range(73)]
+    plan = BackupPlan(keep_last=1, keep_hourly=2, keep_daily=3)
+    gone = expired(backups, plan, existing, needed, (72 + 24 * days_later) * HOUR_MS)
+    assert [one.time_ms // HOUR_MS for one in backups if one not in gone] == kept_hours
+
+
+def test_a_trial_becomes_overdue_without_any_report() -> None:
+    passed = TrialReport(ended_ms=HOUR_MS, passed=True).encode()
+    status = BackupStatus.of({"plan": BackupPlan().encode(), "objects-trial": passed, "volumes-trial": passed})
+
+    def overdue(hours: int) -> int:
+        return sum(one.cause == "backup_trial_overdue" for one in problems_of(status, hours * HOUR_MS))
+
+    assert (overdue(30), overdue(40)) == (0, 2)
