@@ -2,7 +2,7 @@
 that of a real etcd on the same data.
 
 This takes a few minutes. Ctrl-C stops all started processes. The exit code is 1 if a drill failed. It is 4 if all
-drills passed, but etcd is not installed, so that there was no comparison.
+drills passed, but a program is missing, so that a drill or the comparison was left out.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 import click
@@ -21,6 +22,7 @@ from rich.console import Console
 
 from chaos.bench.peers import OURS, PEER
 from chaos.drill.beside import BOTH, beside_etcd, drill_of
+from chaos.drill.data_drills import DATA_DRILLS, DataDrills, missing_programs
 from chaos.drill.drills import DRILLS
 from chaos.drill.fleet import Fleet
 from chaos.drill.row import DrillRow, DrillVerdict, print_table, verdict_of
@@ -31,19 +33,25 @@ err = Console(stderr=True, highlight=False, markup=False, soft_wrap=True)
 
 
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--only", multiple=True, type=click.Choice(list(DRILLS)), help="Run only this drill; repeatable.")
+@click.option(
+    "--only", multiple=True, type=click.Choice([*DRILLS, *DATA_DRILLS]), help="Run only this drill; repeatable."
+)
 @click.option(
     "--fleet-keys", default=20_000, show_default=True, help="Number of 1 KB keys in the cluster of the drills."
 )
 @click.option("--keys", multiple=True, type=click.IntRange(1), default=(20_000, 200_000), show_default=True,
               help="Numbers of 1 KB keys for the comparison with etcd.")  # fmt: skip
 @click.option("--without-etcd", is_flag=True, help="Run only the drills, without the comparison.")
+@click.option("--without-data", is_flag=True, help="Leave out the drills with PostgreSQL and restic.")
 @click.option("--port-base", default=27_000, show_default=True, help="First port.")
-def main(only: Sequence[str], fleet_keys: int, keys: Sequence[int], without_etcd: bool, port_base: int) -> None:
+def main(
+    only: Sequence[str], fleet_keys: int, keys: Sequence[int], without_etcd: bool, without_data: bool, port_base: int
+) -> None:
     rows: list[DrillRow] = []
     interrupted = False
     try:
-        asyncio.run(_run(rows, only, fleet_keys, () if without_etcd else keys, port_base))
+        names = only or [*DRILLS, *(() if without_data else DATA_DRILLS)]
+        asyncio.run(_run(rows, names, fleet_keys, () if without_etcd or only else keys, port_base))
     except (KeyboardInterrupt, asyncio.CancelledError):
         interrupted = True
     print_table(rows)
@@ -54,21 +62,18 @@ def main(only: Sequence[str], fleet_keys: int, keys: Sequence[int], without_etcd
     sys.exit(code)
 
 
-async def _run(rows: list[DrillRow], only: Sequence[str], fleet_keys: int, keys: Sequence[int], port_base: int) -> None:
+async def _run(
+    rows: list[DrillRow], names: Sequence[str], fleet_keys: int, keys: Sequence[int], port_base: int
+) -> None:
     me = asyncio.current_task()
     assert me is not None
     for signum in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(signum, me.cancel)
-    with tempfile.TemporaryDirectory(prefix="qd-drill-") as folder:
-        fleet = Fleet(Path(folder), port_base)
-        try:
-            err.print(f"starting a cluster with {fleet_keys} keys of 1 KB")
-            await fleet.up(fleet_keys)
-            for name in only or DRILLS:
-                await _drill(rows, name, fleet, fleet_keys, Path(folder))
-        finally:
-            await asyncio.to_thread(fleet.down)
-    if not keys or only:
+    if chosen := [name for name in names if name in DRILLS]:
+        await _on_fleet(rows, chosen, fleet_keys, port_base)
+    if chosen := [name for name in names if name in DATA_DRILLS]:
+        await _with_data(rows, chosen, port_base + 200)
+    if not keys:
         return
     missing = _missing_etcd()
     if missing:
@@ -76,6 +81,43 @@ async def _run(rows: list[DrillRow], only: Sequence[str], fleet_keys: int, keys:
     for size in keys:
         err.print(f"{'only our system' if missing else 'both systems'}: {size} keys of 1 KB are lost and restored")
         await _beside(rows, size, port_base + 300, missing)
+
+
+async def _on_fleet(rows: list[DrillRow], names: Sequence[str], fleet_keys: int, port_base: int) -> None:
+    with tempfile.TemporaryDirectory(prefix="qd-drill-") as folder:
+        fleet = Fleet(Path(folder), port_base)
+        try:
+            err.print(f"starting a cluster with {fleet_keys} keys of 1 KB")
+            await fleet.up(fleet_keys)
+            for name in names:
+                row = DrillRow(name, fleet_keys)
+                await _drill(rows, row, partial(DRILLS[name], fleet, row, Path(folder)))
+        finally:
+            await asyncio.to_thread(fleet.down)
+
+
+async def _with_data(rows: list[DrillRow], names: Sequence[str], port_base: int) -> None:
+    """Run the drills with a database. After a failure, the next drill gets new machines."""
+    if missing := missing_programs():
+        rows += [DrillRow(name, 0, verdict=DrillVerdict.NOT_RUN, notes=[missing]) for name in names]
+        return
+    waiting = list(names)
+
+    async def run(drills: DataDrills, row: DrillRow, *, is_first: bool) -> None:
+        if is_first:
+            err.print("  starting three machines with PostgreSQL")
+            await drills.up()
+        await DATA_DRILLS[row.drill](drills, row)
+
+    while waiting:
+        with tempfile.TemporaryDirectory(prefix="qd-drill-") as folder:
+            drills, count = DataDrills(Path(folder), port_base), len(rows)
+            try:
+                while waiting and (len(rows) == count or rows[-1].verdict is not DrillVerdict.FAIL):
+                    row = DrillRow(waiting.pop(0), 0)
+                    await _drill(rows, row, partial(run, drills, row, is_first=len(rows) == count))
+            finally:
+                await drills.down()
 
 
 def _missing_etcd() -> str:
@@ -99,17 +141,16 @@ async def _beside(rows: list[DrillRow], keys: int, port_base: int, missing: str)
         rows.append(DrillRow(drill_of(PEER), keys, verdict=DrillVerdict.NOT_COMPARED, notes=[missing]))
 
 
-async def _drill(rows: list[DrillRow], name: str, fleet: Fleet, keys: int, folder: Path) -> None:
-    row = DrillRow(name, keys)
+async def _drill(rows: list[DrillRow], row: DrillRow, run: Callable[[], Awaitable[None]]) -> None:
     rows.append(row)
     began_s = time.monotonic()
-    err.print(f"drill: {name}")
+    err.print(f"drill: {row.drill}")
     try:
-        await DRILLS[name](fleet, row, folder)
+        await run()
     except QuarterdeckError as error:
         row.verdict = DrillVerdict.FAIL
         row.notes.append(str(error))
-    else:
+    if row.verdict is DrillVerdict.UNENDED:
         row.verdict = DrillVerdict.PASS
     err.print(f"  {row.verdict} after {time.monotonic() - began_s:.1f} s" + "".join(f"; {note}" for note in row.notes))
 

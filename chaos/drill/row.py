@@ -25,6 +25,7 @@ class DrillVerdict(StrEnum):
     PASS = "PASS"  # noqa: S105 - no password
     FAIL = "FAIL"
     NOT_COMPARED = "NOT COMPARED"
+    NOT_RUN = "NOT RUN"
     UNENDED = "-"
 
 
@@ -60,9 +61,12 @@ def verdict_of(rows: Sequence[DrillRow], *, beside: bool, etcd: str) -> tuple[st
         beside: whether a comparison with etcd was requested. If it is missing then, the run proves less than requested.
         etcd: name of the drill for etcd.
     """
-    failed = [row.drill for row in rows if row.verdict not in (DrillVerdict.PASS, DrillVerdict.NOT_COMPARED)]
+    failed = [row.drill for row in rows if row.verdict in (DrillVerdict.FAIL, DrillVerdict.UNENDED)]
     if failed:
         return f"FAIL ({', '.join(failed)})", _FAILED
+    if skipped := [row for row in rows if row.verdict is DrillVerdict.NOT_RUN]:
+        names = ", ".join(row.drill for row in skipped)
+        return f"INCONCLUSIVE: no drill failed, but NOT RUN: {names} ({skipped[0].notes[-1]})", _INCONCLUSIVE
     if not beside:
         return "PASS (not compared with etcd: not asked for)", 0
     missing = [note for row in rows if row.verdict is DrillVerdict.NOT_COMPARED for note in row.notes]
@@ -83,8 +87,8 @@ def print_table(rows: Sequence[DrillRow]) -> None:
     for row in rows:
         seconds = [_seconds(value) for value in (row.point_s, row.recovery_s, row.command_s, row.gap_s)]
         restarts = "-" if row.restarts is None else str(row.restarts)
-        table.add_row(row.drill, str(row.keys), row.point or "-", *seconds, restarts, row.verdict)
-    Console(width=160, highlight=False).print(table)
+        table.add_row(row.drill, str(row.keys or "-"), row.point or "-", *seconds, restarts, row.verdict)
+    Console(width=170, highlight=False).print(table)
 
 
 def _seconds(value: float | None) -> str:

@@ -13,11 +13,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from chaos.drill.data_drills import DATA_DRILLS
 from tests.e2e.support import PATIENCE_S
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
-_DRILL = [sys.executable, "-m", "chaos.drill", "--fleet-keys", "300", "--without-etcd"]
+_DRILL = [sys.executable, "-m", "chaos.drill", "--fleet-keys", "300", "--without-etcd", "--without-data"]
 
 
 def _started(tmp_path: Path, *argv: str) -> subprocess.Popen[str]:
@@ -53,6 +54,18 @@ def test_a_fleet_comes_back_from_every_disaster(tmp_path: Path) -> None:
     assert "the damaged snapshot was reported, and the one before it was restored, with the log" in said
     assert "6 objects were restored" in said, "a Namespace, two ConfigMaps, a Service, a Deployment, a Pod"
     assert _left(tmp_path) == []
+
+
+@pytest.mark.needs("restic", "restic")
+@pytest.mark.needs("psql", "postgresql")
+@pytest.mark.hosts
+@pytest.mark.timeout(1500)
+def test_a_database_comes_back_from_every_disaster(tmp_path: Path) -> None:
+    chosen = [f"--only={name}" for name in DATA_DRILLS]
+    command = [sys.executable, "-m", "chaos.drill", "--port-base", "28200", *chosen]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=1400, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stderr.count("rows from before the recovery point are there") == len(DATA_DRILLS)
 
 
 def test_an_interrupted_drill_leaves_nothing_running(tmp_path: Path) -> None:
