@@ -19,6 +19,7 @@ from controlplane.base.rand import SystemRand
 from controlplane.cli.common import coroutine, err, fail
 from controlplane.cli.server_restore import restore_cluster
 from controlplane.cli.snapshot.source import Source
+from controlplane.doctor.checkup import warn_about_machine
 from controlplane.machine import life
 from controlplane.machine.backups import BACKUP_KEY, KEYS_FILE, backup_flags
 from controlplane.machine.cluster import ClusterClient
@@ -182,6 +183,7 @@ async def server(
     if installs:
         check_unit(folder)
     log_what_matters()
+    warn_about_machine(folder, words, err.print)
     with MachineProcesses(folder, say=err.print) as running:
         machine = MachineSettings.load(folder)
         new = {"name": own_name(), "address": own_address(), **words}
