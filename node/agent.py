@@ -112,7 +112,7 @@ class Agent:
             runtime = CriRuntime(config.cri_socket, self._layout, clock=clock, pod_logs=config.pod_logs)
         images = self._image_store(rand) if runtime is None else None
         self.runtime: Runtime = runtime or ProcessRuntime(
-            self._layout, clock=clock, rand=rand, mounts=config.mounts, images=images
+            self._layout, clock=clock, rand=rand, mounts=config.mounts, images=images, routing=self._network.routing
         )
         self._image_server: ImageServer | None = None
         if images is not None:

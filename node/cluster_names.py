@@ -22,6 +22,7 @@ import socket
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from ipaddress import IPv6Address
 from typing import Final, NamedTuple, Protocol
 
 from controlplane.pb.k8s.core_v1_pb2 import Service
@@ -171,7 +172,7 @@ def _reversed_address(name: Labels) -> str:
     if name[-2:] == _REVERSE:
         return ".".join(parts)
     try:
-        return socket.inet_ntop(socket.AF_INET6, bytes.fromhex("".join(parts))) if len(parts) == 32 else ""
+        return str(IPv6Address(bytes.fromhex("".join(parts)))) if len(parts) == 32 else ""
     except ValueError:
         return ""
 

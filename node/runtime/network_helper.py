@@ -1,6 +1,6 @@
 """Creates the network namespace of a pod, and carries connections between the namespace and the host.
 
-The agent runs this program beside the containers of each pod that has its own network::
+The agent runs this program beside the containers of each pod that has its own network, unless that is routed::
 
     python -IS network_helper.py KIND ADDRESS STATUS [NETWORK]
 
@@ -25,8 +25,7 @@ host's 127.0.0.1, which they would trust as their own.
 The variable ``QD_LOW_PORTS`` has the lowest port that the agent may open, and the number that is added to lower ports
 on the host. See ``controlplane.base.low_ports``.
 
-The variable ``QD_SYSCTLS`` has the pod's sysctls as a JSON object. If one of them configures IPC, the thread in the
-network namespace also gets an IPC namespace, which the containers join.
+The variable ``QD_SYSCTLS`` has the pod's sysctls as a JSON object.
 
 The agent ends this process. If the agent has ended, this process ends after the last program in the namespace.
 """
@@ -52,7 +51,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-_NEWIPC, _NEWNET, _NEWUSER = 0x08000000, 0x40000000, 0x10000000
+_NEWNET, _NEWUSER = 0x40000000, 0x10000000
 #: The ioctl that opens the user namespace to which a namespace belongs.
 _GET_USERNS = 0xB701
 _TUNSETIFF, _TUN, _NO_PACKET_INFO = 0x400454CA, 0x0001, 0x1000
@@ -187,16 +186,15 @@ def sysctl_path(name: str) -> str:
 
 
 def set_sysctls(sysctls: Mapping[str, str]) -> list[str]:
-    """Set a pod's sysctls, and return the problems. The calling thread must be in the pod's network namespace."""
-    if any(sysctl_path(name) and not name.startswith("net") for name in sysctls):
-        _check(_libc.unshare(_NEWIPC), "unshare")
+    """Set the sysctls of a pod's network, and return the problems. The calling thread must be in its namespace."""
     problems = []
     for name, value in sysctls.items():
         if not (path := sysctl_path(name)):
             problems.append(f"{name}: it applies to the whole machine")
             continue
         try:
-            Path(path).write_text(value)
+            if name.startswith("net"):  # the pod's first container sets those of IPC
+                Path(path).write_text(value)
         except OSError as error:
             problems.append(f"{name}: {error.strerror}")
     return problems

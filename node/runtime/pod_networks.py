@@ -348,4 +348,4 @@ def open_network(program: ProcessIdentity) -> int:
     if procs.is_alive(program):
         return descriptor
     os.close(descriptor)
-    raise ProcessLookupError(errno.ESRCH, f"process {program.pid}, which holds the pod's network namespace, has exited")
+    raise ProcessLookupError(errno.ESRCH, f"process {program.pid}, which holds the pod's network namespace, has ended")

@@ -1,7 +1,8 @@
-"""Agents enforce NetworkPolicies for containers, on one bridge and across machines."""
+"""Agents enforce NetworkPolicies for containers and processes, on one machine and across machines."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from controlplane.local.containerd_image import IMAGE
 from tests.e2e.machines import PATIENCE_S, Machines
 from tests.e2e.subnets import subnets
 from tests.e2e.support import wait_until
-from tests.e2e.test_machine_network import Cluster, _containerd, _pod
+from tests.e2e.test_machine_network import _ECHO, Cluster, _containerd, _pod
 from tests.unit.node.policy.support import app, manifest
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.hosts, pytest.mark.timeout(1200)]
@@ -62,3 +63,34 @@ def test_only_the_selected_containers_reach_an_isolated_one(cluster: Cluster) ->
         cluster.apply(*(manifest(name, **app("absent")) for name in ("echo", "web")))
         expect(web=True, job=True)
         assert "-policy" not in cluster.hosts.run("m2", "nft", "list", "tables")
+
+
+def test_policies_are_right_for_processes_behind_dockers_firewall(cluster: Cluster) -> None:
+    """Regression: pods sent from their machine's address. So the allowed pod of another machine was blocked, and a
+    stranger on the same machine got in."""
+    machines, hosts = cluster.machines, cluster.hosts
+
+    def expect(**allowed: bool) -> None:
+        for name, passes in allowed.items():
+            for node in ("m1", "m2"):
+                logs = *machines.command("m1"), "logs", f"{name}-{node}", "--tail", "1"
+                wanted = "0 0" if passes else "1 1"
+                wait_until(lambda: machines.ask("m1", *logs).stdout.strip() == wanted, PATIENCE_S)  # noqa: B023
+
+    for name in hosts.names:
+        hosts.run(name, "iptables", "-P", "FORWARD", "DROP")
+    cluster.found()
+    cluster.join("m2", "--node")
+    service = cluster.serve(("m2",), "host", sys.executable, "-Ic", _ECHO)
+    cluster.visit("m1", hosts.address("m2"), service["ports"][0]["nodePort"], 1)
+    cluster.visit("m2", hosts.address("m1"), service["ports"][0]["nodePort"], 1)
+    knock = _KNOCK.format(cluster.get("pod", "echo-m2")["status"]["podIP"]).replace("nc ", "busybox nc ")
+    cluster.apply(*(_pod(name, node, "host", "sh", "-c", knock) for name in ("web", "job") for node in ("m1", "m2")))
+    expect(web=True, job=True)
+
+    cluster.apply(manifest("echo", ingress=[{"from": [app("web")], "ports": [{"port": 8080}]}]))
+    expect(job=False, web=True)
+    cluster.apply(manifest("web", policyTypes=["Egress"]))
+    expect(web=False)
+    assert "NetworkPolicyNotEnforced" not in machines.qd("m1", "get", "events")
+    assert [cluster.problem(name) for name in hosts.names] == ["", ""]
