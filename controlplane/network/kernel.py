@@ -11,6 +11,7 @@ import json
 import logging
 import socket
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from ipaddress import IPv4Interface, IPv4Network
 from pathlib import Path
@@ -21,6 +22,7 @@ from controlplane.network.firewall import Firewall
 from controlplane.network.plan import (
     BRIDGE,
     FILTER_TABLE,
+    POD_LINKS,
     TUNNEL,
     TUNNEL_PORT,
     NetworkPeer,
@@ -151,6 +153,9 @@ class MachineNetwork:
         earlier value of ``net.ipv4.ip_forward``. Safe to repeat. Raises NetworkError, OSError."""
         for device in (TUNNEL, BRIDGE):
             if self._link(device) is not None:
+                self._run("ip", "link", "delete", device)
+        for device in (one["ifname"] for one in self._list("ip", "link") if one["ifname"].startswith(POD_LINKS)):
+            with suppress(NetworkError):  # the kernel removes the interface of an ended pod itself, after a delay
                 self._run("ip", "link", "delete", device)
         self._set_routes([])
         for selector in (f"exact {cluster}", f"table local type local dev lo root {cluster}"):

@@ -7,11 +7,12 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from controlplane.base.directories import unmount_below
 from controlplane.local.hosts import Hosts
+from node.runtime import procs
 from tests.e2e.support import QD, REPOSITORY, wait_until
 
 #: A generous limit, because the machine may be busy. Whatever takes this long is stuck.
@@ -119,7 +120,7 @@ class Machines:
 
     def die(self, name: str) -> None:
         """Kill every process on the machine at once."""
-        for pid in self.ask(name, "ip", "netns", "pids", self.hosts.enter(name)[-1]).stdout.split():
+        for pid in self.pids(name):
             if int(pid) != os.getpid():
                 subprocess.run(["kill", "-9", pid], capture_output=True, check=False)
         if name in self._running:
@@ -138,9 +139,17 @@ class Machines:
         return process.wait(PATIENCE_S)
 
     def pids(self, name: str) -> list[str]:
-        return subprocess.run(
-            ["ip", "netns", "pids", self.hosts.enter(name)[-1]], capture_output=True, text=True, check=True
-        ).stdout.split()
+        """Return the processes in the machine's network, and those of its pods with their own network."""
+        listing = ["ip", "netns", "pids", self.hosts.enter(name)[-1]]
+        found = subprocess.run(listing, capture_output=True, text=True, check=True).stdout.split()
+        top = f"/{self.folder.parent.name}/{self.folder.name}"
+        pods = f"{top}/{name}/node/pods/", f"{top}/{name}-lib/quarterdeck/node/pods/"
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):  # the process has ended
+                sources = "".join(line.split()[3] for line in (process / "mountinfo").read_text().splitlines())
+                if any(one in sources for one in pods) and procs.MARKER in procs.environment_of(int(process.name)):
+                    found.append(process.name)
+        return list(dict.fromkeys(found))
 
     def _log(self, name: str) -> Path:
         return self.folder / f"{name}.out"
