@@ -20,7 +20,7 @@ from controlplane.client.events import EventRecorder
 from controlplane.client.interface import ApiClient
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
 from controlplane.network.plan import policy_table, proxy_table
-from controlplane.network.stand_in import StandIn
+from controlplane.network.stand_in import ProxyStandIn
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from node.cluster_names import ClusterNames
 from node.config import AgentConfig
@@ -56,7 +56,7 @@ class AgentNetwork:
         self._has_nftables = nftables.missing() is None
         self._machines = pod_network_of(config, client, clock=clock, rand=rand)
         self._ingress = IngressProcess(client, config.host_ip, server_argv(config), clock=clock, rand=rand)
-        self._stand_in = StandIn(config.state_dir)
+        self._stand_in = ProxyStandIn(config.state_dir)
         #: Exists if an agent with this state directory has used nftables.
         self._tables_record = config.state_dir / "proxy-table"
         self._proxy: ServiceProxy | None = None

@@ -30,7 +30,7 @@ from controlplane.machine.settings import MachineSettings, flag_value, pki_of
 from controlplane.network.follower import PodNetwork
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
 from controlplane.network.plan import policy_table, proxy_table
-from controlplane.network.stand_in import StandIn
+from controlplane.network.stand_in import ProxyStandIn
 from controlplane.transport.tls import Reloader
 
 __all__ = [
@@ -119,7 +119,7 @@ def call_stand_in(folder: Path, machine: MachineSettings) -> None:
         return
     tls = pki_of(folder).files(identity.node(machine.name)).absolute()
     address = split_address(machine.agent)[0]
-    StandIn(folder / "node", cwd=folder).start(machine.replicas, tls, machine.name, address)
+    ProxyStandIn(folder / "node", cwd=folder).start(machine.replicas, tls, machine.name, address)
 
 
 async def watch_network(folder: Path, machine: MachineSettings, say: Callable[[str], None], clock: Clock) -> None:

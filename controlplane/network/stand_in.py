@@ -23,7 +23,7 @@ from typing import Final
 from controlplane.base.clock import SystemClock
 from controlplane.transport.tls import TlsFiles
 
-__all__ = ["StandIn"]
+__all__ = ["ProxyStandIn"]
 
 log = logging.getLogger("quarterdeck.proxy")
 
@@ -39,7 +39,7 @@ _POLL_S: Final = 0.1
 _DETACH: Final = 'exec 3<&0; "$@" <&3 >&2 & echo $!'
 
 
-class StandIn:
+class ProxyStandIn:
     """The stand-in for the agent with this state directory. ``cwd`` is the agent's working directory."""
 
     def __init__(self, state_dir: Path, cwd: Path | None = None) -> None:
