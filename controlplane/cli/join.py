@@ -16,6 +16,7 @@ from controlplane.base.pki import split_certificates
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import EXIT_INTERRUPTED, coroutine, err, fail
 from controlplane.cli.server import greet, log_what_matters, machine_options, read_machine_settings, run, until_stopped
+from controlplane.doctor.checkup import warn_about_machine
 from controlplane.machine import life
 from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.discovery import locate, save_moved
@@ -64,6 +65,7 @@ async def join(
     changes_nothing_else = not words and (not installs or is_installed(folder))
     if where is not None and changes_nothing_else and await _redirect_running(folder, where, shown):
         return
+    warn_about_machine(folder, words, err.print)
     with MachineProcesses(folder, say=err.print) as running:
         machine = MachineSettings.load(folder)
         if machine is not None:
