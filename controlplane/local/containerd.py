@@ -115,7 +115,8 @@ class Containerd:
         write_private_text(networks / "10-pods.conflist", json.dumps(self._network_config(), indent=2))
         config = self._folder / "config.toml"
         write_private_text(config, self._config(networks))
-        return ["containerd", "--config", str(config)]
+        # With a stricter umask, only root could enter the root directories of containers.
+        return ["sh", "-c", 'umask 022; exec "$@"', "sh", "containerd", "--config", str(config)]
 
     def environment(self) -> dict[str, str]:
         """Return additional environment variables for containerd."""

@@ -6,15 +6,21 @@ The numbers below are valid since Linux 5.3, and are the same on all processors.
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import os
+import select
 import signal
+import struct
 from typing import Final
 
-__all__ = ["memfd_create", "pidfd_open", "pidfd_send_signal"]
+__all__ = ["memfd_create", "pidfd_exit_status", "pidfd_open", "pidfd_send_signal"]
 
 _SEND_SIGNAL: Final = 424
 _OPEN: Final = 434
 _CLOSE_ON_EXEC: Final = 1
+#: The ioctl PIDFD_GET_INFO, its flag for the exit status, and the first and last field of its structure.
+_GET_INFO, _INFO_EXIT, _INFO = 0xC040FF0B, 8, struct.Struct("=Q52xi")
+_REAPED_MS: Final = 2_000
 
 
 def memfd_create(name: str) -> int:
@@ -38,6 +44,25 @@ def pidfd_send_signal(descriptor: int, signum: int) -> None:
         signal.pidfd_send_signal(descriptor, signum)
     else:
         _checked(_library().syscall(_SEND_SIGNAL, descriptor, int(signum), None, 0))
+
+
+def pidfd_exit_status(descriptor: int) -> int | None:
+    """Return the wait status of an ended process that is no child of this one. None before Linux 6.15.
+
+    The kernel knows it once the parent has reaped the process. This function waits for that, so call it in a thread.
+    """
+    for _ in range(2):
+        try:
+            found, status = _INFO.unpack(fcntl.ioctl(descriptor, _GET_INFO, _INFO.pack(_INFO_EXIT, 0)))
+        except OSError:
+            return None
+        if found & _INFO_EXIT:
+            return int(status)
+        poll = select.poll()
+        poll.register(descriptor, select.POLLHUP)
+        if not poll.poll(_REAPED_MS):
+            break
+    return None
 
 
 def _library() -> ctypes.CDLL:

@@ -749,30 +749,31 @@ class ProcessRuntime:
         try:
             run.pidfd = kernel.pidfd_open(run.record.pid)
         except ProcessLookupError:  # the process was adopted, and has just ended
-            self._finish_soon(run)
+            self._later(self._finish(run))
             return
         asyncio.get_running_loop().add_reader(run.pidfd, self._on_exit, run)
 
     def _on_exit(self, run: _Run) -> None:
         asyncio.get_running_loop().remove_reader(run.pidfd)
-        os.close(run.pidfd)
-        run.pidfd = -1
-        self._finish_soon(run)
-
-    def _finish_soon(self, run: _Run) -> None:
-        self._later(self._finish(run))
+        pidfd, run.pidfd = run.pidfd, -1
+        self._later(self._finish(run, pidfd))
 
     def _later(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _finish(self, run: _Run) -> None:
+    async def _finish(self, run: _Run, pidfd: int = -1) -> None:
+        """Clean up after the first process of a run, and record its end. Close ``pidfd``."""
         record = run.record
         outcome = None
         if run.ours:
             procs.kill_group(record.pgid, signal.SIGKILL)
             outcome = procs.reap(record.pid)
+        elif record.image_id and pidfd >= 0:
+            outcome = await asyncio.to_thread(procs.outcome_of_adopted, pidfd)
+        if pidfd >= 0:
+            os.close(pidfd)
         await sweep(frozenset((record.id,)))
         for helper in {run.record.helper_pid, run.record.writer_pid} - {0}:
             await self._helper_ended(helper, ours=run.ours)

@@ -33,6 +33,7 @@ __all__ = [
     "kill_where",
     "limit",
     "open_files_limit",
+    "outcome_of_adopted",
     "reap",
     "restore_child_signals",
     "spawn",
@@ -240,6 +241,15 @@ def reap(pid: int) -> tuple[int, int] | None:
     if result.si_code == os.CLD_EXITED:
         return result.si_status, 0
     return 128 + result.si_status, result.si_status
+
+
+def outcome_of_adopted(pidfd: int) -> tuple[int, int] | None:
+    """Return the same as :func:`reap` for an ended process that an earlier agent has started. None if the kernel does
+    not tell. Call this in a thread."""
+    if (status := kernel.pidfd_exit_status(pidfd)) is None:
+        return None
+    code = os.waitstatus_to_exitcode(status)
+    return (code, 0) if code >= 0 else (128 - code, -code)
 
 
 def environment_of(pid: int) -> dict[str, str]:

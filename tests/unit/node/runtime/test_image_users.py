@@ -13,7 +13,7 @@ from controlplane.base.subordinate_ids import SubordinateIds
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodSecurityContext, PodSpec
 from node.images.container import switched_user
 from node.images.store import Image
-from node.runtime.base import ContainerConfig
+from node.runtime.base import ContainerConfig, Mount
 from node.runtime.image_users import plan_container
 from node.runtime.mounts import MountNamespaces
 
@@ -91,6 +91,8 @@ def test_an_image_without_a_list_of_owners_has_a_single_user(with_ids: Agent) ->
         'exec gosu redis "$0" "$@"',
         'exec su-exec redis:redis "$BASH_SOURCE" "$@"',
         'SETPRIV="/usr/bin/setpriv --reuid redis --regid redis --clear-groups"',
+        'exec su -s /bin/sh redis -c "$0"',
+        'exec chpst -u redis "$0"',
         'exec chroot --userspec=999:998 / "$0"',
     ],
 )
@@ -123,3 +125,24 @@ def test_the_search_for_the_entry_point_has_a_limit(without_ids: Agent) -> None:
         return switched_user(config, Image("sha256:1", root, {}))
 
     assert (user_after(10), user_after(1_000)) == ("redis", None)
+
+
+@pytest.mark.parametrize(
+    ("command", "user"),
+    [
+        (["sh", "-c", "echo first && exec start --flag"], "redis"),
+        (["/bin/tini", "--", "/bin/start"], "redis"),
+        (["sh", "-c", 'exec "${ENTRY}"'], "redis"),
+        (["sh", "/scripts/wrapper.sh"], "redis"),
+        (["sh", "-c", "sleep infinity"], None),
+    ],
+)
+def test_an_entry_point_is_found_behind_wrappers(without_ids: Agent, command: list[str], user: str | None) -> None:
+    """Regression: a wrapped entry point started itself again and again, while its pod was ready."""
+    root, volume = without_ids.folder / "root", without_ids.folder / "volume"
+    (root / "bin/start").write_text(IF_ROOT.format('exec gosu "$WHO" "$0"'))
+    volume.mkdir()
+    (volume / "wrapper.sh").write_text("exec start\n")
+    env = {"PATH": "/bin", "ENTRY": "start", "WHO": "redis"}
+    config = ContainerConfig("main", 0, "a:1", tuple(command), env, "/", mounts=[Mount("/scripts", volume)])
+    assert switched_user(config, Image("sha256:1", root, {})) == user

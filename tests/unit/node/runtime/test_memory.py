@@ -270,3 +270,27 @@ def test_a_group_that_has_processes_is_of_no_use(tmp_path: Path) -> None:
     (tmp_path / "groups/cgroup.controllers").write_text("memory")
     (tmp_path / "groups/cgroup.subtree_control").mkdir()  # a directory in place of the file makes writing fail
     assert ControlGroups.find(proc) is None
+
+
+def test_in_a_container_the_processes_leave_the_top_group_and_later_agents_find_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: the kernel gives no controllers to the groups below a group with processes, so there were no limits.
+    ``tests/containers/test_cgroup_v2.py`` has the same case with a real kernel."""
+    proc, top, write = _proc(tmp_path, mounted="/", own="/", unified=True), tmp_path / "groups", Path.write_text
+    for name, text in {"controllers": "memory", "subtree_control": "", "type": "domain", "procs": "1"}.items():
+        (top / f"cgroup.{name}").write_text(text)
+
+    def write_as_kernel(path: Path, text: str) -> None:
+        if path.name == "cgroup.subtree_control" and (top / "cgroup.procs").read_text():
+            raise OSError("Device or resource busy")
+        if path == top / "init/cgroup.procs":
+            write(top / "cgroup.procs", "")
+            write(proc / "cgroup", "0::/init\n")
+        write(path, text)
+
+    monkeypatch.setattr(Path, "write_text", write_as_kernel)
+    for _ in range(2):
+        groups = ControlGroups.find(proc)
+        assert groups is not None
+        assert groups.hold("c1", os.getpid(), 1000).parent == top
