@@ -109,8 +109,8 @@ class PodVolumes:
                 directory.chmod(0o777)  # as in Kubernetes, containers of any user can write to it
             if self._in_memory and is_in_memory(volume):
                 make_in_memory(directory, pod, volume)
-            if (gid := _group_of(pod)) is not None:
-                await asyncio.to_thread(give_to_group, directory, gid)
+            if (gid := _group_of(pod)) is not None and not any(directory.iterdir()):
+                give_to_group(directory, gid)
         elif source.HasField("hostPath"):
             _check_host_path(source.hostPath)
         elif claim := claim_name(pod, volume):

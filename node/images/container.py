@@ -3,7 +3,9 @@ precedence."""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import itertools
 import os
 import re
 import stat
@@ -26,11 +28,12 @@ _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _ID_MAX: Final = (1 << 32) - 2
 _DIGITS_MAX: Final = 10
 _FILE_BYTES_MAX: Final = 1 << 20
-#: Limits that keep the search quick: the size of a script, the number of directories in ``PATH``, the number of paths
-#: that are tried, and the number of scripts that may come between the command and the entry point.
+#: Limits that keep the search quick: the size of a script, the number of directories in ``PATH``, of programs in each,
+#: of files that are read, and of scripts that may come between the command and the entry point.
 _SCRIPT_BYTES_MAX: Final = 64 << 10
 _PLACES_MAX: Final = 64
-_PATHS_MAX: Final = 1_000
+_PROGRAMS_MAX: Final = 5_000
+_PATHS_MAX: Final = 300
 _WRAPPERS_MAX: Final = 3
 _WORD: Final = re.compile(r"\$?\{?[\w./][-\w./]*")
 _ASKS_FOR_USER: Final = re.compile(r"\bid -u\b|\$\{?E?UID\b|\bwhoami\b")
@@ -112,35 +115,48 @@ def _scripts(config: ContainerConfig, image: Image) -> Iterator[str]:
 
     Commands often wrap the entry point: in ``sh -c``, in ``tini``, or in a script from a ConfigMap.
     """
-    places = config.env["PATH"].split(":", _PLACES_MAX)[:_PLACES_MAX]
+    programs = _programs(config, image)
     waiting, tried = deque([(" ".join(config.argv)[:_SCRIPT_BYTES_MAX], 0)]), set[str]()
     while waiting:
         code, depth = waiting.popleft()
         yield code
         for word in dict.fromkeys(_WORD.findall(code)) if depth <= _WRAPPERS_MAX else ():
             name = _expanded(word, config.env)
-            for place in [""] if "/" in name else [*places, ""]:
-                path = os.path.normpath(os.path.join(config.working_dir, place, name))
-                if path in tried or len(tried) >= _PATHS_MAX:
-                    continue
-                tried.add(path)
-                text = _read_in_container(config, image, path)
-                if text.startswith("#!") or (text and path.endswith(".sh")):
-                    lines = (line for line in text.splitlines() if not line.lstrip().startswith("#"))
-                    waiting.append(("\n".join(lines), depth + 1))
+            path = programs.get(name, "")
+            if not path and ("/" in name or name.endswith(".sh")):
+                path = os.path.normpath(os.path.join(config.working_dir, name))
+            if not path or path in tried or len(tried) >= _PATHS_MAX:
+                continue
+            tried.add(path)
+            text = _read(*_located(config, image, path), _SCRIPT_BYTES_MAX)
+            if text.startswith("#!") or path.endswith(".sh"):
+                lines = (line for line in text.splitlines() if not line.lstrip().startswith("#"))
+                waiting.append(("\n".join(lines), depth + 1))
+
+
+def _programs(config: ContainerConfig, image: Image) -> dict[str, str]:
+    """Return the path of each program in the container's ``PATH``, by its name."""
+    found: dict[str, str] = {}
+    for place in config.env["PATH"].split(":", _PLACES_MAX)[:_PLACES_MAX]:
+        directory = os.path.join(config.working_dir, place)
+        root, inside = _located(config, image, directory)
+        with contextlib.suppress(OSError, ValueError), os.scandir(resolve_inside(str(root), inside)) as entries:
+            for entry in itertools.islice(entries, _PROGRAMS_MAX):
+                found.setdefault(entry.name, f"{directory}/{entry.name}")
+    return found
 
 
 def _expanded(word: str, env: Mapping[str, str]) -> str:
     return env.get(word.strip("${}"), "") if word.startswith("$") else word
 
 
-def _read_in_container(config: ContainerConfig, image: Image, path: str) -> str:
-    """Return the beginning of a file in the image or in one of the container's volumes."""
+def _located(config: ContainerConfig, image: Image, path: str) -> tuple[Path, str]:
+    """Return the image's directory or the volume that contains a path of the container, and the path in it."""
     around = [one for one in config.mounts if Path(path).is_relative_to(one.path)]
     if not around:
-        return _read(image.root, path, _SCRIPT_BYTES_MAX)
+        return image.root, path
     mount = max(around, key=lambda one: len(one.path))
-    return _read(mount.source, f"{mount.inside}/{Path(path).relative_to(mount.path)}", _SCRIPT_BYTES_MAX)
+    return mount.source, f"{mount.inside}/{Path(path).relative_to(mount.path)}"
 
 
 def _texts(settings: Mapping[str, Any], key: str) -> tuple[str, ...]:

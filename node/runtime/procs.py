@@ -7,6 +7,7 @@ reaps children. So processes are started by :func:`spawn`, and not through async
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import resource
@@ -286,13 +287,16 @@ def kill_marked(ids: frozenset[str], marker: str = MARKER) -> int:
     processes, so call it in a thread.
     """
     wanted = {f"{marker}={one}".encode() for one in ids}
-    own = os.stat("/proc/self/ns/mnt").st_ino
+    prefix, own = f"{marker}=".encode(), os.stat("/proc/self/ns/mnt").st_ino
 
     def is_marked(pid: int) -> bool:
-        has_mounts = marker == MARKER and os.stat(f"/proc/{pid}/ns/mnt").st_ino != own
-        if has_mounts and not wanted.isdisjoint(Path(f"/proc/{pid}/mountinfo").read_bytes().split(b" ")):
-            return True
-        return not wanted.isdisjoint(_read_environment(pid).split(b"\0"))
+        environment = []
+        with contextlib.suppress(PermissionError):
+            environment = _read_environment(pid).split(b"\0")
+        if marker != MARKER or any(entry.startswith(prefix) for entry in environment):
+            return not wanted.isdisjoint(environment)
+        has_mounts = os.stat(f"/proc/{pid}/ns/mnt").st_ino != own  # the list of mounts is slow to read
+        return has_mounts and not wanted.isdisjoint(Path(f"/proc/{pid}/mountinfo").read_bytes().split(b" "))
 
     return _kill_each(is_marked)
 

@@ -23,7 +23,7 @@ SETUPS: Final = ("cri", "root", "subordinate", "single")
 PLAIN: Final = "localhost/observer:plain"
 #: An image with a user, a working directory, a volume and a stop signal.
 CONFIGURED: Final = "localhost/observer:configured"
-_PORT_BASE: Final = 28_300
+_PORT_BASE: Final = 28_600
 _PATIENCE_S: Final = 120.0
 _CONFIGS: Final = {
     PLAIN: {"Env": ["PATH=/bin"]},

@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from chaos.releases import source_of
 from controlplane.local.containerd_image import find_busybox, write_archive
 from tests.conftest import not_run
 from tests.e2e.support import REPOSITORY
 
+#: The last release whose containers had no PID namespaces.
+RELEASE = "29af1ac1"
 #: An agent that lives for one step. It starts a container if it has a name, and runs a command in each container.
 AGENT = """
 import asyncio, json, sys
@@ -64,6 +65,13 @@ def folder(tmp_path: Path) -> Iterator[Path]:
     subprocess.run([sys.executable, "-m", "node.cleanup", "--state-dir", tmp_path / "state"], check=True)
 
 
+def released_source(folder: Path) -> Path:
+    archive = subprocess.check_output(["git", "archive", RELEASE, "controlplane", "node"], cwd=REPOSITORY)
+    (folder / "released").mkdir()
+    subprocess.run(["tar", "-x", "-C", folder / "released"], input=archive, check=True)
+    return folder / "released"
+
+
 def agent(source: Path, folder: Path, start: str = "") -> dict[str, list[object]]:
     """Run the agent of a source tree. Return the PID of each container and the result of a command in it."""
     return dict(json.loads(subprocess.check_output([sys.executable, "-c", AGENT, folder, start], cwd=source)))
@@ -74,7 +82,7 @@ def namespace(pid: object, name: str) -> str:
 
 
 def test_containers_are_adopted_in_an_upgrade_and_on_the_way_back(folder: Path) -> None:
-    released = source_of("29af1ac1", folder / "released")
+    released = released_source(folder)
     before = agent(released, folder, "old")
     upgraded = agent(REPOSITORY, folder, "new")
     (old, _), (new, _) = upgraded["old"], upgraded["new"]
@@ -86,7 +94,7 @@ def test_containers_are_adopted_in_an_upgrade_and_on_the_way_back(folder: Path) 
 
 @pytest.mark.long
 def test_the_released_agent_can_use_the_new_helper_until_it_restarts(folder: Path) -> None:
-    released = source_of("29af1ac1", folder / "released")
+    released = released_source(folder)
     shutil.copytree(REPOSITORY / "node/runtime/helper", released / "node/runtime/helper")
     shutil.copy(REPOSITORY / "node/runtime/mount_helper.py", released / "node/runtime")
     assert agent(released, folder, "main")["main"][1] == "root"

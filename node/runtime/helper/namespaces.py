@@ -71,15 +71,17 @@ def enter_container(pid: int) -> None:
 def enter_pod(spec: StartSpec, agent: AgentSocket) -> None:
     """Join the user, network, IPC and PID namespaces of the pod, and create the missing ones. Only children of this
     process will be in the PID namespace."""
-    ipc, pids = spec.options.get(IPC, ""), spec.options.get(PIDS, "")
     if spec.network:
         join_network(spec.network)
         beside = f"{os.path.dirname(spec.network)}/ipc"
         if not spec.options and os.path.exists(beside):  # for earlier releases, the network's helper sets all sysctls
             _join(_open(beside), "ipc")
-        if ipc.isdigit() and not _is_owned_by_current(int(ipc)):  # the network is new, and with it the user namespace
-            os.close(int(ipc))
-            spec.options[IPC] = ipc = NEW
+        for name, anew in ((IPC, NEW), (PIDS, NEW_SHARED)):
+            held = spec.options.get(name, "")
+            if held.isdigit() and not _is_owned_by_current(int(held)):  # a new network has a new user namespace
+                os.close(int(held))
+                spec.options[name] = anew
+    ipc, pids = spec.options.get(IPC, ""), spec.options.get(PIDS, "")
     for name, given in (("ipc", ipc), ("pid", pids)):
         if given.isdigit():
             _join(int(given), name)

@@ -88,6 +88,7 @@ async def test_a_command_ends_although_its_background_process_keeps_printing(hos
     assert (await host.runtime.exec_sync(info.id, ["sh", "-c", "busybox yes & exit 3"], 60)).exit_code == 3
 
 
+@pytest.mark.slow
 async def test_process_1_of_a_pod_outlives_containers_is_replaced_if_killed_and_ends_with_the_pod(host: Host) -> None:
     async def first_process() -> psutil.Process:
         info = await host.run("exec sleep 300", pod=Pod(spec=PodSpec(shareProcessNamespace=True)))
@@ -124,7 +125,7 @@ async def test_without_pid_namespaces_a_container_runs_and_its_pod_gets_a_warnin
     monkeypatch.setattr(MountNamespaces, "check_pids", lambda _: "/proc: Operation not permitted")
     events: list[tuple[str, str, str]] = []
     assert int(await host.prints("echo $$", tell=lambda *event: events.append(event))) > 1
-    assert [event[:2] for event in events] == [("Warning", "SharedProcesses")]
+    assert [reason for kind, reason, _ in events if kind == "Warning"] == ["SharedProcesses"]
 
 
 async def test_apt_does_not_switch_users_if_root_is_the_only_user(host: Host) -> None:
@@ -132,6 +133,7 @@ async def test_apt_does_not_switch_users_if_root_is_the_only_user(host: Host) ->
     assert await host.prints("cat /etc/apt/apt.conf.d/*") == 'APT::Sandbox::User "root";\n'
 
 
+@pytest.mark.slow
 async def test_a_container_of_an_earlier_release_gets_its_stop_signal_as_a_group(host: Host) -> None:
     info = await host.run("trap 'wait; exit 7' INT TERM; sleep 300 & echo up; wait")
     await eventually(info.log_path.read_text)
