@@ -23,7 +23,6 @@ _LINKS = {
     "stdin": "/proc/self/fd/0",
     "stdout": "/proc/self/fd/1",
     "stderr": "/proc/self/fd/2",
-    "core": "/proc/kcore",
     "ptmx": "pts/ptmx",
 }
 _INERT = NOSUID | NODEV | NOEXEC
@@ -100,6 +99,8 @@ def _fill_dev(root: Root, spec: StartSpec, shared_memory: int) -> None:
             root.add(f"/dev/{name}", os.open(f"/dev/{name}", PATH))
     for name, target in _LINKS.items():
         os.symlink(target, f"{root.top}/dev/{name}")
+    if os.path.exists("/proc/kcore"):
+        os.symlink("/proc/kcore", f"{root.top}/dev/core")
     group = "" if spec.kind == "user" else f",gid={_TERMINAL_GROUP}"
     mount("devpts", at(root.open("/dev/pts")), "devpts", NOSUID | NOEXEC, f"newinstance,ptmxmode=0666,mode=0620{group}")
     place = "/dev/shm"  # noqa: S108 - of containers
