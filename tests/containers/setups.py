@@ -143,6 +143,8 @@ def started(folder: Path, setup: str) -> Iterator[ObservedCluster]:
         else:
             (cluster.qd.root / "images").mkdir(exist_ok=True)
             archive.rename(cluster.qd.root / "images" / archive.name)
+        account = "/api/v1/namespaces/default/serviceaccounts/default"  # pods are refused until it exists
+        wait_until(lambda: cluster.run("get", "--raw", account).returncode == 0, _PATIENCE_S)
         yield cluster
         cluster.local("down", "--destroy")
         wait_until(lambda: cluster.qd.processes() == [], _PATIENCE_S)
