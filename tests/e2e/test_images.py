@@ -118,6 +118,7 @@ def qd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
 def a_pod(name: str, image: str, node: str, secrets: Sequence[str] = ()) -> dict[str, Any]:
     container = {"name": "main", "image": image, "args": ["sleep", "1000"]}
     spec = {"nodeName": node, "containers": [container], "imagePullSecrets": [{"name": one} for one in secrets]}
+    spec["terminationGracePeriodSeconds"] = 0  # as process 1, sleep ignores SIGTERM
     return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
 
 
