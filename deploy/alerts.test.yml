@@ -85,7 +85,7 @@ tests:
       - {series: 'quarterdeck_problems{cluster="c",instance="r1",cause="pod_network",severity="warning"}', values: '2x20'}
       - {series: 'quarterdeck_problems{cluster="c",instance="r2",cause="pod_network",severity="warning"}', values: '2x20'}
       - {series: 'quarterdeck_problems{cluster="c",instance="r1",cause="learner",severity="warning"}', values: '1 1 stale'}
-      - {series: 'quarterdeck_problems{cluster="c",instance="r1",cause="archive_gap",severity="warning"}', values: '1x20'}
+      - {series: 'quarterdeck_problems{cluster="c",instance="r1",cause="archive_behind",severity="warning"}', values: '1x20'}
     promql_expr_test:
       - expr: count by (cause, severity) (ALERTS{alertstate="firing", alertname="QuarterdeckProblem"})
         eval_time: 2m

@@ -12,7 +12,7 @@ groups:
       - alert: QuarterdeckProblem
         expr: max by (cluster, cause, severity) (quarterdeck_problems{
           cause!~"no_leader|states_differ|store_nearly_full|replica_slow|requests_refused|inbox_drops",
-          cause!~"archive_behind|archive_gap|certificate_expires|certificate_refused|nodes_silent"}) > 0
+          cause!~"archive_behind|certificate_expires|certificate_refused|nodes_silent"}) > 0
         for: 1m
         # A new leader needs some seconds to examine nodes and pods.
         keep_firing_for: 30s

@@ -14,7 +14,7 @@ from controlplane.base.options import split_address
 from controlplane.base.text import printable
 from controlplane.cli.bundle import write_bundle
 from controlplane.cli.common import EXIT_REFUSED, CliSettings, coroutine, err, find_folder, settings_of
-from controlplane.doctor.check import CheckOutcome, Host, Role
+from controlplane.doctor.check import CheckReport, Host, MachineRole
 from controlplane.doctor.checkup import check_up, role_of_machine
 from controlplane.local.cluster import LocalCluster
 from controlplane.machine.newcomer import entrance_at
@@ -69,9 +69,9 @@ async def doctor(
         context.exit(EXIT_REFUSED)
 
 
-def _role(folder: Path, other: str | None, port: int | None) -> Role:
+def _role(folder: Path, other: str | None, port: int | None) -> MachineRole:
     if LocalCluster.exists(folder):
-        return Role(folder, is_local=True)
+        return MachineRole(folder, is_local=True)
     role = role_of_machine(folder, {} if port is None else {"port": port})
     if other is None:
         return role
@@ -83,7 +83,7 @@ def _of_folder(settings: CliSettings, folder: Path) -> CliSettings:
     return settings if settings.endpoints else replace(settings, folder=folder)
 
 
-def _lines(name: str, checked: CheckOutcome) -> Iterator[str]:
+def _lines(name: str, checked: CheckReport) -> Iterator[str]:
     if not checked.defects:
         yield printable(f"ok {name:<{_NAME_WIDTH}}{checked.note}")
     for defect in checked.defects:

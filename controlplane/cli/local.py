@@ -130,9 +130,9 @@ async def up(
 def _warn_about_machine(root: Path, nodes: int) -> None:
     """Print the warnings of `qd doctor`. This runs while the cluster starts."""
     from controlplane.doctor import checkup  # a slow import
-    from controlplane.doctor.check import Role
+    from controlplane.doctor.check import MachineRole
 
-    for warning in checkup.warnings(Role(root, is_local=True, node=nodes > 0)):
+    for warning in checkup.warnings(MachineRole(root, is_local=True, node=nodes > 0)):
         err.print(warning)
 
 

@@ -21,7 +21,7 @@ from controlplane.cli.common import EXIT_REFUSED, CliSettings, coroutine, settin
 from controlplane.cli.tables import table
 from controlplane.client import GrpcClient, OperatorClient
 from controlplane.client.operator_client import disk_problem, leader_of
-from controlplane.diagnosis import workload
+from controlplane.diagnosis import backups, workload
 from controlplane.diagnosis.cluster import LocalFacts, diagnose
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.replicas import ReplicaAnswer, busiest_callers
@@ -121,6 +121,8 @@ class ClusterStatus:
     #: The problems in parts.
     findings: list[ClusterFinding] = field(default_factory=list)
     callers: list[CallerRow] = field(default_factory=list)
+    #: Facts about `qd backup`, by heading. Empty if it is off, and None if that is unknown.
+    backups: dict[str, str] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +131,7 @@ class _Workload:
     pods: dict[str, int] = field(default_factory=dict)
     ready: int = 0
     findings: list[ClusterFinding] = field(default_factory=list)
+    backups: dict[str, str] | None = None
 
 
 async def gather(settings: CliSettings) -> ClusterStatus:
@@ -160,7 +163,7 @@ async def gather(settings: CliSettings) -> ClusterStatus:
     leader, term = leader_of(heard, voters)
     # Ask the leader first, because a replica that is cut off has old objects.
     reachable = sorted((e for e, answer in answers.items() if answer), key=lambda e: heard_of[e].name != leader)
-    objects = await _workload(reachable, local, credentials) if reachable else _Workload()
+    objects = await _workload(reachable, local, credentials, leader is not None) if reachable else _Workload()
     named = [replace(heard_of[r.client_endpoint], name=r.name) for r in replicas]
     silent = [r.metrics_endpoint if found.status is None else "" for r, found in zip(replicas, named, strict=True)]
     said = await asyncio.gather(*map(disk_problem, silent))
@@ -170,7 +173,7 @@ async def gather(settings: CliSettings) -> ClusterStatus:
     callers = [CallerRow(c.caller, c.operation, c.started, c.refused, c.load) for c in busiest_callers(heard)]
     return ClusterStatus(
         leader, term, replicas, objects.nodes, store, objects.pods, objects.ready, [*map(str, findings)], lag_s,
-        findings, callers,
+        findings, callers, objects.backups,
     )  # fmt: skip
 
 
@@ -227,11 +230,15 @@ def _row(
     return ReplicaRow(name, endpoint, metrics, pid, "unreachable" if pid else "down", False, 0, 0, 0, "")
 
 
-async def _workload(endpoints: list[str], local: LocalCluster | None, credentials: Credentials | None) -> _Workload:
+async def _workload(
+    endpoints: list[str], local: LocalCluster | None, credentials: Credentials | None, has_leader: bool
+) -> _Workload:
     client = GrpcClient(endpoints, credentials=credentials)
     try:
         nodes = await client.list(Node, serializable=True)
         pods = await client.list(Pod, serializable=True)
+        # This read needs a majority.
+        backed_up = await backups.read_backups(client, SystemClock().wall_ms()) if has_leader else None
     except StatusError as error:
         what = f"the state of nodes and pods is unknown, because they cannot be read: {error.message}"
         return _Workload(findings=[ClusterFinding("workload_unknown", what, "Try again, as a user who may list them")])
@@ -252,7 +259,7 @@ async def _workload(endpoints: list[str], local: LocalCluster | None, credential
     findings = [*workload.of_nodes(nodes.items), *workload.of_pods(pods.items, now_ms)]
     troubles = {pod: finding.status for finding in findings for pod in finding.pods}
     states = Counter(troubles.get(queue_key(pod)) or pod.status.phase or "Pending" for pod in pods.items)
-    return _Workload(rows, dict(sorted(states.items())), sum(map(pod_is_ready, pods.items)), findings)
+    return _Workload(rows, dict(sorted(states.items())), sum(map(pod_is_ready, pods.items)), findings, backed_up)
 
 
 def _condition(node: Node, kind: str) -> str:
@@ -293,8 +300,10 @@ def render(found: ClusterStatus, console: Console) -> None:
         if r.version:
             builds[f"{r.version} ({'compiled' if r.compiled else 'interpreted'})"].append(r.name)
     if builds:
-        said = (f"{version} on {', '.join(names)}" if len(builds) > 1 else version for version, names in builds.items())
-        _print(console, f"version: {'; '.join(said)}")
+        parts = (
+            f"{version} on {', '.join(names)}" if len(builds) > 1 else version for version, names in builds.items()
+        )
+        _print(console, f"version: {'; '.join(parts)}")
     if managers := _managers(found.replicas):
         _print(console, managers)
     for one in [one for one in found.callers if one.refused or one.load >= _LOAD_MIN][:_CALLERS_MAX]:
@@ -302,6 +311,9 @@ def render(found: ClusterStatus, console: Console) -> None:
         _print(console, printable(f"busy caller: {one.caller} ({one.operation}): {rates}"))
     if found.archive_lag_seconds is not None:
         _print(console, f"archive: {found.archive_lag_seconds:.1f} s behind")
+    if found.backups is not None:
+        said = f"{found.backups['place']}; see `qd backup status`" if found.backups else backups.NONE
+        _print(console, printable(f"backups: {said}"))
     if found.store:
         console.print()
         members = [

@@ -22,6 +22,7 @@ from controlplane.console.problems import WorkloadProblems, problems_view
 from controlplane.console.replicas import ReplicaMonitor
 from controlplane.console.workload import EVERYTHING, KINDS, Selection, workload_view
 from controlplane.console.writer import PERIOD_S, SteadyWriter
+from controlplane.diagnosis import backups
 from controlplane.diagnosis.cluster import LocalFacts
 from controlplane.diagnosis.workload import CrashOnsets
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -34,6 +35,7 @@ _STEP_S: Final = 0.5
 #: The view of the objects may use at most one part in this many of the time.
 _SHARE: Final = 20
 _LOOK_S: Final = 0.25
+_BACKUPS_S: Final = 5.0
 #: After this time without a sign that the cluster has a majority, the cached objects may be outdated. An election takes
 #: less time.
 _CURRENT_S: Final = 2.0
@@ -78,7 +80,10 @@ class LiveSections:
         clock: Clock,
         rand: Rand,
     ) -> None:
+        self._client = client
         self._clock = clock
+        #: The facts about backups, by heading. None until the first read, and empty if it has failed.
+        self._backups: dict[str, str] | None = None
         self._history = history
         self._machine = machine
         self._replicas = replicas
@@ -120,6 +125,7 @@ class LiveSections:
                 self._replicas.run(),
                 self._writer.run(),
                 self._look_at_machine(),
+                self._look_at_backups(),
                 self._until_nobody_looks(),
             )
 
@@ -141,6 +147,12 @@ class LiveSections:
                 self._current_at_s = now_s
             await self._clock.sleep(_LOOK_S)
 
+    async def _look_at_backups(self) -> None:
+        while True:
+            found = await backups.read_backups(self._client, self._clock.wall_ms())
+            self._backups = {} if found is None else found or {"off": backups.NONE}
+            await self._clock.sleep(_BACKUPS_S)
+
     async def _until_nobody_looks(self) -> None:
         left_s = _LINGER_S
         while left_s > 0:
@@ -160,6 +172,7 @@ class LiveSections:
             "access": self._access(),
             "serving": self._serving(),
             "replicas": self._replicas.view,
+            **({"backups": self._backups} if self._backups is not None else {}),
             "curves": self._curves_now(),
             "machine": self._processes,
         }

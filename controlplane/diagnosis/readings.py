@@ -16,7 +16,7 @@ __all__ = ["METRICS", "PERIOD_S", "READINGS_KEPT", "Reading", "of_link", "of_rea
 Reading = Mapping[tuple[str, str], float]
 
 PERIOD_S: Final = 5.0
-#: An event such as a gap in the archive counts as a problem for this many readings, which is 15 minutes.
+#: An event such as a refused certificate counts as a problem for this many readings, which is 15 minutes.
 READINGS_KEPT: Final = 180
 #: Overload is judged by this many readings, which is a minute.
 _RECENT: Final = 12
@@ -28,10 +28,9 @@ _RELOADS: Final = "quarterdeck_certificate_reloads_total"
 _LAG: Final = "quarterdeck_loop_lag_seconds_bucket"
 _DROPPED: Final = "quarterdeck_raft_inbox_dropped_total"
 _DIFFERENCES: Final = "quarterdeck_integrity_differences_total"
-_GAPS: Final = "quarterdeck_archive_gaps_total"
 _BRAKE: Final = "quarterdeck_node_eviction_brake"
 #: The metrics that a reading contains.
-METRICS: Final = (_SIZE, _QUOTA, _EXPIRY, _RELOADS, _LAG, _DROPPED, _DIFFERENCES, _GAPS, _BRAKE)
+METRICS: Final = (_SIZE, _QUOTA, _EXPIRY, _RELOADS, _LAG, _DROPPED, _DIFFERENCES, _BRAKE)
 
 _FULL_SHARE: Final = 0.8
 _EXPIRY_DAYS: Final = 14
@@ -54,6 +53,10 @@ def of_readings(name: str, readings: Sequence[Reading], now_s: float) -> Iterato
     def growth(since: Reading, metric: str, label: str = "") -> float:
         return now.get((metric, label), 0.0) - since.get((metric, label), 0.0)
 
+    def is_late(since: Reading) -> bool:
+        timers = growth(since, _LAG, "+Inf")
+        return timers - growth(since, _LAG, _LATE_S) > _LATE_SHARE * timers
+
     if growth(readings[0], _DIFFERENCES):
         what = "two replicas had different states at one entry of the log, and the odd one has stopped"
         remedy = "Replace it (qd member remove, add), and keep its data directory for a report"
@@ -65,11 +68,7 @@ def of_readings(name: str, readings: Sequence[Reading], now_s: float) -> Iterato
         what = f"the store has more than {_FULL_SHARE:.0%} of its quota; a full store refuses writes"
         remedy = "Delete keys and compact, or start the replicas with a larger --quota-backend-bytes"
         yield ClusterFinding("store_nearly_full", what, remedy)
-    if growth(readings[0], _GAPS):
-        what = "some states are in no archive and cannot be restored; later ones are archived again"
-        yield ClusterFinding("archive_gap", what, "`qd snapshot list` shows the gap")
-    timers = growth(recent, _LAG, "+Inf")
-    if len(readings) > _RECENT and timers - growth(recent, _LAG, _LATE_S) > _LATE_SHARE * timers:
+    if len(readings) > _RECENT and is_late(recent) and is_late(readings[-2]):
         what = f"{name} is short of processor time: its timers are often more than {_LATE_S} s late"
         yield ClusterFinding("replica_slow", what, "Stop other programs on its machine, or give it more processor time")
     if growth(recent, _DROPPED):

@@ -128,7 +128,8 @@ def needs_attention(pod: Pod, now_ms: int) -> bool:
     since_ms = _since_ms(pod, now_ms)
     if pod_is_finished(pod):
         replaced = any(one.controller for one in pod.metadata.ownerReferences)
-        return pod.status.phase == "Failed" and (not replaced or since_ms > now_ms - _REPLACED_MS)
+        is_news = since_ms > now_ms - _REPLACED_MS and not _was_disrupted(pod)
+        return pod.status.phase == "Failed" and (not replaced or is_news)
     status = pod_status(pod)
     passing = status in _PASSING or (status.startswith("Init:") and "/" in status)
     return not passing or _is_refused_by_scheduler(pod) or since_ms < now_ms - _PATIENCE_MS
@@ -163,6 +164,12 @@ def _has_crashed(status: ContainerStatus, now_ms: int) -> bool:
         return False
     is_done = status.ready and status.state.HasField("terminated")  # an init container that has succeeded
     return status.lastState.HasField("terminated") and not is_done
+
+
+def _was_disrupted(pod: Pod) -> bool:
+    """Whether the pod has ended because of its node, for example at a shutdown."""
+    is_target = any(c.type == "DisruptionTarget" and c.status == "True" for c in pod.status.conditions)
+    return is_target or pod.status.reason in ("Terminated", "NodeShutdown")
 
 
 def _is_refused_by_scheduler(pod: Pod) -> bool:

@@ -12,7 +12,7 @@ from typing import Final
 from controlplane.machine.settings import PORT
 from controlplane.network.commands import run_command
 
-__all__ = ["CheckOutcome", "Defect", "Host", "Role", "install_command"]
+__all__ = ["CheckReport", "Defect", "Host", "MachineRole", "install_command"]
 
 _INSTALLERS: Final = ("apt-get install", "dnf install", "zypper install", "pacman -S", "apk add")
 #: The names of Debian's packages in other distributions, if they differ.
@@ -31,14 +31,14 @@ class Defect:
 
 
 @dataclass(frozen=True, slots=True)
-class CheckOutcome:
+class CheckReport:
     """The result of one check. ``note`` says what was found if there is no defect."""
 
     note: str = ""
     defects: Sequence[Defect] = ()
 
     @classmethod
-    def bad(cls, what: str, fix: str) -> CheckOutcome:
+    def bad(cls, what: str, fix: str) -> CheckReport:
         """Return a result with one defect."""
         return cls(defects=[Defect(what, fix)])
 
@@ -66,7 +66,7 @@ class Host:
 
 
 @dataclass(frozen=True, slots=True)
-class Role:
+class MachineRole:
     """What a machine does, or is about to do.
 
     Attributes:

@@ -10,25 +10,25 @@ from typing import Any
 
 from controlplane.base.errors import ConfigError
 from controlplane.doctor import clock, network, system
-from controlplane.doctor.check import CheckOutcome, Host, Role
+from controlplane.doctor.check import CheckReport, Host, MachineRole
 from controlplane.machine.routes import default_pods, is_loopback
 from controlplane.machine.running import COMMAND, processes_of
 from controlplane.machine.settings import PORT, MachineSettings, own_address
 
 __all__ = ["check_up", "role_of_machine", "warn_about_machine", "warnings"]
 
-_Check = Callable[[Role, Host], CheckOutcome]
+_Check = Callable[[MachineRole, Host], CheckReport]
 
 
-def role_of_machine(folder: Path, options: Mapping[str, Any]) -> Role:
+def role_of_machine(folder: Path, options: Mapping[str, Any]) -> MachineRole:
     """Return the role of the machine in a folder. If there is none yet, return the role that ``qd server`` would give
     it with these options. Raises ConfigError."""
     machine = MachineSettings.load(folder)
     if machine is None:
         pods = options.get("cluster_cidr") or default_pods(options.get("address") or own_address())
-        role = Role(folder, node=options.get("node", True), port=options.get("port", PORT), pods=pods)
+        role = MachineRole(folder, node=options.get("node", True), port=options.get("port", PORT), pods=pods)
     else:
-        role = Role(
+        role = MachineRole(
             folder, replica=machine.replica, node=machine.node and not machine.kubelet, address=machine.address,
             port=machine.port, pods=machine.cluster_cidr, replicas=machine.endpoints,
             is_running=processes_of(folder).pid(COMMAND) is not None,
@@ -36,7 +36,7 @@ def role_of_machine(folder: Path, options: Mapping[str, Any]) -> Role:
     return replace(role, pods="") if is_loopback(role.pods) else role
 
 
-def check_up(role: Role, host: Host, *, is_starting: bool = False) -> Iterator[tuple[str, CheckOutcome]]:
+def check_up(role: MachineRole, host: Host, *, is_starting: bool = False) -> Iterator[tuple[str, CheckReport]]:
     """Run the checks that apply to a machine. Yield the name and the result of each.
 
     Args:
@@ -65,11 +65,11 @@ def check_up(role: Role, host: Host, *, is_starting: bool = False) -> Iterator[t
             except (ConfigError, OSError, ValueError, subprocess.TimeoutExpired) as error:
                 yield (
                     name,
-                    CheckOutcome.bad(f"the check has failed: {error}", "sudo qd doctor  # if it lacked permission"),
+                    CheckReport.bad(f"the check has failed: {error}", "sudo qd doctor  # if it lacked permission"),
                 )
 
 
-def warnings(role: Role, host: Host | None = None) -> Iterator[str]:
+def warnings(role: MachineRole, host: Host | None = None) -> Iterator[str]:
     """Yield a text for each defect of a machine that is about to start."""
     for name, checked in check_up(role, host or Host(), is_starting=True):
         for defect in checked.defects:

@@ -13,7 +13,7 @@ from typing import Final
 
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.options import split_address
-from controlplane.doctor.check import CheckOutcome, Defect, Host, Role
+from controlplane.doctor.check import CheckReport, Defect, Host, MachineRole
 from controlplane.machine.settings import pki_of
 from controlplane.network.commands import NetworkError
 
@@ -27,7 +27,7 @@ _LEFT_S_MIN: Final = 14 * _DAY_S
 _SET_CLOCK: Final = "sudo timedatectl set-ntp true"
 
 
-def wall_clock(role: Role, host: Host, clock: Clock | None = None) -> CheckOutcome:
+def wall_clock(role: MachineRole, host: Host, clock: Clock | None = None) -> CheckReport:
     """Check that the clock is plausible, is synchronized, and agrees with those of the replicas."""
     clock = clock or SystemClock()
     defects = [*_differences(role, clock)]
@@ -35,20 +35,20 @@ def wall_clock(role: Role, host: Host, clock: Clock | None = None) -> CheckOutco
     if now_s < Path(__file__).stat().st_mtime - _DAY_S:
         defects.append(Defect(f"the clock says {_time(now_s)}, which is before this program was installed", _SET_CLOCK))
     if role.is_local:
-        return CheckOutcome(_time(now_s), defects)
+        return CheckReport(_time(now_s), defects)
     try:
         is_synchronized = host.run("timedatectl", "show", "--property=NTPSynchronized", "--value").strip() == "yes"
     except NetworkError:  # the machine has no systemd
-        return CheckOutcome(f"{_time(now_s)}; it is unknown whether a time server sets it", defects)
+        return CheckReport(f"{_time(now_s)}; it is unknown whether a time server sets it", defects)
     if not is_synchronized:
         what = (
             "no time server sets the clock, so it drifts; machines whose clocks differ refuse each other's certificates"
         )
         defects.append(Defect(what, _SET_CLOCK))
-    return CheckOutcome("set by a time server", defects)
+    return CheckReport("set by a time server", defects)
 
 
-def _differences(role: Role, clock: Clock) -> Iterator[Defect]:
+def _differences(role: MachineRole, clock: Clock) -> Iterator[Defect]:
     for address, client in map(split_address, role.replicas):
         asked_ms = clock.wall_ms()
         try:
@@ -64,7 +64,7 @@ def _differences(role: Role, clock: Clock) -> Iterator[Defect]:
             yield Defect(what, f"{_SET_CLOCK}  # on both machines")
 
 
-def certificates(role: Role, host: Host, clock: Clock | None = None) -> CheckOutcome:
+def certificates(role: MachineRole, host: Host, clock: Clock | None = None) -> CheckReport:
     """Check that the machine's certificates are valid now and for two more weeks. Raises ConfigError."""
     now_s, pki = (clock or SystemClock()).wall_ms() / 1000, pki_of(role.folder)
     certs = f"qd --folder {shlex.quote(str(role.folder))} certs"
@@ -80,7 +80,7 @@ def certificates(role: Role, host: Host, clock: Clock | None = None) -> CheckOut
             )
             defects.append(Defect(what, f"{f'{certs} init --force && ' if one.is_authority else ''}{certs} renew"))
     first_s = min((issued.certificate.not_after_s for issued in found), default=None)
-    return CheckOutcome("there are none yet" if first_s is None else f"valid until {_time(first_s)}", defects)
+    return CheckReport("there are none yet" if first_s is None else f"valid until {_time(first_s)}", defects)
 
 
 def _time(at_s: float) -> str:

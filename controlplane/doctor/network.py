@@ -14,7 +14,7 @@ from typing import Final
 import psutil
 
 from controlplane.base.options import split_address
-from controlplane.doctor.check import CheckOutcome, Defect, Host, Role, install_command
+from controlplane.doctor.check import CheckReport, Defect, Host, MachineRole, install_command
 from controlplane.network.commands import NetworkError
 from controlplane.network.firewall import Firewall
 
@@ -28,10 +28,10 @@ _FORWARD_SETTING: Final = re.compile(r"^\s*-?net[./]ipv4[./]ip_forward\s*=\s*(\d
 _NFT_INPUT: Final = re.compile(r"^\tchain (\S+) \{\n\t\ttype filter hook input (.*?)^\t\}", re.MULTILINE | re.DOTALL)
 
 
-def forwarding(role: Role, host: Host) -> CheckOutcome:
+def forwarding(role: MachineRole, host: Host) -> CheckReport:
     """Check that the machine can forward the packets of pods."""
     if not role.pods:
-        return CheckOutcome("not needed: pods have loopback addresses")
+        return CheckReport("not needed: pods have loopback addresses")
     defects = [
         Defect(f"the program {program} is missing, which pods and Services need", install_command(package, host))
         for program, package in (("ip", "iproute2"), ("nft", "nftables"))
@@ -44,7 +44,7 @@ def forwarding(role: Role, host: Host) -> CheckOutcome:
     if file := _file_against_forwarding(host):
         what = f"{file} turns {_FORWARD} off whenever the settings are loaded again, which cuts off the pods"
         defects.append(Defect(what, f"sudo sed -i '/ip_forward/d' {file}"))
-    return CheckOutcome(f"{_FORWARD} is {'on' if is_on else 'off; `qd server` and `qd join` turn it on'}", defects)
+    return CheckReport(f"{_FORWARD} is {'on' if is_on else 'off; `qd server` and `qd join` turn it on'}", defects)
 
 
 def _file_against_forwarding(host: Host) -> str:
@@ -58,10 +58,10 @@ def _file_against_forwarding(host: Host) -> str:
 # -- firewalls --------------------------------------------------------------------------------------------------------
 
 
-def firewall(role: Role, host: Host) -> CheckOutcome:
+def firewall(role: MachineRole, host: Host) -> CheckReport:
     """Check that no firewall of this machine blocks the cluster's ports or its pods."""
     if not host.is_root:
-        return CheckOutcome("not checked: only root can read the rules")
+        return CheckReport("not checked: only root can read the rules")
     iptables = _output(host, "iptables", "--wait", "--list-rules")
     defects = [*_closed_by_iptables(role, iptables), *_closed_by_nftables(role, host, has_iptables=bool(iptables))]
     if role.pods:
@@ -69,11 +69,11 @@ def firewall(role: Role, host: Host) -> CheckOutcome:
             what, _, fix = problem.partition(": run ")
             defects.append(Defect(what, fix.replace("`", "").replace(", and add", "  # and add")))
     if "-P FORWARD DROP" in iptables:
-        return CheckOutcome("iptables has the policy FORWARD DROP; the agent adds rules for pods", defects)
-    return CheckOutcome("no rule of this machine blocks the cluster", defects)
+        return CheckReport("iptables has the policy FORWARD DROP; the agent adds rules for pods", defects)
+    return CheckReport("no rule of this machine blocks the cluster", defects)
 
 
-def _closed_by_iptables(role: Role, rules: str) -> Iterator[Defect]:
+def _closed_by_iptables(role: MachineRole, rules: str) -> Iterator[Defect]:
     if not re.search(r"^-P INPUT DROP|^-A INPUT -j (DROP|REJECT)", rules, re.MULTILINE):
         return
     accepting = [
@@ -89,7 +89,7 @@ def _closed_by_iptables(role: Role, rules: str) -> Iterator[Defect]:
         yield Defect(f"iptables drops packets to {_named(spans)}", " && ".join(commands))
 
 
-def _closed_by_nftables(role: Role, host: Host, *, has_iptables: bool) -> Iterator[Defect]:
+def _closed_by_nftables(role: MachineRole, host: Host, *, has_iptables: bool) -> Iterator[Defect]:
     for family, table in re.findall(r"^table (ip|inet) (\S+)", _output(host, "nft", "list", "tables"), re.MULTILINE):
         if table.startswith("quarterdeck") or (has_iptables and (family, table) == ("ip", "filter")):
             continue
@@ -113,7 +113,7 @@ def _closed_by_nftables(role: Role, host: Host, *, has_iptables: bool) -> Iterat
         yield Defect(f"the nftables table {family} {table} drops packets to {_named(spans)}", fix)
 
 
-def _closed_spans(role: Role, accepting: Sequence[str]) -> list[tuple[str, int, int]]:
+def _closed_spans(role: MachineRole, accepting: Sequence[str]) -> list[tuple[str, int, int]]:
     """Return the ranges of the machine's ports that none of these rules accepts. A rule that names no port, but
     another machine or a real interface, counts as accepting all ports."""
     closed = []
@@ -130,7 +130,7 @@ def _closed_spans(role: Role, accepting: Sequence[str]) -> list[tuple[str, int, 
     return closed
 
 
-def _trusts_machines(rule: str, role: Role) -> bool:
+def _trusts_machines(rule: str, role: MachineRole) -> bool:
     source = re.search(r'(?: -s| -i|saddr|iif|iifname) "?([^\s"]+)', rule)
     is_narrow = re.search(r"state|icmp|sport", rule, re.IGNORECASE) is not None
     return (
@@ -153,26 +153,26 @@ def _output(host: Host, *command: str) -> str:
 # -- ports ------------------------------------------------------------------------------------------------------------
 
 
-def ports(role: Role, host: Host) -> CheckOutcome:
+def ports(role: MachineRole, host: Host) -> CheckReport:
     """Check that the machine's ports are free before its start, and served afterwards."""
     span = f"{role.port} to {role.port + _TCP_PORTS - 1}"
     if role.is_running:
         served = [*((0, 1, 2, 3) if role.replica else ()), *((4,) if role.node else ())]
         if silent := [str(role.port + offset) for offset in served if _why_closed(role.address, role.port + offset)]:
             what = f"this machine runs, but nothing answers at {role.address} on port {', '.join(silent)}"
-            return CheckOutcome.bad(
+            return CheckReport.bad(
                 what, f"tail {role.folder}/log/*.log  # if its address has changed: qd server --address NEW"
             )
-        return CheckOutcome(f"{span} are served")
+        return CheckReport(f"{span} are served")
     try:
         taken = _taken(role.address, role.port)
     except OSError as error:
-        return CheckOutcome.bad(f"cannot listen at {role.address}: {error.strerror}", "qd server --address ADDRESS")
+        return CheckReport.bad(f"cannot listen at {role.address}: {error.strerror}", "qd server --address ADDRESS")
     if not taken:
-        return CheckOutcome(f"{span} are free")
+        return CheckReport(f"{span} are free")
     free = next((port for port in range(role.port + 10, 65_500, 10)[:100] if not _taken(role.address, port)), "PORT")
     what = ", ".join(f"{protocol} port {port} is used by {_user_of(port)}" for protocol, port in taken)
-    return CheckOutcome.bad(what, f"qd server --port {free}  # or the same with qd join; or stop that program")
+    return CheckReport.bad(what, f"qd server --port {free}  # or the same with qd join; or stop that program")
 
 
 def _taken(address: str, first: int) -> list[tuple[str, int]]:
@@ -198,7 +198,7 @@ def _user_of(port: int) -> str:
     return "another program"
 
 
-def replicas(role: Role, host: Host) -> CheckOutcome:
+def replicas(role: MachineRole, host: Host) -> CheckReport:
     """Check that this machine reaches the ports of the other replicas."""
     offsets = (-1, 0, 1, 2) if role.replica else (-1, 0, 1)  # the join server, clients, HTTP and peers
     defects = []
@@ -211,7 +211,7 @@ def replicas(role: Role, host: Host) -> CheckOutcome:
             defects.append(
                 Defect(what, f"qd doctor  # on {address}; if that finds nothing, check the firewalls between")
             )
-    return CheckOutcome(f"{', '.join(role.replicas)} can be reached", defects)
+    return CheckReport(f"{', '.join(role.replicas)} can be reached", defects)
 
 
 def _why_closed(address: str, port: int) -> str:

@@ -17,7 +17,7 @@ from controlplane.base import subordinate_ids
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.limits import MIB
 from controlplane.base.user_namespaces import find_obstacle
-from controlplane.doctor.check import CheckOutcome, Defect, Host, Role, install_command
+from controlplane.doctor.check import CheckReport, Defect, Host, MachineRole, install_command
 from controlplane.network.commands import NetworkError
 
 __all__ = ["control_groups", "disk", "open_files", "sync_times_s", "uidmap", "user_namespaces"]
@@ -31,40 +31,40 @@ _SYNCS_MAX, _SYNCS_S_MAX = 25, 0.5
 _FREE_BYTES_MIN: Final = 1024 * MIB
 
 
-def user_namespaces(role: Role, host: Host) -> CheckOutcome:
+def user_namespaces(role: MachineRole, host: Host) -> CheckReport:
     """Check that the agent can give containers their own mounts."""
     if host.is_root:
         try:
             host.run("unshare", "--mount", "--propagation=slave", "true")
-            return CheckOutcome("root does not need them")
+            return CheckReport("root does not need them")
         except NetworkError:  # for example, in a container without privileges
             pass
     if (obstacle := find_obstacle()) is None:
-        return CheckOutcome("allowed, also by AppArmor" if host.read("/sys/module/apparmor/parameters/enabled") == "Y"
+        return CheckReport("allowed, also by AppArmor" if host.read("/sys/module/apparmor/parameters/enabled") == "Y"
                        else "allowed; AppArmor is off")  # fmt: skip
-    return CheckOutcome.bad(f"{obstacle.cause}, so pods with images or volumes cannot start", obstacle.remedy)
+    return CheckReport.bad(f"{obstacle.cause}, so pods with images or volumes cannot start", obstacle.remedy)
 
 
-def uidmap(role: Role, host: Host) -> CheckOutcome:
+def uidmap(role: MachineRole, host: Host) -> CheckReport:
     """Check that containers of a plain user can have several users."""
     if host.is_root:
-        return CheckOutcome("root does not need it")
+        return CheckReport("root does not need it")
     if not (why := subordinate_ids.find().why_none):
-        return CheckOutcome("containers can have several users")
+        return CheckReport("containers can have several users")
     effect = "containers have only one user, so images such as postgres and programs such as apt fail"
     if not (host.which("newuidmap") and host.which("newgidmap")):
-        return CheckOutcome.bad(f"the program newuidmap is missing: {effect}", install_command("uidmap", host))
+        return CheckReport.bad(f"the program newuidmap is missing: {effect}", install_command("uidmap", host))
     if "/etc/sub" not in why:
-        return CheckOutcome.bad(f"{effect} ({why})", "fix the user namespaces first, or run the agent as root")
+        return CheckReport.bad(f"{effect} ({why})", "fix the user namespaces first, or run the agent as root")
     ranges = [line.split(":")[1:] for file in ("uid", "gid") for line in host.read(f"/etc/sub{file}").splitlines()]
     ends = [sum(map(int, numbers)) for numbers in ranges if numbers and all(map(str.isdecimal, numbers))]
     first = max([_FIRST_SUBORDINATE_ID, *ends])
     span = f"{first}-{first + subordinate_ids.ID_MAX}"
     fix = f'sudo usermod --add-subuids {span} --add-subgids {span} "$(id -un)"'
-    return CheckOutcome.bad(f"this user has no subordinate IDs: {effect}", fix)
+    return CheckReport.bad(f"this user has no subordinate IDs: {effect}", fix)
 
 
-def control_groups(role: Role, host: Host) -> CheckOutcome:
+def control_groups(role: MachineRole, host: Host) -> CheckReport:
     """Check that the kernel can limit the memory and the processor time of containers."""
     mounts = [line.split() for line in host.read("/proc/self/mounts").splitlines()]
     hierarchies = [(kind, place, options.split(",")) for _, place, kind, options, *_ in mounts if "cgroup" in kind]
@@ -73,10 +73,10 @@ def control_groups(role: Role, host: Host) -> CheckOutcome:
         controllers = host.read(f"{place}/cgroup.controllers").split() if kind == "cgroup2" else options
         found |= {name: (kind, options) for name in _CONTROLLERS if name in controllers}
     if not host.is_root:
-        return CheckOutcome("only root uses them; the agent measures memory itself, and does not limit processor time")
+        return CheckReport("only root uses them; the agent measures memory itself, and does not limit processor time")
     if not hierarchies:
         what = "none are mounted, so the processor time of containers is not limited"
-        return CheckOutcome.bad(what, "sudo mount -t cgroup2 none /sys/fs/cgroup")
+        return CheckReport.bad(what, "sudo mount -t cgroup2 none /sys/fs/cgroup")
     if missing := [name for name in _CONTROLLERS if name not in found]:
         words = " ".join(f"cgroup_enable={name}" for name in missing)
         fix = (
@@ -84,25 +84,25 @@ def control_groups(role: Role, host: Host) -> CheckOutcome:
             if host.read("/boot/firmware/cmdline.txt")
             else f"add `{words}` to the kernel's command line in /etc/default/grub, then: sudo update-grub; sudo reboot"
         )
-        return CheckOutcome.bad(f"the kernel does not limit {' and '.join(missing)} for containers", fix)
+        return CheckReport.bad(f"the kernel does not limit {' and '.join(missing)} for containers", fix)
     if any("ro" in options for _, options in found.values()):
         what = "they are read-only, so the processor time of containers is not limited"
-        return CheckOutcome.bad(what, "start this container with `docker run --privileged`")
-    return CheckOutcome(f"version {2 if found['memory'][0] == 'cgroup2' else 1}, with memory and cpu")
+        return CheckReport.bad(what, "start this container with `docker run --privileged`")
+    return CheckReport(f"version {2 if found['memory'][0] == 'cgroup2' else 1}, with memory and cpu")
 
 
-def open_files(role: Role, host: Host) -> CheckOutcome:
+def open_files(role: MachineRole, host: Host) -> CheckReport:
     """Check the hard limit of open files. Replicas and agents raise the soft limit themselves."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard == resource.RLIM_INFINITY or hard >= _OPEN_FILES_MIN:
-        return CheckOutcome("no limit" if hard == resource.RLIM_INFINITY else f"up to {hard:,}")
-    return CheckOutcome.bad(
+        return CheckReport("no limit" if hard == resource.RLIM_INFINITY else f"up to {hard:,}")
+    return CheckReport.bad(
         f"the hard limit of {hard:,} open files (ulimit -Hn) is too low for many watches, connections or pods",
         "sudo prlimit --pid $$ --nofile=524288:524288",
     )
 
 
-def disk(role: Role, host: Host, clock: Clock | None = None) -> CheckOutcome:
+def disk(role: MachineRole, host: Host, clock: Clock | None = None) -> CheckReport:
     """Check that the data directory is writable, durable, large enough and fast."""
     folder = next(one for one in (role.folder.absolute(), *role.folder.absolute().parents) if one.is_dir())
     move = "qd --folder DIR local up" if role.is_local else "qd server --data-dir DIR"
@@ -115,12 +115,12 @@ def disk(role: Role, host: Host, clock: Clock | None = None) -> CheckOutcome:
     try:
         times_s = sync_times_s(folder, clock or SystemClock())
     except OSError as error:
-        return CheckOutcome(defects=[*defects, Defect(f"cannot write to {folder}: {error.strerror}", move)])
+        return CheckReport(defects=[*defects, Defect(f"cannot write to {folder}: {error.strerror}", move)])
     speed = f"a sync in {folder} takes {1000 * median(times_s):.1f} ms"
     if role.replica and median(times_s) > _SYNC_S_MAX:
         what = f"{speed}; every write waits for one, and more than {1000 * _SYNC_S_MAX:g} ms can cause elections"
         defects.append(Defect(what, f"{move}  # on an SSD that nothing else keeps busy"))
-    return CheckOutcome(f"{speed}; {free / 1024 / MIB:.0f} GiB are free", defects)
+    return CheckReport(f"{speed}; {free / 1024 / MIB:.0f} GiB are free", defects)
 
 
 def sync_times_s(folder: Path, clock: Clock) -> list[float]:

@@ -34,8 +34,8 @@ AFTER = {
     "flood": ["tenant"], "crowd": ["tenant"], "disconnect": ["tenant", "crowd"],
     "kubelet-kill": ["kubelet-add"], "kubelet-cut-off": ["kubelet-add"],
 }  # fmt: skip
-#: Causes that a busy machine has without any fault, and the gap that `snapshot-cut` may leave in the archive.
-UNRELATED = {"replica_slow", "archive_gap"}
+#: A busy machine has these causes without any fault.
+UNRELATED = {"replica_slow", "link_slow"}
 
 
 @pytest.fixture(scope="module")

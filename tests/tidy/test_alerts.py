@@ -38,7 +38,7 @@ def test_every_cause_of_the_diagnosis_has_an_alert() -> None:
     own = {
         "no_leader": "NoLeader", "states_differ": "StatesDiffer", "store_nearly_full": "StoreNearlyFull",
         "replica_slow": "LoopSlow", "requests_refused": "RequestsRefused", "inbox_drops": "InboxDrops",
-        "archive_behind": "ArchiveBehind", "archive_gap": "ArchiveGap", "nodes_silent": "NodesSilent",
+        "archive_behind": "ArchiveBehind", "nodes_silent": "NodesSilent",
         "certificate_expires": "CertificateExpires", "certificate_refused": "CertificateNotTaken",
     }  # fmt: skip
     rules = {rule["alert"]: rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]}

@@ -315,6 +315,17 @@ function showCallers({ replicas }) {
   });
 }
 
+/** Show the recovery points of the backups, and the last restore trials. */
+function showBackups({ backups = {} }) {
+  const facts = Object.entries(backups);
+  at("backups").hidden = facts.length === 0;
+  sync(at("backups").querySelector("ul"), facts, {
+    key: ([heading]) => heading,
+    create: ([heading]) => make("li", {}, make("b", {}, `${heading}:`), " ", make("span")),
+    update: (item, [, text]) => say(item.querySelector("span"), text),
+  });
+}
+
 /** Show the other local processes: members of etcd if it is the store, and processes that have not joined yet. */
 function showOthers({ machine, replicas, nodes }) {
   const shown = new Set([...(replicas.rows ?? []), ...nodes.rows].map((row) => row.name));
@@ -401,7 +412,7 @@ function showServices({ services, access }) {
 
 const SECTIONS = [
   showServing, showProblems, showAccess, showActions, showLinks, showRun, showCurves, showReplicas, showCallers, showOthers,
-  showNodes, showServices, ({ events }) => showEvents(at("events"), events),
+  showBackups, showNodes, showServices, ({ events }) => showEvents(at("events"), events),
 ];
 
 function draw() {

@@ -218,6 +218,7 @@ async def test_a_dead_replica_shows_as_down_and_the_majority_names_the_leader(cl
 async def test_status_check_exits_with_1_exactly_if_a_problem_is_marked(cluster: Cluster) -> None:
     code, out, _ = await qd(cluster, "status", "--check")
     assert (code, "\n! " in out) == (0, False)
+    assert "backups: no copy outside the cluster" in out
     with_dead = [*cluster.endpoints, cluster.dead]
     code, out, _ = await qd(cluster, "status", "--check", endpoints=with_dead)
     assert (code, f"\n! Replica {cluster.dead}: does not answer" in out) == (1, True)

@@ -89,6 +89,7 @@ def _check_problems(window: Browser) -> None:
     assert "ended with exit code 3" in problems
     assert " since " in problems
     assert "`qd logs db-1 -n default --previous` shows why it ended" in problems
+    window.until("return document.querySelector('#backups').innerText.includes('qd backup enable PLACE')")
     callers = "return [...document.querySelectorAll('#callers td')].map((cell) => cell.textContent)"
     assert window.run(callers) == [MARKUP, "list pods", "9", "5", "7 %"]
     window.click("#problems [data-key='default/db-1']")

@@ -9,7 +9,7 @@ from controlplane.diagnosis.readings import of_link, of_readings
 NOW_S, DAY_S = 1_700_000_000, 86_400
 LAG, EXPIRY = "quarterdeck_loop_lag_seconds_bucket", "quarterdeck_certificate_expiry_timestamp_seconds"
 SIZE, QUOTA = ("etcd_mvcc_db_total_size_in_bytes", ""), ("etcd_server_quota_backend_bytes", "")
-GAPS, RELOADS = ("quarterdeck_archive_gaps_total", ""), "quarterdeck_certificate_reloads_total"
+RELOADS = "quarterdeck_certificate_reloads_total"
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,6 @@ GAPS, RELOADS = ("quarterdeck_archive_gaps_total", ""), "quarterdeck_certificate
         ({(EXPIRY, "ca"): NOW_S + 3 * DAY_S}, ["certificate_expires"]),
         ({(RELOADS, "refused"): 1}, ["certificate_refused"]),
         ({(RELOADS, "refused"): 1, (RELOADS, "taken"): 1}, []),
-        ({GAPS: 1}, ["archive_gap"]),
         ({("quarterdeck_integrity_differences_total", ""): 1}, ["states_differ"]),
         ({("quarterdeck_node_eviction_brake", ""): 1}, ["nodes_silent"]),
         ({("quarterdeck_raft_inbox_dropped_total", ""): 7}, ["inbox_drops"]),
@@ -33,7 +32,7 @@ def test_a_reading_after_a_quiet_time(reading: dict[tuple[str, str], float], cau
 
 
 def test_old_events_and_a_slow_start_are_no_problems() -> None:
-    assert list(of_readings("r1", [{GAPS: 1}] * 20, NOW_S)) == []
+    assert list(of_readings("r1", [{(RELOADS, "refused"): 1}] * 20, NOW_S)) == []
     assert list(of_readings("r1", [{}, {(LAG, "+Inf"): 5}], NOW_S)) == []
 
 

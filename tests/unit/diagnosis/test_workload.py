@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controlplane.diagnosis.workload import CrashOnsets, of_nodes, of_pods
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from tests.unit.console.rig import node, pod
+from tests.unit.console.rig import crashing, node, pod
 
 START_S = 1_700_000_000
 
@@ -38,11 +38,19 @@ def test_a_broken_pod_network_is_a_problem_of_a_ready_node_and_a_cordon_is_none(
 
 def test_a_crashing_pod_is_a_problem_also_in_the_moment_in_which_it_runs() -> None:
     """Regression: it counted as Running."""
-    crashing = restarting(3, START_S + 60, is_running=True)
-    (found,) = of_pods([crashing], (START_S + 61) * 1000)
+    looping = restarting(3, START_S + 60, is_running=True)
+    (found,) = of_pods([looping], (START_S + 61) * 1000)
     assert (found.cause, found.status) == ("pod_crashing", "CrashLoopBackOff")
-    assert of_pods([crashing], (START_S + 120) * 1000) == []
+    assert of_pods([looping], (START_S + 120) * 1000) == []
     assert of_pods([restarting(3, START_S + 9_000, is_running=True, ran_s=3_000)], (START_S + 9_001) * 1000) == []
+
+
+def test_a_pod_that_was_replaced_because_its_node_shut_down_is_no_problem() -> None:
+    ended = crashing("web-1", "node-1", owner="web", at_s=START_S)
+    ended.status.phase = "Failed"
+    assert len(of_pods([ended], START_S * 1000)) == 1
+    ended.status.reason = "Terminated"
+    assert of_pods([ended], START_S * 1000) == []
 
 
 def test_since_of_a_pod_that_has_always_crashed_is_its_start() -> None:
@@ -55,8 +63,8 @@ def test_since_of_a_pod_that_has_always_crashed_is_its_start() -> None:
 def test_since_of_an_old_pod_stays_at_its_first_crash_until_it_runs_for_a_while() -> None:
     onsets, first_s = CrashOnsets(), START_S + 86_400
 
-    def since(crashing: Pod, now_s: int) -> list[int | None]:
-        return [one.since_ms for one in of_pods([crashing], now_s * 1000, onsets.update([crashing], now_s * 1000))]
+    def since(looping: Pod, now_s: int) -> list[int | None]:
+        return [one.since_ms for one in of_pods([looping], now_s * 1000, onsets.update([looping], now_s * 1000))]
 
     for restarts, after_s, is_running in ((1, 0, False), (2, 20, True), (2, 21, False), (3, 60, False)):
         at_s = first_s + after_s

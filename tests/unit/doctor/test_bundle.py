@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from controlplane.base.errors import ConfigError
 from controlplane.cli import bundle, doctor
 from controlplane.cli.common import CliSettings
-from controlplane.doctor.check import CheckOutcome
+from controlplane.doctor.check import CheckReport
 from controlplane.doctor.redaction import Redactor
 from controlplane.local.pki import Pki
 from controlplane.machine.settings import MachineSettings
@@ -61,7 +61,7 @@ def test_a_machine_that_is_down_gives_a_bundle_without_keys_and_tokens(tmp_path:
     monkeypatch.setattr(bundle, "_metrics_at", lambda _: "up 1")
     monkeypatch.setattr(bundle, "_LOG_BYTES_MAX", 100)
     monkeypatch.setattr(doctor, "role_of_machine", lambda *_: None)
-    monkeypatch.setattr(doctor, "check_up", lambda *_: iter([("disk", CheckOutcome.bad("it is slow", "buy another"))]))
+    monkeypatch.setattr(doctor, "check_up", lambda *_: iter([("disk", CheckReport.bad("it is slow", "buy another"))]))
 
     assert CliRunner().invoke(doctor.doctor, ["--data-dir", str(folder)], obj=CliSettings()).exit_code == 1
     result = CliRunner().invoke(doctor.doctor, ["--data-dir", str(folder), "--bundle", str(file)], obj=CliSettings())

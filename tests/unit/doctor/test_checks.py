@@ -15,7 +15,7 @@ from controlplane.base import subordinate_ids
 from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.base.user_namespaces import explain
 from controlplane.doctor import checkup, clock, network, system
-from controlplane.doctor.check import CheckOutcome, Host, Role
+from controlplane.doctor.check import CheckReport, Host, MachineRole
 from controlplane.local.pki import Pki
 from controlplane.network.commands import NetworkError
 
@@ -61,17 +61,17 @@ def host(
     return Host(is_root, root, run, lambda name: name if name in programs.split() else None)
 
 
-def fixes(checked: CheckOutcome) -> list[str]:
+def fixes(checked: CheckReport) -> list[str]:
     return [defect.fix for defect in checked.defects]
 
 
 def test_apparmors_restriction_is_named_with_its_sysctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ubuntu = host(tmp_path, {"proc/sys/kernel/apparmor_restrict_unprivileged_userns": "1"}, is_root=False)
     monkeypatch.setattr(system, "find_obstacle", lambda: explain(tmp_path / "proc/sys"))
-    (defect,) = system.user_namespaces(Role(tmp_path), ubuntu).defects
+    (defect,) = system.user_namespaces(MachineRole(tmp_path), ubuntu).defects
     assert "AppArmor" in defect.what
     assert "sysctl -w kernel.apparmor_restrict_unprivileged_userns=0" in defect.fix
-    assert not system.user_namespaces(Role(tmp_path), host(tmp_path, outputs={"unshare": ""})).defects
+    assert not system.user_namespaces(MachineRole(tmp_path), host(tmp_path, outputs={"unshare": ""})).defects
 
 
 def test_missing_subordinate_ids_get_a_package_or_a_free_range(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -83,7 +83,9 @@ def test_missing_subordinate_ids_get_a_package_or_a_free_range(tmp_path: Path, m
         ("dnf", "sudo dnf install shadow-utils"),
         ("newuidmap newgidmap", 'sudo usermod --add-subuids 265536-331071 --add-subgids 265536-331071 "$(id -un)"'),
     ):
-        assert fixes(system.uidmap(Role(tmp_path), host(tmp_path, files, programs=programs, is_root=False))) == [fix]
+        assert fixes(system.uidmap(MachineRole(tmp_path), host(tmp_path, files, programs=programs, is_root=False))) == [
+            fix
+        ]
 
 
 @pytest.mark.parametrize(
@@ -98,36 +100,36 @@ def test_missing_subordinate_ids_get_a_package_or_a_free_range(tmp_path: Path, m
 )
 def test_control_groups(tmp_path: Path, mounts: str, controllers: str, fix: str | None) -> None:
     machine = host(tmp_path, {"proc/self/mounts": mounts, "sys/fs/cgroup/cgroup.controllers": controllers})
-    found = fixes(system.control_groups(Role(tmp_path), machine))
+    found = fixes(system.control_groups(MachineRole(tmp_path), machine))
     assert [fix in one for one in found] == ([True] if fix else [])
 
 
 def test_only_a_low_hard_limit_of_open_files_is_a_problem(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for limits, count in (((1024, 524_288), 0), ((1024, 4096), 1)):
         monkeypatch.setattr(resource, "getrlimit", lambda _, limits=limits: limits)
-        assert len(system.open_files(Role(tmp_path), host(tmp_path)).defects) == count
+        assert len(system.open_files(MachineRole(tmp_path), host(tmp_path)).defects) == count
 
 
 def test_a_slow_disk_is_named_with_its_latency_and_no_file_is_left(tmp_path: Path, monkeypatch) -> None:
     time = ManualClock()
     monkeypatch.setattr(system.os, "fdatasync", lambda _: time.advance(0.04))
-    found = system.disk(Role(tmp_path / "not" / "yet", is_local=True), host(tmp_path), time)
+    found = system.disk(MachineRole(tmp_path / "not" / "yet", is_local=True), host(tmp_path), time)
     assert "takes 40.0 ms" in found.defects[-1].what
     assert not list(tmp_path.iterdir())
 
 
 def test_forwarding_is_a_problem_if_it_is_off_while_pods_run_or_a_file_turns_it_off(tmp_path: Path) -> None:
     fresh = host(tmp_path, {"proc/sys/net/ipv4/ip_forward": "0"})
-    assert fixes(network.forwarding(Role(tmp_path, pods=PODS), fresh)) == []
-    running = Role(tmp_path, pods=PODS, is_running=True)
+    assert fixes(network.forwarding(MachineRole(tmp_path, pods=PODS), fresh)) == []
+    running = MachineRole(tmp_path, pods=PODS, is_running=True)
     assert fixes(network.forwarding(running, fresh)) == ["sudo sysctl -w net.ipv4.ip_forward=1"]
     hardened = host(tmp_path, {"etc/sysctl.d/50-hard.conf": "net.ipv4.ip_forward = 0"}, programs="apt-get ip")
-    assert fixes(network.forwarding(Role(tmp_path, pods=PODS), hardened)) == [
+    assert fixes(network.forwarding(MachineRole(tmp_path, pods=PODS), hardened)) == [
         "sudo apt-get install nftables",
         "sudo sed -i '/ip_forward/d' /etc/sysctl.d/50-hard.conf",
     ]
     overruled = host(tmp_path, {"etc/sysctl.d/99-mine.conf": "net.ipv4.ip_forward=1"})
-    assert fixes(network.forwarding(Role(tmp_path, pods=PODS), overruled)) == []
+    assert fixes(network.forwarding(MachineRole(tmp_path, pods=PODS), overruled)) == []
 
 
 @pytest.mark.parametrize(
@@ -143,12 +145,12 @@ def test_forwarding_is_a_problem_if_it_is_off_while_pods_run_or_a_file_turns_it_
     ],
 )
 def test_ports_that_iptables_closes(tmp_path: Path, rules: str, expected: list[str]) -> None:
-    assert fixes(network.firewall(Role(tmp_path), host(tmp_path, outputs={"iptables": rules}))) == expected
+    assert fixes(network.firewall(MachineRole(tmp_path), host(tmp_path, outputs={"iptables": rules}))) == expected
 
 
 def test_ports_that_nftables_closes(tmp_path: Path) -> None:
     outputs = {"nft list tables": "table inet filter", "nft list table": NFT % "tcp dport { 22, 7409-7414 } accept"}
-    assert fixes(network.firewall(Role(tmp_path), host(tmp_path, outputs=outputs))) == [
+    assert fixes(network.firewall(MachineRole(tmp_path), host(tmp_path, outputs=outputs))) == [
         "sudo nft insert rule inet filter input udp dport 7409-7410 accept"
     ]
 
@@ -156,7 +158,7 @@ def test_ports_that_nftables_closes(tmp_path: Path) -> None:
 def test_a_used_port_is_named_with_its_program_and_a_free_port(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-        (defect,) = network.ports(Role(tmp_path, address="127.0.0.1", port=port - 1), host(tmp_path)).defects
+        (defect,) = network.ports(MachineRole(tmp_path, address="127.0.0.1", port=port - 1), host(tmp_path)).defects
     assert f"TCP port {port} is used by " in defect.what
     assert defect.fix.startswith("qd server --port ")
 
@@ -171,7 +173,7 @@ def test_a_clock_that_differs_from_a_replicas_or_has_no_time_server_is_named(tmp
     with HTTPServer(("127.0.0.1", 0), Late) as replica:
         serving = threading.Thread(target=replica.handle_request)
         serving.start()
-        role = Role(tmp_path, replicas=[f"127.0.0.1:{replica.server_port - 1}"])
+        role = MachineRole(tmp_path, replicas=[f"127.0.0.1:{replica.server_port - 1}"])
         ahead, drifting = clock.wall_clock(role, host(tmp_path, outputs={"timedatectl": "no\n"})).defects
         serving.join()
     assert "s ahead of that of 127.0.0.1" in ahead.what
@@ -180,18 +182,18 @@ def test_a_clock_that_differs_from_a_replicas_or_has_no_time_server_is_named(tmp
 
 def test_certificates_that_are_not_valid_yet_are_named(tmp_path: Path) -> None:
     Pki.create(tmp_path / "pki")
-    assert not clock.certificates(Role(tmp_path), host(tmp_path)).defects
-    found = clock.certificates(Role(tmp_path), host(tmp_path), ManualClock(wall_ms=1_000_000))
+    assert not clock.certificates(MachineRole(tmp_path), host(tmp_path)).defects
+    found = clock.certificates(MachineRole(tmp_path), host(tmp_path), ManualClock(wall_ms=1_000_000))
     assert ["certs renew" in fix for fix in fixes(found)] == [True, True]
 
 
 def test_a_check_that_fails_is_a_warning_and_the_others_still_run(tmp_path: Path, monkeypatch) -> None:
-    def broken(*_: object) -> CheckOutcome:
+    def broken(*_: object) -> CheckReport:
         raise OSError("no such luck")
 
     monkeypatch.setattr(system, "uidmap", broken)
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, 1024))
-    said = "\n".join(checkup.warnings(Role(tmp_path, is_local=True), host(tmp_path, outputs={"unshare": ""})))
+    said = "\n".join(checkup.warnings(MachineRole(tmp_path, is_local=True), host(tmp_path, outputs={"unshare": ""})))
     assert "warning: uidmap: the check has failed: no such luck" in said
     assert "warning: open files: the hard limit of 1,024" in said
     assert "to fix this: sudo prlimit" in said
