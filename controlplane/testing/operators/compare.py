@@ -13,6 +13,7 @@ from typing import Final
 from controlplane.testing.operators.faults import Fault, FaultPoint
 from controlplane.testing.operators.fields import shown
 from controlplane.testing.operators.records import Discrepancy, ObjectName, OperatorCall, StepState, TrialRecord
+from controlplane.testing.operators.records import DiscrepancyRank as Rank
 
 __all__ = ["RightOutcome", "label_of"]
 
@@ -111,7 +112,9 @@ class RightOutcome:
                     is_more = is_more and what == "deleted" and self._destroys(name, step, references[0], calls)
                 if is_more or is_less:
                     text = f"{label_of(name)} is {what} {_times(counts[name])} instead of {_times(high)}"
-                    rank = (3 if name in own else 6) + (what == "created")
+                    rank = (
+                        Rank.SIDE_EFFECT if name not in own else Rank.DELETIONS if what == "deleted" else Rank.CREATIONS
+                    )
                     yield name, Discrepancy(rank, f"{label_of(name)} {what}", text, is_final=is_more)
 
     def _destroys(self, name: ObjectName, step: int, right: StepState, calls: Sequence[OperatorCall]) -> bool:
@@ -142,7 +145,7 @@ def _of_object(name: ObjectName, found: _Fields, expected: list[_Fields], is_dir
             text = f"there are {count} of {label} instead of {right}"
         else:
             text = f"{label} is left over" if count else f"{label} is missing"
-        yield Discrepancy(1 if is_direct else 5, f"{label} exists", text)
+        yield Discrepancy(Rank.OBJECT if is_direct else Rank.SIDE_EFFECT, f"{label} exists", text)
         return
     random_keys = _with_random_keys(expected)
     for path in sorted({*found, *expected[0]}):
@@ -154,7 +157,8 @@ def _of_object(name: ObjectName, found: _Fields, expected: list[_Fields], is_dir
         if is_stable or (not values and all(wanted)):
             was, want = _values(values), _values(wanted[0])
             text = f"{path} of {label} is " + (f"{was} instead of {want}" if was != want else "different")
-            yield Discrepancy(2 if is_direct or path.startswith("spec.") else 5, f"{label} {path}", text)
+            is_cause = (is_direct or path.startswith("spec.")) and "<time>" not in was + want
+            yield Discrepancy(Rank.FIELD if is_cause else Rank.SIDE_EFFECT, f"{label} {path}", text)
 
 
 def _with_random_keys(expected: list[_Fields]) -> tuple[str, ...]:

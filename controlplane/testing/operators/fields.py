@@ -6,6 +6,7 @@ import hashlib
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import lru_cache
 from typing import Any, Final
 
 from controlplane.kube.encoding.values import at
@@ -36,6 +37,8 @@ _POD_OWNERS: Final = ("ReplicaSet", "StatefulSet", "DaemonSet", "Job", "Replicat
 #: The status of built-in kinds is the work of Kubernetes' controllers. Only its outcome is compared.
 _OUTCOMES: Final = ("phase", "readyReplicas", "succeeded", "failed", "capacity")
 _SHOWN_CHARS_MAX: Final = 120
+#: The whole state is masked after each change, and nearly all of its texts are the same as before.
+_CACHED_MAX: Final = 50_000
 
 
 class IgnoreRules:
@@ -56,6 +59,8 @@ class IgnoreRules:
     def filter(self, name: ObjectName, fields: dict[str, str]) -> dict[str, str]:
         """Return the fields that are not ignored."""
         paths = [one for one in self._paths(name) if one is not None]
+        if not paths:
+            return fields
         return {path: value for path, value in fields.items() if not any(one.fullmatch(path) for one in paths)}
 
     def _paths(self, name: ObjectName) -> list[re.Pattern[str] | None]:
@@ -134,14 +139,24 @@ def masked(fields: Mapping[str, str], describe_uid: Callable[[str], str]) -> dic
     """Replace times, addresses, uids and revisions, which differ between correct runs."""
 
     def mask(text: str) -> str:
-        text = _UID.sub(lambda found: describe_uid(found[0]), text)
-        for pattern, replacement in _MASKS:
-            text = pattern.sub(replacement, text)
-        return text
+        text, has_uid = _masked_text(text)
+        return _UID.sub(lambda found: describe_uid(found[0]), text) if has_uid else text
 
-    return {
-        mask(path): mask(value) for path, value in fields.items() if value.startswith("<") or not _HISTORY.search(path)
-    }
+    return {mask(path): mask(value) for path, value in fields.items() if value[0] == "<" or not _is_history(path)}
+
+
+@lru_cache(maxsize=_CACHED_MAX)
+def _masked_text(text: str) -> tuple[str, bool]:
+    """Mask everything but uids, and say whether there are any."""
+    parts = re.split(f"({_UID.pattern})", text)
+    for pattern, replacement in _MASKS:
+        parts[::2] = [pattern.sub(replacement, part) for part in parts[::2]]
+    return "".join(parts), len(parts) > 1
+
+
+@lru_cache(maxsize=_CACHED_MAX)
+def _is_history(path: str) -> bool:
+    return _HISTORY.search(path) is not None
 
 
 def shown(value: str) -> str:

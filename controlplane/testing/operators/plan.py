@@ -87,7 +87,9 @@ def _at_writes(
         rating *= 0.7 if call.resource.endswith("/status") else 1
         first = 3 if number == 0 else 1
         yield rating * first * (0.3 if number == len(writes) - 1 else 1), at._replace(fault=Fault.CRASH)
-        yield rating, at._replace(fault=Fault.LOST_ANSWER)
+        is_stored = not call.resource.endswith("/exec")
+        if is_stored:
+            yield rating, at._replace(fault=Fault.LOST_ANSWER)
         yield max(rating, 1.5), at._replace(fault=Fault.REFUSED, option="500")
         yield rating / 10, at._replace(fault=Fault.REFUSED, option="429")
         if call.verb == "update":  # the API server itself retries other writes after a conflict
@@ -97,7 +99,7 @@ def _at_writes(
             yield rating, at._replace(fault=Fault.LAGGING_WATCH)
         if step.step:
             yield first, at._replace(fault=Fault.RESTORE)
-        if step.step and run.has_lock and not call.resource.endswith("/exec"):
+        if step.step and run.has_lock and is_stored:
             yield 0.5, at._replace(fault=Fault.TWO_LEADERS)
             # No operator can keep a late creation from outliving the next step's cleanup.
             if call.verb != "create" and step.step < run.last_step:

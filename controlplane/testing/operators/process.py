@@ -49,7 +49,7 @@ class OperatorProcess:
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
-                    start_new_session=True,
+                    process_group=0,
                 )
         except OSError as error:
             raise ConfigError(f"cannot start the operator {self._command[0]}: {error.strerror}") from None

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 
 from controlplane.api.stored.storage import REGISTRY
@@ -21,6 +23,17 @@ _PREFIX: Final = REGISTRY.encode()
 _NEVER_COMPARED: Final = (_PREFIX + b"events/", _PREFIX + b"leases/")
 #: These kinds show what the operator has caused. Other objects are compared only if it or the user has written them.
 _EFFECTS: Final = ("Pod", "PersistentVolumeClaim")
+
+
+@dataclass
+class _Version:
+    manifest: Manifest
+    name: ObjectName
+    ignore: IgnoreRules
+
+    @cached_property
+    def fields(self) -> dict[str, str]:
+        return self.ignore.filter(self.name, flat_fields(self.manifest))
 
 
 class StoreRecorder:
@@ -41,7 +54,7 @@ class StoreRecorder:
         self.written: set[ObjectName] = set()
         self.rewrites = Counter[ObjectName]()
         self.changes: list[StoredChange] = []
-        self._objects: dict[bytes, tuple[Manifest, dict[str, str]]] = {}
+        self._objects: dict[bytes, _Version] = {}
         self._created: list[ObjectName] = []
         self._deleted: list[ObjectName] = []
         self._kinds_by_uid: dict[str, str] = {}
@@ -72,7 +85,7 @@ class StoreRecorder:
     async def reload(self) -> None:
         """Read all objects again, after a restore."""
         answer = await self._replicas.one().app.kv.range(etcd.RangeRequest(key=_PREFIX, range_end=_PREFIX + b"\xff"))
-        self._dead |= {manifest["metadata"]["uid"] for manifest, _ in self._objects.values()}
+        self._dead |= {one.manifest["metadata"]["uid"] for one in self._objects.values()}
         self._objects.clear()
         self.revision = answer.header.revision
         for entry in answer.kvs:
@@ -81,16 +94,13 @@ class StoreRecorder:
 
     def objects(self) -> list[Manifest]:
         """Return the objects that are compared."""
-        return [manifest for manifest, _ in self._objects.values() if self._counts(name_of(manifest))]
-
-    def is_dead(self, uid: str) -> bool:
-        return uid in self._dead
+        return [one.manifest for one in self._objects.values() if self._counts(one.name)]
 
     def state(self) -> StepState:
         objects = [
-            ComparedObject(name, masked(fields, self._describe_uid), name in self.written)
-            for manifest, fields in self._objects.values()
-            if self._counts(name := name_of(manifest))
+            ComparedObject(one.name, masked(one.fields, self._describe_uid), one.name in self.written)
+            for one in self._objects.values()
+            if self._counts(one.name)
         ]
         return StepState(objects, list(filter(self._counts, self._created)), list(filter(self._counts, self._deleted)))
 
@@ -108,14 +118,17 @@ class StoreRecorder:
             self._stillborn.add(uid)
         if what != "changed" and uid not in self._stillborn:
             (self._created if what == "created" else self._deleted).append(name)
-        fields = {}
+        after = _Version(manifest, name, self._ignore)
         if what == "deleted":
             self._dead.add(uid)
         else:
             self._dead.discard(uid)
-            fields = self._ignore.filter(name, flat_fields(manifest))
-            self._objects[key] = manifest, fields
-        if name in self.written and self._counts(name) and (before is None or before[1] != fields):
+            self._objects[key] = after
+        if (
+            name in self.written
+            and self._counts(name)
+            and (what != "changed" or not before or before.fields != after.fields)
+        ):
             self.rewrites[name] += 1
         is_terminating = what == "changed" and "deletionTimestamp" in metadata
         self.changes.append(

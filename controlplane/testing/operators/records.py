@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from controlplane.testing.operators.faults import FaultPoint
@@ -11,6 +12,7 @@ from controlplane.testing.operators.scenario import Manifest, Scenario
 __all__ = [
     "ComparedObject",
     "Discrepancy",
+    "DiscrepancyRank",
     "ObjectName",
     "OperatorCall",
     "OperatorSetup",
@@ -120,11 +122,25 @@ class StepState(NamedTuple):
         return cls(objects, [ObjectName(*one) for one in row[1]], [ObjectName(*one) for one in row[2]])
 
 
+class DiscrepancyRank(IntEnum):
+    """Reports begin with the lowest rank, which says most about the cause."""
+
+    SYMPTOM = 0
+    OBJECT = 1
+    FIELD = 2
+    DELETIONS = 3
+    CREATIONS = 4
+    #: The condition of a wait is false.
+    WAIT = 5
+    #: It probably follows from another discrepancy.
+    SIDE_EFFECT = 6
+
+
 class Discrepancy(NamedTuple):
     """Something that is wrong at the end of a step.
 
     Attributes:
-        rank: lower ranks say more about the cause.
+        rank: a DiscrepancyRank.
         key: is equal in trials that went wrong in the same way.
         text: a clause without a full stop.
         is_final: waiting cannot repair it.

@@ -16,6 +16,7 @@ from controlplane.testing.operators.fields import IgnoreRules
 from controlplane.testing.operators.process import OperatorProcess
 from controlplane.testing.operators.recorder import StoreRecorder
 from controlplane.testing.operators.records import Discrepancy, OperatorCall, StepState, TimelineMark
+from controlplane.testing.operators.records import DiscrepancyRank as Rank
 from controlplane.testing.operators.relay import OperatorRelay
 from controlplane.testing.operators.user import ScenarioUser
 from controlplane.testing.site import InProcessCluster
@@ -206,7 +207,10 @@ class OperatorRig:
     def _restless(self) -> list[Discrepancy]:
         return [
             Discrepancy(
-                0, "restless", f"the operator never becomes quiet: {label_of(name)} keeps changing", False, False
+                Rank.SYMPTOM,
+                "restless",
+                f"the operator never becomes quiet: {label_of(name)} keeps changing",
+                is_relative=False,
             )
             for name, count in self.recorder.rewrites.most_common(1)
             if count >= _RESTLESS_CHANGES

@@ -10,7 +10,6 @@ import asyncio
 import dataclasses
 import math
 from collections.abc import Callable, Collection, Coroutine, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -20,6 +19,7 @@ from controlplane.testing.operators.compare import RightOutcome
 from controlplane.testing.operators.faults import Fault, FaultPoint
 from controlplane.testing.operators.plan import in_order, points_of
 from controlplane.testing.operators.records import Discrepancy, OperatorSetup, TrialOrder, TrialRecord
+from controlplane.testing.operators.records import DiscrepancyRank as Rank
 from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
 from controlplane.testing.operators.role import permissions_in
 from controlplane.testing.operators.samples import finishing_scenario
@@ -93,12 +93,13 @@ class OperatorSweep:
         began_s = clock.monotonic()
         try:
             async with trial_workers(self._options.setup, self._options.jobs) as self._workers:
+                self._budget = asyncio.timeout(self._options.budget_s - (clock.monotonic() - began_s))
                 try:
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(
-                            self._options.budget_s - clock.monotonic() + began_s
-                        ) as self._budget:
-                            await self._sweep()
+                    async with self._budget:
+                        await self._sweep()
+                except TimeoutError:
+                    if not self._budget.expired():
+                        raise
                 finally:
                     await self._cancel_all()
         finally:
@@ -194,7 +195,7 @@ class OperatorSweep:
                 check(record.objects)
             except AssertionError as error:
                 text = f"the check fails: {str(error).partition(chr(10))[0]}"
-                record.discrepancies = [Discrepancy(0, "check", text, is_final=True, is_relative=False)]
+                record.discrepancies = [Discrepancy(Rank.SYMPTOM, "check", text, is_final=True, is_relative=False)]
         return record
 
     # -- without faults ------------------------------------------------------------------------------------------------
@@ -202,15 +203,17 @@ class OperatorSweep:
     async def _probe(self, scenario: Scenario) -> None:
         """Start the operator once, and find out whether several copies can run side by side."""
         start = dataclasses.replace(scenario, steps=())
-        ports = _usable(await self._run(start), "").ports
-        if not ports or self._workers.jobs == 1:
+        first = await self._run(start)
+        if not first.error and (not first.ports or self._workers.jobs == 1):
             return
+        if "in use" not in first.log.lower():  # otherwise another program may have its port
+            _usable(first, "")
         self._isolated = True
         if problem := (await self._run(start)).error:
             self._isolated, self._workers.jobs = False, 1
             self.result.notes.append(
-                f"Trials ran one at a time, because the operator listens on port {ports[0]} and does not run in a "
-                f"network of its own ({problem}). Switch its ports off to test faster."
+                f"Trials ran one at a time, because the operator listens on port {_usable(first, '').ports[0]} and "
+                f"does not run in a network of its own ({problem}). Switch its ports off to test faster."
             )
 
     async def _learn(self, scenario: Scenario) -> None:
@@ -235,7 +238,7 @@ class OperatorSweep:
     def _reject(self, scenario: Scenario, runs: list[TrialRecord]) -> None:
         """Report a scenario that goes wrong without faults."""
         first = runs[0]
-        if all(one.rank == 4 for one in first.discrepancies):
+        if all(one.rank == Rank.WAIT for one in first.discrepancies):
             step = scenario.describe_step(first.last_step)
             problem = f"scenario {scenario.name}: the wait after {step} does not end, even without faults"
             _usable(dataclasses.replace(first, error=first.discrepancies[0].text), f"{problem}: ")

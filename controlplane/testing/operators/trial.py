@@ -21,6 +21,7 @@ from controlplane.testing.operators.faults import Fault
 from controlplane.testing.operators.fields import name_of
 from controlplane.testing.operators.injections import HINDRANCE_S, Injection, injection_for
 from controlplane.testing.operators.records import Discrepancy, OperatorSetup, TrialOrder, TrialRecord
+from controlplane.testing.operators.records import DiscrepancyRank as Rank
 from controlplane.testing.operators.rig import REST_S, OperatorRig
 from controlplane.testing.operators.scenario import Condition, Manifest, Scenario, Step
 from controlplane.testing.operators.user import ScenarioUser, StepRefusedError
@@ -173,7 +174,7 @@ class _Trial:
         except StepRefusedError as error:
             if self._order.point is None:
                 raise
-            return Discrepancy(0, "refused step", f"the API refuses {error}", is_relative=False)
+            return Discrepancy(Rank.SYMPTOM, "refused step", f"the API refuses {error}", is_relative=False)
         return None
 
     async def _settle(self, number: int, *, is_disturbed: bool) -> list[Discrepancy]:
@@ -202,7 +203,9 @@ class _Trial:
         for condition in (*waits, *(scenario.checks if number == self._last_step and number else ())):
             if (text := await self._violation(condition)) is not None:
                 key = f"{condition.object or condition.command} holds"
-                wrong.append(Discrepancy(4 if condition in waits else 0, key, text, is_relative=False))
+                wrong.append(
+                    Discrepancy(Rank.WAIT if condition in waits else Rank.SYMPTOM, key, text, is_relative=False)
+                )
         return wrong
 
     def _stuck_finalizers(self) -> Iterator[Discrepancy]:
@@ -212,7 +215,7 @@ class _Trial:
             own = [name for name in metadata.get("finalizers", ()) if not name.startswith(("kubernetes.io/", "foreg"))]
             if "deletionTimestamp" in metadata and own:
                 text = f"{label} is never deleted: its finalizer {own[0]} is stuck"
-                yield Discrepancy(0, f"{label} exists", text, is_relative=False)
+                yield Discrepancy(Rank.SYMPTOM, f"{label} exists", text, is_relative=False)
 
     def _leaks(self) -> Iterator[Discrepancy]:
         """Find objects that the operator has made for a deleted resource, and that nothing will remove."""
@@ -228,7 +231,7 @@ class _Trial:
             is_for_it = any(f"-{one.name}-" in f"-{word}-".replace(".", "-") for one in gone for word in words)
             if is_for_it and not metadata.get("ownerReferences") and name.kind not in _KEPT_KINDS:
                 text = f"{label_of(name)} is leaked: it has no owner, and remains after {label_of(gone[0])} is deleted"
-                yield Discrepancy(1, f"{label_of(name)} exists", text, is_relative=False)
+                yield Discrepancy(Rank.OBJECT, f"{label_of(name)} exists", text, is_relative=False)
 
     async def _violation(self, condition: Condition) -> str | None:
         if condition.object and not await self._rig.user.holds(condition):

@@ -72,6 +72,7 @@ def _serve(listener: socket.socket, setup: OperatorSetup, folder: Path) -> None:
         with connection:
             if os.fork() == 0:
                 listener.close()
+                os.setsid()  # Linux shares processors between sessions, so no operator starves another trial's cluster
                 _run_child(connection, setup, folder)
         with suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:
