@@ -97,7 +97,8 @@ def _at_writes(
         yield rating * first, at._replace(fault=Fault.DEAD_LEADER)
         if call.kind in watched:
             yield rating, at._replace(fault=Fault.LAGGING_WATCH)
-        if step.step:
+        # Frameworks filter changes of a status by default, so a restore must undo more than that.
+        if step.step and not all(one.resource.endswith("/status") for one in writes[number:]):
             yield first, at._replace(fault=Fault.RESTORE)
         if step.step and run.has_lock and is_stored:
             yield 0.5, at._replace(fault=Fault.TWO_LEADERS)

@@ -111,6 +111,8 @@ class StoreRecorder:
         if "uid" not in manifest.get("metadata", {}):  # not an object, but a record of allocated addresses
             return
         name, metadata = name_of(manifest), manifest["metadata"]
+        if name.kind == "Pod" and (digest := metadata.get("labels", {}).get("pod-template-hash")):
+            name = name._replace(name=name.name.replace(digest, "*"))  # it also covers fields that are not compared
         uid, before = metadata["uid"], self._objects.pop(key, None)
         self._kinds_by_uid[uid] = name.kind
         owners = {one["uid"] for one in metadata.get("ownerReferences", ())}

@@ -279,7 +279,8 @@ class OperatorRelay:
 
 def _upstream_headers(request: web.Request, *, upgrade: bool) -> CIMultiDict[str]:
     headers = end_to_end(request.headers)
-    for name in ("Host", "Content-Length", "Content-Encoding", "Accept-Encoding", "Expect"):
+    # Host stays, because the API compares it with the Origin that Java's clients send.
+    for name in ("Content-Length", "Content-Encoding", "Accept-Encoding", "Expect"):
         headers.popall(name, None)
     if upgrade:
         headers.update({"Connection": "Upgrade", "Upgrade": request.headers["Upgrade"]})

@@ -41,7 +41,8 @@ _REWRITES_MAX: Final = 160
 _RESTLESS_S: Final = 45.0
 _STEP_S: Final = 120.0
 _RESTLESS_CHANGES: Final = 20
-_RESTART_S_MAX: Final = 10.0
+#: An operator that exits this often in one step is in a crash loop.
+_EXITS_MAX: Final = 5
 
 
 class OperatorRig:
@@ -104,7 +105,7 @@ class OperatorRig:
         self.relay.step = self.recorder.step = number
         self._seen.clear()
         self.mark("step", text)
-        self._changed_s = self._active_s
+        self._changed_s, self._exits = self._active_s, 0
 
     def restart(self, after_s: float = 0.0) -> None:
         """Kill the operator now. The next poll after ``after_s`` starts it again."""
@@ -169,6 +170,8 @@ class OperatorRig:
             if not self._has_called and self._exits == 0:  # the time of a start does not count
                 began_s = rested_s = now_s
                 continue
+            if self._exits >= _EXITS_MAX:
+                return [Discrepancy(Rank.SYMPTOM, "exits", "the operator exits again and again", is_relative=False)]
             calm_s, is_quiet = now_s - self._active_s, self._is_quiet(quiet_s)
             if now_s - self._rewritten_s >= min(quiet_s, REST_S):
                 rested_s = now_s
@@ -234,8 +237,8 @@ class OperatorRig:
             if not self._has_ever_called:
                 raise ConfigError(f"the operator has exited with code {code} before it asked for any resource")
             self.mark("note", f"the operator exits with code {code}")
-            self.restart(min(_RESTART_S_MAX, 0.25 * 2**self._exits))
-            self._exits = min(self._exits + 1, 10)
+            self.restart(0.25 * 2**self._exits)
+            self._exits = min(self._exits + 1, _EXITS_MAX)
         if self._restart_at_s is not None and self.now_s() >= self._restart_at_s:
             await self._start_process()
             self.mark("note", "the operator starts again")

@@ -204,6 +204,8 @@ class OperatorSweep:
         """Start the operator once, and find out whether several copies can run side by side."""
         start = dataclasses.replace(scenario, steps=())
         first = await self._run(start)
+        if first.discrepancies and first.discrepancies[0].key == "exits":
+            first.error = first.discrepancies[0].text
         if not first.error and (not first.ports or self._workers.jobs == 1):
             return
         if "in use" not in first.log.lower():  # otherwise another program may have its port

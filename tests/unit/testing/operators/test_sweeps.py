@@ -107,10 +107,8 @@ def test_a_watch_over_a_websocket_ends_with_410_and_without_the_withheld_events(
                 ask(quarterdeck, PAGES, page("b"))
 
         ask(quarterdeck, PAGES, page("a"))
-        async with (
-            aiohttp.ClientSession() as http,
-            http.ws_connect(f"{running._rig.relay.url}{PAGES}?watch=true") as ws,
-        ):
+        url = running._rig.relay.url
+        async with aiohttp.ClientSession() as http, http.ws_connect(f"{url}{PAGES}?watch=true", origin=url) as ws:
             events = [await ws.receive_json()]
             missing = asyncio.create_task(asyncio.to_thread(miss_a_page))
             events += [message.json() async for message in ws]
