@@ -61,7 +61,7 @@ async def restore_cluster(
         machine = choose_settings({**keys.options, **options}, HostFacts.inspect())
         async with snapshot_file(source) as snapshot:
             header = describe_file(snapshot)[0].header
-            planned, lines = await asyncio.to_thread(plan_recovery, snapshot, folder, machine.name, survivors, recovery)
+            planned, lines = await asyncio.to_thread(plan_recovery, snapshot, folder, machine, survivors, recovery)
             machine = restore(machine, folder, snapshot, keys, rand=SystemRand(), recovery=planned)
     kept = "its certificates stay valid" if "ca.key" in keys.files else "machines and users need new certificates"
     err.print(f"restored the cluster from {source.url}; {kept}")

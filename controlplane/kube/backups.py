@@ -224,7 +224,7 @@ class BackupReport(JsonRecord):
 
 
 @dataclass(frozen=True, slots=True)
-class TrialReport(JsonRecord):
+class RestoreTrial(JsonRecord):
     """The result of the last trial of the objects, or of the volumes. ``result`` says what was read or what failed.
     ``skipped``: there is nothing to try."""
 
@@ -242,7 +242,7 @@ class TrialReport(JsonRecord):
 
 @dataclass(frozen=True, slots=True)
 class BackupRequests(JsonRecord):
-    """Counters that ``qd backup`` raises to ask for work."""
+    """Counters that ``qd backup`` raises to ask for work. The restore of a snapshot can also lower them."""
 
     volumes: int = 0
     objects: int = 0
@@ -257,8 +257,8 @@ class BackupStatus:
     requests: BackupRequests
     objects: BackupReport
     volumes: BackupReport
-    objects_trial: TrialReport
-    volumes_trial: TrialReport
+    objects_trial: RestoreTrial
+    volumes_trial: RestoreTrial
 
     @classmethod
     def of(cls, data: Mapping[str, str]) -> Self:
@@ -268,18 +268,18 @@ class BackupStatus:
             BackupRequests.decode(data.get("requests", "")) or BackupRequests(),
             BackupReport.decode(data.get("objects", "")) or BackupReport(),
             BackupReport.decode(data.get("volumes", "")) or BackupReport(),
-            TrialReport.decode(data.get("objects-trial", "")) or TrialReport(),
-            TrialReport.decode(data.get("volumes-trial", "")) or TrialReport(),
+            RestoreTrial.decode(data.get("objects-trial", "")) or RestoreTrial(),
+            RestoreTrial.decode(data.get("volumes-trial", "")) or RestoreTrial(),
         )
 
     @property
-    def trials(self) -> dict[str, TrialReport]:
+    def trials(self) -> dict[str, RestoreTrial]:
         return {"objects": self.objects_trial, "volumes": self.volumes_trial}
 
 
-def is_trial_due(plan: BackupPlan, last: TrialReport, requests: BackupRequests, now_ms: int) -> bool:
+def is_trial_due(plan: BackupPlan, last: RestoreTrial, requests: BackupRequests, now_ms: int) -> bool:
     """Whether a trial must start. The first one starts after ten minutes, and a failed one is repeated every hour."""
-    if requests.trial > last.request:
+    if requests.trial != last.request:
         return True
     if last.ended_ms < plan.since_ms:
         return now_ms >= plan.since_ms + 1000 * min(plan.trial_every_s, 600)

@@ -43,7 +43,7 @@ from controlplane.kube.backups import (
     order_of,
 )
 from controlplane.kube.volumes import claims_of
-from controlplane.machine.settings import pki_of
+from controlplane.machine.settings import MachineSettings, flag_value, pki_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
 from controlplane.transport.tls import Reloader
 
@@ -76,13 +76,14 @@ class VolumeRecovery(JsonRecord):
 
 
 def plan_recovery(
-    snapshot: Path, folder: Path, name: str, survivors: Collection[str], recovery: VolumeRecovery
+    snapshot: Path, folder: Path, machine: MachineSettings, survivors: Collection[str], recovery: VolumeRecovery
 ) -> tuple[VolumeRecovery | None, list[str]]:
-    """Complete ``recovery`` for the machine ``name``, and describe the fate of each volume. The plan is None if the
+    """Complete ``recovery`` for the first machine, and describe the fate of each volume. The plan is None if the
     cluster had no backups of volumes. Raises ConfigError if a survivor is unknown. Blocks."""
     from controlplane.recovery.resources import ObjectId, contents_of  # a slow import that other starts do not need
 
-    contents = contents_of(snapshot)
+    name, encryption = machine.name, flag_value(machine.replica_args, "--encryption-provider-config")
+    contents = contents_of(snapshot, folder / encryption if encryption else None)
     by_kind = defaultdict(list)
     for which, obj in contents.objects.items():
         by_kind[contents.info(which).kind].append(obj)

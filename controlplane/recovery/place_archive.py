@@ -24,7 +24,7 @@ from controlplane.kube.backups import (
     BackupReport,
     BackupSettings,
     BackupStatus,
-    TrialReport,
+    RestoreTrial,
     is_trial_due,
     moment_text,
 )
@@ -45,7 +45,7 @@ log = logging.getLogger("quarterdeck.backup")
 
 #: The variable in which the process of a trial gets its task. The task has the secret.
 TRIAL_VARIABLE: Final = "QUARTERDECK_TRIAL"
-_LOOK_S: Final = 0.25
+_LOOK_S: Final = 0.05
 #: A trial waits this long for the archive to reach the present, and may take this long in all.
 _CATCH_UP_S: Final = 10.0
 _TRIAL_S: Final = 3_600.0
@@ -127,10 +127,10 @@ class PlaceArchive:
         while True:
             await self._clock.sleep(_LOOK_S)
             request = self._status().requests.objects
-            if request <= self._request and self._clock.monotonic() - listed_s < OBJECTS_REPORT_S:
+            if request == self._request and self._clock.monotonic() - listed_s < OBJECTS_REPORT_S:
                 continue
             try:
-                if request > self._request or self._request_failure:
+                if request != self._request or self._request_failure:
                     await saver.save()
                 await self._show_snapshots(repository, worker)
                 self._request_failure = ""
@@ -138,7 +138,7 @@ class PlaceArchive:
                 log.warning("event=object-backups-not-shown error=%r", str(error))
             except QuarterdeckError as error:
                 self._request_failure = str(error)
-            self._request, listed_s = max(request, self._request), self._clock.monotonic()
+            self._request, listed_s = request, self._clock.monotonic()
 
     async def _show_snapshots(self, repository: Repository, worker: Worker) -> None:
         snapshots = {
@@ -190,7 +190,7 @@ class PlaceArchive:
             while archiver.revision < revision and clock.monotonic() - began_s < _CATCH_UP_S:
                 await clock.sleep(_LOOK_S)
             passed, result = await self._try(cluster, revision)
-            trial = TrialReport(
+            trial = RestoreTrial(
                 clock.wall_ms(), round(1000 * (clock.monotonic() - began_s)), passed, result, requests.trial
             )
             log.info("event=backup-trial passed=%s result=%r", passed, result)

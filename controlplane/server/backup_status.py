@@ -22,7 +22,15 @@ from controlplane.client.interface import ApiClient, ApiError, NotFoundError
 from controlplane.config import ReplicaConfig
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.kube.backup_health import OBJECTS_REPORT_S, problems_of
-from controlplane.kube.backups import NAME, NAMESPACE, BackupPlan, BackupReport, BackupStatus, TrialReport, is_trial_due
+from controlplane.kube.backups import (
+    NAME,
+    NAMESPACE,
+    BackupPlan,
+    BackupReport,
+    BackupStatus,
+    RestoreTrial,
+    is_trial_due,
+)
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.server.backend import Backend, EmbeddedBackend
 
@@ -31,7 +39,7 @@ __all__ = ["BackupFollower"]
 log = logging.getLogger("quarterdeck.backup")
 
 #: The time between two reads of the ConfigMap: on a leader with backups, and otherwise.
-_LEADER_S: Final = 0.25
+_LEADER_S: Final = 0.2
 _OTHER_S: Final = 2.0
 _ON_ETCD: Final = "etcd stores the objects, so back them up with etcdctl"
 
@@ -147,7 +155,7 @@ class BackupFollower:
         ):
             await self._write(BackupReport(now_ms, request=status.requests.objects, notes={"objects": _ON_ETCD}))
         if is_trial_due(status.plan, status.objects_trial, status.requests, now_ms):
-            trial = TrialReport(now_ms, passed=True, result=_ON_ETCD, request=status.requests.trial, skipped=True)
+            trial = RestoreTrial(now_ms, passed=True, result=_ON_ETCD, request=status.requests.trial, skipped=True)
             await write_status(self._client, "objects-trial", trial)
 
 

@@ -19,7 +19,7 @@ from controlplane.kube.backups import BackupStatus
 
 __all__ = ["POLL_S", "SECRET_VARIABLE", "ProgressLines", "connected", "current_status", "given_secret"]
 
-POLL_S: Final = 0.1
+POLL_S: Final = 0.05
 SECRET_VARIABLE: Final = "QUARTERDECK_BACKUP_KEY"  # noqa: S105 - the name of a variable
 _KEY_FILE_BYTES_MAX: Final = 64 * 1024
 

@@ -10,14 +10,13 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.cli.backup.common import connected, current_status
-from controlplane.cli.backup.namespaces import SavedNamespace, read_namespace
 from controlplane.cli.backup.orders import follow_orders, wait_until_detached
 from controlplane.cli.common import Client, CommandError, api_error_text, coroutine, err, settings_of
 from controlplane.cli.options import offer_namespaces
@@ -40,7 +39,9 @@ from controlplane.kube.names import check_name_label, check_name_subdomain
 from controlplane.kube.objects import node_serves
 from controlplane.kube.volumes import LOCAL_PROVISIONER, class_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim
-from controlplane.recovery import resources
+
+if TYPE_CHECKING:
+    from controlplane.cli.backup.namespaces import SavedNamespace
 
 __all__ = ["restore"]
 
@@ -100,6 +101,8 @@ async def restore(
             backup = _newest([one for one in backups if one.claim == f"{namespace}/{claim}"], f"{namespace}/{claim}")
             claims = [await _plan(client, backup, _claim_for(backup, namespace, new_name or claim))]
         else:
+            from controlplane.cli.backup.namespaces import read_namespace  # a slow import that a claim does not need
+
             if (settings := await read_settings(client)) is None:
                 raise ConfigError(
                     "the Secret with the settings is missing; run `qd backup enable PLACE --key-file FILE`"
@@ -183,8 +186,10 @@ async def _put_back(client: Client, objects: Sequence[tuple[Any, Any, Any]], *, 
     """Return the messages about the objects that were refused."""
     refused = []
     for which, obj, info in objects:
+        from controlplane.recovery.resources import put_back  # a slow import that a claim does not need
+
         try:
-            done = await resources.put_back(client, which, obj, dry_run=dry_run, info=info)
+            done = await put_back(client, which, obj, dry_run=dry_run, info=info)
         except UnavailableError:
             raise
         except ApiError as error:

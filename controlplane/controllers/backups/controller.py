@@ -35,7 +35,7 @@ from controlplane.kube.backups import (
     BackupReport,
     BackupSettings,
     BackupStatus,
-    TrialReport,
+    RestoreTrial,
     VolumeBackup,
     claim_of,
     handle_of,
@@ -101,7 +101,7 @@ class _Term:
     forgetting: list[VolumeBackup] = field(default_factory=list)
     forgotten_s: float = 0.0
     pruned_s: float | None = None
-    trial: TrialReport = field(default_factory=TrialReport)
+    trial: RestoreTrial = field(default_factory=RestoreTrial)
     trial_request: int = 0
     fenced: dict[str, list[str]] = field(default_factory=dict)
     seen: dict[str, str] = field(default_factory=dict)
@@ -241,7 +241,7 @@ class BackupController(Controller):
     def _start_work(self, status: BackupStatus, volumes: Mapping[str, PersistentVolume]) -> None:
         term, protected = self._term, self._protected(volumes)
         agents, now_ms = term.agents, self.env.clock.wall_ms()
-        if status.requests.volumes > term.request:
+        if status.requests.volumes != term.request:
             term.request, term.requested = status.requests.volumes, set(protected)
         possible = {name: volume for name, volume in protected.items() if not self._obstacle(volume)}
         term.requested &= possible.keys()
@@ -251,10 +251,8 @@ class BackupController(Controller):
                 return
             agents.drop(job)
         is_trial_next = is_trial_due(term.settings, term.trial, status.requests, now_ms)
-        has_first = any(self._inventory.current(one) is not None for one in possible.values())
         # Scheduled backups must not delay other work for ever, so they wait when it is due.
-        if term.requested or not (is_trial_next and has_first):
-            self._start_saves(possible, scheduled=not (agents.jobs and self._is_cleanup_late()))
+        self._start_saves(possible, scheduled=not (is_trial_next or (agents.jobs and self._is_cleanup_late())))
         if not agents.of_kind("save") and is_trial_next:
             self._start_trial(status, protected)
         elif not agents.jobs:
@@ -268,10 +266,9 @@ class BackupController(Controller):
             return backup.time_ms if backup is not None and backup.handle == handle_of(volumes[name]) else 0
 
         def is_due(name: str) -> bool:
-            is_old = clock.wall_ms() - saved_ms(name) >= 1000 * term.settings.every_s
-            return name in term.requested or (
-                scheduled and is_old and clock.monotonic() >= term.retry_at_s.get(name, 0)
-            )
+            is_old = scheduled and clock.wall_ms() - saved_ms(name) >= 1000 * term.settings.every_s
+            may_retry = clock.monotonic() >= term.retry_at_s.get(name, 0)
+            return name in term.requested or (may_retry and (is_old or not saved_ms(name)))
 
         if not any(map(is_due, volumes)):
             return
@@ -348,7 +345,7 @@ class BackupController(Controller):
                 clock, status = self.env.clock, job.status
                 took_ms = round(1000 * (clock.monotonic() - job.began_s))
                 result = status.error or status.progress
-                term.trial = TrialReport(clock.wall_ms(), took_ms, not status.error, result, term.trial_request)
+                term.trial = RestoreTrial(clock.wall_ms(), took_ms, not status.error, result, term.trial_request)
                 await write_status(self.env.client, "volumes-trial", term.trial)
             term.agents.drop(job)
 

@@ -21,28 +21,28 @@ from controlplane.base.errors import ConfigError
 NOBODY = cast(Fleet, None)
 
 
-async def practise(name: str, error: Exception | None, monkeypatch: pytest.MonkeyPatch) -> DrillRow:
+async def practise(name: str, error: Exception | None) -> DrillRow:
     async def drill(fleet: Fleet, row: DrillRow, folder: Path) -> None:
         row.point = "the snapshot"
         if error is not None:
             raise error
 
-    monkeypatch.setitem(DRILLS, name, drill)
     rows: list[DrillRow] = []
-    await _drill(rows, name, NOBODY, 7, Path())
+    row = DrillRow(name, 7)
+    await _drill(rows, row, lambda: drill(NOBODY, row, Path()))
     return rows[0]
 
 
-async def test_a_drill_that_falls_short_fails_with_its_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_drill_that_falls_short_fails_with_its_reason() -> None:
     for error in (DrillFailedError("3 objects differ"), ConfigError("no room")):
-        row = await practise("all replicas lost", error, monkeypatch)
+        row = await practise("all replicas lost", error)
         assert (row.verdict, row.notes) == ("FAIL", [str(error)])
-    assert (await practise("all replicas lost", None, monkeypatch)).verdict == "PASS"
+    assert (await practise("all replicas lost", None)).verdict == "PASS"
 
 
-async def test_a_defect_of_the_drill_is_no_verdict(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_defect_of_the_drill_is_no_verdict() -> None:
     with pytest.raises(ZeroDivisionError):
-        await practise("all replicas lost", ZeroDivisionError(), monkeypatch)
+        await practise("all replicas lost", ZeroDivisionError())
 
 
 def test_the_table_has_a_line_a_drill(capsys: pytest.CaptureFixture[str]) -> None:

@@ -25,7 +25,7 @@ from controlplane.kube.backups import (
     BackupSettings,
     BackupStatus,
     RestoreOrder,
-    TrialReport,
+    RestoreTrial,
     VolumeBackup,
     current_backup,
     handle_of,
@@ -236,7 +236,7 @@ def test_retention(existing: list[str], needed: list[str], days_later: int, kept
 
 
 def test_a_trial_becomes_overdue_without_any_report() -> None:
-    passed = TrialReport(ended_ms=HOUR_MS, passed=True).encode()
+    passed = RestoreTrial(ended_ms=HOUR_MS, passed=True).encode()
     status = BackupStatus.of({"plan": BackupPlan().encode(), "objects-trial": passed, "volumes-trial": passed})
 
     def overdue(hours: int) -> int:

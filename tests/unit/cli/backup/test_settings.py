@@ -1,0 +1,58 @@
+"""The options, the secret and the place of ``qd backup enable``."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from controlplane.base.errors import ConfigError, StorageError
+from controlplane.cli.backup.common import given_secret
+from controlplane.cli.backup.enable import _changes, _take_place
+from controlplane.kube.backups import BackupSettings
+from controlplane.recovery.encryption import new_identity
+from controlplane.recovery.place import BackupPlace
+
+SECRET = new_identity()
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_the_secret_is_found_in_a_file_of_any_editor(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "key").write_text(f"Keep this secret:\r\n  {SECRET} \r\n", encoding)
+    assert given_secret(tmp_path / "key", "place") == SECRET
+
+
+def test_a_mistyped_secret_is_refused_and_not_quoted(tmp_path: Path) -> None:
+    (tmp_path / "key").write_text(SECRET[:-1])
+    with pytest.raises(ConfigError, match="incomplete or mistyped") as refusal:
+        given_secret(tmp_path / "key", "place")
+    assert SECRET[20:40] not in str(refusal.value)
+
+
+@pytest.mark.parametrize("options", [("0s", None, None), (None, "daily", None), (None, None, "last=0")])
+def test_invalid_intervals_and_rules_are_refused(options: tuple[str | None, str | None, str | None]) -> None:
+    with pytest.raises(ConfigError):
+        _changes(*options)
+
+
+def test_the_place_of_another_cluster_needs_its_secret(tmp_path: Path) -> None:
+    new = BackupSettings(place=str(tmp_path / "place"))
+    first = _take_place(new, None)
+    BackupPlace(first).save_cluster_keys(b"{}")
+    (tmp_path / "place" / "volumes").mkdir()
+    assert _take_place(first, None) == first
+    with pytest.raises(ConfigError, match="qd server --restore"):
+        _take_place(new, None)
+    (tmp_path / "key").write_text(SECRET)
+    with pytest.raises(ConfigError):
+        _take_place(new, tmp_path / "key")
+    (tmp_path / "key").write_text(first.key)
+    assert _take_place(new, tmp_path / "key") == first
+
+
+def test_a_machine_that_has_not_mounted_the_place_writes_nothing(tmp_path: Path) -> None:
+    settings = _take_place(BackupSettings(place=str(tmp_path / "place")), None)
+    with pytest.raises(StorageError, match="mount the place"):
+        BackupPlace(replace(settings, place=str(tmp_path / "unmounted"))).save_cluster_keys(b"{}")
+    assert not (tmp_path / "unmounted").exists()
