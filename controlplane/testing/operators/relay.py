@@ -73,6 +73,7 @@ class OperatorRelay:
     Attributes:
         intercept: answers a request for a resource. If it returns None, the connection breaks.
         on_call: is told about each request when it has been answered.
+        on_discovery: is told the path of each other request.
         locks: the paths of the objects that the operator uses for leader election, and whether it has created them.
         pending: the number of requests that the cluster has not answered yet.
     """
@@ -85,6 +86,7 @@ class OperatorRelay:
         self.calls: list[OperatorCall] = []
         self.intercept: Callable[[RelayedRequest], Awaitable[web.StreamResponse | None]] = lambda one: one.send()
         self.on_call: Callable[[OperatorCall], None] = lambda call: None
+        self.on_discovery: Callable[[str], None] = lambda path: None
         self.locks: dict[ObjectName, tuple[str, bool]] = {}
         self.pending = 0
         self._watches: set[_Watch] = set()
@@ -139,6 +141,7 @@ class OperatorRelay:
         relayed = RelayedRequest(self._describe(request, body), MultiDict(request.query))
         relayed.send = lambda: self._send(request, body, relayed)
         if not relayed.call.kind:  # discovery, or a kind that is not served
+            self.on_discovery(request.path)
             return await relayed.send()
         if not relayed.call.is_write:
             return await self._exchange(request, relayed)

@@ -64,6 +64,7 @@ class OperatorRig:
         self._began_s = self._clock.monotonic()
         self.relay = OperatorRelay(site.replicas, self.now_s)
         self.relay.on_call = self._note_call
+        self.relay.on_discovery = lambda path: self._note_progress(path, 0, times=1)
         self.recorder = StoreRecorder(site.replicas, IgnoreRules(ignore), self.relay.locks.__contains__)
         self._kubeconfig = folder / "operator.kubeconfig"
         (scratch := folder / "scratch").mkdir()
@@ -228,8 +229,11 @@ class OperatorRig:
         if not self._has_called and call.at_s >= self._started_s:
             self._has_called = self._has_ever_called = True
             self._watches_due_s = self.now_s() + _WATCHES_S
-        self._seen[key := (call.target(), call.code)] += 1
-        if self._seen[key] <= (_NEW_WRITES if call.changed or call.verb == "watch" else 1):
+        self._note_progress(call.target(), call.code, times=_NEW_WRITES if call.changed or call.verb == "watch" else 1)
+
+    def _note_progress(self, request: str, code: int, *, times: int) -> None:
+        self._seen[request, code] += 1
+        if self._seen[request, code] <= times:
             self._active_s = self.now_s()
 
     async def _supervise(self) -> None:

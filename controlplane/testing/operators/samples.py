@@ -31,8 +31,8 @@ class _Change(NamedTuple):
 
 
 def custom_resources(manifests: Sequence[Manifest], definitions: Sequence[Manifest]) -> list[Manifest]:
-    """Return the manifests whose kind is defined by one of the definitions."""
-    return [one for one in manifests if _schema(one, definitions) is not None]
+    """Return the manifests whose kind is defined by one of the definitions, except for kopf's leader election."""
+    return [one for one in manifests if _schema(one, definitions) is not None and "KopfPeering" not in one["kind"]]
 
 
 def usual_scenarios(sample: Sequence[Manifest], setup: Sequence[Manifest]) -> list[Scenario]:

@@ -65,6 +65,11 @@ def test_a_sample_among_the_applied_files_gives_the_usual_scenarios() -> None:
     assert [step.values["patch"]["spec"]["replicas"] for step in options.scenarios[1].steps[1:]] == [3, 2]
 
 
+def test_kopfs_peering_is_not_mistaken_for_the_sample() -> None:
+    options = sweep_options(small_operator(), apply=[EXAMPLES / "faults" / "peering.yaml", PAGE])
+    assert options.scenarios[0].steps[0].target == "Page/hello"
+
+
 def test_storage_grows_and_references_stay() -> None:
     spec = {"secretName": "tls", "port": 80, "disk": {"storage": "10Gi"}}
     sample = {"apiVersion": "example.com/v1", "kind": "Queue", "metadata": {"name": "a"}, "spec": spec}
