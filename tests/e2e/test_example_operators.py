@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.testing.operators.faults import Fault
+from controlplane.testing.operators.faults import OperatorFault
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
@@ -44,8 +44,8 @@ def test_the_tutorial_leads_from_the_bug_to_its_fix(shell) -> None:
     assert [one.returncode for one in (finding, *passing)] == [1, 0, 0]
 
 
-@pytest.mark.parametrize("fault", Fault)
-def test_each_fault_finds_its_bug(shell, fault: Fault) -> None:
+@pytest.mark.parametrize("fault", OperatorFault)
+def test_each_fault_finds_its_bug(shell, fault: OperatorFault) -> None:
     assert f"FINDING 1 ({fault})" in shell(BUGS.format(f"--faults {fault} --fail-fast"), BUG=fault).stdout
 
 

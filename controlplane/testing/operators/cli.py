@@ -19,7 +19,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.cli.common import EXIT_INTERRUPTED, EXIT_USAGE, fail
 from controlplane.cli.examples import ExampleFile
-from controlplane.testing.operators.faults import Fault, FaultPoint
+from controlplane.testing.operators.faults import FaultPoint, OperatorFault
 from controlplane.testing.operators.options import BUDGET_S, PATIENCE_S, QUIET_S, sweep_options
 from controlplane.testing.operators.report import Replay, finding_text, replay_command, summary_text
 from controlplane.testing.operators.report_files import html_report, junit_report
@@ -54,7 +54,7 @@ def operator() -> None:
 @click.option("--apply", type=_INPUT, multiple=True, help="Objects to create first, such as definitions. Repeatable.")
 @click.option("--scenario", "scenarios", type=_INPUT, multiple=True, help="A file with steps. Repeatable.")
 @click.option("--sample", "samples", type=_INPUT, multiple=True, help="A resource to make up scenarios for.")
-@click.option("--faults", multiple=True, metavar="NAME,...", help=f"Try only some of: {', '.join(Fault)}.")
+@click.option("--faults", multiple=True, metavar="NAME,...", help=f"Try only some of: {', '.join(OperatorFault)}.")
 @click.option("--ignore", multiple=True, metavar="[KIND/NAME:]FIELD", help="Do not compare this. * matches any text.")
 @click.option("--check", "checks", multiple=True, metavar="COMMAND", help="Must succeed at the end of each scenario.")
 @_duration("--budget", "budget_s", BUDGET_S, "Stop after this time. The likeliest trials run first.")

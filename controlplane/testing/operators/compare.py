@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from controlplane.testing.operators.faults import Fault, FaultPoint
+from controlplane.testing.operators.faults import FaultPoint, OperatorFault
 from controlplane.testing.operators.fields import shown
 from controlplane.testing.operators.records import Discrepancy, ObjectName, OperatorCall, StepState, TrialRecord
 from controlplane.testing.operators.records import DiscrepancyRank as Rank
@@ -23,7 +23,12 @@ _Fields = dict[str, list[str]]
 _WORDS: Final = re.compile(r"[^-.]+")
 _LAST_PART: Final = re.compile(r"(\.[^.\[]*|\[[^\[]*)$")
 #: With these faults an operator sees every step, so it has no reason to skip a creation or a deletion.
-_SEES_EVERY_STEP: Final = (Fault.CRASH, Fault.LOST_ANSWER, Fault.REFUSED, Fault.DEAD_LEADER)
+_SEES_EVERY_STEP: Final = (
+    OperatorFault.CRASH,
+    OperatorFault.LOST_ANSWER,
+    OperatorFault.REFUSED,
+    OperatorFault.DEAD_LEADER,
+)
 
 
 def label_of(name: ObjectName) -> str:
@@ -31,7 +36,7 @@ def label_of(name: ObjectName) -> str:
 
 
 class RightOutcome:
-    """What the runs of a scenario without faults have in common."""
+    """The outcome on which the runs of a scenario without faults agree."""
 
     def __init__(self, runs: Sequence[TrialRecord]) -> None:
         self.runs = runs
@@ -95,7 +100,7 @@ class RightOutcome:
     ) -> Iterator[tuple[ObjectName, Discrepancy]]:
         fault = point.fault if point else None
         # A restore undoes work, and no operator can keep a late request from creating an object.
-        if fault == Fault.RESTORE or (point and fault == Fault.TWO_LEADERS and point.verb != "delete"):
+        if fault == OperatorFault.RESTORE or (point and fault == OperatorFault.TWO_LEADERS and point.verb != "delete"):
             return
         references = self._states(step)
         own = {self.pattern(call.object) for call in (*calls, *self.runs[0].calls) if call.verb in ("create", "delete")}
@@ -107,7 +112,7 @@ class RightOutcome:
                 # Counts that vary without faults can vary more than a few runs show.
                 is_more = counts[name] > high + 2 * (high - low)
                 is_less = counts[name] < low == high and fault in _SEES_EVERY_STEP and name in own
-                if fault == Fault.STALE_LIST:
+                if fault == OperatorFault.STALE_LIST:
                     # Every operator follows an old spec for a moment. It must not destroy anything on that basis.
                     is_more = is_more and what == "deleted" and self._destroys(name, step, references[0], calls)
                 if is_more or is_less:

@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.config_file import nearest
 
-__all__ = ["WATCH_FAULTS", "Fault", "FaultPoint", "fault_named"]
+__all__ = ["WATCH_FAULTS", "FaultPoint", "OperatorFault", "fault_named"]
 
 
-class Fault(StrEnum):
+class OperatorFault(StrEnum):
     """A kind of fault. ``injections`` implements each of them."""
 
     CRASH = "crash"
@@ -27,25 +27,25 @@ class Fault(StrEnum):
     RESTORE = "restore"
 
 
-WATCH_FAULTS: Final = (Fault.LAGGING_WATCH, Fault.SILENT_WATCH, Fault.MISSED_STATE)
+WATCH_FAULTS: Final = (OperatorFault.LAGGING_WATCH, OperatorFault.SILENT_WATCH, OperatorFault.MISSED_STATE)
 _ID: Final = re.compile(r"([^:]+):(\d{1,3}):([a-z-]+)(?:=([a-z0-9-]+))?:(.+?)(?:#([1-9]\d{0,5}))?")
 _OPTIONS: Final = {
-    Fault.REFUSED: "409|429|500",
-    Fault.MISSED_STATE: "two-steps",
-    Fault.TWO_LEADERS: "two-steps",
-    Fault.STALE_LIST: r"(start-of|end-of|deletion-in)-\d+",
+    OperatorFault.REFUSED: "409|429|500",
+    OperatorFault.MISSED_STATE: "two-steps",
+    OperatorFault.TWO_LEADERS: "two-steps",
+    OperatorFault.STALE_LIST: r"(start-of|end-of|deletion-in)-\d+",
 }
 
 
-def fault_named(name: str) -> Fault:
+def fault_named(name: str) -> OperatorFault:
     """Return the fault with this name. Raises ConfigError."""
-    names = [fault.value for fault in Fault]
+    names = [fault.value for fault in OperatorFault]
     if name not in names:
         near = nearest(name, names)
         raise ConfigError(
             f"unknown fault {name!r}; " + (f"did you mean {near}?" if near else f"want {', '.join(names)}")
         )
-    return Fault(name)
+    return OperatorFault(name)
 
 
 class FaultPoint(NamedTuple):
@@ -81,7 +81,7 @@ class FaultPoint(NamedTuple):
     def checked(self) -> FaultPoint:
         """Return the point. Raises ConfigError if the fault is unknown or does not take the option."""
         allowed = _OPTIONS.get(fault_named(self.fault), "")
-        if (self.option or self.fault == Fault.STALE_LIST) and not re.fullmatch(allowed, self.option):
+        if (self.option or self.fault == OperatorFault.STALE_LIST) and not re.fullmatch(allowed, self.option):
             raise ConfigError(f"the fault {self.fault} does not take the option {self.option!r}")
         return self
 
@@ -103,14 +103,15 @@ class FaultPoint(NamedTuple):
         span = " during this step and the next" if self.option == "two-steps" else ""
         age = self.option.replace("-of-", " of step ").replace("-in-", " in step ")
         return {
-            Fault.CRASH: f"the operator crashes after {request}",
-            Fault.LOST_ANSWER: f"{request} is stored but its answer is lost",
-            Fault.REFUSED: f"{request} is refused with status {self.option or 500}",
-            Fault.LAGGING_WATCH: f"the watch of {self.kind} lags" + (f" from {request} on" if self.verb else ""),
-            Fault.SILENT_WATCH: f"the watch of {self.kind} falls silent and is then closed",
-            Fault.MISSED_STATE: f"the watch of {self.kind} misses the changes{span} and must list again",
-            Fault.STALE_LIST: f"the operator restarts and its first list of {self.kind} is from the {age}",
-            Fault.TWO_LEADERS: f"{request} of a replaced leader arrives after its successor's work{span}",
-            Fault.DEAD_LEADER: f"the Raft leader dies during {request} and all connections break",
-            Fault.RESTORE: f"the cluster is restored to its state before {request}",
-        }[Fault(self.fault)]
+            OperatorFault.CRASH: f"the operator crashes after {request}",
+            OperatorFault.LOST_ANSWER: f"{request} is stored but its answer is lost",
+            OperatorFault.REFUSED: f"{request} is refused with status {self.option or 500}",
+            OperatorFault.LAGGING_WATCH: f"the watch of {self.kind} lags"
+            + (f" from {request} on" if self.verb else ""),
+            OperatorFault.SILENT_WATCH: f"the watch of {self.kind} falls silent and is then closed",
+            OperatorFault.MISSED_STATE: f"the watch of {self.kind} misses the changes{span} and must list again",
+            OperatorFault.STALE_LIST: f"the operator restarts and its first list of {self.kind} is from the {age}",
+            OperatorFault.TWO_LEADERS: f"{request} of a replaced leader arrives after its successor's work{span}",
+            OperatorFault.DEAD_LEADER: f"the Raft leader dies during {request} and all connections break",
+            OperatorFault.RESTORE: f"the cluster is restored to its state before {request}",
+        }[OperatorFault(self.fault)]

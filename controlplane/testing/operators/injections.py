@@ -12,12 +12,12 @@ from typing import ClassVar, Final
 
 from aiohttp import web
 
-from controlplane.testing.operators.faults import Fault, FaultPoint
+from controlplane.testing.operators.faults import FaultPoint, OperatorFault
 from controlplane.testing.operators.records import OperatorCall
 from controlplane.testing.operators.relay import RelayedRequest, failure
 from controlplane.testing.operators.rig import OperatorRig
 
-__all__ = ["HINDRANCE_S", "Injection", "injection_for"]
+__all__ = ["HINDRANCE_S", "FaultInjection", "injection_for"]
 
 #: A hindered operator is left alone until it has been quiet for the first time, and at most for the second.
 HINDRANCE_S: Final = (2.5, 8.0)
@@ -25,7 +25,7 @@ HINDRANCE_S: Final = (2.5, 8.0)
 _Answer = web.StreamResponse | None
 
 
-class Injection:
+class FaultInjection:
     """A fault at a point. Call :meth:`begin` before the step, and :meth:`finish` when the operator is quiet.
 
     Args:
@@ -75,7 +75,7 @@ class Injection:
         self._rig.mark("fault", text)
 
 
-class _Crash(Injection):
+class _Crash(FaultInjection):
     async def _hit(self, request: RelayedRequest) -> _Answer:
         answer = await request.send()
         if not request.call.changed or self._is_taken:
@@ -85,7 +85,7 @@ class _Crash(Injection):
         return None
 
 
-class _LostAnswer(Injection):
+class _LostAnswer(FaultInjection):
     async def _hit(self, request: RelayedRequest) -> _Answer:
         answer = await request.send()
         if not request.call.changed or self._is_taken or answer.prepared:
@@ -94,7 +94,7 @@ class _LostAnswer(Injection):
         return failure(504, "Timeout: request did not complete within the allotted timeout")
 
 
-class _Refusal(Injection):
+class _Refusal(FaultInjection):
     async def _hit(self, request: RelayedRequest) -> _Answer:
         code = int(self.point.option or 500)
         self._strike(f"the request is refused with status {code}")
@@ -102,7 +102,7 @@ class _Refusal(Injection):
         return failure(code, texts.get(code, "the server could not handle the request, please try again later"))
 
 
-class _HeldWatch(Injection):
+class _HeldWatch(FaultInjection):
     """Withholds the events of one kind, from the beginning of the step or from a write on."""
 
     hinders = True
@@ -125,10 +125,10 @@ class _HeldWatch(Injection):
             return False
         kind, relay = self.point.kind, self._rig.relay
         self._rig.expect_watches_again()
-        if self.point.fault == Fault.MISSED_STATE:
+        if self.point.fault == OperatorFault.MISSED_STATE:
             self._strike(f"the watch of {kind} ends with status 410, without these events")
             relay.end_watches("expired", kind)
-        elif self.point.fault == Fault.SILENT_WATCH:
+        elif self.point.fault == OperatorFault.SILENT_WATCH:
             self._strike(f"the watch of {kind} is closed without these events")
             relay.end_watches("closed", kind)
         else:
@@ -137,7 +137,7 @@ class _HeldWatch(Injection):
         return True
 
 
-class _StaleList(Injection):
+class _StaleList(FaultInjection):
     """Restarts the operator against an API server whose cache of one kind is behind, and catches up later."""
 
     async def _end(self) -> bool:
@@ -175,7 +175,7 @@ class _StaleList(Injection):
         return next((one.revision for one in fitting), None)
 
 
-class _TwoLeaders(Injection):
+class _TwoLeaders(FaultInjection):
     """The leader loses its lock while a write is on its way. A second copy takes over, and then the write arrives."""
 
     _late: RelayedRequest | None = None
@@ -200,7 +200,7 @@ class _TwoLeaders(Injection):
         return True
 
 
-class _DeadLeader(Injection):
+class _DeadLeader(FaultInjection):
     """Kills the Raft leader, which the operator is connected to, during a write. The write's outcome is unknown."""
 
     async def _hit(self, request: RelayedRequest) -> _Answer:
@@ -215,7 +215,7 @@ class _DeadLeader(Injection):
         return None
 
 
-class _Restore(Injection):
+class _Restore(FaultInjection):
     """Takes a snapshot before a write, and restores it under the running operator when the step is done."""
 
     _snapshot: Path | None = None
@@ -235,19 +235,19 @@ class _Restore(Injection):
         return True
 
 
-_INJECTIONS: Final[dict[str, type[Injection]]] = {
-    Fault.CRASH: _Crash,
-    Fault.LOST_ANSWER: _LostAnswer,
-    Fault.REFUSED: _Refusal,
-    Fault.LAGGING_WATCH: _HeldWatch,
-    Fault.SILENT_WATCH: _HeldWatch,
-    Fault.MISSED_STATE: _HeldWatch,
-    Fault.STALE_LIST: _StaleList,
-    Fault.TWO_LEADERS: _TwoLeaders,
-    Fault.DEAD_LEADER: _DeadLeader,
-    Fault.RESTORE: _Restore,
+_INJECTIONS: Final[dict[str, type[FaultInjection]]] = {
+    OperatorFault.CRASH: _Crash,
+    OperatorFault.LOST_ANSWER: _LostAnswer,
+    OperatorFault.REFUSED: _Refusal,
+    OperatorFault.LAGGING_WATCH: _HeldWatch,
+    OperatorFault.SILENT_WATCH: _HeldWatch,
+    OperatorFault.MISSED_STATE: _HeldWatch,
+    OperatorFault.STALE_LIST: _StaleList,
+    OperatorFault.TWO_LEADERS: _TwoLeaders,
+    OperatorFault.DEAD_LEADER: _DeadLeader,
+    OperatorFault.RESTORE: _Restore,
 }
 
 
-def injection_for(rig: OperatorRig, point: FaultPoint, is_target: Callable[[OperatorCall], bool]) -> Injection:
+def injection_for(rig: OperatorRig, point: FaultPoint, is_target: Callable[[OperatorCall], bool]) -> FaultInjection:
     return _INJECTIONS[point.fault](rig, point, is_target)

@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.values import at, items_at
-from controlplane.testing.operators.faults import Fault, FaultPoint, fault_named
+from controlplane.testing.operators.faults import FaultPoint, OperatorFault, fault_named
 from controlplane.testing.operators.records import OperatorSetup
 from controlplane.testing.operators.samples import custom_resources, usual_scenarios
-from controlplane.testing.operators.scenario import Condition, Manifest, read_manifests, read_scenario
+from controlplane.testing.operators.scenario import Manifest, ScenarioCondition, read_manifests, read_scenario
 from controlplane.testing.operators.sweep import SweepOptions
 
 __all__ = ["BUDGET_S", "PATIENCE_S", "QUIET_S", "sweep_options"]
@@ -61,13 +61,13 @@ def sweep_options(
     names = [one.name for one in found]
     if repeated := next((name for name in names if names.count(name) > 1), None):
         raise ConfigError(f"two scenarios are named {repeated}; rename a file")
-    commands = tuple(Condition(command=one) for one in checks)
+    commands = tuple(ScenarioCondition(command=one) for one in checks)
     return SweepOptions(
         OperatorSetup(list(command), [_slim(one) for one in manifests], patience_s),
         [dataclasses.replace(one, ignore=(*one.ignore, *ignore), checks=one.checks + commands) for one in found],
         quiet_s=quiet_s,
         made_up=bool(sample),
-        faults=[fault_named(name.strip()) for names in faults for name in names.split(",")] or list(Fault),
+        faults=[fault_named(name.strip()) for names in faults for name in names.split(",")] or list(OperatorFault),
         budget_s=budget_s,
         jobs=jobs,
         replay=FaultPoint.parse(replay) if replay else None,

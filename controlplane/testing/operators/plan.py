@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
 from controlplane.testing.operators.compare import RightOutcome
-from controlplane.testing.operators.faults import Fault, FaultPoint
+from controlplane.testing.operators.faults import FaultPoint, OperatorFault
 from controlplane.testing.operators.records import OperatorCall, TrialRecord
 from controlplane.testing.operators.scenario import Scenario
 
@@ -19,9 +19,17 @@ Rated = tuple[float, FaultPoint]
 #: The share of the trials that each fault gets until its points are used up. Most published bugs of operators need a
 #: crash or a stale state.
 _SHARES: Final = {
-    Fault.CRASH: 8, Fault.STALE_LIST: 2, Fault.LOST_ANSWER: 2, Fault.REFUSED: 2, Fault.LAGGING_WATCH: 2,
-    Fault.MISSED_STATE: 1.5, Fault.TWO_LEADERS: 1, Fault.RESTORE: 0.7, Fault.SILENT_WATCH: 0.5, Fault.DEAD_LEADER: 0.5,
-}  # fmt: skip
+    OperatorFault.CRASH: 8,
+    OperatorFault.STALE_LIST: 2,
+    OperatorFault.LOST_ANSWER: 2,
+    OperatorFault.REFUSED: 2,
+    OperatorFault.LAGGING_WATCH: 2,
+    OperatorFault.MISSED_STATE: 1.5,
+    OperatorFault.TWO_LEADERS: 1,
+    OperatorFault.RESTORE: 0.7,
+    OperatorFault.SILENT_WATCH: 0.5,
+    OperatorFault.DEAD_LEADER: 0.5,
+}
 #: An operator with a timer repeats a write without end. Only the first repetitions in a step are points.
 _REPEATS_MAX: Final = 10
 
@@ -44,13 +52,13 @@ def points_of(scenario: Scenario, right: RightOutcome) -> list[Rated]:
 
 def in_order(points: Iterable[Rated], faults: Collection[str]) -> list[FaultPoint]:
     """Order the points so that the faults take turns by their shares, each with its most promising points first."""
-    by_fault: dict[Fault, list[Rated]] = defaultdict(list)
+    by_fault: dict[OperatorFault, list[Rated]] = defaultdict(list)
     taken = Counter[tuple[str, str, int]]()
     for rating, point in sorted(points, key=lambda one: -one[0]):
         if point.fault in faults:
             # Spread the trials over the steps, because the points of one step tend to find the same bug.
             taken[place := (point.fault, point.scenario, point.step)] += 1
-            by_fault[Fault(point.fault)].append((rating / taken[place] ** 0.5, point))
+            by_fault[OperatorFault(point.fault)].append((rating / taken[place] ** 0.5, point))
     turns = [
         (number / _SHARES[fault], point)
         for fault, rated in by_fault.items()
@@ -66,7 +74,7 @@ def _points(scenario: Scenario, right: RightOutcome, run: TrialRecord) -> Iterat
         at = FaultPoint(scenario.name, step, "", "")
         yield from _at_writes(at, [call for call in calls if call.changed], right, run, watched if step else set())
         for target in dict.fromkeys(right.target(call) for call in calls if call.verb in ("get", "list")):
-            yield (0.8 if step else 0.2), at._replace(fault=Fault.REFUSED, target=target, option="500")
+            yield (0.8 if step else 0.2), at._replace(fault=OperatorFault.REFUSED, target=target, option="500")
         if step:
             yield from _at_watches(at, scenario, run, watched)
             yield from _stale_lists(at, run)
@@ -86,25 +94,25 @@ def _at_writes(
         rating *= 2 if "*" in target and call.verb == "create" else 1
         rating *= 0.7 if call.resource.endswith("/status") else 1
         first = 3 if number == 0 else 1
-        yield rating * first * (0.3 if number == len(writes) - 1 else 1), at._replace(fault=Fault.CRASH)
+        yield rating * first * (0.3 if number == len(writes) - 1 else 1), at._replace(fault=OperatorFault.CRASH)
         is_stored = not call.resource.endswith("/exec")
         if is_stored:
-            yield rating, at._replace(fault=Fault.LOST_ANSWER)
-        yield max(rating, 1.5), at._replace(fault=Fault.REFUSED, option="500")
-        yield rating / 10, at._replace(fault=Fault.REFUSED, option="429")
+            yield rating, at._replace(fault=OperatorFault.LOST_ANSWER)
+        yield max(rating, 1.5), at._replace(fault=OperatorFault.REFUSED, option="500")
+        yield rating / 10, at._replace(fault=OperatorFault.REFUSED, option="429")
         if call.verb == "update":  # the API server itself retries other writes after a conflict
-            yield rating, at._replace(fault=Fault.REFUSED, option="409")
-        yield rating * first, at._replace(fault=Fault.DEAD_LEADER)
+            yield rating, at._replace(fault=OperatorFault.REFUSED, option="409")
+        yield rating * first, at._replace(fault=OperatorFault.DEAD_LEADER)
         if call.kind in watched:
-            yield rating, at._replace(fault=Fault.LAGGING_WATCH)
+            yield rating, at._replace(fault=OperatorFault.LAGGING_WATCH)
         # Frameworks filter changes of a status by default, so a restore must undo more than that.
         if step.step and not all(one.resource.endswith("/status") for one in writes[number:]):
-            yield first, at._replace(fault=Fault.RESTORE)
+            yield first, at._replace(fault=OperatorFault.RESTORE)
         if step.step and run.has_lock and is_stored:
-            yield 0.5, at._replace(fault=Fault.TWO_LEADERS)
+            yield 0.5, at._replace(fault=OperatorFault.TWO_LEADERS)
             # No operator can keep a late creation from outliving the next step's cleanup.
             if call.verb != "create" and step.step < run.last_step:
-                yield rating * 2, at._replace(fault=Fault.TWO_LEADERS, option="two-steps")
+                yield rating * 2, at._replace(fault=OperatorFault.TWO_LEADERS, option="two-steps")
 
 
 def _at_watches(step: FaultPoint, scenario: Scenario, run: TrialRecord, watched: set[str]) -> Iterator[Rated]:
@@ -112,12 +120,12 @@ def _at_watches(step: FaultPoint, scenario: Scenario, run: TrialRecord, watched:
     for kind in sorted(watched & {change.kind for change in now}):
         at = step._replace(target=kind)
         deletes = 2 if any(change.kind == kind and change.what == "deleted" for change in now) else 1
-        yield 1.5, at._replace(fault=Fault.LAGGING_WATCH)
-        yield 1, at._replace(fault=Fault.SILENT_WATCH)
-        yield deletes, at._replace(fault=Fault.MISSED_STATE)
+        yield 1.5, at._replace(fault=OperatorFault.LAGGING_WATCH)
+        yield 1, at._replace(fault=OperatorFault.SILENT_WATCH)
+        yield deletes, at._replace(fault=OperatorFault.MISSED_STATE)
         if any(change.kind == kind for change in following) and not scenario.steps[step.step - 1].waits:
             is_of_user = following[0].kind == kind
-            yield deletes * (3 if is_of_user else 1), at._replace(fault=Fault.MISSED_STATE, option="two-steps")
+            yield deletes * (3 if is_of_user else 1), at._replace(fault=OperatorFault.MISSED_STATE, option="two-steps")
 
 
 def _stale_lists(step: FaultPoint, run: TrialRecord) -> Iterator[Rated]:
@@ -126,7 +134,7 @@ def _stale_lists(step: FaultPoint, run: TrialRecord) -> Iterator[Rated]:
         changes = [change for change in run.changes if change.kind == kind and 0 < change.step <= step.step]
         if not changes or changes[-1].step != step.step:
             continue
-        at = step._replace(fault=Fault.STALE_LIST, target=kind)
+        at = step._replace(fault=OperatorFault.STALE_LIST, target=kind)
         weight = 3 if kind in first_changes.values() else 1  # the kinds that the user writes
         for earlier in sorted({change.step for change in changes}):
             of_step = [change for change in changes if change.step == earlier]

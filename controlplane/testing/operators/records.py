@@ -1,4 +1,4 @@
-"""What a trial is told and what it returns. The records travel between processes as JSON."""
+"""The order for a trial, and its record. The records travel between processes as JSON."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _WRITES: Final = ("create", "update", "patch", "delete", "deletecollection")
 
 @dataclass(frozen=True, slots=True)
 class OperatorSetup:
-    """What all trials have in common.
+    """The settings that all trials share.
 
     Attributes:
         manifests: objects that exist before the operator starts.
@@ -156,7 +156,7 @@ class Discrepancy(NamedTuple):
 
 @dataclass(slots=True)
 class TrialRecord:
-    """What happened in a trial. The trial ends with the first step that has discrepancies.
+    """The record of a trial. The trial ends with the first step that has discrepancies.
 
     Attributes:
         states: the state after each step, from step 0 on. None for a step that ended while a fault hindered it.

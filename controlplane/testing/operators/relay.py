@@ -28,7 +28,7 @@ from controlplane.testing.replicas import InProcessReplicas
 
 __all__ = ["OperatorRelay", "RelayedRequest", "WatchEnd", "failure"]
 
-#: How a watch ends: with the error 410, normally, or with a broken connection.
+#: A watch ends with the error 410, normally, or with a broken connection.
 WatchEnd = Literal["expired", "closed", "broken"]
 
 _BODY_BYTES_MAX: Final = 16 << 20

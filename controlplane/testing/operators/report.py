@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from controlplane.base.text import printable
-from controlplane.testing.operators.faults import Fault, FaultPoint
+from controlplane.testing.operators.faults import FaultPoint, OperatorFault
 from controlplane.testing.operators.records import OperatorCall
 from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
 from controlplane.testing.operators.role import roles_yaml
@@ -33,11 +33,11 @@ _POINTS_SHOWN: Final = 5
 #: The terminal shows this many requests before and after each fault.
 _CONTEXT: Final = (6, 10)
 _WHY_INAPPLICABLE: Final[dict[str, str]] = {
-    Fault.STALE_LIST: "the operator never lists with resourceVersion=0",
-    Fault.TWO_LEADERS: "the operator has no leader election",
-    Fault.LAGGING_WATCH: "the operator watches nothing that changes",
-    Fault.SILENT_WATCH: "the operator watches nothing that changes",
-    Fault.MISSED_STATE: "the operator watches nothing that changes",
+    OperatorFault.STALE_LIST: "the operator never lists with resourceVersion=0",
+    OperatorFault.TWO_LEADERS: "the operator has no leader election",
+    OperatorFault.LAGGING_WATCH: "the operator watches nothing that changes",
+    OperatorFault.SILENT_WATCH: "the operator watches nothing that changes",
+    OperatorFault.MISSED_STATE: "the operator watches nothing that changes",
 }
 
 
@@ -107,7 +107,7 @@ def coverage_table(result: SweepResult) -> list[list[str]]:
     """Return a header, and a row for each fault with the numbers of its points by their status."""
     always = (TrialStatus.PASSED, TrialStatus.FOUND, TrialStatus.NOT_TRIED)
     columns = [status for status in TrialStatus if status in always or result.counts()[status]]
-    counts = {fault: found for fault in Fault if (found := result.counts(fault))}
+    counts = {fault: found for fault in OperatorFault if (found := result.counts(fault))}
     rows = [[fault, str(found.total()), *(str(found[one]) for one in columns)] for fault, found in counts.items()]
     return [["fault", "points", *columns], *rows]
 

@@ -15,7 +15,7 @@ __all__ = ["OperatorFinding", "SweepResult", "TrialStatus"]
 
 
 class TrialStatus(StrEnum):
-    """What has become of a point. The values are the words of the reports."""
+    """The outcome of the trial at a point. The values are the words of the reports."""
 
     PASSED = "passed"
     FOUND = "found a bug"
@@ -54,7 +54,7 @@ class OperatorFinding:
 
 @dataclass(slots=True)
 class SweepResult:
-    """What was tried and found.
+    """The trials and findings of a sweep.
 
     Attributes:
         trials: every point, in the order in which they are tried.

@@ -142,8 +142,7 @@ class OperatorRig:
         """Keep the operator running until the condition holds or the time is over."""
         end_s = self.now_s() + limit_s
         while self.now_s() < end_s and not await condition():
-            await self._clock.sleep(_POLL_S)
-            await self.poll()
+            await self._poll_soon()
 
     async def sleep(self, seconds: float) -> None:
         await self.until(lambda: _known(False), seconds)
@@ -165,8 +164,7 @@ class OperatorRig:
         began_s = rested_s = self.now_s()
         is_idle = False
         while True:
-            await self._clock.sleep(_POLL_S)
-            await self.poll()
+            await self._poll_soon()
             now_s = self.now_s()
             if not self._has_called and self._exits == 0:  # the time of a start does not count
                 began_s = rested_s = now_s
@@ -190,6 +188,14 @@ class OperatorRig:
                     is_idle = True
                     self.on_idle()
                 await self._clock.sleep(4 * _POLL_S)
+
+    async def _poll_soon(self) -> None:
+        due_s = self.now_s() + _POLL_S
+        await self._clock.sleep(_POLL_S)
+        await self.poll()
+        # While this process was kept from running, the operator could not be heard. That is no sign of quiet.
+        if (late_s := self.now_s() - due_s) > _POLL_S:
+            self._active_s = min(self._active_s + late_s, self.now_s())
 
     def _update_state(self) -> None:
         before, self.state, self._is_outdated = self.state, self.recorder.state(), False

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from controlplane.kube.encoding.values import at
-from controlplane.testing.operators.scenario import Manifest, Scenario, Step, apply_step, reference_to
+from controlplane.testing.operators.scenario import Manifest, Scenario, ScenarioStep, apply_step, reference_to
 
 __all__ = ["custom_resources", "finishing_scenario", "usual_scenarios"]
 
@@ -42,12 +42,12 @@ def usual_scenarios(sample: Sequence[Manifest], setup: Sequence[Manifest]) -> li
     """
     subject = (custom_resources(sample, setup) or [one for one in sample if "." in one["apiVersion"]] or sample)[0]
     target, namespace = reference_to(subject), subject["metadata"].get("namespace", "")
-    create, delete = apply_step(list(sample)), Step("delete", target, namespace)
+    create, delete = apply_step(list(sample)), ScenarioStep("delete", target, namespace)
     scenarios = [Scenario("create", (create,))]
     for change in _changes(subject, _schema(subject, setup) or {}):
         # A number also goes back, because scaling down has bugs of its own.
         values = (change.new, change.old) if isinstance(change.new, int) else (change.new,)
-        patches = (Step("patch", target, namespace, {"patch": _nested(change.path, value)}) for value in values)
+        patches = (ScenarioStep("patch", target, namespace, {"patch": _nested(change.path, value)}) for value in values)
         name = re.sub(r"[^\w.-]", "-", f"change-{'.'.join(change.path[1:])}")
         scenarios.append(Scenario(name, (create, *patches), first_new_step=2, is_guess=True))
     scenarios.append(Scenario("delete", (create, delete), first_new_step=2))
@@ -60,7 +60,7 @@ def finishing_scenario(create: Scenario, objects: Sequence[Manifest]) -> Scenari
     for pod in objects:
         is_task = pod["kind"] == "Pod" and at(pod, "spec", "restartPolicy") in ("Never", "OnFailure")
         if is_task and at(pod, "status", "phase") == "Running":
-            step = Step("pods", "", values={"do": "succeed", "exit_code": 0, "after_s": 0, "only_tasks": True})
+            step = ScenarioStep("pods", "", values={"do": "succeed", "exit_code": 0, "after_s": 0, "only_tasks": True})
             return Scenario("finish", (*create.steps, step), create.checks, create.ignore, first_new_step=2)
     return None
 

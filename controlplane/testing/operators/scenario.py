@@ -16,10 +16,10 @@ from controlplane.kube.errors import ApiError
 from controlplane.kube.selector_text import parse_label_selector
 
 __all__ = [
-    "Condition",
     "Manifest",
     "Scenario",
-    "Step",
+    "ScenarioCondition",
+    "ScenarioStep",
     "apply_step",
     "read_manifests",
     "read_scenario",
@@ -41,7 +41,7 @@ _REFERENCE: Final = re.compile(r"[A-Za-z][\w.-]*/[^/\s]+")
 
 
 @dataclass(frozen=True, slots=True)
-class Condition:
+class ScenarioCondition:
     """Something to wait for or to check. Only one of ``object``, ``seconds`` and ``command`` is set.
 
     Attributes:
@@ -57,7 +57,7 @@ class Condition:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class ScenarioStep:
     """An action, with the conditions that the scenario waits for after it.
 
     Attributes:
@@ -70,7 +70,7 @@ class Step:
     target: str
     namespace: str = ""
     values: dict[str, Any] = field(default_factory=dict)
-    waits: tuple[Condition, ...] = ()
+    waits: tuple[ScenarioCondition, ...] = ()
 
     def __str__(self) -> str:
         if self.action == "pods":
@@ -90,8 +90,8 @@ class Scenario:
     """
 
     name: str
-    steps: tuple[Step, ...]
-    checks: tuple[Condition, ...] = ()
+    steps: tuple[ScenarioStep, ...]
+    checks: tuple[ScenarioCondition, ...] = ()
     ignore: tuple[str, ...] = ()
     first_new_step: int = 0
     is_guess: bool = False
@@ -99,8 +99,11 @@ class Scenario:
     @classmethod
     def from_json(cls, values: dict[str, Any]) -> Scenario:
         """Undo ``dataclasses.asdict``."""
-        steps = (Step(**one | {"waits": tuple(Condition(**wait) for wait in one["waits"])}) for one in values["steps"])
-        checks = (Condition(**one) for one in values["checks"])
+        steps = (
+            ScenarioStep(**one | {"waits": tuple(ScenarioCondition(**wait) for wait in one["waits"])})
+            for one in values["steps"]
+        )
+        checks = (ScenarioCondition(**one) for one in values["checks"])
         return cls(**values | {"steps": tuple(steps), "checks": tuple(checks), "ignore": tuple(values["ignore"])})
 
     def describe_step(self, number: int) -> str:
@@ -121,8 +124,8 @@ def reference_to(manifest: Manifest) -> str:
     return f"{manifest['kind']}/{manifest['metadata']['name']}"
 
 
-def apply_step(manifests: list[Manifest]) -> Step:
-    return Step("apply", ", ".join(map(reference_to, manifests)), values={"manifests": manifests})
+def apply_step(manifests: list[Manifest]) -> ScenarioStep:
+    return ScenarioStep("apply", ", ".join(map(reference_to, manifests)), values={"manifests": manifests})
 
 
 # -- manifests --------------------------------------------------------------------------------------------------------
@@ -172,7 +175,7 @@ def read_scenario(file: Path) -> Scenario:
     sections = settings.sections("steps")
     if not 1 <= len(sections) <= _STEPS_MAX:
         raise settings.invalid(f"want 1 to {_STEPS_MAX} steps", "steps")
-    groups: list[tuple[Step, list[Condition]]] = []
+    groups: list[tuple[ScenarioStep, list[ScenarioCondition]]] = []
     for section in sections:
         if (action := _action(section)) != "wait":
             groups.append((_step(section, action, file.parent), []))
@@ -180,7 +183,9 @@ def read_scenario(file: Path) -> Scenario:
             groups[-1][1].append(_wait(section))
         else:
             raise section.invalid("a scenario cannot begin with wait; it starts when the operator is ready")
-    steps = tuple(Step(step.action, step.target, step.namespace, step.values, tuple(waits)) for step, waits in groups)
+    steps = tuple(
+        ScenarioStep(step.action, step.target, step.namespace, step.values, tuple(waits)) for step, waits in groups
+    )
     checks = tuple(map(_check, settings.sections("checks")))
     return Scenario(re.sub(r"[^\w.-]", "-", file.stem), steps, checks, tuple(settings.texts("ignore")))
 
@@ -194,7 +199,7 @@ def _action(section: Section) -> str:
     raise section.invalid(f"a step needs exactly one of {', '.join(_ACTIONS)}; {advice}")
 
 
-def _step(section: Section, action: str, folder: Path) -> Step:
+def _step(section: Section, action: str, folder: Path) -> ScenarioStep:
     match action:
         case "apply":
             return apply_step(_applied(section.only("apply").require("apply"), folder))
@@ -203,12 +208,14 @@ def _step(section: Section, action: str, folder: Path) -> Step:
             patch = section.values["with"]
             if not isinstance(patch, dict | list):
                 raise section.invalid("want a merge patch (a mapping) or a JSON patch (a list)", "with")
-            return Step(action, _reference(section, action), section.text("namespace"), {"patch": patch})
+            return ScenarioStep(action, _reference(section, action), section.text("namespace"), {"patch": patch})
         case "delete":
-            return Step(action, _reference(section.only("delete", "namespace"), action), section.text("namespace"))
+            return ScenarioStep(
+                action, _reference(section.only("delete", "namespace"), action), section.text("namespace")
+            )
         case "advance":
             seconds = _seconds(section.only("advance").require("advance"), action)
-            return Step(action, section.text(action), values={"seconds": seconds})
+            return ScenarioStep(action, section.text(action), values={"seconds": seconds})
     return _pods(section)
 
 
@@ -225,7 +232,7 @@ def _applied(section: Section, folder: Path) -> list[Manifest]:
     return found
 
 
-def _pods(section: Section) -> Step:
+def _pods(section: Section) -> ScenarioStep:
     selector = section.text("pods")
     try:
         parse_label_selector(selector)
@@ -243,27 +250,27 @@ def _pods(section: Section) -> Step:
     values["exit_code"] = section.integer("exit_code", {"fail": 1, "crash": 137}.get(values.get("do", ""), 0))
     if not 0 <= values["exit_code"] <= 255:
         raise section.invalid("want 0 to 255", "exit_code")
-    return Step("pods", selector, section.text("namespace"), values)
+    return ScenarioStep("pods", selector, section.text("namespace"), values)
 
 
-def _wait(section: Section) -> Condition:
+def _wait(section: Section) -> ScenarioCondition:
     section.require("wait")
     if "/" not in section.text("wait"):
-        return Condition(seconds=_seconds(section.only("wait"), "wait"))
+        return ScenarioCondition(seconds=_seconds(section.only("wait"), "wait"))
     return _about_object(section.only("wait", "namespace", "until"), "wait", "until")
 
 
-def _check(section: Section) -> Condition:
+def _check(section: Section) -> ScenarioCondition:
     if "run" in section:
-        return Condition(command=section.only("run").require("run").text("run"))
+        return ScenarioCondition(command=section.only("run").require("run").text("run"))
     return _about_object(section.only("object", "namespace", "is", "run"), "object", "is")
 
 
-def _about_object(section: Section, name: str, state: str) -> Condition:
+def _about_object(section: Section, name: str, state: str) -> ScenarioCondition:
     wanted = section.values.get(state, {})
     if wanted != "gone" and not isinstance(wanted, dict):
         raise section.invalid("want 'gone', or fields such as {status: {phase: Ready}}", state)
-    return Condition(_reference(section, name), section.text("namespace"), None if wanted == "gone" else wanted)
+    return ScenarioCondition(_reference(section, name), section.text("namespace"), None if wanted == "gone" else wanted)
 
 
 def _reference(section: Section, key: str) -> str:

@@ -16,7 +16,7 @@ from typing import Any, Final
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.testing.operators.compare import RightOutcome
-from controlplane.testing.operators.faults import Fault, FaultPoint
+from controlplane.testing.operators.faults import FaultPoint, OperatorFault
 from controlplane.testing.operators.plan import in_order, points_of
 from controlplane.testing.operators.records import Discrepancy, OperatorSetup, TrialOrder, TrialRecord
 from controlplane.testing.operators.records import DiscrepancyRank as Rank
@@ -37,12 +37,12 @@ _LOOKOUTS_MAX: Final = 3
 _PAUSE_S_MAX: Final = 35.0
 _PAUSE_MARGIN_S: Final = 3.0
 #: Many operators wait a minute after an error and then recover, so a wrong state is not yet worth a repetition.
-_OFTEN_REPAIRED: Final = (Fault.REFUSED, Fault.LOST_ANSWER, Fault.DEAD_LEADER)
+_OFTEN_REPAIRED: Final = (OperatorFault.REFUSED, OperatorFault.LOST_ANSWER, OperatorFault.DEAD_LEADER)
 
 
 @dataclass(frozen=True, slots=True)
 class SweepOptions:
-    """What to try.
+    """The operator, scenarios and limits of a sweep.
 
     Attributes:
         made_up: the scenarios come from a sample, and the first is ``create``.
@@ -54,7 +54,7 @@ class SweepOptions:
     scenarios: Sequence[Scenario]
     quiet_s: float
     made_up: bool = False
-    faults: Collection[str] = tuple(Fault)
+    faults: Collection[str] = tuple(OperatorFault)
     budget_s: float = 600.0
     jobs: int | None = None
     replay: FaultPoint | None = None

@@ -13,8 +13,8 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from controlplane.testing.cluster import Cluster, Duration, in_seconds
-from controlplane.testing.operators.faults import Fault, FaultPoint
-from controlplane.testing.operators.injections import HINDRANCE_S, Injection, injection_for
+from controlplane.testing.operators.faults import FaultPoint, OperatorFault
+from controlplane.testing.operators.injections import HINDRANCE_S, FaultInjection, injection_for
 from controlplane.testing.operators.options import BUDGET_S, PATIENCE_S, QUIET_S, sweep_options
 from controlplane.testing.operators.records import Discrepancy
 from controlplane.testing.operators.report import finding_text, summary_text
@@ -155,7 +155,7 @@ class RunningOperator:
             AssertionError: the operator has not made the request.
         """
         self._steps += 1
-        option = str(option) or (f"end-of-{self._steps - 1}" if name == Fault.STALE_LIST else "")
+        option = str(option) or (f"end-of-{self._steps - 1}" if name == OperatorFault.STALE_LIST else "")
         point = FaultPoint("test", self._steps, name, at, nth, option).checked()
         injection = injection_for(self._rig, point, lambda call: fnmatchcase(call.target(), at))
         self._do(lambda site: self._begin(injection))
@@ -176,14 +176,14 @@ class RunningOperator:
         rig.should_watch = rig.relay.watched()
         self._supervising = asyncio.create_task(self._supervise())
 
-    async def _begin(self, injection: Injection) -> None:
-        if injection.point.fault == Fault.DEAD_LEADER and len(self._rig.site.replicas.running) < 3:
+    async def _begin(self, injection: FaultInjection) -> None:
+        if injection.point.fault == OperatorFault.DEAD_LEADER and len(self._rig.site.replicas.running) < 3:
             raise ValueError("dead-leader needs three running replicas: use @pytest.mark.quarterdeck(replicas=3)")
         await self._rig.poll()
         self._rig.begin_step(self._steps, "the test goes on")
         injection.begin()
 
-    async def _finish(self, injection: Injection) -> None:
+    async def _finish(self, injection: FaultInjection) -> None:
         self._rig.mark("note", "the block has ended")
         await (self._rig.pause(*HINDRANCE_S) if injection.hinders else self._settle(REST_S))
         if await injection.finish():

@@ -17,13 +17,13 @@ from controlplane.base.rand import SystemRand
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest
 from controlplane.testing.kubeconfig import kubeconfig_text
 from controlplane.testing.operators.compare import RightOutcome, label_of
-from controlplane.testing.operators.faults import Fault
+from controlplane.testing.operators.faults import OperatorFault
 from controlplane.testing.operators.fields import name_of
-from controlplane.testing.operators.injections import HINDRANCE_S, Injection, injection_for
+from controlplane.testing.operators.injections import HINDRANCE_S, FaultInjection, injection_for
 from controlplane.testing.operators.records import Discrepancy, OperatorSetup, TrialOrder, TrialRecord
 from controlplane.testing.operators.records import DiscrepancyRank as Rank
 from controlplane.testing.operators.rig import REST_S, OperatorRig
-from controlplane.testing.operators.scenario import Condition, Manifest, Scenario, Step
+from controlplane.testing.operators.scenario import Manifest, Scenario, ScenarioCondition, ScenarioStep
 from controlplane.testing.operators.user import ScenarioUser, StepRefusedError
 from controlplane.testing.site import InProcessCluster
 
@@ -86,7 +86,7 @@ async def run_trial(
 ) -> TrialRecord:
     """Run a trial in an empty folder. ``on_idle`` gets the number of a step after which the trial only waits."""
     record = TrialRecord()
-    replicas = 3 if order.point and order.point.fault == Fault.DEAD_LEADER else 1
+    replicas = 3 if order.point and order.point.fault == OperatorFault.DEAD_LEADER else 1
     try:
         async with prepared_cluster(setup, folder, replicas=replicas, namespace=_namespace(order.scenario)) as made:
             rig = OperatorRig(*made, setup.command, folder, order.scenario.ignore)
@@ -114,7 +114,7 @@ class _Trial:
         self._rig = rig
         self._kubeconfig = folder / "kubeconfig"
         self._right = RightOutcome(order.references) if order.references else None
-        self._fault: Injection | None = None
+        self._fault: FaultInjection | None = None
         self._last_step = len(order.scenario.steps)
         self._compared: tuple[object, list[Discrepancy]] = None, []
         self._checked: dict[str, tuple[float, str | None]] = {}
@@ -168,7 +168,7 @@ class _Trial:
                 wrong = await self._settle(number, is_disturbed=True)
         return wrong
 
-    async def _perform(self, step: Step) -> Discrepancy | None:
+    async def _perform(self, step: ScenarioStep) -> Discrepancy | None:
         try:
             await self._rig.user.perform(step)
         except StepRefusedError as error:
@@ -233,7 +233,7 @@ class _Trial:
                 text = f"{label_of(name)} is leaked: it has no owner, and remains after {label_of(gone[0])} is deleted"
                 yield Discrepancy(Rank.OBJECT, f"{label_of(name)} exists", text, is_relative=False)
 
-    async def _violation(self, condition: Condition) -> str | None:
+    async def _violation(self, condition: ScenarioCondition) -> str | None:
         if condition.object and not await self._rig.user.holds(condition):
             if condition.has is None:
                 return f"{condition.object} still exists"

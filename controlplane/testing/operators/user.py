@@ -18,7 +18,7 @@ from controlplane.kube.selector_text import parse_label_selector
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.testing.operators.fields import contains
 from controlplane.testing.operators.records import ObjectName
-from controlplane.testing.operators.scenario import Condition, Manifest, Step, reference_to
+from controlplane.testing.operators.scenario import Manifest, ScenarioCondition, ScenarioStep, reference_to
 from controlplane.testing.played import ContainerBehaviour, ExecAnswer
 from controlplane.testing.site import InProcessCluster
 
@@ -64,7 +64,7 @@ class ScenarioUser:
         for definition in definitions:
             await self._kind(definition["metadata"]["name"])
 
-    async def perform(self, step: Step) -> None:
+    async def perform(self, step: ScenarioStep) -> None:
         """Perform the action of a step. Raises StepRefusedError."""
         match step.action:
             case "apply":
@@ -84,7 +84,7 @@ class ScenarioUser:
             case _:
                 await self._direct_pods(step)
 
-    async def holds(self, condition: Condition) -> bool:
+    async def holds(self, condition: ScenarioCondition) -> bool:
         """Whether a condition about an object is true now."""
         code, found = await self.request("GET", (await self._locate(condition.object, condition.namespace))[1])
         return code == 404 if condition.has is None else code == 200 and contains(found, condition.has)
@@ -152,7 +152,7 @@ class ScenarioUser:
         version = f" of {api_version}" if api_version else ""
         raise StepRefusedError(f"the kind {word}{version} is not served; pass its definition with --apply")
 
-    async def _direct_pods(self, step: Step) -> None:
+    async def _direct_pods(self, step: ScenarioStep) -> None:
         values, matches = step.values, parse_label_selector(step.target)
 
         def is_for(pod: Pod, container: str) -> bool:

@@ -13,7 +13,7 @@ from controlplane.testing.operators.report import finding_text, replay_command, 
 from controlplane.testing.operators.report_files import html_report, junit_report
 from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
 from controlplane.testing.operators.role import permissions_in, roles_yaml
-from controlplane.testing.operators.scenario import Scenario, Step
+from controlplane.testing.operators.scenario import Scenario, ScenarioStep
 from tests.unit.testing.operators.support import call, run, state
 
 REPLAY = replay_command(["qd", "operator", "test"], ["./manager"])
@@ -25,7 +25,7 @@ def failed() -> SweepResult:
     calls = [call("create", "Pod/a-x", code=0, at_s=1.0)]
     record = run(state({}), calls=calls, marks=[TimelineMark(2.0, "fault", "killed")], log=HOSTILE)
     wrong = [Discrepancy(1, "", "Secret/a is missing"), Discrepancy(2, "", HOSTILE)]
-    finding = OperatorFinding(Scenario("create", (Step("apply", "Page/a"),)), POINTS[0], record, wrong)
+    finding = OperatorFinding(Scenario("create", (ScenarioStep("apply", "Page/a"),)), POINTS[0], record, wrong)
     statuses = (TrialStatus.FOUND, TrialStatus.PASSED, TrialStatus.NOT_TRIED)
     return SweepResult([finding], dict(zip(POINTS, statuses, strict=True)), has_learned=True)
 

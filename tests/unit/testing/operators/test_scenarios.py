@@ -11,12 +11,12 @@ import pytest
 
 from controlplane.base.errors import ConfigError
 from controlplane.testing.operators.compare import RightOutcome
-from controlplane.testing.operators.faults import Fault, FaultPoint
+from controlplane.testing.operators.faults import FaultPoint, OperatorFault
 from controlplane.testing.operators.options import sweep_options
 from controlplane.testing.operators.plan import in_order, points_of
 from controlplane.testing.operators.records import StoredChange
 from controlplane.testing.operators.samples import finishing_scenario, usual_scenarios
-from controlplane.testing.operators.scenario import Scenario, Step, read_scenario
+from controlplane.testing.operators.scenario import Scenario, ScenarioStep, read_scenario
 from tests.unit.testing.operators.support import EXAMPLES, PAGE, call, run, small_operator, state
 
 MANUAL = (EXAMPLES.parents[1] / "docs" / "operators.md").read_text()
@@ -36,7 +36,7 @@ def test_the_scenario_of_the_manual_is_valid_and_survives_json(tmp_path: Path) -
 
 
 def test_the_manual_describes_every_fault() -> None:
-    assert re.findall(r"^\| `([a-z][a-z-]+)` \|", MANUAL, re.MULTILINE) == list(Fault)
+    assert re.findall(r"^\| `([a-z][a-z-]+)` \|", MANUAL, re.MULTILINE) == list(OperatorFault)
 
 
 @pytest.mark.parametrize(
@@ -96,8 +96,10 @@ def planned(*, may_be_stale: bool, has_lock: bool, first_new_step: int = 0) -> l
     ]
     changes = [StoredChange(1, 1, "Page", "created"), StoredChange(2, 2, "Page", "deleted")]
     record = run(state({}), state({}), calls=calls, changes=changes, has_lock=has_lock)
-    scenario = Scenario("s", (Step("apply", "Page/a"), Step("delete", "Page/a")), first_new_step=first_new_step)
-    return in_order(points_of(scenario, RightOutcome([record, record])), list(Fault))
+    scenario = Scenario(
+        "s", (ScenarioStep("apply", "Page/a"), ScenarioStep("delete", "Page/a")), first_new_step=first_new_step
+    )
+    return in_order(points_of(scenario, RightOutcome([record, record])), list(OperatorFault))
 
 
 def test_each_write_that_changes_something_is_a_point_and_a_deletion_comes_first() -> None:
@@ -107,8 +109,8 @@ def test_each_write_that_changes_something_is_a_point_and_a_deletion_comes_first
 
 
 def test_stale_lists_and_two_leaders_are_planned_only_where_kubernetes_allows_them() -> None:
-    assert {one.fault for one in planned(may_be_stale=True, has_lock=True)} == set(Fault)
-    left_out = set(Fault) - {one.fault for one in planned(may_be_stale=False, has_lock=False)}
+    assert {one.fault for one in planned(may_be_stale=True, has_lock=True)} == set(OperatorFault)
+    left_out = set(OperatorFault) - {one.fault for one in planned(may_be_stale=False, has_lock=False)}
     assert left_out == {"stale-list", "two-leaders"}
 
 
