@@ -39,7 +39,9 @@ class LogWatcher:
         self._written: dict[int, asyncio.Event] = {}
 
     async def watch(self, path: Path, clock: Clock) -> None:
-        """Record the times of a log's output until this call is cancelled."""
+        """Record the times of a log's output until this call is cancelled. Simulated containers may have no log."""
+        if not path.exists():  # noqa: ASYNC240 - a local file
+            return
         self._open()
         number = -1
         try:
