@@ -11,8 +11,7 @@ Then the runtime kills the whole process group *before* it reaps the leader, bec
 until then. After that it kills all processes with the container's marker, which finds daemons that have left the group.
 Only then does it report the end of the run.
 
-A pod without a CPU request runs with a lower priority. ``control_groups`` and ``memory`` limit memory and processor
-time.
+A pod without a CPU request runs with a lower priority. ``run_limits`` limits memory and processor time.
 """
 
 from __future__ import annotations
@@ -20,7 +19,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import itertools
 import logging
 import os
 import signal
@@ -53,21 +51,20 @@ from node.runtime.base import (
     ImageError,
     SandboxConfig,
 )
-from node.runtime.control_groups import ControlGroups
 from node.runtime.entering import inside
 from node.runtime.execute import ProcessCommand, resize, run_command, sweep
-from node.runtime.helper import spec
-from node.runtime.helper_link import HelperLink
 from node.runtime.image_users import plan_container
 from node.runtime.last_words import falls_back_to_logs, make_last_words, why_ended
-from node.runtime.mounts import ImageRoot, MountNamespaces, ProcessStart
-from node.runtime.pod_namespaces import PodNamespaces, SharedNamespaces
+from node.runtime.mounts import ImageRoot, MountNamespaces
 from node.runtime.pod_networks import PodNetworks, has_own_network
 from node.runtime.procs import ProcessIdentity
 from node.runtime.record import ContainerRecord
 from node.runtime.routed_networks import RoutedNetworks, Routing
+from node.runtime.run_limits import RunLimits
+from node.runtime.runs import ContainerRun
 from node.runtime.signals import stop_signal_number
-from node.runtime.stdio import hold_terminal, open_input, open_output, open_terminal, standard_streams
+from node.runtime.starting import HelperStarts
+from node.runtime.stdio import open_input, open_terminal, standard_streams
 
 __all__ = ["HOST_IMAGE", "ProcessRuntime"]
 
@@ -78,41 +75,10 @@ UNKNOWN_EXIT_CODE = 137
 #: The exit code of a command that cannot be started.
 START_ERROR_EXIT_CODE = 128
 
-#: The interval of memory checks for containers that have a memory limit, but no control group.
-_MEMORY_INTERVAL_S = 0.25
 #: The interval at which unused images are removed.
 _IMAGES_INTERVAL_S = 60.0
-#: Containers that use less than half of their limit are included only in every fourth memory check.
-_FAR_LOOKS = 4
 #: The time until a warning is logged about a killed process that does not end, because its sleep is uninterruptible.
 _KILL_WAIT_S = 5.0
-
-
-class _Run:
-    """One run of a container: its record, and while the run lasts, the pidfd that reports its end."""
-
-    def __init__(
-        self, record: ContainerRecord, config: ContainerConfig | None = None, root: ImageRoot | None = None
-    ) -> None:
-        self.record = record
-        #: The root directory from the image; None: the run uses the host's files, or was loaded from disk.
-        self.root = root
-        #: None if the run was loaded from disk, because such a run is not started any more.
-        self.config = config
-        #: Whether this agent has started the run. Then it reaps the process, and receives the exit code.
-        self.ours = False
-        self.starting: asyncio.Task[None] | None = None
-        self.ended = asyncio.Event()
-        self.pidfd = -1
-        self.out_of_memory = False
-        #: Running commands of clients in this container.
-        self.commands: list[ProcessCommand] = []
-        if record.finished_at_ms:
-            self.ended.set()
-
-    def update(self, **fields: Any) -> None:
-        """Change fields of the record, but do not save it."""
-        self.record = dataclasses.replace(self.record, **fields)
 
 
 class ProcessRuntime:
@@ -148,24 +114,20 @@ class ProcessRuntime:
         self._layout = layout
         self._clock = clock
         self._rand = rand
-        self._runs: dict[str, _Run] = {}
+        self._runs: dict[str, ContainerRun] = {}
         self._networks = PodNetworks(layout, self._find_program)
         self._routed = RoutedNetworks(layout, lambda uid: self._find_program(uid, with_image=False), routing)
-        self._pods: dict[str, PodNamespaces] = {}
+        self._starts = HelperStarts(layout, self._record_start, self._save, self._reap_soon)
         self._wants_mounts = mounts
-        #: The reason why containers get no PID namespaces; empty: they do. The first container with an image finds out.
-        self._why_no_pids: asyncio.Future[str] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._memory_groups: ControlGroups | None = None
-        self._cpu_groups: ControlGroups | None = None
+        self._limits = RunLimits()
         self._memory_watch: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        self._memory_groups = ControlGroups.find()
-        self._cpu_groups = ControlGroups.find(controller="cpu")
-        self._memory_watch = asyncio.get_running_loop().create_task(self._watch_memory())
+        self._limits.find_groups()
+        self._memory_watch = asyncio.create_task(self._limits.watch_memory(self._runs.values(), self._clock))
         self._namespaces = asyncio.ensure_future(self._find_namespaces())
-        lost: list[_Run] = []
+        lost: list[ContainerRun] = []
         for uid in self._layout.pod_uids():
             for run in self._load(uid):
                 self._runs[run.record.id] = run
@@ -193,7 +155,7 @@ class ProcessRuntime:
         started = (run.record.identity for run in runs if run.record.pid and (run.record.image_id or not with_image))
         return next(filter(procs.is_alive, started), None)
 
-    def _load(self, uid: str) -> list[_Run]:
+    def _load(self, uid: str) -> list[ContainerRun]:
         runs = []
         for path in sorted(self._layout.records(uid).glob("[!.]*.json")):
             value = read_json(path)
@@ -202,7 +164,7 @@ class ProcessRuntime:
                 log.warning("unreadable record dropped path=%s", path)
                 path.unlink()
                 continue
-            runs.append(_Run(record))
+            runs.append(ContainerRun(record))
         return runs
 
     @property
@@ -218,8 +180,7 @@ class ProcessRuntime:
         if self._images is not None:
             await self._images.close()
         await asyncio.gather(*(run.starting for run in self._runs.values() if run.starting), return_exceptions=True)
-        for pod in self._pods.values():
-            pod.release()
+        self._starts.close()
         for run in self._runs.values():
             if run.pidfd >= 0:
                 loop.remove_reader(run.pidfd)
@@ -271,9 +232,9 @@ class ProcessRuntime:
         alive = [run.record.name for run in self._runs.values() if run.record.pod_uid == uid and not run.ended.is_set()]
         if alive:
             raise ContainerRuntimeError("FailedKillPod", f"containers still run: {', '.join(alive)}")
-        self._runs = {key: run for key, run in self._runs.items() if run.record.pod_uid != uid}
-        if uid in self._pods:
-            await asyncio.to_thread(self._pods.pop(uid).release)  # the kernel takes milliseconds to free mounts
+        for key in [key for key, run in self._runs.items() if run.record.pod_uid == uid]:
+            del self._runs[key]
+        await self._starts.remove(uid)
         await self._networks.remove(uid)
         self._routed.remove(uid)
         try:
@@ -382,7 +343,7 @@ class ProcessRuntime:
             falls_back_to_logs=falls_back_to_logs(config.container),
             created_at_ms=self._clock.wall_ms(),
         )
-        run = _Run(record, config, root)
+        run = ContainerRun(record, config, root)
         try:
             self._save(run)
         except OSError as error:
@@ -398,7 +359,7 @@ class ProcessRuntime:
         await asyncio.shield(run.starting)  # if the caller is cancelled, the process must still get its record
         return run.record.info
 
-    async def _start(self, run: _Run, config: ContainerConfig) -> None:
+    async def _start(self, run: ContainerRun, config: ContainerConfig) -> None:
         uid = run.record.pod_uid
         network = self._routed.path(uid, config.tell)
         if not network and run.root is not None:
@@ -414,7 +375,7 @@ class ProcessRuntime:
                 given, helper_pid = open_input(run.record)
                 run.update(helper_pid=helper_pid)
             if run.record.namespaces:
-                why = await self._start_in_namespaces(run, config, given, network)
+                why = await self._starts.start(run, config, given, network, self._runs.values())
             else:
                 self._record_start(run, config, _spawn(run.record, config, given), config.open_files_max)
                 why = ""
@@ -425,58 +386,16 @@ class ProcessRuntime:
                 os.close(given)
             for helper in {run.record.helper_pid, run.record.writer_pid} - {0} if not run.record.pid else ():
                 os.kill(helper, signal.SIGKILL)
-                self._later(self._helper_ended(helper, ours=True))
+                self._reap_soon(helper)
         self._networks.started(uid)
         if why:
             if run.record.pid:
-                self._signal(run, signal.SIGKILL)
+                run.send_signal(signal.SIGKILL)
                 await run.ended.wait()
             where = "in the image" if run.root else "on this host"
             self._set_ended(run, START_ERROR_EXIT_CODE, 0, "StartError", f"{why} (looked for {where})")
 
-    async def _start_in_namespaces(self, run: _Run, config: ContainerConfig, given: int, network: str) -> str:
-        """Start a container through the helper. Return the reason why its program does not run; empty: it runs."""
-        uid = run.record.pod_uid
-        own_pids = run.root is not None and await self._has_pid_namespaces(config)
-        pod = self._pods.setdefault(uid, PodNamespaces())
-        async with pod.lock:
-            others = (one for one in self._runs.values() if one.record.pod_uid == uid and one.pidfd >= 0)
-            with pod.choose(config, run.record.namespaces, [one.record for one in others], own_pids=own_pids) as shared:
-                helper, descriptor = self._spawn_helper(run, config, given, network, shared)
-            link = HelperLink(descriptor)
-            try:
-                async for word, text, descriptors in link.messages():
-                    if word == spec.STARTED:
-                        if int(text) != helper:
-                            self._later(self._helper_ended(helper, ours=True))
-                        self._record_start(run, config, int(text))
-                        link.permit()
-                    elif word == spec.TERMINAL:
-                        self._take_terminal(run, config, descriptors[0])
-                    elif word == spec.SYSCTL_FAILED:
-                        config.tell("Warning", "SysctlFailed", f"Cannot set the sysctl {text}")
-                    elif shared.of_pod:
-                        pod.hold(word, descriptors)
-                    else:
-                        os.close(descriptors[0])
-            finally:
-                link.close()
-            if not run.record.pid:  # the helper has failed early, or is of an earlier release
-                self._record_start(run, config, helper)
-            return link.error
-
-    async def _has_pid_namespaces(self, config: ContainerConfig) -> bool:
-        """Return whether containers can have their own PID namespaces. Add an event to the pod if they cannot."""
-        namespaces = await self._found_namespaces()
-        assert namespaces is not None, "containers with images need mounts"
-        if self._why_no_pids is None:
-            self._why_no_pids = asyncio.ensure_future(asyncio.to_thread(namespaces.check_pids))
-        if (why := await self._why_no_pids) and not config.pod.spec.hostPID:
-            problem = f"Container {config.name} sees the processes of its host, because it cannot have its own ({why})"
-            config.tell("Warning", "SharedProcesses", f"{problem}. Start the agent's container with `--privileged`")
-        return not why
-
-    def _record_start(self, run: _Run, config: ContainerConfig, pid: int, open_files_max: int = 0) -> None:
+    def _record_start(self, run: ContainerRun, config: ContainerConfig, pid: int, open_files_max: int = 0) -> None:
         """Limit, watch and record the first process of a run. Raises CreateError."""
         procs.limit(pid, open_files_max=open_files_max, nice=config.nice)
         run.ours = True
@@ -486,64 +405,21 @@ class ProcessRuntime:
             pgid=pid,
             start_ticks=identity.start_ticks if identity else 0,
             boot_id=identity.boot_id if identity else "",
-            memory_bytes_max=config.memory_bytes_max,
-            memory_group=self._memory_group(run.record.id, pid, config.memory_bytes_max),
-            cpu_group=self._cpu_group(run.record.id, pid, config.cpu_millis_max),
             tty=config.tty,
             started_at_ms=self._clock.wall_ms(),
         )
+        self._limits.apply(run, config.memory_bytes_max, config.cpu_millis_max)
         self._watch(run)
         try:
             self._save(run)
         except OSError as error:
             # Without its record, a later agent would not find the container, so it must not run.
-            self._signal(run, signal.SIGKILL)
+            run.send_signal(signal.SIGKILL)
             raise CreateError("RunContainerError", f"container record: {error}") from error
-
-    def _take_terminal(self, run: _Run, config: ContainerConfig, terminal: int) -> None:
-        try:
-            run.update(helper_pid=hold_terminal(run.record, config, terminal))
-        finally:
-            os.close(terminal)
-        self._save(run)
 
     async def _found_namespaces(self) -> MountNamespaces | None:
         assert self._namespaces is not None, "not started"
         return await asyncio.shield(self._namespaces)  # if the caller is cancelled, the search continues for other pods
-
-    def _spawn_helper(
-        self, run: _Run, config: ContainerConfig, given: int, network: str, shared: SharedNamespaces
-    ) -> tuple[int, int]:
-        """Start the helper that becomes a container. See ``MountNamespaces.spawn`` for the result."""
-        record = run.record
-        marks = {procs.MARKER: record.id}
-        start = ProcessStart(
-            argv=config.argv,
-            env={**config.env, **marks},
-            cwd=record.cwd,
-            root=self._layout.new_root(record.pod_uid),
-            mounts=config.mounts if run.root else host_files.mounts_of(self._layout, record.pod_uid, config),
-            run_as=config.run_as,
-            open_files_max=config.open_files_max,
-            hostname=config.hostname,
-            image=run.root,
-            network=network,
-            shared=shared,
-            own_terminal=config.tty and run.root is not None,
-        )
-        shares_memory = shared.choices.get(spec.SHARED_MEMORY, "") not in ("", "host")
-        is_covered = any(one.path in ("/dev", "/dev/shm") for one in config.mounts)  # noqa: S108 - of containers
-        run.update(pod_users=shared.pod_users, shares_memory=shares_memory and not is_covered)
-        spawn = MountNamespaces(record.namespaces).spawn
-        with standard_streams(record, config, given) as (stdin, stdout):
-            if run.root is None or config.tty:
-                return spawn(start, marks=marks, stdin=stdin, stdout=stdout, terminal=config.tty and run.root is None)
-            output, writer = open_output(stdout, config.run_as)
-            run.update(writer_pid=writer)
-            try:
-                return spawn(start, marks=marks, stdin=stdin, stdout=output)
-            finally:
-                os.close(output)
 
     async def stop_container(self, container_id: str, grace_s: float) -> None:
         run = self._run(container_id)
@@ -552,9 +428,9 @@ class ProcessRuntime:
         if not run.record.pid and not run.ended.is_set():
             self._set_ended(run, UNKNOWN_EXIT_CODE, 0, "Error", "stopped before it was started")
         stop_signal = stop_signal_number(run.record.stop_signal)
-        if grace_s > 0 and self._signal(run, stop_signal, first_only=run.record.stops_first_only):
+        if grace_s > 0 and run.send_signal(stop_signal, first_only=run.record.stops_first_only):
             await wait_event(run.ended, self._clock, grace_s)
-        while self._signal(run, signal.SIGKILL) and not await wait_event(run.ended, self._clock, _KILL_WAIT_S):
+        while run.send_signal(signal.SIGKILL) and not await wait_event(run.ended, self._clock, _KILL_WAIT_S):
             log.warning("does not die pod=%s container=%s pid=%d", run.record.pod_uid, run.record.name, run.record.pid)
         await run.ended.wait()
 
@@ -562,20 +438,10 @@ class ProcessRuntime:
         run, bytes_max, millis_max = self._run(container_id), size.limit("memory"), size.limit("cpu")
         if bytes_max != run.record.memory_bytes_max:
             await memory.check_limit(run.record.pid, bytes_max)
-        record = run.record
         if run.pidfd < 0:
             return  # the run has ended, so its PID may belong to another process
         try:
-            if self._memory_groups is not None and record.memory_group:
-                self._memory_groups.hold(record.id, record.pid, bytes_max)
-            if self._cpu_groups is not None and record.cpu_group:
-                self._cpu_groups.slow_down(record.id, record.pid, millis_max)
-            run.record = dataclasses.replace(
-                record,
-                memory_bytes_max=bytes_max,
-                memory_group=record.memory_group or self._memory_group(record.id, record.pid, bytes_max),
-                cpu_group=record.cpu_group or self._cpu_group(record.id, record.pid, millis_max),
-            )
+            self._limits.apply(run, bytes_max, millis_max)
             self._save(run)
         except OSError as error:
             raise ContainerRuntimeError("ResizeError", str(error)) from error
@@ -661,7 +527,7 @@ class ProcessRuntime:
 
     # -- inside --------------------------------------------------------------------------------------------------
 
-    def _run(self, container_id: str) -> _Run:
+    def _run(self, container_id: str) -> ContainerRun:
         try:
             return self._runs[container_id]
         except KeyError:
@@ -676,63 +542,8 @@ class ProcessRuntime:
     def _last_words(self, record: ContainerRecord) -> Path:
         return self._layout.last_words(record.pod_uid, record.name, record.attempt)
 
-    def _save(self, run: _Run) -> None:
+    def _save(self, run: ContainerRun) -> None:
         write_json(self._layout.record(run.record.pod_uid, run.record.id), run.record.to_json())
-
-    def _signal(self, run: _Run, signum: int, *, first_only: bool = False) -> bool:
-        """Send a signal to the process group of a run, or only to its first process. Return False if that has ended.
-
-        The leader is not reaped before the pidfd is readable. Until then, no other group can have the same number.
-        """
-        if run.ended.is_set() or run.pidfd < 0 or not run.record.pgid:
-            return False
-        if not first_only and procs.kill_group(run.record.pgid, signum):
-            return True
-        try:  # with a terminal, the group is created shortly after the start
-            kernel.pidfd_send_signal(run.pidfd, signum)
-        except ProcessLookupError:
-            return False
-        return True
-
-    def _memory_group(self, container_id: str, pid: int, bytes_max: int) -> str:
-        if self._memory_groups is None or not bytes_max:
-            return ""
-        try:
-            return str(self._memory_groups.hold(container_id, pid, bytes_max))
-        except OSError as error:
-            log.warning("no control group, memory is measured container=%s why=%s", container_id, error)
-            return ""
-
-    def _cpu_group(self, container_id: str, pid: int, millis_max: int) -> str:
-        if self._cpu_groups is None or not millis_max:
-            return ""
-        try:
-            return str(self._cpu_groups.slow_down(container_id, pid, millis_max))
-        except OSError as error:
-            log.warning("no limit on processor time container=%s why=%s", container_id, error)
-            return ""
-
-    async def _watch_memory(self) -> None:
-        far: set[int] = set()
-        for look in itertools.count():
-            await self._clock.sleep(_MEMORY_INTERVAL_S)
-            limited = {
-                run.record.pid: run
-                for run in self._runs.values()
-                if run.record.memory_bytes_max and not run.record.memory_group and run.pidfd >= 0
-                if look % _FAR_LOOKS == 0 or run.record.pid not in far
-            }
-            if not limited:
-                continue
-            limits = {pid: run.record.memory_bytes_max for pid, run in limited.items()}
-            beside = {
-                pid: [command.pid for command in run.commands if not command.ended.is_set()]
-                for pid, run in limited.items()
-            }
-            shares = await asyncio.to_thread(memory.used_shares, limits, beside)
-            far = (far - shares.keys()) | {pid for pid, share in shares.items() if share < 0.5}
-            for run in (limited[pid] for pid, share in shares.items() if share > 1):
-                run.out_of_memory = self._signal(run, signal.SIGKILL)
 
     async def _watch_images(self, images: ImageStore) -> None:
         while True:
@@ -745,7 +556,7 @@ class ProcessRuntime:
             except OSError as error:
                 log.warning("event=image-kept why=%s", error)
 
-    def _watch(self, run: _Run) -> None:
+    def _watch(self, run: ContainerRun) -> None:
         try:
             run.pidfd = kernel.pidfd_open(run.record.pid)
         except ProcessLookupError:  # the process was adopted, and has just ended
@@ -753,17 +564,20 @@ class ProcessRuntime:
             return
         asyncio.get_running_loop().add_reader(run.pidfd, self._on_exit, run)
 
-    def _on_exit(self, run: _Run) -> None:
+    def _on_exit(self, run: ContainerRun) -> None:
         asyncio.get_running_loop().remove_reader(run.pidfd)
         pidfd, run.pidfd = run.pidfd, -1
         self._later(self._finish(run, pidfd))
+
+    def _reap_soon(self, helper: int) -> None:
+        self._later(self._helper_ended(helper, ours=True))
 
     def _later(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _finish(self, run: _Run, pidfd: int = -1) -> None:
+    async def _finish(self, run: ContainerRun, pidfd: int = -1) -> None:
         """Clean up after the first process of a run, and record its end. Close ``pidfd``."""
         record = run.record
         outcome = None
@@ -809,10 +623,10 @@ class ProcessRuntime:
             os.close(descriptor)
         procs.reap(pid)
 
-    def _set_ended_unseen(self, run: _Run, why: str) -> None:
+    def _set_ended_unseen(self, run: ContainerRun, why: str) -> None:
         self._set_ended(run, UNKNOWN_EXIT_CODE, 0, "ContainerStatusUnknown", why)
 
-    def _set_ended(self, run: _Run, exit_code: int, signum: int, reason: str, message: str) -> None:
+    def _set_ended(self, run: ContainerRun, exit_code: int, signum: int, reason: str, message: str) -> None:
         group = run.record.memory_group
         if (group and control_groups.was_out_of_memory(Path(group))) or run.out_of_memory:
             reason = "OOMKilled"

@@ -1,0 +1,59 @@
+"""The state that the default runtime keeps in memory for each run of a container."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from typing import Any
+
+from node.runtime import kernel, procs
+from node.runtime.base import (
+    ContainerConfig,
+)
+from node.runtime.execute import ProcessCommand
+from node.runtime.mounts import ImageRoot
+from node.runtime.record import ContainerRecord
+
+__all__ = ["ContainerRun"]
+
+
+class ContainerRun:
+    """One run of a container: its record, and while the run lasts, the pidfd that reports its end."""
+
+    def __init__(
+        self, record: ContainerRecord, config: ContainerConfig | None = None, root: ImageRoot | None = None
+    ) -> None:
+        self.record = record
+        #: The root directory from the image; None: the run uses the host's files, or was loaded from disk.
+        self.root = root
+        #: None if the run was loaded from disk, because such a run is not started any more.
+        self.config = config
+        #: Whether this agent has started the run. Then it reaps the process, and receives the exit code.
+        self.ours = False
+        self.starting: asyncio.Task[None] | None = None
+        self.ended = asyncio.Event()
+        self.pidfd = -1
+        self.out_of_memory = False
+        #: Running commands of clients in this container.
+        self.commands: list[ProcessCommand] = []
+        if record.finished_at_ms:
+            self.ended.set()
+
+    def update(self, **fields: Any) -> None:
+        """Change fields of the record, but do not save it."""
+        self.record = dataclasses.replace(self.record, **fields)
+
+    def send_signal(self, signum: int, *, first_only: bool = False) -> bool:
+        """Send a signal to the process group of this run, or only to its first process. Return False if that has ended.
+
+        The leader is not reaped before the pidfd is readable. Until then, no other group can have the same number.
+        """
+        if self.ended.is_set() or self.pidfd < 0 or not self.record.pgid:
+            return False
+        if not first_only and procs.kill_group(self.record.pgid, signum):
+            return True
+        try:  # with a terminal, the group is created shortly after the start
+            kernel.pidfd_send_signal(self.pidfd, signum)
+        except ProcessLookupError:
+            return False
+        return True

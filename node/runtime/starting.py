@@ -1,0 +1,150 @@
+"""Starts containers in namespaces. This is the agent's side of the conversation with ``helper.main``."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Iterable
+
+from node.layout import Layout
+from node.runtime import host_files, procs
+from node.runtime.base import (
+    ContainerConfig,
+)
+from node.runtime.helper import spec
+from node.runtime.helper_link import HelperLink
+from node.runtime.mounts import MountNamespaces, ProcessStart
+from node.runtime.pod_namespaces import PodNamespaces, SharedNamespaces
+from node.runtime.runs import ContainerRun
+from node.runtime.stdio import hold_terminal, open_output, standard_streams
+
+__all__ = ["HelperStarts"]
+
+
+class HelperStarts:
+    """Starts the containers of a node through the helper, and holds the namespaces of their pods.
+
+    Args:
+        record_start: limits, watches and records the first process of a run, before the process goes on.
+        save: writes the record of a run.
+        reap: reaps a helper once it has exited.
+    """
+
+    def __init__(
+        self,
+        layout: Layout,
+        record_start: Callable[[ContainerRun, ContainerConfig, int], None],
+        save: Callable[[ContainerRun], None],
+        reap: Callable[[int], None],
+    ) -> None:
+        self._layout = layout
+        self._record_start = record_start
+        self._save = save
+        self._reap = reap
+        self._pods: dict[str, PodNamespaces] = {}
+        #: The reason why containers get no PID namespaces; empty: they do. The first container with an image finds out.
+        self._why_no_pids: asyncio.Future[str] | None = None
+
+    async def remove(self, uid: str) -> None:
+        """Release the namespaces of a pod."""
+        if uid in self._pods:
+            await asyncio.to_thread(self._pods.pop(uid).release)  # the kernel takes milliseconds to free mounts
+
+    def close(self) -> None:
+        """Release the namespaces of all pods. Running containers keep theirs."""
+        for pod in self._pods.values():
+            pod.release()
+
+    async def start(
+        self, run: ContainerRun, config: ContainerConfig, given: int, network: str, others: Iterable[ContainerRun]
+    ) -> str:
+        """Start a container. Return the reason why its program does not run; empty: it runs.
+
+        Args:
+            given: see ``standard_streams``.
+            network: the file of the pod's network namespace; empty: the host's network.
+            others: a live view of all runs of the node.
+
+        Raises:
+            OSError: the limit of processes or descriptors is reached.
+            CreateError: see ``PodNamespaces.choose`` and ``record_start``.
+        """
+        uid = run.record.pod_uid
+        own_pids = run.root is not None and await self._has_pid_namespaces(config, run.record.namespaces)
+        pod = self._pods.setdefault(uid, PodNamespaces())
+        async with pod.lock:
+            running = [one.record for one in others if one.record.pod_uid == uid and one.pidfd >= 0]
+            with pod.choose(config, run.record.namespaces, running, own_pids=own_pids) as shared:
+                helper, descriptor = self._spawn_helper(run, config, given, network, shared)
+            link = HelperLink(descriptor)
+            try:
+                async for word, text, descriptors in link.messages():
+                    if word == spec.STARTED:
+                        if int(text) != helper:
+                            self._reap(helper)
+                        self._record_start(run, config, int(text))
+                        link.permit()
+                    elif word == spec.TERMINAL:
+                        self._take_terminal(run, config, descriptors[0])
+                    elif word == spec.SYSCTL_FAILED:
+                        config.tell("Warning", "SysctlFailed", f"Cannot set the sysctl {text}")
+                    elif shared.of_pod:
+                        pod.hold(word, descriptors)
+                    else:
+                        os.close(descriptors[0])
+            finally:
+                link.close()
+            if not run.record.pid:  # the helper has failed early, or is of an earlier release
+                self._record_start(run, config, helper)
+            return link.error
+
+    async def _has_pid_namespaces(self, config: ContainerConfig, kind: str) -> bool:
+        """Return whether containers can have their own PID namespaces. Add an event to the pod if they cannot."""
+        if self._why_no_pids is None:
+            namespaces = MountNamespaces("mount" if kind == "mount" else "user")
+            self._why_no_pids = asyncio.ensure_future(asyncio.to_thread(namespaces.check_pids))
+        if (why := await self._why_no_pids) and not config.pod.spec.hostPID:
+            problem = f"Container {config.name} sees the processes of its host, because it cannot have its own ({why})"
+            config.tell("Warning", "SharedProcesses", f"{problem}. Start the agent's container with `--privileged`")
+        return not why
+
+    def _take_terminal(self, run: ContainerRun, config: ContainerConfig, terminal: int) -> None:
+        try:
+            run.update(helper_pid=hold_terminal(run.record, config, terminal))
+        finally:
+            os.close(terminal)
+        self._save(run)
+
+    def _spawn_helper(
+        self, run: ContainerRun, config: ContainerConfig, given: int, network: str, shared: SharedNamespaces
+    ) -> tuple[int, int]:
+        """Start the helper that becomes a container. See ``MountNamespaces.spawn`` for the result."""
+        record = run.record
+        marks = {procs.MARKER: record.id}
+        start = ProcessStart(
+            argv=config.argv,
+            env={**config.env, **marks},
+            cwd=record.cwd,
+            root=self._layout.new_root(record.pod_uid),
+            mounts=config.mounts if run.root else host_files.mounts_of(self._layout, record.pod_uid, config),
+            run_as=config.run_as,
+            open_files_max=config.open_files_max,
+            hostname=config.hostname,
+            image=run.root,
+            network=network,
+            shared=shared,
+            own_terminal=config.tty and run.root is not None,
+        )
+        shares_memory = shared.choices.get(spec.SHARED_MEMORY, "") not in ("", "host")
+        is_covered = any(one.path in ("/dev", "/dev/shm") for one in config.mounts)  # noqa: S108 - of containers
+        run.update(pod_users=shared.pod_users, shares_memory=shares_memory and not is_covered)
+        spawn = MountNamespaces(record.namespaces).spawn
+        with standard_streams(record, config, given) as (stdin, stdout):
+            if run.root is None or config.tty:
+                return spawn(start, marks=marks, stdin=stdin, stdout=stdout, terminal=config.tty and run.root is None)
+            output, writer = open_output(stdout, config.run_as)
+            run.update(writer_pid=writer)
+            try:
+                return spawn(start, marks=marks, stdin=stdin, stdout=output)
+            finally:
+                os.close(output)
