@@ -220,7 +220,7 @@ SCENES: Final = (
             "same processes": (f"{_same('pid')}; own pid", "yes yes"),
             "first process": ("can [ $$ = 1 ]; can [ -e /proc/1/root/usr ]", "no no"),
             "files of a neighbour": (
-                "until pidof tail >/dev/null; do sleep 0.1; done; ls /proc/$(pidof tail)/root/data",
+                "until pidof tail >/dev/null; do sleep 0.1; done; cd -P /proc/$(pidof tail) && ls root/data",
                 "of-image",
             ),
             "orphans are reaped": (
