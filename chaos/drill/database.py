@@ -95,7 +95,7 @@ class DrillDatabase:
 
     async def node(self) -> str:
         """Wait until the database answers, and return its node."""
-        copies = await until("the database answers", self.copies)
+        copies: list[str] = await until("the database answers", self.copies)
         expect(len(copies) == 1, f"the database runs on {' and '.join(copies)}")
         return copies[0]
 

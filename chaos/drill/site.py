@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final
 
 import psutil
 
@@ -19,7 +19,6 @@ from controlplane.base.errors import QuarterdeckError
 
 __all__ = ["DataDrillError", "DrillSite", "expect", "until"]
 
-T = TypeVar("T")
 _QD: Final = str(Path(sys.executable).with_name("qd"))
 #: A generous limit, because the host may be busy.
 _PATIENCE_S: Final = 180.0
@@ -35,7 +34,7 @@ def expect(holds: object, otherwise: str) -> None:
         raise DataDrillError(otherwise)
 
 
-async def until(what: str, look: Callable[[], Awaitable[T] | T], period_s: float = 0.2) -> T:
+async def until(what: str, look: Callable[[], object], period_s: float = 0.2) -> Any:
     """Return the first true result of ``look``. Raises DataDrillError if there is none in time."""
     deadline_s = time.monotonic() + _PATIENCE_S
     while True:
