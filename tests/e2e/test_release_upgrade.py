@@ -169,7 +169,12 @@ def test_upgrade_and_way_back_lose_no_write_restart_no_pod_and_refuse_no_connect
     ):
         machines.move_to("--upgrade", new)
         assert "the installed code already runs" in machines.qd("m1", "upgrade")
-        assert machines.pods() == pods
+        assert (machines.pods(), [container_pids(machines, node) for node in NODES]) == (pods, pids)
+        # The old release must also take over a pod that the new one has started.
+        (machines.folder / "later.yaml").write_text(POD.replace("web-NODE", "later").replace("NODE", "m2"))
+        machines.qd("m1", "apply", "-f", str(machines.folder / "later.yaml"))
+        wait_until(lambda: [ready for *_, ready in machines.pods()] == [True] * 3, PATIENCE_S)
+        pods, pids = machines.pods(), [container_pids(machines, node) for node in NODES]
         machines.move_to(old)
 
     assert (client.failed, client.kept) == ([], client.acknowledged)
