@@ -19,8 +19,9 @@ import yaml
 from controlplane.api.codec import from_dict
 from controlplane.api.operator import OperatorService
 from controlplane.api.server import ApiServer
-from controlplane.api.service import add_services
+from controlplane.api.service import ResourceService, add_services
 from controlplane.base.clock import SystemClock
+from controlplane.base.http import ObservabilityServer
 from controlplane.base.rand import SeededRand
 from controlplane.cli import status
 from controlplane.cli.common import CliSettings
@@ -29,6 +30,7 @@ from controlplane.cli.status import gather
 from controlplane.client.inprocess import InProcessClient
 from controlplane.etcd.kv import LocalKV
 from controlplane.pb.quarterdeck.v1 import operator_pb2_grpc
+from controlplane.rest.server import KubernetesApi
 from controlplane.store.store import Store
 from controlplane.transport.server import listen, new_server
 from tests.fakes.raft import FakeRaft
@@ -67,14 +69,18 @@ async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     dead = f"127.0.0.1:{nobody.getsockname()[1]}"
     servers, endpoints, apis = [], [], []
     rafts: list[FakeRaft] = []
+    webs: list[ObservabilityServer] = []
     for number in (1, 2, 3):
-        server = new_server()
+        server = new_server(http1=lambda at=number - 1: webs[at].connection())
         endpoint = f"127.0.0.1:{listen(server, '127.0.0.1:0')}"
         store = Store()
         raft = FakeRaft(store, name=f"r{number}", join=rafts[0] if rafts else None, client_endpoint=endpoint)
         api = ApiServer(LocalKV(raft, store, clock=clock, rand=rand), clock=clock, rand=rand)
         add_services(server, api)
         operator_pb2_grpc.add_OperatorServicer_to_server(OperatorService(raft, store, clock), server)
+        routes = KubernetesApi(ResourceService(api), api.served_kinds, lambda _: {}, clock).routes()
+        webs.append(ObservabilityServer("127.0.0.1:0", {}, routes=routes))
+        await webs[-1].start()
         await server.start()
         servers.append(server)
         endpoints.append(endpoint)
@@ -84,6 +90,8 @@ async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     yield Cluster(endpoints, rafts, InProcessClient(apis[0], clock=clock, rand=rand), list(servers), dead)
     for server in servers:
         await server.stop(None)
+    for web in webs:
+        await web.stop()
     nobody.close()
 
 
