@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from chaos.ctk.calls import on_trial
 from chaos.faults import REGISTRY
-from chaos.run.actions import ACTIONS
-from chaos.run.trial import Trial
 from tests.e2e.support import PATIENCE_S, REPOSITORY, Qd, wait_until
 from tests.unit.diagnosis.symptoms import CAUSE_OF
 
@@ -34,6 +33,13 @@ AFTER = {
     "flood": ["tenant"], "crowd": ["tenant"], "disconnect": ["tenant", "crowd"],
     "kubelet-kill": ["kubelet-add"], "kubelet-cut-off": ["kubelet-add"],
 }  # fmt: skip
+#: Runs actions, and ends without undoing them.
+INJECT = """
+import json, sys
+from chaos.ctk import actions
+for name, arguments in json.loads(sys.argv[1]):
+    getattr(actions, name)(**arguments)
+"""
 #: A busy machine has these causes without any fault.
 UNRELATED = {"replica_slow", "link_slow"}
 
@@ -65,17 +71,12 @@ def causes(qd: Qd) -> set[str]:
         for name in REGISTRY
     ],
 )
-def test_a_fault_that_is_left_behind_is_a_problem(qd: Qd, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def inject(trial: Trial) -> None:
-        if fault == "lose-control-plane":
-            await ACTIONS["snapshot_save"].do(trial)
-        for name in (*AFTER.get(fault, ()), fault):
-            await trial.inject(name, ARGUMENTS.get(name, {}))
-
-    monkeypatch.setenv("QD_FOLDER", str(qd.root))
-    monkeypatch.setenv("QD_CHAOS_ALLOW_QUORUM_LOSS", "1")
+def test_a_fault_that_is_left_behind_is_a_problem(qd: Qd, fault: str) -> None:
+    steps = [("snapshot_save", {})] * (fault == "lose-control-plane")
+    steps += [(name.replace("-", "_"), ARGUMENTS.get(name, {})) for name in (*AFTER.get(fault, ()), fault)]
     try:
-        on_trial(inject)
+        environment = {**qd.environment, "QD_CHAOS_ALLOW_QUORUM_LOSS": "1"}
+        subprocess.run([sys.executable, "-c", INJECT, json.dumps(steps)], env=environment, check=True)
         wait_until(lambda: {"chaos_fault", CAUSE_OF.get(fault, "chaos_fault")} <= causes(qd), PATIENCE_S)
     finally:
         qd.ok("chaos", "heal")
