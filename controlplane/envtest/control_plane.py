@@ -94,7 +94,8 @@ def prepare_process() -> None:
 async def until_stopped(parent: int | None) -> None:
     """Return at SIGTERM, SIGINT or SIGHUP, or when the parent process has ended."""
     stop = asyncio.Event()
-    on_signals(dict.fromkeys((signal.SIGTERM, signal.SIGINT, signal.SIGHUP), stop.set), limit_s=_STOP_S)
+    hangup = () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)  # ignored under nohup
+    on_signals(dict.fromkeys((signal.SIGTERM, signal.SIGINT, *hangup), stop.set), limit_s=_STOP_S)
     while not stop.is_set() and (parent is None or not is_orphan(parent)):
         await run_until_first(stop.wait(), asyncio.sleep(POLL_S))
 
@@ -223,7 +224,8 @@ def _config(flags: ServerFlags, data_dir: Path, store: StoreConfig | None, *, is
         name=_NAME,
         data_dir=data_dir,
         # Nobody calls the ports for peers and metrics, so the kernel chooses them.
-        initial_cluster=(MemberConfig(_NAME, "127.0.0.1:1", flags.address, "127.0.0.1:2"),),
+        initial_cluster=(MemberConfig(_NAME, "127.0.0.1:1", flags.advertised, "127.0.0.1:2"),),
+        listen_client=flags.address,
         listen_peer="127.0.0.1:0",
         listen_metrics="127.0.0.1:0",
         store=store,

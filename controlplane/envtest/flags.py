@@ -75,6 +75,12 @@ class ServerFlags:
     encryption: Path | None
     warnings: tuple[str, ...]
 
+    @property
+    def advertised(self) -> str:
+        """The endpoint of the Service ``kubernetes``, which must not be the address that stands for all."""
+        host, _, port = self.address.rpartition(":")
+        return f"127.0.0.1:{port}" if host in ("0.0.0.0", "[::]") else self.address
+
 
 def read_flags(words: Sequence[str], served: Collection[str]) -> ServerFlags:
     """Read a command line. ``served`` has the API versions that exist, such as ``apps/v1``.

@@ -18,6 +18,10 @@ def test_repeated_lists_add_up_and_the_last_single_value_wins():
     assert (flags.address, flags.tls.cert) == ("[::1]:2", Path("/c/apiserver.crt"))
 
 
+def test_a_server_that_binds_all_addresses_advertises_loopback():
+    assert flags_of(["--bind-address=0.0.0.0", "--secure-port=9"]).advertised == "127.0.0.1:9"
+
+
 def test_tuning_flags_are_ignored_and_feature_gates_cause_a_warning():
     tuning = [
         "--max-requests-inflight=9",
