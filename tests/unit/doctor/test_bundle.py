@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import tarfile
 from pathlib import Path
 
@@ -71,6 +72,7 @@ def test_a_machine_that_is_down_gives_a_bundle_without_keys_and_tokens(tmp_path:
     with tarfile.open(file) as archive:
         texts = {one.name.partition("/")[2]: archive.extractfile(one).read().decode() for one in archive}
     assert texts["log/replica.log"] == "old line\n" * 8 + "started with [removed]\n"
+    assert json.loads(texts["machine.json"])["cluster_token"] == "[removed]"
     assert "fix: buy another" in texts["doctor.txt"]
     assert "nothing answers" in texts["status.txt"]
     assert not [word for word in ("f00dfeedcafe", "bucket-password", "PRIVATE KEY") if word in str(texts)]
