@@ -36,9 +36,8 @@ from controlplane.client.endpoints import EndpointPool, parse_endpoints
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.informer import Informer
-from controlplane.client.interface import ApiClient, ApiError
+from controlplane.client.interface import ApiClient
 from controlplane.client.replicas import follow_replicas
-from controlplane.kube.network_condition import set_network_condition
 from controlplane.network.follower import PodNetwork
 from controlplane.network.kernel import CNI_FOLDER, STATE_FOLDER, MachineNetwork
 from controlplane.network.plan import dns_address
@@ -57,7 +56,7 @@ log = logging.getLogger("quarterdeck.network")
 
 #: The interval between attempts to open the DNS port, which another program may use.
 _DNS_RETRY_S: Final = 5.0
-#: The interval at which the Node's condition and the kubelet's server are checked.
+#: The interval at which the kubelet's server is checked.
 _LOOK_S: Final = 2.0
 _KUBECONFIG: Final = Path("/etc/kubernetes/kubelet.conf")
 _KUBECONFIG_BYTES_MAX: Final = 64 * 1024
@@ -83,7 +82,6 @@ class KubeletNetwork:
         self, settings: KubeletNetworkSettings, client: ApiClient, machine: MachineNetwork, *, clock: Clock, rand: Rand
     ) -> None:
         self._settings = settings
-        self._client = client
         self._clock = clock
         #: The range of the node's pods; empty: the Node has none yet.
         self._pods = ""
@@ -128,7 +126,7 @@ class KubeletNetwork:
         self._node.on_change(self._node_changed)
         await self._proxy.start()
         parts = self._node, self._network, self._policies, self._events
-        await run_until_first(*(part.run() for part in parts), self._serve_dns(), self._show_problem())
+        await run_until_first(*(part.run() for part in parts), self._serve_dns())
 
     async def stop(self, *, replaced: bool) -> None:
         """Close the ports. If another process replaces this one at once, it answers the DNS queries that wait."""
@@ -147,23 +145,6 @@ class KubeletNetwork:
         log.info("event=pod-range cidr=%s", pods)
         self._pods = pods
         self._proxy.look_again()
-
-    async def _show_problem(self) -> None:
-        """Keep the Node's condition PodNetworkDegraded up to date. The kubelet does not remove it."""
-        said = ""
-        while True:
-            await self._clock.sleep(_LOOK_S)
-            if (stored := self._node.get(self._settings.name)) is None:
-                continue
-            wanted = Node()
-            wanted.CopyFrom(stored)
-            set_network_condition(wanted.status, self._network.problem, self._clock.wall_ms())
-            try:
-                if wanted.status.conditions != stored.status.conditions:
-                    await self._client.update_status(wanted)
-            except ApiError as error:
-                if str(error) != said:
-                    log.warning("event=condition_not_written reason=%r", said := str(error))
 
     async def _serve_dns(self) -> None:
         await self._network.wait_applied()  # the route of the Services makes the address local

@@ -121,15 +121,6 @@ def test_a_process_pod_is_admitted_by_its_labels_and_not_as_its_node(cluster: Mi
     wait_for(cluster, {("on-m1", "on-k1"): False, ("on-c1", "on-k1"): True})
 
 
-def test_a_firewall_on_a_kubelets_machine_is_shown_on_its_node(cluster: MixedCluster) -> None:
-    cluster.k1.ok("nft 'table inet own { chain pass { type filter hook forward priority 0; policy drop; }; }'")
-    try:
-        cluster.kubectl(f"wait node/k1 --for=condition=PodNetworkDegraded {WAIT}")
-    finally:
-        cluster.k1.ok("nft delete table inet own")
-    cluster.kubectl(f"wait node/k1 --for=condition=PodNetworkDegraded=false {WAIT}")
-
-
 def test_a_policy_limits_the_connections_of_a_kubelets_pod_also_after_a_restart(cluster: MixedCluster, isolate) -> None:
     expected = {("on-k1", "on-m1"): True, ("on-k1", "on-c1"): False, ("on-k1", "on-k2"): False}
     isolate("on-k1", policyTypes=["Egress"], egress=[{"to": [app("on-m1")]}])

@@ -16,7 +16,6 @@ from controlplane.base.rand import SeededRand
 from controlplane.client.endpoints import EndpointPool
 from controlplane.client.replicas import follow_replicas
 from controlplane.network.plan import filter_rules
-from controlplane.pb.k8s.core_v1_pb2 import Node
 from node.dns_server import DnsServer
 from node.kubelet_network import KubeletNetwork, KubeletNetworkSettings, follow_kubelet, main
 from tests.fakes.api import FakeApi
@@ -97,20 +96,6 @@ async def test_a_range_outside_the_cluster_gets_no_route(rig: Rig) -> None:
 def test_an_unusable_range_is_refused(text: str) -> None:
     done = CliRunner().invoke(main, ["--service-cidr", text])
     assert (done.exit_code, "Invalid value for '--service-cidr'" in done.output) == (2, True)
-
-
-async def test_the_nodes_condition_shows_a_problem_until_it_ends(rig: Rig) -> None:
-    async def conditions() -> list[tuple[str, str]]:
-        for _ in range(3):
-            await rig.live()
-        return [(one.status, one.message) for one in (await rig.api.get(Node, "m1")).status.conditions[1:]]
-
-    await rig.api.delete(Node, "m2")  # it would not answer probes
-    rig.machine.problems = ["firewalld rejects the packets of pods"]
-    await rig.api.create(node(1, "10.0.1.1/24"))
-    assert await conditions() == [("True", "firewalld rejects the packets of pods")]
-    rig.machine.problems = []
-    assert [status for status, _ in await conditions()] == ["False"]
 
 
 async def test_the_process_learns_of_later_replicas_and_of_the_kubelets_server(tmp_path: Path) -> None:
