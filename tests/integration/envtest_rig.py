@@ -33,12 +33,13 @@ class EnvtestUser:
                 self._tls.load_cert_chain(file.name)
 
     def ask(self, method, path, body=None, content_type="application/json"):
-        """Return the status code and the JSON of the answer."""
+        """Return the status code and the answer, which is text for an unknown path."""
         with closing(http.client.HTTPSConnection(self._address, context=self._tls, timeout=60)) as connection:
             headers = {**self._headers, "Content-Type": content_type}
             connection.request(method, path, None if body is None else json.dumps(body), headers)
             answer = connection.getresponse()
-            return answer.status, json.loads(answer.read())
+            is_json = answer.getheader("Content-Type", "").startswith("application/json")
+            return answer.status, json.loads(answer.read()) if is_json else answer.read().decode()
 
     def get(self, path):
         code, answer = self.ask("GET", path)

@@ -130,7 +130,7 @@ def test_a_deleted_definition_disappears_but_a_deleted_namespace_stays(both):
         admin.create("/api/v1/namespaces", {"metadata": {"name": "team"}})
         admin.ask("DELETE", "/api/v1/namespaces/team")
         admin.create(DEFINITIONS, {"metadata": {"name": "bs.a.example"}, "spec": spec})
-        admin.ask("DELETE", f"{DEFINITIONS}/bs.a.example")
+        wait_for(lambda: admin.ask("DELETE", f"{DEFINITIONS}/bs.a.example")[0] != 409)
         wait_for(lambda: "bs.a.example" not in admin.names(DEFINITIONS))
         return admin.get("/api/v1/namespaces/team")["status"]
 
