@@ -128,6 +128,7 @@ _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
     "check-perf-tls": lambda s: [66.0] * (2 * check_perf_rounds(s)),
     "idle": lambda s: [18.0 + max(20.0, 2 * s.seconds)] * 2,
     "envtest": lambda s: [3.0, 10.0, *[1.5, 5.0] * (s.rounds - 1)],
+    "volumes": lambda s: [55.0] * s.rounds,
     "pods": lambda s: [10 + s.pod_nodes / 100 + s.pods / 120, 15 + s.pod_nodes / 100 + s.pods / 30],
     "sizes": _sizes,
     # This case comes late, because it also gives a result if the time is short. Most runs end before the last step.
@@ -136,10 +137,11 @@ _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
 }
 NAMES: Final = tuple(_STEPS)
 #: The cases that a budget cannot shorten.
-_RIGID: Final = ("check-perf-tls", "idle", "envtest", "pods", "nodes", "growth")
+_RIGID: Final = ("check-perf-tls", "idle", "envtest", "volumes", "pods", "nodes", "growth")
 #: The cases that have a row on the page.
 GOAL_NAMES: Final = (
-    "gaps", "writes", "reads", "leases", "api", "check-perf-tls", "idle", "envtest", "pods", "sizes", "nodes",
+    "gaps", "writes", "reads", "leases", "api", "check-perf-tls", "idle", "envtest", "volumes", "pods", "sizes",
+    "nodes",
 )  # fmt: skip
 
 

@@ -20,6 +20,7 @@ from chaos.bench.growth import growth
 from chaos.bench.idle import idle
 from chaos.bench.peers import OURS, PEER, BenchCluster, started
 from chaos.bench.sizes import sizes
+from chaos.bench.volumes import volumes
 from controlplane.local import etcdctl
 
 __all__ = ["CASES", "OWN_CLUSTERS"]
@@ -162,6 +163,7 @@ CASES: Final[Mapping[str, Callable[[BenchContext], Awaitable[None]]]] = {
     "check-perf-tls": check_perf_with_tls,
     "idle": idle,
     "envtest": envtest,
+    "volumes": volumes,
     "pods": large.pods,
     "nodes": large.nodes,
     "growth": growth,
@@ -169,5 +171,5 @@ CASES: Final[Mapping[str, Callable[[BenchContext], Awaitable[None]]]] = {
 }
 #: Cases that start their own clusters. They run while no other cluster is running.
 OWN_CLUSTERS: Final = frozenset(
-    {"stalls", "cut-links", "check-perf-tls", "idle", "envtest", "pods", "nodes", "growth", "sizes"}
+    {"stalls", "cut-links", "check-perf-tls", "idle", "envtest", "volumes", "pods", "nodes", "growth", "sizes"}
 )

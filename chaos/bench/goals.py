@@ -10,8 +10,20 @@ from chaos.bench.budget import BenchSettings
 from chaos.bench.figures import Result, number
 
 __all__ = [
-    "ENVTEST_MEMORY", "ENVTEST_READY", "GET_S", "IDLE", "NODES_KEPT", "TLS_CHECK_PERF", "GoalRow", "goal_rows",
-    "goal_table", "pods_figure",
+    "AGENT_GROWTH",
+    "ENVTEST_MEMORY",
+    "ENVTEST_READY",
+    "GET_S",
+    "IDLE",
+    "NODES_KEPT",
+    "TLS_CHECK_PERF",
+    "VOLUME_BACKUP",
+    "VOLUME_RESTORE",
+    "VOLUME_UNCHANGED",
+    "GoalRow",
+    "goal_rows",
+    "goal_table",
+    "pods_figure",
 ]  # fmt: skip
 
 #: Every GET should be faster than this.
@@ -19,6 +31,10 @@ GET_S: Final = 0.1
 #: Names of figures.
 ENVTEST_READY: Final = "started by envtest: ready"
 ENVTEST_MEMORY: Final = "started by envtest: memory"
+VOLUME_BACKUP: Final = "a volume of 1 GB: first backup"
+VOLUME_UNCHANGED: Final = "a volume of 1 GB: second backup, without changes"
+VOLUME_RESTORE: Final = "a volume of 1 GB: restore"
+AGENT_GROWTH: Final = "a volume of 1 GB: growth of the agent's peak memory"
 IDLE: Final = "idle cluster: processor use"
 NODES_KEPT: Final = f"KWOK nodes with heartbeats in time and GETs below {GET_S:g} s"
 TLS_CHECK_PERF: Final = "etcdctl check perf with TLS, load l"
@@ -97,6 +113,11 @@ def _goals(settings: BenchSettings) -> list[_Goal]:
               "≤ 5 %", lambda percent: percent <= 5, relative=False),
         _Goal("`qd envtest`: start", "envtest", ENVTEST_READY, "envtest", "ratio ≤ 0.5", lambda ratio: ratio <= 0.5),
         _Goal("`qd envtest`: memory", "envtest", ENVTEST_MEMORY, "envtest", "ratio ≤ 0.5", lambda ratio: ratio <= 0.5),
+        _Goal(VOLUME_BACKUP, "volumes", VOLUME_BACKUP, "restic", "ratio ≤ 1.25", lambda ratio: ratio <= 1.25),
+        _Goal(VOLUME_RESTORE, "volumes", VOLUME_RESTORE, "restic", "ratio ≤ 1.25", lambda ratio: ratio <= 1.25),
+        _Goal(VOLUME_UNCHANGED, "volumes", VOLUME_UNCHANGED, "restic",
+              "≤ 5 s", lambda took_s: took_s <= 5, relative=False),
+        _Goal(AGENT_GROWTH, "volumes", AGENT_GROWTH, "restic", "≤ 5 MB", lambda mb: mb <= 5, relative=False),
     ]  # fmt: skip
 
 

@@ -21,7 +21,7 @@ def test_what_was_chosen_fits_and_uses_most_of_the_budget(minutes: int) -> None:
 
 
 def test_a_larger_budget_never_measures_less() -> None:
-    chosen = [fit(NAMES, BenchSettings(), minutes * 60) for minutes in (25, 30, 60, 120)]
+    chosen = [fit(NAMES, BenchSettings(), minutes * 60) for minutes in (27, 30, 60, 120)]
     assert [len(s.sizes) for s in chosen] == sorted(len(s.sizes) for s in chosen)
     assert [s.rounds * s.seconds for s in chosen] == sorted(s.rounds * s.seconds for s in chosen)
 

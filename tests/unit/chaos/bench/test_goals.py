@@ -43,7 +43,7 @@ def test_a_goal_is_met_only_with_its_second_step_and_at_its_size() -> None:
 
 def test_a_run_without_results_has_every_row() -> None:
     rows = goal_rows([], BenchSettings())
-    assert len(rows) == 13
+    assert len(rows) == 17
     assert all(row["cells"][-1].startswith("not measured") for row in rows)
 
 
