@@ -61,9 +61,9 @@ def of_replicas(
         *_strangers(heard),
         *_unlinked(heard),
         *_clocks([r for r in replicas if r.status is not None]),
-        *_unarchived(heard, leader),
     ]
     found = [*(replace(one, blocks_upgrade=True) for one in blocking), *_reported(heard), *_noisy(heard.values())]
+    found += _unarchived(heard, leader)  # an upgrade may be what gives the leader its archive
     found += [one for status in heard.values() for one in _of_status(status)]
     return list(dict.fromkeys(found))
 

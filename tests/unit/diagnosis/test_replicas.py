@@ -114,3 +114,9 @@ def test_a_replica_that_reads_its_state_back_is_catching_up_and_says_how_far_it_
     behind = up("r3", commit_index=10_000, applied_index=2_500)
     (said,) = diagnose([up("r1", **ahead), up("r2", **ahead), behind], "r1")
     assert said.startswith("r3 is catching up: it has applied 2,500 of 10,000 log entries (25%)")
+
+
+def test_a_leader_without_an_archive_does_not_block_an_upgrade() -> None:
+    """Regression: `qd upgrade` of the first machine waited until the leader, which was upgraded later, archived too."""
+    (found,) = cluster.diagnose([up("r1"), up("r2", archives=True), up("r3")], "r1")
+    assert (found.cause, found.blocks_upgrade) == ("leader_does_not_archive", False)
