@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -15,7 +15,7 @@ from controlplane.testing.operators.compare import label_of
 from controlplane.testing.operators.fields import IgnoreRules
 from controlplane.testing.operators.process import OperatorProcess
 from controlplane.testing.operators.recorder import StoreRecorder
-from controlplane.testing.operators.records import Discrepancy, OperatorCall, StepState, TimelineMark
+from controlplane.testing.operators.records import Discrepancy, ObjectName, OperatorCall, StepState, TimelineMark
 from controlplane.testing.operators.records import DiscrepancyRank as Rank
 from controlplane.testing.operators.relay import OperatorRelay
 from controlplane.testing.operators.user import ScenarioUser
@@ -41,6 +41,8 @@ _REWRITES_MAX: Final = 160
 _RESTLESS_S: Final = 45.0
 _STEP_S: Final = 120.0
 _RESTLESS_CHANGES: Final = 20
+#: Writes that fail or change nothing count as changes only at this rate, which no timer has.
+_FUTILE_A_SECOND: Final = 25
 #: An operator that exits this often in one step is in a crash loop.
 _EXITS_MAX: Final = 5
 
@@ -79,6 +81,7 @@ class OperatorRig:
         self._started_s = self._active_s = self._rewritten_s = self._watches_due_s = 0.0
         self._has_called = False
         self._has_ever_called = False
+        self._futile_writes: dict[ObjectName, deque[float]] = defaultdict(lambda: deque(maxlen=_FUTILE_A_SECOND))
         self._is_outdated = False
         self._restart_at_s: float | None = None
         self._exits = 0
@@ -219,7 +222,7 @@ class OperatorRig:
             Discrepancy(
                 Rank.SYMPTOM,
                 "restless",
-                f"the operator never becomes quiet: {label_of(name)} keeps changing",
+                f"the operator never becomes quiet: it keeps writing {label_of(name)}",
                 is_relative=False,
             )
             for name, count in self.recorder.rewrites.most_common(1)
@@ -232,6 +235,11 @@ class OperatorRig:
         if call.changed and call.object not in self.recorder.written:
             self.recorder.written.add(call.object)
             self._is_outdated = True
+        if call.is_write and not call.changed:
+            (times := self._futile_writes[call.object]).append(call.at_s)
+            if len(times) == _FUTILE_A_SECOND and times[-1] - times[0] < 1:
+                self.recorder.rewrites[call.object] += 1
+                self._rewritten_s = self.now_s()
         if not self._has_called and call.at_s >= self._started_s:
             self._has_called = self._has_ever_called = True
             self._watches_due_s = self.now_s() + _WATCHES_S

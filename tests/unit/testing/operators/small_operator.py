@@ -1,6 +1,6 @@
 """An operator for Pages that starts in milliseconds. Each Page gets a ConfigMap, and then a Secret.
 
-The argument switches a bug on: ``crash``, ``restless``, ``leak``, ``stuck`` or ``restore``. ``listen`` opens a port.
+The argument switches a bug on: crash, restless, spinning, leak, stuck or restore. ``listen PORT`` opens a port.
 """
 
 import http.client
@@ -45,6 +45,8 @@ def reconcile(page):
         send("PATCH", f"{PAGES}/{name}", {"metadata": {"finalizers": ["example.com/cleanup"]}})
     if BUG == "restless":
         send("PATCH", f"{PAGES}/{name}/status", {"status": {"visits": page.get("status", {}).get("visits", 0) + 1}})
+    while BUG == "spinning":
+        send("POST", f"{CORE}/configmaps", text)
     handled.add((meta["uid"], meta["generation"]))
 
 

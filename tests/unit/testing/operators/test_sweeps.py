@@ -139,6 +139,7 @@ async def test_a_simulated_pod_answers_exec_as_the_test_says(quarterdeck) -> Non
         ("stuck", "Without any fault, Page/a is never deleted: its finalizer example.com/cleanup is stuck"),
         ("leak", "Without any fault, ConfigMap/a is leaked"),
         ("restless", "Without any fault, the operator never becomes quiet"),
+        ("spinning", "Without any fault, the operator never becomes quiet: it keeps writing ConfigMap/a"),
         ("restore", "When the cluster is restored to its state before `create ConfigMap/a`, ConfigMap/a is missing"),
     ],
 )
