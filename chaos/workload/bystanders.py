@@ -46,8 +46,8 @@ _NEXT_REPLICA_S, _READY_S = 0.01, 1.0
 _DNS_RETRY_S: Final = 0.25
 #: The time for new permissions to reach all replicas, and for the removal of the namespace to be accepted.
 _PERMITTED_S, _REMOVAL_S = 30.0, 5.0
-#: A client has recovered when this number of requests in a row succeeded, each within this time.
-_STREAK, _QUICK_S = 5, 0.5
+#: A client has recovered when this number of requests in a row succeeded, each within this share of its timeout.
+_STREAK, _QUICK_SHARE = 5, 1 / 20
 #: The number of requests that a streak remembers: those of five minutes.
 _REMEMBERED: Final = 3_000
 
@@ -62,9 +62,10 @@ class _Sent:
 
 
 class QuickStreak:
-    """Finds the moment from which the requests of one client succeeded quickly again."""
+    """Finds the moment from which the requests of one client succeeded within ``quick_s`` again."""
 
-    def __init__(self) -> None:
+    def __init__(self, quick_s: float) -> None:
+        self._quick_s = quick_s
         self._sent: deque[_Sent] = deque(maxlen=_REMEMBERED)
 
     def begin(self, at_s: float) -> Callable[[float], None]:
@@ -73,7 +74,7 @@ class QuickStreak:
         self._sent.append(sent)
 
         def succeeded(now_s: float) -> None:
-            sent.is_quick = now_s - at_s <= _QUICK_S
+            sent.is_quick = now_s - at_s <= self._quick_s
 
         return succeeded
 
@@ -150,6 +151,7 @@ class Bystanders:
             while why := await self._limited(renew, number):
                 if self._clock.monotonic() > deadline_s:
                     raise FaultError(f"a new service account cannot renew its Lease: {why}")
+                self._down.clear()
                 await self._clock.sleep(1 / _RATE_PER_S)
         return renew
 
@@ -166,8 +168,10 @@ class Bystanders:
         """Send a request as client-go does behind a load balancer: try the next replica if the connection fails, and
         repeat a refused request only after ``Retry-After``."""
         while True:
-            every = tenant.http_urls(self._local)
-            urls = [url for url in every if url not in self._down] or every
+            urls = [url for url in tenant.http_urls(self._local) if url not in self._down]
+            if not urls:
+                await self._clock.sleep(1 / _RATE_PER_S)
+                continue
             url = urls[number % len(urls)]
             try:
                 async with session.request(method, url + path, json=body) as answer:
@@ -201,7 +205,11 @@ class Bystanders:
             return f"no answer in {self._timeout_s:g} s"
 
     async def _repeat(self, part: str, request: _Request, stopping: asyncio.Event) -> None:
-        recorder, pace, streak = self._recorder, Pace(_RATE_PER_S, self._clock), QuickStreak()
+        recorder, pace, streak = (
+            self._recorder,
+            Pace(_RATE_PER_S, self._clock),
+            QuickStreak(_QUICK_SHARE * self._timeout_s),
+        )
         self._streaks.append(streak)
 
         async def record(number: int) -> None:

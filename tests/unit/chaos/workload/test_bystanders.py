@@ -18,7 +18,7 @@ from chaos.workload.bystanders import QuickStreak
 )
 def test_recovery_begins_with_five_quick_answers_in_a_row(durations_s, after_s, began_s):
     """One request starts each second. A request without a duration has failed, or is outstanding."""
-    streak = QuickStreak()
+    streak = QuickStreak(0.5)
     for at_s, duration_s in enumerate(durations_s):
         succeeded = streak.begin(at_s)
         if duration_s is not None:
