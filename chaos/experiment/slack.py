@@ -21,14 +21,14 @@ def eased(experiment: Experiment, slack: float) -> Experiment:
     """Return the experiment with time limits that are ``slack`` times as long. Its description, and so its report,
     says so.
 
-    A busy machine is overloaded already. So floods shrink by the same factor, and their elections and lost sessions are
-    not judged: these follow from timeouts of the cluster itself, which cannot be multiplied.
+    A busy machine is overloaded already. So floods shrink by the same factor, and their elections, lost sessions and
+    failures of bystanders are not judged: these follow from the cluster's own timeouts, which cannot be multiplied.
     """
     budgets = with_slack(experiment.settings.budgets, slack)
     told = f"Used --slack {slack:g}: budgets and client timeouts were multiplied by this number."
     if any(activity.func in _SIZES for activity in experiment.method):
-        budgets |= {"elections": None, "sessions_lost": None}
-        told += " Floods were divided by it, and elections and lost sessions were not judged."
+        budgets |= {"elections": None, "sessions_lost": None, "api_failed": None}
+        told += " Floods were divided by it. Elections, lost sessions and failures of bystanders were not judged."
     return replace(
         experiment,
         method=tuple(_shrunk(activity, slack) for activity in experiment.method),

@@ -13,7 +13,7 @@ def test_a_flood_shrinks_and_its_description_says_what_is_not_judged():
     assert (tenant.arguments["pods"], flood.arguments["clients"], flood.arguments["for_s"]) == (10, 10, 5)
     budgets = found.settings.budgets
     assert (budgets["api_p99_s"], budgets["memory_mib"], budgets["elections"]) == (30, 400, None)
-    assert "elections and lost sessions were not judged" in found.raw["description"]
+    assert "lost sessions and failures of bystanders were not judged" in found.raw["description"]
 
 
 def test_an_experiment_without_a_flood_keeps_its_method_and_its_counts():
