@@ -315,8 +315,11 @@ class EmbeddedBackend:
         backup = self._config.backup
         status.problems.extend(filter(None, (self._check_space(), self._check_sound())))
         status.join_flags.extend(self._config.join_flags())
-        status.archives = backup is not None and backup.interval_ms > 0
-        if status.archives and self._leads():
+        has_log = backup is not None and backup.interval_ms > 0
+        # A replica's own archive does not depend on the leader. `qd upgrade` of release 0.4 would refuse to continue
+        # if a replica reported one while the leader has none.
+        status.archives = has_log and backup is not None and backup.is_shared
+        if has_log and self._leads():
             from controlplane.recovery.metrics import ARCHIVE_LAG_S
 
             lag_s = next(iter(ARCHIVE_LAG_S.collect())).samples[0].value
