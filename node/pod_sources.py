@@ -29,6 +29,7 @@ from controlplane.pb.k8s.core_v1_pb2 import (
 )
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from node.environment import ContainerConfigError
+from node.nfs_volumes import NfsExport
 
 __all__ = [
     "ApiSources",
@@ -64,6 +65,7 @@ class BoundVolume:
     type: str = ""
     is_host_path: bool = False
     unsupported: str = ""
+    nfs: NfsExport | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +174,9 @@ class ApiSources:
         if unsupported := unsupported_in_volume(volume):
             return BoundVolume(name, unsupported=unsupported)
         source = volume.spec.persistentVolumeSource
+        if source.HasField("nfs"):
+            options = tuple(volume.spec.mountOptions)
+            return BoundVolume(name, nfs=NfsExport(source.nfs.server, source.nfs.path, source.nfs.readOnly, options))
         if source.HasField("hostPath"):
             return BoundVolume(name, path=source.hostPath.path, type=source.hostPath.type, is_host_path=True)
         return BoundVolume(name, handle=source.csi.volumeHandle, path=source.local.path)

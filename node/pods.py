@@ -21,6 +21,7 @@ from node import metrics
 from node.admission import needs_node_object, rejection_of
 from node.layout import Layout, UnsafeNameError, read_json, write_atomic, write_json
 from node.memory_volumes import release_memory
+from node.nfs_volumes import release_nfs
 from node.pod_scope import WorkerDeps
 from node.pod_worker import PodWorker
 from node.podips import NoAddressError, PodIPs
@@ -427,6 +428,7 @@ class NodePods:
                 if info.pod_uid == uid and info.state is not ContainerState.EXITED:
                     await runtime.stop_container(info.id, 0)
             await runtime.remove_pod_sandbox(uid)
-        except ContainerRuntimeError as error:
+            release_nfs(self._layout, uid)
+        except (ContainerRuntimeError, OSError) as error:
             log.warning("pod not removed uid=%s why=%s", uid, error)
         self._ips.release(uid)

@@ -23,7 +23,7 @@ from typing import Final
 
 from controlplane.base import subordinate_ids
 from controlplane.base.clock import Clock
-from controlplane.base.directories import disk_bytes, files_below, make_directory, remove_tree
+from controlplane.base.directories import disk_bytes, files_below, is_mounted, make_directory, remove_tree
 from controlplane.kube.labels import compile_selector
 from controlplane.kube.quantity import to_whole
 from controlplane.kube.volumes import claim_name
@@ -42,6 +42,7 @@ from controlplane.pb.k8s.core_v1_pb2 import (
 from node.environment import ContainerConfigError, LocalPodInfo, expand, field_value, references, resource_value
 from node.layout import Layout, UnsafeNameError
 from node.memory_volumes import is_in_memory, make_in_memory
+from node.nfs_volumes import NfsExport, is_nfs_mount_point, mount_nfs
 from node.persistent_volumes import give_to_group
 from node.pod_sources import BoundVolume, NotNowError, PodSources
 from node.runtime.base import Mount
@@ -113,6 +114,9 @@ class PodVolumes:
                 give_to_group(directory, gid)
         elif source.HasField("hostPath"):
             _check_host_path(source.hostPath)
+        elif source.HasField("nfs"):
+            export = NfsExport(source.nfs.server, source.nfs.path, source.nfs.readOnly)
+            _put_link(directory, await mount_nfs(self._layout, pod.metadata.uid, volume.name, export))
         elif claim := claim_name(pod, volume):
             await self._bring(pod, claim, directory)
         elif _is_made_of_objects(volume):
@@ -127,17 +131,20 @@ class PodVolumes:
             else:
                 _replace(directory, files, _group_of(pod))
         elif not source.HasField("image"):  # the runtime mounts images
-            kinds = "emptyDir, configMap, secret, projected, downwardAPI, hostPath and image volumes, and claims"
+            kinds = "emptyDir, configMap, secret, projected, downwardAPI, hostPath, nfs and image volumes, and claims"
             raise ContainerConfigError(f"this node supports only {kinds}")
 
     async def _bring(self, pod: Pod, claim: str, link: Path) -> None:
         """Create a link to the volume that a claim is bound to. If the link exists, the control plane is not needed, so
         the pod can start again during an outage."""
-        if _leads_to_volume(link):
+        if _leads_to_volume(self._layout, link):
             return
         found = await self._sources.volume(pod, claim)
         if found is None:
             raise ContainerConfigError(f'persistentvolumeclaim "{claim}" not found or not bound')
+        if found.nfs is not None:  # as in Kubernetes, fsGroup does not apply
+            _put_link(link, await mount_nfs(self._layout, pod.metadata.uid, link.name, found.nfs))
+            return
         place = _place_of(self._layout, found)
         gid = _group_of(pod)
         if gid is not None and not found.is_host_path:
@@ -400,8 +407,10 @@ def _link(place: Path, target: str) -> None:
     os.replace(temporary, place)
 
 
-def _leads_to_volume(link: Path) -> bool:
+def _leads_to_volume(layout: Layout, link: Path) -> bool:
     """Return whether the link to a claim's volume exists. Raises ContainerConfigError: the volume no longer exists."""
+    if link.is_symlink() and is_nfs_mount_point(layout, link.readlink()):
+        return is_mounted(link.readlink())  # after a reboot, only the empty mount point is left
     if link.is_symlink() and not link.exists():
         raise ContainerConfigError(f"{link.readlink()} no longer exists on this node")
     return link.is_symlink()
@@ -486,11 +495,11 @@ def mounts_of(layout: Layout, pod: Pod, container: Container, env: Mapping[str, 
             inside = _inside(sub_path, "subPath")
             if not Path(os.path.realpath(source / inside)).is_relative_to(os.path.realpath(source)):
                 raise ContainerConfigError(f"subPath {inside!r}: a symbolic link leads out of volume {mount.name!r}")
-            is_ours = volume.volumeSource.HasField("emptyDir") or bool(claim_name(pod, volume))
+            is_ours = volume.volumeSource.HasField("emptyDir") or _is_linked(pod, volume)
             if is_ours and not (source / inside).exists():
                 make_directory(source, Path(inside), 0o777)
         read_only = mount.readOnly or _is_made_of_objects(volume) or volume.volumeSource.persistentVolumeClaim.readOnly
-        relabel = source.is_relative_to(layout.root)
+        relabel = source.is_relative_to(layout.root) and not is_nfs_mount_point(layout, source)
         path = "/" + _inside(mount.mountPath, "mountPath")
         if volume.volumeSource.HasField("image"):
             mounts.append(Mount(path, source, inside, read_only=True, image=volume.volumeSource.image))
@@ -514,7 +523,12 @@ def _directory(layout: Layout, pod: Pod, volume: Volume) -> Path:
     if volume.volumeSource.HasField("hostPath"):
         return Path(volume.volumeSource.hostPath.path)
     directory = layout.volume(pod.metadata.uid, volume.name)
-    return directory.readlink() if claim_name(pod, volume) else directory
+    return directory.readlink() if _is_linked(pod, volume) else directory
+
+
+def _is_linked(pod: Pod, volume: Volume) -> bool:
+    """Whether the pod's directory has only a link to the volume."""
+    return volume.volumeSource.HasField("nfs") or bool(claim_name(pod, volume))
 
 
 def _inside(path: str, field: str) -> str:

@@ -20,7 +20,7 @@ from pathlib import Path, PurePath
 
 from controlplane.base import subordinate_ids
 
-__all__ = ["disk_bytes", "files_below", "make_directory", "put_link", "remove_tree", "unmount_below"]
+__all__ = ["disk_bytes", "files_below", "is_mounted", "make_directory", "put_link", "remove_tree", "unmount_below"]
 
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _ESCAPED = re.compile(rb"\\([0-7]{3})")
@@ -179,6 +179,12 @@ def unmount_below(directory: Path) -> None:
         number = ctypes.get_errno() if libc.umount2(place, _DETACH) != 0 else 0
         if number not in (0, errno.EINVAL, errno.ENOENT):  # the mount may have disappeared
             raise OSError(number, os.strerror(number), os.fsdecode(place))
+
+
+def is_mounted(directory: Path) -> bool:
+    """Whether a file system is mounted on a directory. It is not accessed, because its server may not answer."""
+    place = os.fsencode(os.path.join(os.path.realpath(directory.parent), directory.name))
+    return place in _mounted(directory.parent)
 
 
 def _mounted(directory: Path) -> list[bytes]:

@@ -26,8 +26,8 @@ __all__ = ["unsupported_in_claim", "unsupported_in_pod", "unsupported_in_volume"
 #: The sources of a pod's volumes that agents provide.
 _VOLUME_SOURCES: Final = frozenset(
     {
-        "configMap", "downwardAPI", "emptyDir", "ephemeral", "hostPath", "image", "persistentVolumeClaim", "projected",
-        "secret",
+        "configMap", "downwardAPI", "emptyDir", "ephemeral", "hostPath", "image", "nfs", "persistentVolumeClaim",
+        "projected", "secret",
     }
 )  # fmt: skip
 #: The prefix of the provisioners for the disks of clouds that Kubernetes once contained.
@@ -64,14 +64,14 @@ def _in_container(container: Container) -> str:
 
 
 def unsupported_in_volume(volume: PersistentVolume) -> str:
-    """Check a PersistentVolume. Agents mount directories: host paths, local volumes, and those of our provisioner."""
+    """Check a PersistentVolume. Agents mount host paths, local volumes, NFS, and the volumes of our provisioner."""
     source = volume.spec.persistentVolumeSource
     where = f'of PersistentVolume "{volume.metadata.name}"'
     if volume.spec.volumeMode == "Block":
         return f"spec.volumeMode (Block) {where}"
     if source.HasField("csi") and source.csi.driver != LOCAL_PROVISIONER:
         return f"spec.csi (driver {source.csi.driver}) {where}"
-    others = (field.name for field, _ in source.ListFields() if field.name not in ("csi", "hostPath", "local"))
+    others = (field.name for field, _ in source.ListFields() if field.name not in ("csi", "hostPath", "local", "nfs"))
     return next((f"spec.{name} {where}" for name in others), "")
 
 

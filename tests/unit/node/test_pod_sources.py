@@ -13,6 +13,7 @@ from controlplane.client.interface import ApiError, NotFoundError, UnavailableEr
 from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import ServiceAccountTokenProjection
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from node.nfs_volumes import NfsExport
 from node.pod_sources import ApiSources, BoundVolume, NotNowError, SharedSources
 from tests.unit.node.support import make_pod
 
@@ -110,7 +111,8 @@ async def test_a_replica_that_is_behind_is_no_proof_that_there_is_nothing() -> N
     ("spec", "bound"),
     [
         ({"csi": {"driver": LOCAL_PROVISIONER, "volumeHandle": "pvc-1"}}, BoundVolume("pv", handle="pvc-1")),
-        ({"nfs": {"path": "/srv"}}, BoundVolume("pv", unsupported='spec.nfs of PersistentVolume "pv"')),
+        ({"iscsi": {"lun": 1}}, BoundVolume("pv", unsupported='spec.iscsi of PersistentVolume "pv"')),
+        ({"nfs": {"server": "a", "path": "/srv"}}, BoundVolume("pv", nfs=NfsExport("a", "/srv"))),
         ({"local": {"path": "/disk"}}, BoundVolume("pv", path="/disk")),
         ({"hostPath": {"path": "/srv", "type": ""}}, BoundVolume("pv", path="/srv", is_host_path=True)),
     ],

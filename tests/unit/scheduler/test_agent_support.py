@@ -55,7 +55,8 @@ def test_the_unsupported_field_of_a_pod_is_named(spec, field):
 @pytest.mark.parametrize(
     ("source", "mode", "field"),
     [
-        ({"nfs": {}}, "Filesystem", "spec.nfs"),
+        ({"iscsi": {}}, "Filesystem", "spec.iscsi"),
+        ({"nfs": {}}, "Filesystem", ""),
         ({"csi": {"driver": "d"}}, "Filesystem", "spec.csi (driver d)"),
         ({"local": {}}, "Block", "spec.volumeMode (Block)"),
         ({"local": {}}, "Filesystem", ""),

@@ -88,15 +88,15 @@ async def test_a_node_must_suit_both_the_pod_and_its_claims(zone: str, placed: l
     assert [one.node_name for one in plan(nodes.snapshot(), admitted, SystemRand()).placements] == placed
 
 
-async def test_a_pod_whose_claim_has_an_nfs_volume_stays_away_from_agents() -> None:
+async def test_a_pod_whose_claim_has_an_iscsi_volume_stays_away_from_agents() -> None:
     world = World()
     world.claim.spec.volumeName, world.claim.status.phase = "media", "Bound"
-    volume = PersistentVolume(metadata={"name": "media"}, spec={"persistentVolumeSource": {"nfs": {"path": "/"}}})
+    volume = PersistentVolume(metadata={"name": "media"}, spec={"persistentVolumeSource": {"iscsi": {"lun": 1}}})
     world.tell["PersistentVolume"](None, as_unstructured(volume, "v1"))
     waiting = Candidate.of(user("a"))
     admitted, _ = await world.pod_claims.admit([Candidate.of(pod("plain")), waiting])
     (failure,) = plan(table(with_runtime("n")).snapshot(), admitted, SystemRand()).failures
-    assert failure.message.endswith('which does not support spec.nfs of PersistentVolume "media".')
+    assert failure.message.endswith('which does not support spec.iscsi of PersistentVolume "media".')
     assert world.pod_claims.tied(waiting).unsupported, "preemption must not evict pods from agents for it"
 
 
