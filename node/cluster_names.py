@@ -224,8 +224,8 @@ def _of_service(name: Labels, kind: int, service: Service, slices: Sequence[Endp
         case ():
             targets = _targets(service, slices)
         case (protocol,) if protocol.startswith("_"):  # this name has no records, but names below it have
-            ports = (port for target in _targets(service, slices) for port in target.ports)
-            return ResolvedName() if any(one.name and f"_{one.protocol}" == protocol for one in ports) else _NOTHING
+            served = (port for target in _targets(service, slices) for port in target.ports)
+            return ResolvedName() if any(one.name and f"_{one.protocol}" == protocol for one in served) else _NOTHING
         case (_,):  # endpoints have names even if the Service has a cluster IP
             targets = [one for one in _endpoints(service, slices) if one.name == name]
         case (port, protocol) if port.startswith("_") and port != "_" and protocol.startswith("_"):
