@@ -1,14 +1,16 @@
-"""The client of the HTTP API moves on to other replicas, but never repeats a write that may have arrived."""
+"""The client of the HTTP API moves on to other replicas, and repeats a write only if that is safe."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
 
+import grpc
 import pytest
 
 from controlplane.client.http_client import HttpClient
 from controlplane.kube.errors import NotFoundError, UnavailableError
+from controlplane.pb.quarterdeck.v1 import operator_pb2, operator_pb2_grpc
 from tests.ports import free_port
 
 
@@ -44,6 +46,36 @@ async def test_a_write_that_may_have_arrived_is_not_sent_again(status):
             with pytest.raises(UnavailableError) as failed:
                 await http.ask("DELETE", "/")
         assert (failed.value.unknown_outcome, first, second) == (True, ["DELETE"], [])
+
+
+async def test_a_refusal_of_a_repeated_write_says_that_an_earlier_attempt_may_have_arrived():
+    async with replica(504) as (bad, _), replica(404) as (good, _), HttpClient([bad, good], None) as http:
+        with pytest.raises(NotFoundError) as failed:
+            await http.ask("DELETE", "/", is_repeatable=True)
+    assert failed.value.unknown_outcome
+
+
+async def test_a_replica_whose_client_port_serves_only_grpc_is_asked_at_its_metrics_port():
+    class Operator(operator_pb2_grpc.OperatorServicer):
+        async def Status(self, request, context):
+            port = metrics.rpartition(":")[2]
+            own = {
+                "name": "a",
+                "client_endpoint": "behind-nat.invalid:1",
+                "metrics_endpoint": f"behind-nat.invalid:{port}",
+            }
+            return operator_pb2.StatusResponse(name="a", members=[{"name": "b"}, own])
+
+    server = grpc.aio.server()
+    operator_pb2_grpc.add_OperatorServicer_to_server(Operator(), server)
+    endpoint = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+    try:
+        async with replica(200, "[1]") as (metrics, asked), HttpClient([endpoint], None) as http:
+            assert [await http.ask(method, "/") for method in ("GET", "DELETE")] == [[1], [1]]
+    finally:
+        await server.stop(None)
+    assert asked == ["GET", "DELETE"]
 
 
 async def test_a_refusal_has_the_servers_reason_and_message():
