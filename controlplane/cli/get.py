@@ -76,6 +76,9 @@ async def get(
                 found += more
             except NotFoundError as error:
                 missing.append(error.message)
+        if watch and named and not missing:  # the object's own version may be too old to watch from
+            chosen = chosen._replace(name="", fields=f"metadata.name={chosen.name}")
+            found, version = await chosen.read(http)
         printer.show(found, as_list=len(wanted) > 1 or not named)
         if printer.tabular and not (found or named or watch):
             namespaced = any(info.namespaced for info, _ in wanted) and not all_namespaces
@@ -83,8 +86,7 @@ async def get(
         if missing and not ignore_not_found:
             raise NotFoundError(Code.NOT_FOUND, "; ".join(missing), reason="NotFound")
         if watch and not missing:
-            by_name = chosen._replace(name="", fields=f"metadata.name={chosen.name}")
-            await follow(http, printer, by_name if named else chosen, version)
+            await follow(http, printer, chosen, version)
 
 
 async def list_all(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -130,19 +130,40 @@ async def delete(
             chosen = await _selected(http, wanted, all_namespaces=all_namespaces, everything=everything)
         for one in chosen:
             try:
-                last = await http.ask("DELETE", one.path, body=options)
+                gone.append((one, await _delete(http, one, options)))
             except NotFoundError as error:
                 if not selector and not everything:  # otherwise the object was removed meanwhile
                     missing.append(api_error_text(error))
                 continue
             click.echo(f'{title_of(one.info)} "{one.name}" deleted')
-            gone.append((one, last.get("details" if last.get("kind") == "Status" else "metadata", {}).get("uid", "")))
         if wait:
             await _wait_gone(http, gone, timeout_s)
     if not ignore_not_found:
         refused += missing
     if refused:
         raise CommandError("\n".join(refused))
+
+
+async def _delete(http: HttpClient, one: ObjectQuery, options: Mapping[str, Any]) -> str:
+    """Delete an object, and return its uid.
+
+    The request names the uid, so it cannot hit a new object with the same name, and can be repeated during a fail-over.
+    """
+    try:
+        uid: str = (await http.ask("GET", one.path))["metadata"].get("uid", "")
+    except (NotFoundError, UnavailableError):
+        raise
+    except ApiError:  # the user may only delete the object, or its stored value is damaged
+        uid = ""
+    try:
+        body = {**options, "preconditions": {"uid": uid} if uid else None}
+        last = await http.ask("DELETE", one.path, body=body, is_repeatable=bool(uid))
+    except ApiError as error:
+        is_replaced = error.reason == "Conflict" and "UID in precondition" in error.message
+        if not is_replaced and not (isinstance(error, NotFoundError) and error.unknown_outcome):
+            raise
+        return uid
+    return uid or str(last.get("details" if last.get("kind") == "Status" else "metadata", {}).get("uid", ""))
 
 
 def _of_manifests(manifests: Manifests, namespace: str, served: Served) -> tuple[list[ObjectQuery], list[str]]:

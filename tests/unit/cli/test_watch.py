@@ -75,6 +75,20 @@ async def test_lost_history_means_listing_again(followed):
     assert http.versions[1] == "9"
 
 
+def test_the_watch_of_one_object_starts_now_and_not_at_its_last_change(rig, monkeypatch):
+    """Regression: after a compaction, the command reported missed changes and printed the object twice."""
+    rig.put("{apiVersion: v1, kind: ConfigMap, metadata: {name: old, namespace: default}}")
+    newest = rig.put("{apiVersion: v1, kind: ConfigMap, metadata: {name: new, namespace: default}}")
+    started = []
+
+    async def note(_http, _printer, chosen, version):
+        started.append((chosen.fields, version))
+
+    monkeypatch.setattr(get_module, "follow", note)
+    assert rig.ok("get", "cm", "old", "-w", "-o", "name") == "configmap/old\n"
+    assert started == [("metadata.name=old", newest.metadata.resourceVersion)]
+
+
 def test_rows_of_the_servers_tables_stay_aligned_and_headings_come_once(rig, capsys):
     async def watch_two_changes():
         async with rig.connect_http() as http:

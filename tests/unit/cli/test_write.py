@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.client.http_client import HttpClient
 from controlplane.client.interface import NotFoundError
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod
@@ -179,6 +180,29 @@ def test_a_write_of_unknown_fate_says_so(rig: Rig) -> None:
     result = rig.run("apply", "-f", "-", stdin=CONFIG)
     assert result.exit_code == 3
     assert "outcome is unknown" in result.stderr
+
+
+@pytest.mark.parametrize("applied", [False, True])
+def test_delete_survives_the_loss_of_the_leader(rig: Rig, applied: bool) -> None:
+    rig.put(CONFIG)
+    rig.raft.lose_next(applied=applied)
+    assert rig.ok("delete", "cm", "settings") == 'configmap "settings" deleted\n'
+    assert rig.ok("get", "cm", "-o", "name") == ""
+
+
+def test_a_repeated_delete_spares_a_new_object_with_the_same_name(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    rig.put(CONFIG)
+    ask = HttpClient.ask
+
+    async def ask_twice(http, method, *arguments, **options):
+        if method == "DELETE":
+            await ask(http, method, *arguments, **options)
+            await rig.client().create(ConfigMap(metadata={"name": "settings", "namespace": "default"}))
+        return await ask(http, method, *arguments, **options)
+
+    monkeypatch.setattr(HttpClient, "ask", ask_twice)
+    assert rig.ok("delete", "cm", "settings") == 'configmap "settings" deleted\n'
+    assert rig.ok("get", "cm", "-o", "name") == "configmap/settings\n"
 
 
 def test_delete_by_name_in_every_form(rig: Rig) -> None:
