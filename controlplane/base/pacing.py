@@ -39,7 +39,7 @@ class Lane(IntEnum):
 
 
 #: The time of each lane in one iteration, in seconds. A lane always gets one turn.
-_BUDGETS_S: Final = (0.004, 0.003, 0.001, 0.001)
+_BUDGETS_S: Final = (0.004, 0.003, 0.001, 0.002)
 #: If the rest of an iteration takes longer than the first number, the budgets grow in proportion, at most by the
 #: second. Otherwise a busy process would hardly read any more, and a fail-over would take longer.
 _USUAL_ITERATION_S, _STRETCH_MAX = 0.01, 4.0

@@ -91,7 +91,7 @@ async def test_nodes_go_first_but_cannot_starve_other_lanes(rig: Rig) -> None:
 
 async def test_handshakes_alternate_between_the_newest_and_the_oldest(rig: Rig) -> None:
     rig.queue("new", Lane.HANDSHAKES, 100)
-    assert await rig.iterate() == ["new99", "new0", "new98"]
+    assert await rig.iterate() == ["new99", "new0", "new98", "new1", "new97", "new2"]
 
 
 async def test_budgets_grow_with_long_iterations_up_to_a_limit(rig: Rig) -> None:
