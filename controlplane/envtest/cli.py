@@ -80,7 +80,11 @@ def _cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
         "--port", type=click.IntRange(0, 65_535), default=0, help="Port of the API. Default: a free one."
     )
     flag = click.option(
-        "--flag", "words", multiple=True, metavar="NAME=VALUE", help="A flag of kube-apiserver; repeatable."
+        "--flag",
+        "words",
+        multiple=True,
+        metavar="NAME=VALUE",
+        help="A flag of kube-apiserver, which replaces envtest's default; repeatable.",
     )
     return cluster(port(flag(command)))
 
@@ -138,7 +142,7 @@ async def run(is_cluster: bool, port: int, words: Sequence[str], command: Sequen
                     async with asyncio.timeout(_COMMAND_STOP_S):
                         await process.wait()
 
-    await _serve(run_command, os.getppid(), is_cluster=is_cluster, port=port, words=words)
+    await _serve(run_command, None, is_cluster=is_cluster, port=port, words=words)
     sys.exit(code)
 
 

@@ -216,10 +216,7 @@ class ControlPlane:
 
 
 def _config(flags: ServerFlags, data_dir: Path, store: StoreConfig | None, *, is_cluster: bool) -> ReplicaConfig:
-    try:
-        services = ipaddress.IPv4Network(flags.service_cidr)
-    except ValueError as error:
-        raise ConfigError(f"--service-cluster-ip-range={flags.service_cidr}: {error}") from error
+    services = ipaddress.IPv4Network(flags.service_cidr)
     config = ReplicaConfig(
         name=_NAME,
         data_dir=data_dir,

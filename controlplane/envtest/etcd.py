@@ -19,7 +19,7 @@ __all__ = ["DATA_DIR_PATH", "main"]
 DATA_DIR_PATH = "/quarterdeck/data-dir"
 _REQUEST_BYTES_MAX = 8_192
 _CLIENT_S = 1.0
-_NO_STORE = b"Quarterdeck stands in for this etcd, and serves only /health. Unset TEST_ASSET_ETCD to use a real etcd.\n"
+_NO_STORE = b"Quarterdeck stands in for this etcd, and serves only /health. Name a real etcd in TEST_ASSET_ETCD.\n"
 
 
 def main(parent: int, words: list[str]) -> int:

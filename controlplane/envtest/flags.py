@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import csv
 import io
+import ipaddress
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -94,16 +95,13 @@ def read_flags(words: Sequence[str], served: Collection[str]) -> ServerFlags:
     certificate = flags.path("tls-cert-file") or cert_dir / "apiserver.crt"
     key = flags.path("tls-private-key-file") or cert_dir / "apiserver.key"
     host = flags.text("bind-address", "127.0.0.1")
-    service_cidr = flags.text("service-cluster-ip-range", "10.0.0.0/24")
-    if ":" in service_cidr or "," in service_cidr:
-        raise ConfigError(f"--service-cluster-ip-range={service_cidr}: want one IPv4 range; Services have no IPv6 here")
     return ServerFlags(
         address=f"{f'[{host}]' if ':' in host else host}:{flags.number('secure-port', 6443)}",
         cert_dir=cert_dir,
         # The server's certificate has signed nothing, so without an authority no client certificate is accepted.
         tls=TlsFiles(flags.path("client-ca-file") or certificate, certificate, key),
         etcd_servers=tuple(flags.items("etcd-servers")),
-        service_cidr=service_cidr,
+        service_cidr=_address_range(flags.text("service-cluster-ip-range", "10.0.0.0/24")),
         node_ports=_port_range(flags.text("service-node-port-range")),
         access=_access(flags),
         plugins=_plugins(flags),
@@ -183,6 +181,14 @@ def _check_api_versions(settings: Sequence[str], served: Collection[str]) -> Non
         if is_wanted != (version in served):
             why = "is not served; there are only the stable APIs" if is_wanted else "cannot be switched off"
             raise ConfigError(f"--runtime-config={setting}: {version} {why}")
+
+
+def _address_range(text: str) -> str:
+    """Read the range of Services. As in kube-apiserver, any of its addresses may stand before the slash."""
+    try:
+        return str(ipaddress.IPv4Network(text, strict=False))
+    except ValueError:
+        raise ConfigError(f"--service-cluster-ip-range={text}: want one IPv4 range, such as 10.0.0.0/24") from None
 
 
 def _port_range(text: str) -> range:

@@ -7,6 +7,7 @@ import socket
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.errors import ConfigError
 from controlplane.base.identity import ADMINS, member, user
 from controlplane.base.pki import Authority, KeyPair
 from controlplane.kube.encoding.documents import dump_yaml
@@ -15,6 +16,9 @@ __all__ = ["Preparation"]
 
 _HOST: Final = "127.0.0.1"
 _NAME: Final = "envtest"
+#: Flags that would make the kubeconfig wrong, or that would have no effect.
+_FIXED: Final = ("secure-port", "cert-dir", "client-ca-file", "tls-cert-file", "tls-private-key-file", "etcd-servers")
+_ALL_ADDRESSES: Final = "0.0.0.0"
 
 
 class Preparation:
@@ -50,9 +54,17 @@ class Preparation:
         ]
 
     def with_flags(self, words: list[str]) -> list[str]:
-        """Return the flags, with those of ``words`` in the place of the ones that have the same names."""
-        given = {word.partition("=")[0] for word in words}
-        return [*(flag for flag in self.flags if flag.partition("=")[0] not in given), *words]
+        """Return the flags, with those of ``words`` in the place of the ones that have the same names.
+
+        Raises:
+            ConfigError: a flag would change the address, the certificates or the store.
+        """
+        given = dict(map(_name_and_value, words))
+        for name in sorted(given.keys() & _FIXED):
+            raise ConfigError(f"--{name} cannot be set: this command chooses certificates, store and port (see --port)")
+        if (host := given.get("bind-address", _HOST)) not in (_HOST, _ALL_ADDRESSES):
+            raise ConfigError(f"--bind-address={host}: want {_HOST}, which the kubeconfig names, or {_ALL_ADDRESSES}")
+        return [*(flag for flag in self.flags if _name_and_value(flag)[0] not in given), *words]
 
     def kubeconfig(self) -> str:
         """Return a kubeconfig of a new administrator, which needs no other file."""
@@ -69,6 +81,11 @@ class Preparation:
                 "current-context": _NAME,
             }
         )
+
+
+def _name_and_value(flag: str) -> tuple[str, str]:
+    name, _, value = flag.lstrip("-").partition("=")
+    return name.replace("_", "-"), value
 
 
 def _text(pem: bytes) -> str:

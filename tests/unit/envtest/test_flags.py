@@ -6,6 +6,7 @@ import pytest
 
 from controlplane.base.errors import ConfigError
 from controlplane.envtest.control_plane import flags_of, nodes_of_environment
+from controlplane.envtest.standalone import Preparation
 from controlplane.kube.users import UserInfo
 
 
@@ -20,6 +21,16 @@ def test_repeated_lists_add_up_and_the_last_single_value_wins():
 
 def test_a_server_that_binds_all_addresses_advertises_loopback():
     assert flags_of(["--bind-address=0.0.0.0", "--secure-port=9"]).advertised == "127.0.0.1:9"
+
+
+def test_the_range_of_services_may_be_named_by_any_of_its_addresses():
+    assert flags_of(["--service-cluster-ip-range=10.96.0.1/16"]).service_cidr == "10.96.0.0/16"
+
+
+@pytest.mark.parametrize("flag", ["--secure-port=9", "--cert_dir=/c", "--bind-address=127.0.0.2", "--etcd-servers=x"])
+def test_without_envtest_a_flag_must_not_contradict_the_kubeconfig(tmp_path, flag):
+    with pytest.raises(ConfigError, match=flag.partition("=")[0].replace("_", "-")):
+        Preparation(tmp_path, now_ms=1_800_000_000_000, port=1).with_flags([flag])
 
 
 def test_tuning_flags_are_ignored_and_feature_gates_cause_a_warning():
