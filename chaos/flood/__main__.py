@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +22,8 @@ _REPORT_S: Final = 0.1
 _JOIN_S: Final = 0.01
 #: Steady clients are not a flood, so only this number of them connects for the first time at once.
 _JOINING: Final = 16
+#: On a busy processor, a process with this nice value gets a third of the time of any other.
+_NICE: Final = 5
 
 
 async def generate(files: GeneratorFiles) -> None:
@@ -53,7 +57,21 @@ async def generate(files: GeneratorFiles) -> None:
             task.cancel()
 
 
-if __name__ == "__main__":
+def _lower_priority() -> None:
+    """Leave the processors to the cluster, as a program on another machine does."""
+    os.nice(_NICE)
+    if os.getsid(0) == os.getpid():  # Linux may share the time among sessions first, by a nice value of their own
+        with suppress(OSError):  # this kernel does not
+            Path("/proc/self/autogroup").write_text(str(_NICE))
+
+
+def _main(files: GeneratorFiles) -> None:
     raise_open_files_limit()
-    uvloop.run(generate(GeneratorFiles(Path(sys.argv[1]), sys.argv[2])))
+    if (order := files.order()) is not None and not order.is_steady:  # the delays of steady clients are judged
+        _lower_priority()
+    uvloop.run(generate(files))
     sys.exit("its time is up, or its order was deleted")
+
+
+if __name__ == "__main__":
+    _main(GeneratorFiles(Path(sys.argv[1]), sys.argv[2]))

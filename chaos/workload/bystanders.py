@@ -2,6 +2,9 @@
 
 Each sends ten requests a second, whether or not the earlier ones have ended, to the replicas or nodes in turn. Their
 operations have the kind ``api``, and the part ``renewal``, ``admin`` or ``dns``.
+
+client-go sends overlapping requests through one open HTTP/2 connection. These clients speak HTTP/1, so they keep
+several connections to each replica open. Otherwise they would measure their handshakes, which wait among the flood's.
 """
 
 from __future__ import annotations
@@ -43,6 +46,8 @@ _RATE_PER_S: Final = 10.0
 #: Each Lease is renewed every two seconds, as in a leader election of client-go.
 _LEASE_COUNT: Final = 20
 _NEXT_REPLICA_S, _READY_S = 0.01, 1.0
+#: The open connections of each client to each replica, and the time for opening them. Requests use them in turn.
+_CONNECTIONS, _CONNECTED_S = 8, 10.0
 _DNS_RETRY_S: Final = 0.25
 #: The time for new permissions to reach all replicas, and for the removal of the namespace to be accepted.
 _PERMITTED_S, _REMOVAL_S = 30.0, 5.0
@@ -101,6 +106,7 @@ class Bystanders:
         self._timeout_s = timeout_s
         self._stack = AsyncExitStack()
         self._streaks: list[QuickStreak] = []
+        self._sessions: list[aiohttp.ClientSession] = []
         #: The URLs of replicas whose connection has failed, and that have not been ready since.
         self._down: set[str] = set()
 
@@ -112,6 +118,8 @@ class Bystanders:
             admin = await self._session(client_context(self._local.pki.admin) if self._local.spec.tls else None, "")
             read = partial(self._send, admin, "GET", _DEPLOYMENT, None)
             requests |= {"renewal": await self._renewer(), "admin": read}
+            for url in tenant.http_urls(self._local):
+                await self._connect(url)
             beside.append(self._check_readiness(admin, stopping))
         if "dns" in self._parts:
             resolvers = []
@@ -160,9 +168,19 @@ class Bystanders:
             {"Authorization": f"Bearer {token}"} if token else {}
         )
         connector, unlimited = aiohttp.TCPConnector(ssl=tls or False), aiohttp.ClientTimeout()
-        return await self._stack.enter_async_context(
-            aiohttp.ClientSession(connector=connector, headers=headers, timeout=unlimited)
-        )
+        session = aiohttp.ClientSession(connector=connector, headers=headers, timeout=unlimited)
+        self._sessions.append(await self._stack.enter_async_context(session))
+        return session
+
+    async def _connect(self, url: str) -> None:
+        """Open the connections to a replica. Each carries one request, from which the replica learns its user."""
+
+        async def use(session: aiohttp.ClientSession) -> None:
+            with suppress(aiohttp.ClientError, TimeoutError):  # a later request opens its own connection then
+                async with asyncio.timeout(_CONNECTED_S), session.get(f"{url}{_LEASES}/lease-0") as answer:
+                    await answer.read()
+
+        await asyncio.gather(*(use(session) for session in self._sessions for _ in range(_CONNECTIONS)))
 
     async def _send(self, session: aiohttp.ClientSession, method: str, path: str, body: Any, number: int) -> str:
         """Send a request as client-go does behind a load balancer: try the next replica if the connection fails, and
@@ -196,6 +214,7 @@ class Bystanders:
                 with suppress(aiohttp.ClientError, TimeoutError):  # the replica is still down
                     async with asyncio.timeout(_READY_S), session.get(f"{url}/readyz", raise_for_status=True):
                         self._down.discard(url)
+                    await self._connect(url)
 
     async def _limited(self, request: _Request, number: int) -> str:
         try:
