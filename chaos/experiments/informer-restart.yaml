@@ -27,7 +27,7 @@ method:
     provider: {type: python, module: chaos.ctk.actions, func: crowd, arguments: {of: all-pods, clients: 500}}
   - type: action
     name: restart all informers
-    provider: {type: python, module: chaos.ctk.actions, func: disconnect, arguments: {for_s: 0.5}}
+    provider: {type: python, module: chaos.ctk.actions, func: disconnect, arguments: {for_s: 1}}
   - type: probe
     name: all clients are served as before
     provider: {type: python, module: chaos.ctk.probes, func: load_recovers}

@@ -7,6 +7,7 @@ triggers. The clients run in the processes of ``chaos.flood``, whose size and li
 from __future__ import annotations
 
 import asyncio
+import resource
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
@@ -43,6 +44,8 @@ _FLOOD_S_MAX, _CROWD_S_MAX = 120.0, 900.0
 _OBJECTS_MAX: Final = 20_000
 _VALUE: Final = 2_000 * b"v"
 _WRITERS: Final = 16
+#: The files that a generator opens besides the sockets of its clients.
+_OTHER_FILES: Final = 64
 _STARTED_S, _CONNECTED_S = 60.0, 300.0
 _POLL_S: Final = 0.05
 #: The user whose certificate floods of the etcd API have.
@@ -103,6 +106,11 @@ class _Generated(Fault):
     ) -> Injection:
         name, clients = f"{self.name}-{rand.token(4).hex()}", integer(self.name, params, "clients", 300, 1, CLIENTS_MAX)
         retry_s = number(self.name, params, "retry_s", 0, 0, 60)
+        if 0 <= (files := resource.getrlimit(resource.RLIMIT_NOFILE)[1]) < clients + _OTHER_FILES:
+            raise ImpossibleError(
+                f"{self.name}: {clients} clients need more than the {files} open files that a process may have here; "
+                "raise that limit (ulimit -Hn), or use --slack"
+            )
         args = {"generator": name, "behaviour": behaviour, "clients": clients, "retry_s": retry_s}
         undo = (Undo(self.name, {"generator": name, "behaviour": behaviour}),)
         return Injection(self.name, tuple(victims), args, undo, quorum_lost=False, says=f"{clients} {doing}")
@@ -125,12 +133,14 @@ class _Generated(Fault):
         )  # fmt: skip
         if behaviour == "dns":
             return replace(order, endpoints=["{}:{}".format(*dns.server_of(local, injection.victims[0]))])
-        if behaviour != "agents" and not active(cluster, Tenant.name):
+        if behaviour == "agents":
+            return order
+        if not active(cluster, Tenant.name):
             raise FaultError(f"{self.name} needs accounts and objects: put the action tenant before it")
-        if behaviour == "agents" or behaviour.startswith("etcd-"):
+        if behaviour.startswith("etcd-"):
             if not spec.tls:
                 return order
-            files = local.pki.admin if behaviour == "agents" else local.pki.ensure(_ETCD_USER, ())
+            files = local.pki.ensure(_ETCD_USER, ())
             return replace(order, certificate=(str(files.cert.resolve()), str(files.key.resolve())))
         accounts = (
             [tenant.DAEMON] if self.prepares else [tenant.NOISY, *([tenant.RIVAL] if behaviour == "fight" else [])]

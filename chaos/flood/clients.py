@@ -7,21 +7,26 @@ when it connects. Answers are counted but not parsed, so that the generator need
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import socket
 import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import asynccontextmanager, closing, contextmanager
-from functools import partial
+from functools import cache, partial
 from itertools import count
+from pathlib import Path
 from typing import Final
 
 from chaos.bench import h2client, http1
 from chaos.bench.agents import SimulatedAgent, hold_session
 from chaos.flood import dns, tenant
 from chaos.flood.generators import GeneratorOrder, GeneratorTally
+from controlplane.base import identity
+from controlplane.base.clock import SystemClock
 from controlplane.base.options import split_address
+from controlplane.base.pki import Authority
 from controlplane.client.etcd_client import prefix_end
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest
 
@@ -50,7 +55,7 @@ class Crowd:
         self.order = order
         self.tally = GeneratorTally()
         self.tls = ssl.create_default_context(cafile=order.authority) if order.authority else None
-        if self.tls is not None and order.certificate:  # only gRPC clients have one
+        if self.tls is not None and order.certificate:  # only clients of the etcd API have one
             self.tls.load_cert_chain(*order.certificate[:2])
             self.tls.set_alpn_protocols(["h2"])
 
@@ -216,13 +221,28 @@ def _put(number: int) -> bytes:
 # -- nodes -------------------------------------------------------------------------------------------------------------
 
 
+@cache
+def _tls_of_node(authority: str, name: str) -> ssl.SSLContext:
+    """Return TLS settings with a new certificate of a node, whose key stays in memory. Replicas share their time by
+    certificate, so agents with a common certificate would count as one caller, and not as nodes."""
+    issuer = Authority.load(Path(authority), Path(authority).with_suffix(".key"))
+    pair = issuer.issue(identity.node(name), names=[name], now_ms=SystemClock().wall_ms(), days=1)
+    tls = ssl.create_default_context(cafile=authority)
+    tls.set_alpn_protocols(["h2"])
+    with open(os.memfd_create(name), "wb", buffering=0) as file:
+        file.write(pair.certificate + pair.key)
+        tls.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    return tls
+
+
 async def _be_agent(crowd: Crowd, number: int) -> None:
     """Keep the session of a simulated node open."""
     agent = SimulatedAgent(tenant.node_name(number))
+    tls = _tls_of_node(crowd.order.authority, agent.name) if crowd.order.authority else None
 
     async def connection(endpoint: str) -> None:
         agent.welcomed.clear()
-        session = asyncio.create_task(hold_session(agent, endpoint, crowd.tls))
+        session = asyncio.create_task(hold_session(agent, endpoint, tls))
         welcome = asyncio.create_task(agent.welcomed.wait())
         try:
             await asyncio.wait((session, welcome), timeout=_WELCOME_S, return_when=asyncio.FIRST_COMPLETED)
@@ -253,7 +273,7 @@ async def _resolve(crowd: Crowd, number: int) -> None:
                     async with asyncio.timeout(crowd.order.retry_s or _DNS_RETRY_S):
                         await loop.sock_recv(udp, dns.ANSWER_BYTES_MAX)
                 except TimeoutError:
-                    crowd.tally.refused += 1  # an overloaded server drops queries
+                    crowd.fail("no answer in time")  # not a refusal: the query may never have reached the server
                 else:
                     crowd.tally.answered += 1
 

@@ -34,7 +34,7 @@ class GeneratorOrder:
         behaviour: a key of ``clients.BEHAVIOURS``.
         limit_s: the generator ends after this time.
         is_steady: the clients keep a watch or a session open, and connect a few at a time when they start.
-        authority: file of the certificate authority. Empty: the cluster has no TLS.
+        authority: file of the certificate authority. Agents need its key beside it. Empty: the cluster has no TLS.
         certificate: files of a client certificate and its key, or nothing.
         tokens: bearer tokens, which the clients take in turn.
         retry_s: a fixed pause after a failure. 0: clients back off and obey ``Retry-After``, as client-go does.
@@ -107,14 +107,18 @@ class GeneratorFiles:
     def write(self, value: GeneratorOrder | GeneratorTally) -> None:
         """Replace the order or the tally."""
         path = self._order if isinstance(value, GeneratorOrder) else self._tally
-        temporary = path.with_name(f"{path.name}.new")
-        write_private_text(temporary, json.dumps(asdict(value)))
-        os.replace(temporary, path)
+        write_private_text(_temporary(path), json.dumps(asdict(value)))
+        os.replace(_temporary(path), path)
 
     def remove(self) -> None:
-        """Delete both files."""
-        self._order.unlink(missing_ok=True)
-        self._tally.unlink(missing_ok=True)
+        """Delete both files, and the temporary files of a writer that was killed."""
+        for path in (self._order, self._tally):
+            path.unlink(missing_ok=True)
+            _temporary(path).unlink(missing_ok=True)
+
+
+def _temporary(path: Path) -> Path:
+    return path.with_name(f"{path.name}.new")
 
 
 class Generators:

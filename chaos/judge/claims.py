@@ -56,12 +56,13 @@ def claim_findings(
 
 
 def windows_of(marks: Iterable[Mark], end_ns: int) -> list[Window]:
-    """Return the period of each fault, from its injection until it was undone or the trial ended."""
+    """Return the period of each fault, from its injection until it was undone or the trial ended. Preparations do
+    not count, because they last for the whole trial."""
     began: dict[str, int] = {}
     found: list[Window] = []
     for mark in marks:
         name = str(mark.detail.get("id"))
-        if mark.name == "fault":
+        if mark.name == "fault" and not mark.detail.get("prepares"):
             began[name] = mark.at_ns
         elif mark.name == "healed" and name in began:
             found.append(Window(began.pop(name), mark.at_ns))

@@ -10,9 +10,11 @@ from typing import Final
 import aiohttp
 import psutil
 
-from chaos.cluster.undo import JSON, FaultError
+from chaos.cluster.cluster import TestCluster
+from chaos.cluster.undo import JSON, FaultError, Injection
 from chaos.faults.floods import active, until_tally
 from chaos.flood import tenant
+from chaos.flood.generators import GeneratorTally
 from chaos.judge.budgets import TrialBudgets
 from chaos.judge.overload import LOAD_RECOVERED
 from chaos.run.trial import Trial
@@ -83,17 +85,18 @@ async def _session_ends(local: LocalCluster) -> dict[str, int]:
 
 async def load_recovers(trial: Trial, within_s: float = 120.0) -> bool:
     """Wait until every crowd is connected and the bystanders are served quickly. The time counts from the last fault or
-    the last healing, whichever was later. The steady load continues meanwhile."""
-    cluster, since_s = trial.cluster, max(trial.last_fault_s, trial.last_heal_s)
+    the last healing, whichever was later. The steady load continues meanwhile.
+
+    Raises:
+        FaultError: the load has neither bystanders nor a crowd, so there is nothing to measure.
+    """
+    cluster, crowds = trial.cluster, active(trial.cluster, "crowd")
+    if trial.load is not None and trial.load.bystanders is None and not crowds:
+        raise FaultError("load_recovers has no clients to observe: add api to the workload, or the action crowd")
+    since_s = max(trial.last_fault_s, trial.last_heal_s) or trial.now_s()  # Chaos Toolkit's trials know neither
     recovered_s = since_s
-    for crowd in active(cluster, "crowd"):
-        clients = crowd.args["clients"]
-        tally = await until_tally(
-            cluster, crowd.args["generator"],
-            lambda tally, clients=clients: tally.at_s > since_s + _NOTICED_S and tally.connected == clients,  # type: ignore[misc]
-            within_s, f"{clients} clients connect again",
-        )  # fmt: skip
-        recovered_s = max(recovered_s, tally.complete_s)
+    for crowd in crowds:
+        recovered_s = max(recovered_s, await _connected_s(cluster, crowd, within_s))
     if trial.load is not None and (bystanders := trial.load.bystanders) is not None:
         what = "renewals and other requests are answered quickly again"
         await trial.until(lambda: bystanders.recovered_s(recovered_s) is not None, within_s, what)
@@ -103,6 +106,17 @@ async def load_recovers(trial: Trial, within_s: float = 120.0) -> bool:
     trial.mark(LOAD_RECOVERED)
     trial.observed["load_recovered_s"] = round(max(took_s, trial.observed.get("load_recovered_s", 0.0)), 4)
     return True
+
+
+async def _connected_s(cluster: TestCluster, crowd: Injection, within_s: float) -> float:
+    """Wait until all clients of a crowd are connected, and return when the last of them connected."""
+    clients, noticed_s = crowd.args["clients"], cluster.clock.monotonic() + _NOTICED_S
+
+    def is_complete(tally: GeneratorTally) -> bool:
+        return bool(tally.at_s > noticed_s and tally.connected == clients)
+
+    what = f"{clients} clients connect again"
+    return (await until_tally(cluster, crowd.args["generator"], is_complete, within_s, what)).complete_s
 
 
 async def delete_noisy_account(trial: Trial) -> JSON:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.cluster.undo import FaultError
+from chaos.cluster.undo import FaultError, ImpossibleError
 from chaos.faults import REGISTRY
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SeededRand
@@ -59,3 +59,9 @@ async def test_a_slow_disk_takes_no_replica_out_of_service(tmp_path):
     assert "down" not in delay.args
     await REGISTRY["disk-delay"].inject(test_cluster, delay)
     assert local.calls == [f"arm {name} wal.sync.before=delay:200" for name in ("r1", "r2")]
+
+
+def test_more_clients_than_open_files_are_impossible(tmp_path, monkeypatch):
+    monkeypatch.setattr("resource.getrlimit", lambda _: (1024, 4096))
+    with pytest.raises(ImpossibleError, match="5000 clients need more than the 4096 open files"):
+        planned(cluster(tmp_path)[0], "crowd", clients=5000)

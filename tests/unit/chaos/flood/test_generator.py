@@ -105,3 +105,9 @@ async def test_an_informer_lists_again_when_the_server_ends_its_watch(files):
 async def test_a_generator_ends_by_itself_when_its_time_is_up(files):
     async with generating(files, Watched().answer, "list", 2, limit_s=0.02) as running:
         await asyncio.wait_for(running, 30)
+
+
+def test_the_files_of_a_generator_that_was_killed_while_writing_are_removed(files, tmp_path):
+    (tmp_path / "test.tally.new").write_text("{")
+    files.remove()
+    assert list(tmp_path.iterdir()) == []

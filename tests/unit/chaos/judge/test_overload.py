@@ -130,3 +130,16 @@ def test_a_late_recovery_is_inconclusive_if_the_load_stood_still_for_the_excess(
     healed_ns = next(mark.at_ns for mark in history.marks if mark.name == "healed")
     history.stalls = [Stalled(healed_ns, healed_ns + stalled_s * SECOND)]
     assert not_passed(history) == {"all clients served as before within 5 s": verdict}
+
+
+def test_load_during_a_preparation_does_not_prove_load_under_a_fault():
+    story = Story()
+    story.mark("begin", workload=["kv", "http"], proves=["load-under-fault"])
+    story.steady()
+    story.mark("fault", id=1, fault="tenant", prepares=True)
+    story.steady()
+    story.mark("fault", id=2, fault="flood")
+    story.mark("healed", id=2, fault="flood")
+    assert (
+        not_passed(story.history())["proven: clients were served while the fault was in force"] is Verdict.INCONCLUSIVE
+    )
