@@ -399,8 +399,8 @@ class EmbeddedBackend:
         return await acquire_fence(self.kv, name=self._config.name, term=term, clock=self._clock)
 
     async def run_leader_tasks(self) -> None:
-        """This method does not compact the store. A full store refuses the leader key, and compaction must still work
-        then, because it frees space."""
+        """Watch the leader's speed until a restore. Compaction is not part of this: a full store refuses the leader
+        key, and compaction must still work then, because it frees space."""
         await run_until_first(self._wait_for_restore(), self._slow_leader.run())
 
     async def _wait_for_restore(self) -> None:

@@ -3,7 +3,7 @@
 Every write waits for the leader, so one slow machine would slow the whole cluster down for as long as it leads.
 
 The work that clients cause is no slowness: a replica's processor counts as slow only while the replica is late without
-running. So a flood of requests cannot move the leader.
+running. So a flood of requests cannot move the leader, unless it exhausts the leader's quota of processor time.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ _STARVED_SHARE_MAX: Final = 0.3
 #: A successor must be this many times faster.
 _TIMES_FASTER: Final = 5.0
 _CALL_MS, _TRANSFER_MS = 1_000, 3_000
-#: A transfer stops writes for a moment, so one that has failed is not repeated at once.
-_RETRY_S: Final = 30.0
+#: The time between two transfers of a replica. Each stops writes for a moment, and leading may make any replica slow.
+_PAUSE_S: Final = 60.0
 
 _HANDOVERS: Final = Counter(
-    "quarterdeck_slow_leader_handovers_total", "Times that this replica gave up leadership because it was slow."
+    "quarterdeck_slow_leader_handovers_total", "Attempts to hand over leadership because this replica was slow."
 )
 
 
@@ -79,14 +79,15 @@ class SlowLeader:
         self._raft = raft
         self._clock = clock
         self._totals = totals or self._measured
+        self._paused_until_s = float("-inf")
         raft.serve(_CHANNEL, self._answer)
 
     async def run(self) -> None:
         """Watch this replica's waits, until cancelled. Followers are asked only while the waits are too long."""
         while True:
-            if await self._stays_slow(1) and (successor := await self._faster_follower()) is not None:
+            is_due = await self._stays_slow(1) and self._clock.monotonic() >= self._paused_until_s
+            if is_due and (successor := await self._faster_follower()) is not None:
                 await self._hand_over(successor)
-                await self._clock.sleep(_RETRY_S)
 
     async def _stays_slow(self, periods: int) -> bool:
         for _ in range(periods):
@@ -115,7 +116,9 @@ class SlowLeader:
         return min(successors, key=successors.__getitem__, default=None)
 
     async def _hand_over(self, successor: int) -> None:
-        _HANDOVERS.inc()  # now, because a successful transfer cancels this task
+        # A successful transfer cancels this task.
+        _HANDOVERS.inc()
+        self._paused_until_s = self._clock.monotonic() + _PAUSE_S
         try:
             await self._raft.transfer_leadership(successor, timeout_ms=_TRANSFER_MS)
         except StatusError as error:

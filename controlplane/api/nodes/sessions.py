@@ -11,9 +11,9 @@ silent nodes.
   again.
 * A replica that did not run for a while (paused, swapped) could not receive heartbeats. It counts no node as silent for
   that time.
-* A replica that is late, for that reason or because it is overloaded, closes no session, and tells the leader so.
+* A replica that is late, for that reason or because it is overloaded, closes no silent session, and tells the leader.
 * A replica that cannot reach a leader closes its sessions, so that the agents connect to another replica. Otherwise the
-  leader would count the nodes as silent.
+  leader would count the nodes as silent. A late replica waits longer before it does so.
 """
 
 from __future__ import annotations
@@ -60,6 +60,8 @@ PROTOCOL_VERSION: Final = 1
 _WATCH_RETRY_S: Final = 0.2
 #: If a wait ends this much too late, the process did not run in the meantime.
 _LATE_S: Final = 0.5
+#: For this long, a replica blames its own lateness for reports that do not reach the leader.
+_LATE_ISOLATION_S: Final = 10.0
 
 
 class PodCache(Protocol):
@@ -401,7 +403,8 @@ class _Reporter:
         self._gap_s = config.report_gap_ms / 1000
         self._isolation_s = config.isolation_ms / 1000
         self._due = asyncio.Event()
-        self._delivered_s = clock.monotonic()
+        #: When the last report was delivered, and when this replica was last late.
+        self._delivered_s = self._late_s = clock.monotonic()
         self._stalled = False
 
     def at_once(self) -> None:
@@ -417,11 +420,13 @@ class _Reporter:
         now_s = self._clock.monotonic()
         stalled = self._stalled or now_s - started_s > self._interval_s + _LATE_S
         self._stalled = False
+        if stalled:  # a pause of the process never counts
+            self._delivered_s = min(now_s, self._delivered_s + now_s - started_s)
         return stalled
 
     async def deliver(self, *, is_late: bool) -> bool:
         """Send one report. Returns False if no report was delivered for so long that this replica must be considered
-        isolated. That time begins again whenever the replica is late, because its lateness may be the cause."""
+        isolated. That time is longer while the replica is late, because its lateness may be the cause."""
         leader = self._group.status().leader
         result = "no_leader"
         started_s = self._clock.monotonic()
@@ -439,8 +444,13 @@ class _Reporter:
         metrics.REPORTS.labels(result).inc()
         now_s = self._clock.monotonic()
         self._stalled = now_s - started_s > self._interval_s + _LATE_S
-        if result == "delivered" or is_late or self._stalled:
+        if result == "delivered":
             self._delivered_s = now_s
-        if result != "delivered":
-            self._due.set()  # try again after the gap
-        return now_s - self._delivered_s <= self._isolation_s
+            return True
+        if self._stalled:
+            self._delivered_s += now_s - started_s
+        if is_late or self._stalled:
+            self._late_s = now_s
+        self._due.set()  # try again after the gap
+        extension_s = _LATE_ISOLATION_S if now_s - self._late_s <= self._isolation_s else 0.0
+        return now_s - self._delivered_s <= self._isolation_s + extension_s

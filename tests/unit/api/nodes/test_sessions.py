@@ -521,6 +521,8 @@ async def test_a_replica_with_unread_messages_closes_no_session_and_tells_the_le
     trio.replicas[0].raft.reachable = False
     await trio.pass_time(3.0)
     assert not agent.task.done()
+    await trio.pass_time(10.0)
+    assert "cannot reach a leader" in (await agent.error()).message
 
 
 async def test_a_session_silent_for_very_long_is_closed(trio: Rig) -> None:
