@@ -286,10 +286,9 @@ class EtcdClient:
         heard_index, first_attempt_index = self._heard_index, 0
         deadline_s = self._clock.monotonic() + self._timeout_s
         backoff = Backoff(self._rand, base_s=0.01, cap_s=0.25)
-        unknown, attempts = False, 0
+        unknown, attempts, remaining_s = False, 0, self._timeout_s
         while True:
             endpoint = self.pool.current
-            remaining_s = deadline_s - self._clock.monotonic()
             method_of = getattr(stub(self.pool.channel(endpoint)), method)
             try:
                 call = method_of(request, timeout=min(remaining_s, self._attempt_timeout_s), metadata=metadata)
@@ -313,6 +312,9 @@ class EtcdClient:
             if not may_retry or self._clock.monotonic() + pause_s >= deadline_s:
                 return self._ended(failure, unknown=unknown, endpoint=endpoint)
             await self._clock.sleep(pause_s)
+            remaining_s = deadline_s - self._clock.monotonic()
+            if remaining_s <= 0:  # this process was suspended during the sleep
+                return self._ended(failure, unknown=unknown, endpoint=endpoint)
 
     @staticmethod
     def _ended(failure: ApiError, *, unknown: bool, endpoint: str) -> Failed | Unknown:

@@ -48,8 +48,7 @@ class RetryBudget:
     def pause_s(self, number: int, deadline_s: float) -> float:
         """Count the retry with this number, from 1 on, and return the shortest pause before it. The pause leaves time
         for a last attempt before the request's deadline."""
-        now_s = self._clock.monotonic()
-        if number <= _FREE_RETRIES or self._tokens.take(now_s):
+        if number <= _FREE_RETRIES or self._tokens.take(now_s := self._clock.monotonic()):
             return 0.0
         return min(_OVERDRAWN_S * (0.25 + 0.75 * self._rand.random()), deadline_s - now_s - _BACKOFF_CAP_S)
 
