@@ -62,13 +62,15 @@ class _Crowd:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    async def wait(self) -> None:
-        """Wait until the caller may continue."""
+    async def wait(self, *, has_worked: bool) -> None:
+        """Wait until the caller may continue. A gap follows only a caller that has used a step, so that thousands of
+        callers with little work pass quickly."""
         loop = asyncio.get_running_loop()
         turn = loop.create_future()
         self._waiting.append(turn)
-        if len(self._waiting) == 1:
+        if has_worked:
             self._gap.begin(_MACHINE.monotonic())
+        if len(self._waiting) == 1:
             loop.call_soon(self._next)
         await turn
 
@@ -76,9 +78,8 @@ class _Crowd:
         while self._waiting and self._waiting[0].done():  # the task has already run, or was cancelled
             self._waiting.popleft()
         if self._waiting:
-            if not self._gap.lasts(now_s := _MACHINE.monotonic()):
+            if not self._gap.lasts(_MACHINE.monotonic()):
                 self._waiting[0].set_result(None)
-                self._gap.begin(now_s + _STEP_S)
             asyncio.get_running_loop().call_soon(self._next)
 
 
@@ -112,7 +113,7 @@ class CooperativeLoop:
     async def pause(self) -> None:
         """Let other tasks run now. Call this before a part that takes a whole step: such parts run one at a time,
         however many tasks have one."""
-        await self._crowd.wait()
+        await self._crowd.wait(has_worked=self._has_waited)
         self._crowd.worked_s(self._clock.monotonic())
         self._has_waited = True
 
