@@ -21,7 +21,7 @@ from controlplane.client.interface import ApiClient
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
 from controlplane.network.plan import policy_table, proxy_table
 from controlplane.network.stand_in import ProxyStandIn
-from controlplane.pb.k8s.core_v1_pb2 import Service
+from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from node.cluster_names import ClusterNames
 from node.config import AgentConfig
 from node.dns_server import PORT, DnsServer, address_for
@@ -36,6 +36,7 @@ from node.proxy.follower import ServiceProxy
 from node.proxy.table import ZONE_LABEL, ProxyLocation
 from node.proxy.userspace import UserspaceProxy
 from node.runtime.routed_networks import Routing
+from node.static_pods import is_static
 
 __all__ = ["AgentNetwork"]
 
@@ -132,7 +133,7 @@ class AgentNetwork:
         reach addresses outside the cluster."""
         if self._machines is None or not self._has_nftables or not self._ips.cidr:
             return None
-        return Routing(IPv4Network(self._ips.cidr)[1], self._machines.pod_mtu)
+        return Routing(IPv4Network(self._ips.cidr)[1], self._machines.pod_mtu, self._isolate)
 
     def is_routed(self, uid: str) -> bool:
         """Return whether a pod has a routed network."""
@@ -206,6 +207,10 @@ class AgentNetwork:
             await self._machines.open_services()
 
     # -- inside --------------------------------------------------------------------------------------------------------
+
+    async def _isolate(self, pod: Pod, ip: str) -> bool:
+        """Return whether a new pod may start. Static pods do not wait, because they must start without a replica."""
+        return self._policies is None or is_static(pod) or await self._policies.isolate(pod, ip)
 
     async def _take_over(self) -> None:
         """Remove what has served in place of this agent, once this agent serves. Then wait until cancelled."""

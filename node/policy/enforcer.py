@@ -3,8 +3,8 @@
 While no policy exists, the enforcer watches only the policies. The table stays as it is while the API is unreachable,
 and when the agent leaves its pods to the next agent. A file in the state directory records that the table may exist.
 
-A pod is isolated as soon as the API has its address, which can be a moment after its containers have started.
-Established connections continue when a policy changes.
+A pod with a routed network is isolated before its containers start. Other pods are isolated as soon as the API has
+their address, which can be a moment later. Established connections continue when a policy changes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from controlplane.kube.labels import Labels
 from controlplane.kube.network_policies import NETWORK_POLICIES, as_network_policy
 from controlplane.kube.objects import UNFINISHED, ObjT
 from controlplane.network.plan import policy_table
-from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from node.policy.rules import Ruleset, ruleset
 from node.proxy.nft_rules import remove_table
@@ -42,6 +42,8 @@ _RETRY_S: Final = 10.0
 #: The interval at which the table is loaded again, because another program may have removed it.
 _RELOAD_S: Final = 30.0
 _TIMEOUT_S: Final = 30.0
+#: The time that a new pod waits for the policies, and then for its rules.
+_ISOLATE_S: Final = 10.0
 
 
 def limitation(*, containers: bool) -> str:
@@ -97,6 +99,8 @@ class PolicyEnforcer:
         self._loaded, self._loaded_s = "", 0.0
         self._reported: set[tuple[str, str]] = set()
         self._logged: set[str] = set()
+        #: The pods whose address the API may not have yet, each with an event for the end of loading its rules.
+        self._starting: dict[str, tuple[Pod, asyncio.Event]] = {}
 
     async def run(self) -> None:
         """Enforce the policies until cancelled. Call :meth:`stop` afterwards."""
@@ -106,6 +110,21 @@ class PolicyEnforcer:
             except Exception:  # no policy may stop the agent
                 log.exception("event=policies-not-enforced")
             await self._clock.sleep(_RETRY_S)
+
+    async def isolate(self, pod: Pod, ip: str) -> bool:
+        """Load the rules for a pod with a routed network. Return whether its containers may start; else call again.
+
+        While the policies are unknown, a pod may start only if this node had no isolated pod before. If the kernel
+        refuses the rules, the pod starts, and is reported.
+        """
+        if not await wait_event(self._policies.synced, self._clock, _ISOLATE_S):
+            return not self._record.exists()
+        if all(one.metadata.namespace != pod.metadata.namespace for one in self._policies.list()):
+            return True
+        placed = Pod(metadata=pod.metadata, spec=pod.spec, status=PodStatus(podIP=ip))
+        _, loaded = self._starting.setdefault(pod.metadata.uid, (placed, asyncio.Event()))
+        self._changed.set()
+        return await wait_event(loaded, self._clock, _ISOLATE_S)
 
     async def stop(self, *, leave: bool = False) -> None:
         """Remove the table, unless ``leave`` is true because the pods keep running."""
@@ -135,6 +154,7 @@ class PolicyEnforcer:
                 pods, namespaces = self._informer(Pod, UNFINISHED), self._informer(Namespace)
                 await run_until_first(pods.run(), namespaces.run(), self._follow_peers(pods, namespaces))
             else:
+                self._starting.clear()
                 await self._load("")
                 await self._changed.wait()
 
@@ -145,15 +165,25 @@ class PolicyEnforcer:
         while len(self._policies):
             self._changed.clear()
             labels = {one.metadata.name: one.metadata.labels for one in namespaces.list()}
-            rules, problems = await asyncio.to_thread(self._rules, self._policies.list(), pods.list(), labels)
+            waiting = [loaded for _, loaded in self._starting.values()]
+            all_pods = self._with_starting(pods.list())
+            rules, problems = await asyncio.to_thread(self._rules, self._policies.list(), all_pods, labels)
             try:
                 await self._load(rules.text)
                 why, affected = self._limitation(), [x for x in rules.isolated if not self._is_routed(x.metadata.uid)]
             except OSError as error:
                 why, affected = f"the node cannot load the rules: {error}", list(rules.isolated)
             self._tell(affected, why, problems)
+            for loaded in waiting:
+                loaded.set()
             await self._clock.sleep(_PAUSE_S)
             await wait_event(self._changed, self._clock, _RELOAD_S)
+
+    def _with_starting(self, stored: Sequence[Pod]) -> list[Pod]:
+        """Return the pods that have an address. Forget the starting pods that the API knows, or that are gone."""
+        placed = {pod.metadata.uid: pod for pod in stored if pod.status.podIP}
+        self._starting = {uid: one for uid, one in self._starting.items() if uid not in placed and self._is_routed(uid)}
+        return [*placed.values(), *(pod for pod, _ in self._starting.values())]
 
     def _rules(
         self, stored: Sequence[Unstructured], pods: Sequence[Pod], namespaces: Mapping[str, Labels]

@@ -18,7 +18,7 @@ import ctypes
 import errno
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -28,6 +28,7 @@ from typing import Final, TypeVar
 
 from controlplane.network.commands import NetworkError, run_command
 from controlplane.network.plan import POD_LINKS
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.layout import Layout
 from node.runtime.base import NO_SANDBOX, ContainerRuntimeError, SandboxConfig, Tell
 from node.runtime.network_helper import set_sysctls
@@ -43,20 +44,22 @@ T = TypeVar("T")
 _NEWNET: Final = 0x40000000
 _THIS_NETWORK: Final = "/proc/thread-self/ns/net"
 _SETTINGS: Final = Path("/proc/sys/net")
-#: The last two let every user open low ports and send pings, as in containerd.
-_OF_POD: Final = {
-    "ipv4/conf/eth0/route_localnet": "1",
-    "ipv4/ip_unprivileged_port_start": "0",
-    "ipv4/ping_group_range": "0 2147483647",
-}
+_GROUP_MAX: Final = 2**31 - 1
 
 
 @dataclass(frozen=True, slots=True)
 class Routing:
-    """The node's address for its pods, and the size of their largest packet."""
+    """The settings of new networks.
+
+    Attributes:
+        gateway: the node's address for its pods.
+        mtu: the size of their largest packet.
+        isolate: applies the NetworkPolicies to a pod with this address, and returns whether its containers may start.
+    """
 
     gateway: IPv4Address
     mtu: int
+    isolate: Callable[[Pod, str], Awaitable[bool]] | None = None
 
 
 class RoutedNetworks:
@@ -80,6 +83,10 @@ class RoutedNetworks:
         self._namespaces: dict[str, int] = {}
         #: The problems of networks that had no container yet.
         self._untold: dict[str, str] = {}
+        #: The pods whose new network still waits for the NetworkPolicies.
+        self._unfiltered: set[str] = set()
+        #: The pods that an earlier agent has started in another network.
+        self._elsewhere: set[str] = set()
         self._trial: asyncio.Future[bool] | None = None
 
     def adopt(self) -> None:
@@ -103,26 +110,26 @@ class RoutedNetworks:
 
     async def make(self, config: SandboxConfig) -> bool:
         """Create the network of a pod if it gets one. Return whether the pod has a routed network. A pod whose
-        programs already run in another network stays there.
+        programs already run in another network stays there, also when they restart.
 
         Raises:
-            ContainerRuntimeError: the network cannot be created now.
+            ContainerRuntimeError: the network cannot be created now, or the pod's NetworkPolicies are not applied yet.
         """
         uid, routing = config.uid, self._routing()
-        if uid in self._namespaces:
-            return True
-        if routing is None or config.pod.spec.hostNetwork or config.ip.startswith("127.") or not await self._works():
-            return False
-        if self._find_program(uid) or self._layout.pod_network(uid).exists():
-            return False
-        sysctls = {one.name: one.value for one in config.pod.spec.securityContext.sysctls}
-        creation = _in_new_thread(lambda: self._create(uid, IPv4Address(config.ip), routing, sysctls))
-        try:
-            await asyncio.shield(creation)
-        except (NetworkError, OSError) as error:
-            raise ContainerRuntimeError(NO_SANDBOX, f"network of the pod: {error}") from error
-        finally:  # after a cancellation, `remove` must find the network
-            await asyncio.wait([creation])
+        if uid not in self._namespaces:
+            if routing is None or config.pod.spec.hostNetwork or config.ip.startswith("127."):
+                return False
+            if self._find_program(uid) or self._layout.pod_network(uid).exists():
+                self._elsewhere.add(uid)
+            if uid in self._elsewhere or not await self._works():
+                return False
+            self._unfiltered.add(uid)
+            await self._add(config, routing)
+        isolate = routing.isolate if routing is not None and uid in self._unfiltered else None
+        if isolate is not None and not await isolate(config.pod, config.ip):
+            why = "the pod waits until this node has applied its NetworkPolicies, which needs a replica"
+            raise ContainerRuntimeError(NO_SANDBOX, why)
+        self._unfiltered.discard(uid)
         return True
 
     def path(self, uid: str, tell: Tell) -> str:
@@ -135,6 +142,8 @@ class RoutedNetworks:
     def remove(self, uid: str) -> None:
         """Remove the network of a pod whose programs have ended."""
         self._untold.pop(uid, None)
+        self._unfiltered.discard(uid)
+        self._elsewhere.discard(uid)
         if uid in self._namespaces:
             os.close(self._namespaces.pop(uid))
 
@@ -147,6 +156,16 @@ class RoutedNetworks:
         if self._trial is None:
             self._trial = _in_new_thread(_supports_veth)
         return await asyncio.shield(self._trial)
+
+    async def _add(self, config: SandboxConfig, routing: Routing) -> None:
+        sysctls = {one.name: one.value for one in config.pod.spec.securityContext.sysctls}
+        creation = _in_new_thread(lambda: self._create(config.uid, IPv4Address(config.ip), routing, sysctls))
+        try:
+            await asyncio.shield(creation)
+        except (NetworkError, OSError) as error:
+            raise ContainerRuntimeError(NO_SANDBOX, f"network of the pod: {error}") from error
+        finally:  # after a cancellation, `remove` must find the network
+            await asyncio.wait([creation])
 
     def _create(self, uid: str, address: IPv4Address, routing: Routing, sysctls: Mapping[str, str]) -> None:
         """Create a network. The calling thread stays in it. Raises NetworkError, OSError."""
@@ -199,6 +218,7 @@ def _supports_veth() -> bool:
     try:
         _call("unshare", _NEWNET)
         _ip("link add one type veth peer name other")
+        (_SETTINGS / "ipv4/conf/one/route_localnet").write_text("1")  # many containers have a read-only /proc/sys
     except (NetworkError, OSError) as error:
         log.warning("event=no-routed-networks why=%r: pods send from the address of their machine", str(error))
         return False
@@ -235,5 +255,13 @@ def _configure(address: IPv4Address, routing: Routing) -> None:
         f"route add {routing.gateway}/32 dev eth0",
         f"route add default via {routing.gateway} dev eth0",
     )
-    for name, value in _OF_POD.items():
-        (_SETTINGS / name).write_text(value)
+    (_SETTINGS / "ipv4/conf/eth0/route_localnet").write_text("1")
+    # As in containerd, every user may open low ports and send pings.
+    (_SETTINGS / "ipv4/ip_unprivileged_port_start").write_text("0")
+    (_SETTINGS / "ipv4/ping_group_range").write_text(f"0 {_last_group()}")
+
+
+def _last_group() -> int:
+    """Return the last of the group IDs that begin with 0. In a user namespace, as of LXC, the kernel refuses others."""
+    ranges = (line.split() for line in Path("/proc/self/gid_map").read_text().splitlines())
+    return min(next((int(count) for first, _, count in ranges if first == "0"), 1) - 1, _GROUP_MAX)

@@ -38,7 +38,7 @@ while True:
 
 def test_an_upgrade_and_the_way_back_refuse_no_connection(tmp_path: Path) -> None:
     earlier = release(tmp_path / "earlier", Path(os.environ.get("QD_EARLIER_RELEASE", REPOSITORY)))
-    with subnets(["m1"], [], network=340) as hosts:
+    with subnets(["m1"], [], network=334) as hosts:
         machines = Machines(tmp_path, hosts)
         cluster = Cluster(machines, hosts)
 

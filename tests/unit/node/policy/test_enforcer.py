@@ -24,6 +24,7 @@ class Rig(Api):
         self.folder = folder
         self.loaded: list[str] = []
         self.reports: list[str] = []
+        self.removed: set[str] = set()
         self.code = 0
         self.enforcer = self.new_enforcer()
 
@@ -36,6 +37,7 @@ class Rig(Api):
             rand=self.rand,
             report=lambda pod, why: self.reports.append(f"{pod.metadata.name}: {why}"),
             limitation=lambda: "",
+            is_routed=lambda uid: uid not in self.removed,
         )
 
     async def nft(self, _command: Sequence[str], *, stdin: bytes) -> tuple[int, str]:
@@ -46,6 +48,11 @@ class Rig(Api):
         made = await self.client.create(pod)
         made.status.podIP = pod.status.podIP
         await self.client.update_status(made)
+
+    async def isolate(self, enforcer: PolicyEnforcer, pod: Pod, step_s: float = 0.1) -> bool:
+        task = asyncio.create_task(enforcer.isolate(pod, pod.status.podIP))
+        await self.until(task.done, step_s)
+        return task.result()
 
     def has(self, text: str) -> bool:
         return bool(self.loaded) and text in self.loaded[-1]
@@ -90,6 +97,26 @@ async def test_the_next_agent_removes_a_table_that_was_left(rig: Rig) -> None:
     assert rig.has("drop")
     await rig.new_enforcer().stop()
     assert not rig.has("chain")
+
+
+async def test_a_new_pod_is_isolated_before_the_api_has_its_address(rig: Rig) -> None:
+    """Regression: the first connections of a pod passed its policies, and then continued."""
+    await rig.client.apply(manifest("db"))
+    await rig.client.apply(manifest("job", policyTypes=["Egress"]))
+    await rig.until(lambda: rig.has("drop"))
+    job = running("job", "10.0.0.2")
+    job.metadata.uid = "job"
+    assert await rig.isolate(rig.enforcer, job)
+    assert rig.has("chain Egress/10.0.0.2")
+    rig.removed.add("job")
+    await rig.until(lambda: not rig.has("10.0.0.2"), step_s=10)
+
+
+async def test_without_a_replica_pods_wait_only_on_a_node_that_had_isolated_pods(rig: Rig) -> None:
+    assert await rig.isolate(rig.new_enforcer(), running("db", "10.0.0.1"), step_s=10)
+    await rig.client.apply(manifest("db"))
+    await rig.until(lambda: rig.has("drop"))
+    assert not await rig.isolate(rig.new_enforcer(), running("db", "10.0.0.1"), step_s=10)
 
 
 async def test_refused_rules_are_reported_once_and_tried_again(rig: Rig) -> None:

@@ -9,6 +9,7 @@ import asyncio
 import ctypes
 import os
 import subprocess
+import sys
 from collections.abc import AsyncIterator, Iterator
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
@@ -24,7 +25,7 @@ from node.layout import Layout
 from node.policy.rules import ruleset
 from node.proxy import nft_rules
 from node.proxy.table import Frontend, ServicePort
-from node.runtime.base import ContainerConfig, ContainerInfo, ContainerState, SandboxConfig
+from node.runtime.base import ContainerConfig, ContainerInfo, ContainerRuntimeError, ContainerState, SandboxConfig
 from node.runtime.process import ProcessRuntime
 from node.runtime.routed_networks import Routing
 from tests.unit.node.images.support import Made, save
@@ -170,8 +171,35 @@ async def test_pods_stay_in_the_network_that_an_earlier_agent_gave_them(machine:
 
     await machine.start_agent()
     assert network(await machine.run("db", "sleep 600")) == network(routed)
-    assert network(await machine.run("job", "sleep 600")) == network(shared) == os.readlink("/proc/thread-self/ns/net")
+    second = await machine.run("job", "sleep 600")
+    assert network(second) == network(shared) == os.readlink("/proc/thread-self/ns/net")
     await serves(PODS["job"], 80)
     assert await machine.reaches(routed, PODS["job"])
     assert await machine.reaches(shared, PODS["db"])
     assert network(await machine.run("web", "sleep 600", hostNetwork=True)) == network(shared)
+    for container in (shared, second):
+        await machine.runtime.stop_container(container.id, 0)
+    assert network(await machine.run("job", "sleep 600")) == os.readlink("/proc/thread-self/ns/net")
+
+
+async def test_no_container_starts_before_the_policies_of_its_pod_are_applied(machine: Machine) -> None:
+    answers = [False, True]
+
+    async def isolate(_pod: Pod, _ip: str) -> bool:
+        return answers.pop(0)
+
+    await machine.runtime.close()
+    await machine.start_agent(Routing(ROUTING.gateway, ROUTING.mtu, isolate))
+    with pytest.raises(ContainerRuntimeError, match="NetworkPolicies"):
+        await machine.run("db", "sleep 600")
+    for _ in range(2):  # further containers do not ask again
+        await machine.run("db", "sleep 600")
+    assert answers == []
+
+
+def test_root_of_a_user_namespace_can_configure_a_pod() -> None:
+    """Regression: the kernel refused pings for groups outside the namespace, so no pod started in LXC."""
+    configure = (
+        "from node.runtime.routed_networks import Routing, _configure as c; c('10.0.0.2', Routing('10.0.0.1', 0))"
+    )
+    shell(f"unshare -Urn sh -ec 'ip link add eth0 type veth peer name other; {sys.executable}'", configure)
