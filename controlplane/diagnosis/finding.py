@@ -8,7 +8,7 @@ from typing import Self
 
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 
-__all__ = ["ClusterFinding", "listed"]
+__all__ = ["ClusterFinding", "encodable", "listed"]
 
 _LISTED_MAX = 10
 
@@ -53,7 +53,7 @@ class ClusterFinding:
     def to_message(self) -> operator_pb2.Finding:
         """Convert the finding for the wire or the store. Pods are left out, because only roles may reveal them."""
         return operator_pb2.Finding(
-            cause=self.cause, what=self.what, remedy=self.remedy, about=self.about, status=self.status,
+            cause=self.cause, what=encodable(self.what), remedy=self.remedy, about=self.about, status=self.status,
             since_ms=self.since_ms or 0, critical=self.critical, blocks_upgrade=self.blocks_upgrade,
         )  # fmt: skip
 
@@ -64,6 +64,11 @@ class ClusterFinding:
             message.cause, message.what, message.remedy, message.about, message.status, message.since_ms or None,
             message.critical, message.blocks_upgrade,
         )  # fmt: skip
+
+
+def encodable(text: str) -> str:
+    """Escape the surrogates that stand for invalid bytes in URLs and file names. Protobuf refuses them."""
+    return text.encode(errors="backslashreplace").decode()
 
 
 def listed(names: Sequence[str]) -> str:

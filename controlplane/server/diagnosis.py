@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final
 
 from prometheus_client import CollectorRegistry, Metric
@@ -15,7 +16,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.shared import SharedInformers
 from controlplane.diagnosis import published, readings, workload
-from controlplane.diagnosis.finding import ClusterFinding
+from controlplane.diagnosis.finding import ClusterFinding, encodable
 from controlplane.diagnosis.replicas import of_one_replica
 from controlplane.pb.etcd.rpc_pb2 import RangeResponse
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
@@ -24,6 +25,8 @@ from controlplane.server.backend import CHANNEL, Backend, EmbeddedBackend
 
 __all__ = ["ReplicaDiagnosis"]
 
+log = logging.getLogger("quarterdeck.diagnosis")
+
 _CALLERS_MAX: Final = 10
 _NAME_CHARS_MAX: Final = 200
 _TIMEOUT_MS: Final = 1_000
@@ -31,6 +34,8 @@ _TIMEOUT_MS: Final = 1_000
 _ROUND_TRIPS: Final = 4
 #: Number of objects that are examined in one step of the event loop.
 _OBJECTS_PER_STEP: Final = 250
+#: After examining this many objects, the leader leaves out one period. So a larger cluster costs it no more time.
+_OBJECTS_PER_PERIOD: Final = 2_500
 
 
 class ReplicaDiagnosis:
@@ -65,14 +70,15 @@ class ReplicaDiagnosis:
         self._round_trips_s: dict[str, deque[float]] = {}
         self._published = RangeResponse()
         self._workload: Counter[tuple[str, str]] = Counter()
+        self._periods_to_rest = 0
         self.sources: list[Callable[[], Iterable[ClusterFinding]]] = []
 
     async def run(self) -> None:
         """Update the facts until cancelled."""
         while True:
-            self._readings.append(readings.reading_of(self._registry.restricted_registry(readings.METRICS).collect()))
+            await _guarded(self._take_reading)
             await self._clock.sleep(readings.PERIOD_S)
-            await asyncio.gather(self._read_published(), self._time_links(), self._examine_workload())
+            await asyncio.gather(*map(_guarded, (self._read_published, self._time_links, self._examine_workload)))
 
     def add_to(self, status: StatusResponse) -> None:
         """Add the findings and the busiest callers to the replica's status."""
@@ -86,7 +92,7 @@ class ReplicaDiagnosis:
         status.findings.extend(finding.to_message() for finding in found)
         for one in self._callers.noisiest(_CALLERS_MAX):
             status.callers.add(
-                caller=one.caller[:_NAME_CHARS_MAX], operation=one.operation[:_NAME_CHARS_MAX],
+                caller=encodable(one.caller[:_NAME_CHARS_MAX]), operation=encodable(one.operation[:_NAME_CHARS_MAX]),
                 flow_schema=one.flow_schema, started=one.started, refused=one.refused, load=one.load,
             )  # fmt: skip
 
@@ -101,6 +107,9 @@ class ReplicaDiagnosis:
         for labels, count in sorted(counts.items()):
             metric.add_metric(labels, count)
         yield metric
+
+    async def _take_reading(self) -> None:
+        self._readings.append(readings.reading_of(self._registry.restricted_registry(readings.METRICS).collect()))
 
     async def _read_published(self) -> None:
         try:
@@ -128,15 +137,28 @@ class ReplicaDiagnosis:
 
     async def _examine_workload(self) -> None:
         """Count the problems of nodes and pods. Only the leader does so, because only its caches are current."""
+        if self._backend.group.status().role != "leader":
+            self._workload, self._periods_to_rest = Counter(), 0
+            return
+        if self._periods_to_rest:
+            self._periods_to_rest -= 1
+            return
         counts: Counter[tuple[str, str]] = Counter()
-        if self._backend.group.status().role == "leader":
-            nodes, pods, now_ms = self._nodes.list(), self._pods.list(), self._api_clock.wall_ms()
-            for start in range(0, max(len(nodes), len(pods)), _OBJECTS_PER_STEP):
-                part = slice(start, start + _OBJECTS_PER_STEP)
-                for one in (*workload.of_nodes(nodes[part]), *workload.of_pods(pods[part], now_ms)):
-                    counts[one.cause, one.severity] += len(one.pods) or 1
-                await asyncio.sleep(0)
+        nodes, pods, now_ms = self._nodes.list(), self._pods.list(), self._api_clock.wall_ms()
+        self._periods_to_rest = (len(nodes) + len(pods)) // _OBJECTS_PER_PERIOD
+        for start in range(0, max(len(nodes), len(pods)), _OBJECTS_PER_STEP):
+            part = slice(start, start + _OBJECTS_PER_STEP)
+            for one in (*workload.of_nodes(nodes[part]), *workload.of_pods(pods[part], now_ms)):
+                counts[one.cause, one.severity] += len(one.pods) or 1
+            await asyncio.sleep(0)
         self._workload = counts
+
+
+async def _guarded(step: Callable[[], Awaitable[None]]) -> None:
+    try:
+        await step()
+    except Exception:  # catches defects too: an object that the rules cannot judge would stop one leader after another
+        log.exception("event=diagnosis_failed")
 
 
 def _metric() -> GaugeMetricFamily:

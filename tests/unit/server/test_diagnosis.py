@@ -7,9 +7,10 @@ from types import SimpleNamespace
 
 from prometheus_client import CollectorRegistry
 
+from controlplane.api.flow.report import CallerLoad
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.published import publish_request
-from controlplane.pb.etcd.rpc_pb2 import PutRequest
+from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeResponse
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.server.diagnosis import ReplicaDiagnosis
@@ -53,3 +54,51 @@ async def test_published_findings_and_the_leaders_crashing_pods_reach_the_metric
     finally:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
+
+
+def leader_with(pods, clock: VirtualClock, callers=()) -> ReplicaDiagnosis:
+    """The diagnosis of a leader whose cache of pods is the function ``pods``."""
+
+    async def nothing_published(*_, **__) -> RangeResponse:
+        return RangeResponse()
+
+    group = SimpleNamespace(status=lambda: SimpleNamespace(role="leader"))
+    return ReplicaDiagnosis(
+        SimpleNamespace(kv=SimpleNamespace(range=nothing_published), group=group),
+        SimpleNamespace(of=lambda kind: SimpleNamespace(list=pods if kind is Pod else list)),
+        SimpleNamespace(noisiest=lambda _: callers),
+        CollectorRegistry(), heartbeat_s=0.05, clock=clock, api_clock=clock,
+    )  # fmt: skip
+
+
+async def run_for(diagnosis: ReplicaDiagnosis, clock: VirtualClock, seconds: float) -> None:
+    running = asyncio.create_task(diagnosis.run())
+    await clock.run_for(seconds)
+    assert not running.done()
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+
+
+async def test_a_defect_in_the_rules_is_logged_and_does_not_stop_the_replica(caplog) -> None:
+    clock = VirtualClock()
+    await run_for(leader_with(lambda: [None], clock), clock, 11)
+    assert caplog.text.count("event=diagnosis_failed") == 2
+
+
+async def test_the_leader_examines_a_large_cluster_less_often(monkeypatch) -> None:
+    monkeypatch.setattr("controlplane.server.diagnosis._OBJECTS_PER_PERIOD", 10)
+    clock, looks = VirtualClock(), []
+
+    def pods() -> list[Pod]:
+        looks.append(clock.monotonic())
+        return [Pod()] * 30
+
+    await run_for(leader_with(pods, clock), clock, 41)
+    assert len(looks) == 2
+
+
+def test_invalid_bytes_in_a_url_or_a_file_name_do_not_break_the_status() -> None:
+    diagnosis = leader_with(list, VirtualClock(), [CallerLoad("eve", "get /\udcff", "all", "low")])
+    diagnosis.sources.append(lambda: [ClusterFinding("backup_failed", "cannot read \udcff", "Rename it")])
+    diagnosis.add_to(status := StatusResponse(name="r1"))
+    assert (status.callers[0].operation, status.findings[0].what) == ("get /\\udcff", "cannot read \\udcff")
