@@ -175,7 +175,7 @@ async def _led(settings: CliSettings) -> ClusterStatus:
     deadline_s = clock.monotonic() + _PATIENCE_S
     while (found := await gather(settings)).leader is None:
         if clock.monotonic() > deadline_s:
-            reasons = "".join(f"\n! {problem}" for problem in found.problems)
+            reasons = "".join(f"\n! {one}" for one in found.findings if one.blocks_upgrade)
             fail(f"the cluster has no leader, so nothing was changed{reasons or '; see `qd status`'}")
         await clock.sleep(_POLL_S)
     return found

@@ -21,7 +21,7 @@ _PATIENCE_MS: Final = 20_000
 #: A failed pod that its controller replaces counts as a problem for this long.
 _REPLACED_MS: Final = 3_600_000
 #: The normal statuses of a pod that is starting or ending.
-_PASSING: Final = ("Pending", "ContainerCreating", "PodInitializing", "Running", "Terminating", "SchedulingGated")
+_PASSING: Final = ("Pending", "ContainerCreating", "PodInitializing", "Running", "Terminating")
 _CRASHING: Final = "CrashLoopBackOff"
 #: The pause before a container's restart doubles from the first value up to the second.
 _BACK_OFF_S, _BACK_OFF_S_MAX = 10, 300
@@ -131,7 +131,11 @@ def needs_attention(pod: Pod, now_ms: int) -> bool:
         is_news = since_ms > now_ms - _REPLACED_MS and not _was_disrupted(pod)
         return pod.status.phase == "Failed" and (not replaced or is_news)
     status = pod_status(pod)
+    if status == "SchedulingGated":  # its owner holds it back, as a queue of jobs does
+        return False
     passing = status in _PASSING or (status.startswith("Init:") and "/" in status)
+    if status == "Running":
+        since_ms = max(since_ms, _start_deadline_ms(pod))
     return not passing or _is_refused_by_scheduler(pod) or since_ms < now_ms - _PATIENCE_MS
 
 
@@ -146,6 +150,22 @@ def trouble_of(pod: Pod, now_ms: int) -> str:
 
 def _containers(pod: Pod) -> Iterable[ContainerStatus]:
     return *pod.status.initContainerStatuses, *pod.status.containerStatuses
+
+
+def _start_deadline_ms(pod: Pod) -> int:
+    """When the time ends that the probes allow for the first start of the pod's containers. 0: it does not apply."""
+    if any(status.restartCount for status in pod.status.containerStatuses):
+        return 0
+    allowed_s = max(
+        (
+            one.readinessProbe.initialDelaySeconds
+            + one.startupProbe.initialDelaySeconds
+            + one.startupProbe.periodSeconds * one.startupProbe.failureThreshold
+            for one in pod.spec.containers
+        ),
+        default=0,
+    )
+    return (pod.status.startTime.seconds + allowed_s) * 1000 if allowed_s else 0
 
 
 def _is_crashing(pod: Pod, now_ms: int) -> bool:

@@ -71,3 +71,21 @@ def test_since_of_an_old_pod_stays_at_its_first_crash_until_it_runs_for_a_while(
         assert since(restarting(restarts, at_s, is_running=is_running), at_s) == [first_s * 1000]
     assert since(restarting(4, first_s + 100, is_running=True), first_s + 200) == []
     assert since(restarting(4, first_s + 900, is_running=False), first_s + 900) == [(first_s + 900) * 1000]
+
+
+def test_a_pod_may_start_as_slowly_as_its_probes_allow() -> None:
+    slow = pod("java", "node-1", ready=False)
+    slow.status.phase, slow.status.startTime.seconds = "Running", START_S
+    slow.status.conditions[0].lastTransitionTime.seconds = START_S
+    assert len(of_pods([slow], (START_S + 200) * 1000)) == 1
+    probe = slow.spec.containers.add(name="app").startupProbe
+    probe.periodSeconds, probe.failureThreshold = 10, 30
+    assert of_pods([slow], (START_S + 200) * 1000) == []
+    assert [one.cause for one in of_pods([slow], (START_S + 400) * 1000)] == ["pod_not_ready"]
+
+
+def test_a_pod_that_waits_at_a_scheduling_gate_is_no_problem() -> None:
+    gated = Pod()
+    gated.metadata.creationTimestamp.seconds = START_S
+    gated.status.conditions.add(type="PodScheduled", status="False", reason="SchedulingGated")
+    assert of_pods([gated], (START_S + 3_600) * 1000) == []
