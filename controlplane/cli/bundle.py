@@ -14,7 +14,7 @@ import os
 import platform
 import tarfile
 from collections.abc import Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from http.client import HTTPException
 from importlib import metadata
 from pathlib import Path
@@ -41,6 +41,7 @@ __all__ = ["write_bundle"]
 
 #: The end of each log, and the number of logs.
 _LOG_BYTES_MAX, _LOGS_MAX = 2 * MIB, 64
+_SETTINGS_BYTES_MAX: Final = 2 * MIB
 _TIMEOUT_S: Final = 20.0
 _METRICS_S: Final = 3.0
 _SECRETS_PER_PAGE: Final = 100
@@ -57,18 +58,23 @@ async def write_bundle(path: Path, settings: CliSettings, folder: Path, checks: 
     """
     files = {"doctor.txt": checks, "system.txt": _system(), **dict(_saved_files(folder))}
     secrets, metrics = _own_facts(folder)
+    stored: list[bytes] | None = None
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             status = await gather(settings)
-            secrets += await _stored_secrets(settings, status)
-        # The status quotes messages of pods, so it is included only if the Secrets could be read.
-        files["status.json"] = json.dumps(asdict(status), indent=1, ensure_ascii=False)
+            stored = await _stored_secrets(settings, status)
+        # The status quotes messages of backup hooks, so it is left out if the cluster has refused to list the Secrets.
+        files["status.json"] = _status_text(status)
     except (QuarterdeckError, TimeoutError) as error:
         files["status.txt"] = f"the status is unknown: {str(error) or 'no answer in time'}"
         err.print(files["status.txt"])
+    if stored is None:
+        err.print(
+            "warning: the values of Secrets are unknown, so the bundle may have some: read it before you share it"
+        )
     texts = await asyncio.gather(*(asyncio.to_thread(_metrics_at, address) for address in metrics.values()))
     files |= {f"metrics/{name}.txt": text for name, text in zip(metrics, texts, strict=True)}
-    redactor, packed = Redactor(secrets), io.BytesIO()
+    redactor, packed = Redactor([*secrets, *(stored or ())]), io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz") as archive:
         for name, text in files.items():
             data = f"{redactor.clean(text).rstrip()}\n".encode(errors="replace")
@@ -77,6 +83,13 @@ async def write_bundle(path: Path, settings: CliSettings, folder: Path, checks: 
             archive.addfile(entry, io.BytesIO(data))
     write_private(path, packed.getvalue())
     return [*files]
+
+
+def _status_text(status: ClusterStatus) -> str:
+    """Format the status without the messages of pods, which can be the end of their logs."""
+    findings = [replace(one, what="") if one.pods else one for one in status.findings]
+    status = replace(status, findings=findings, problems=[*map(str, findings)])
+    return json.dumps(asdict(status), indent=1, ensure_ascii=False)
 
 
 def _system() -> str:
@@ -98,19 +111,19 @@ def _saved_files(folder: Path) -> Iterator[tuple[str, str]]:
     logs = sorted(file for name in ("log", "logs") for file in (folder / name).glob("*.log"))[:_LOGS_MAX]
     for file in (*(folder / name for name in _SETTINGS), *logs):
         if file.is_file() and not file.is_symlink():
-            yield str(file.relative_to(folder)), _end_of(file)
+            yield str(file.relative_to(folder)), _end_of(file, _LOG_BYTES_MAX if file in logs else _SETTINGS_BYTES_MAX)
 
 
-def _end_of(file: Path) -> str:
+def _end_of(file: Path, bytes_max: int) -> str:
     """Return the last whole lines of a file, or the reason why it cannot be read."""
     try:
         with file.open("rb") as opened:
-            if (size := opened.seek(0, os.SEEK_END)) > _LOG_BYTES_MAX:
-                opened.seek(size - _LOG_BYTES_MAX)
+            if (size := opened.seek(0, os.SEEK_END)) > bytes_max:
+                opened.seek(size - bytes_max)
                 opened.readline()  # the rest of a secret would not be recognized
             else:
                 opened.seek(0)
-            return opened.read(_LOG_BYTES_MAX).decode(errors="replace")
+            return opened.read(bytes_max).decode(errors="replace")
     except OSError as error:
         return f"cannot read {file}: {error.strerror}"
 
@@ -131,11 +144,11 @@ def _own_facts(folder: Path) -> tuple[list[bytes], dict[str, str]]:
     return [*secrets, machine.cluster_token.encode()], ports
 
 
-async def _stored_secrets(settings: CliSettings, status: ClusterStatus) -> list[bytes]:
-    """Return the values of the cluster's Secrets, so that they can be removed. Raises ApiError."""
+async def _stored_secrets(settings: CliSettings, status: ClusterStatus) -> list[bytes] | None:
+    """Return the values of the cluster's Secrets, or None if no replica answers. Raises ApiError."""
     answering = [replica.client_endpoint for replica in status.replicas if replica.version]
     if not answering:
-        return []
+        return None
     values: list[bytes] = []
     kind, token = info_of(Secret).as_type, ""
     async with GrpcClient(answering, credentials=settings.credentials()) as client:

@@ -64,7 +64,7 @@ async def doctor(
     click.echo(f"{problems or 'no'} problem{'' if problems == 1 else 's'} on this machine; for the cluster: qd status")
     if bundle is not None:
         names = await write_bundle(bundle, _of_folder(settings, folder), folder, "\n".join(lines))
-        err.print(f"wrote {bundle} with {len(names)} files. Secrets are removed; names and addresses are not")
+        err.print(f"wrote {bundle} with {len(names)} files. Credentials are removed; names and addresses are not")
     elif problems:
         context.exit(EXIT_REFUSED)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import tarfile
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 from click.testing import CliRunner
@@ -12,6 +13,8 @@ from click.testing import CliRunner
 from controlplane.base.errors import ConfigError
 from controlplane.cli import bundle, doctor
 from controlplane.cli.common import CliSettings
+from controlplane.cli.status import ClusterStatus
+from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.doctor.check import CheckReport
 from controlplane.doctor.redaction import Redactor
 from controlplane.local.pki import Pki
@@ -25,6 +28,9 @@ from controlplane.machine.settings import MachineSettings
         '{"cluster_token": "SeCrEt-123", "next": 1}',
         "url=s3://key:SeCrEt-123@bucket/next",
         "url=https://user:SeCrEt-123@x@host/next",
+        "url=s3://key:ab/SeCrEt-123@bucket/next",
+        "SECRET_KEY=SeCrEt-123 next",
+        "password: SeCrEt-123 next",
         "Authorization: Bearer SeCrEt-123-SeCrEt next",
         '["--store-password",\n "SeCrEt-123", "next"]',
         "--cluster-token SeCrEt-123 --next",
@@ -41,6 +47,23 @@ def test_credentials_and_known_values_are_removed_and_the_rest_stays(text: str) 
     cleaned = Redactor([b"secret-of-a-pod", b"next"]).clean(text)
     assert not [part for part in ("SeCrEt", "secret-of", "secret.a", "c2VjcmV0") if part in cleaned]
     assert "next" in cleaned
+
+
+def test_a_secret_that_contains_a_credential_is_removed_as_a_whole() -> None:
+    """Regression: after the credential was replaced, the rest of the secret was not recognized."""
+    secret = "host=db password=abc key=SeCrEt/é"
+    assert Redactor([secret.encode()]).clean(f"said {secret} twice: {quote(secret, safe='')}") == (
+        "said [removed] twice: [removed]"
+    )
+
+
+def test_messages_of_pods_are_left_out_of_the_status() -> None:
+    """A termination message can be the end of the pod's log."""
+    crash = ClusterFinding("pod_crashing", "card 4111", "Read its log", "Pod a", "Error", pods=("default/a",))
+    status = ClusterStatus("r1", 1, [], [], [], {}, 0, [str(crash)], None, [crash])
+    text = bundle._status_text(status)
+    assert "4111" not in text
+    assert json.loads(text)["problems"] == ["Pod a: Error. Read its log"]
 
 
 def test_ordinary_log_lines_stay_as_they_are() -> None:
@@ -68,6 +91,7 @@ def test_a_machine_that_is_down_gives_a_bundle_without_keys_and_tokens(tmp_path:
     result = CliRunner().invoke(doctor.doctor, ["--data-dir", str(folder), "--bundle", str(file)], obj=CliSettings())
 
     assert result.exit_code == 0, result.output
+    assert "read it before you share it" in " ".join(result.output.split())
     assert file.stat().st_mode & 0o777 == 0o600
     with tarfile.open(file) as archive:
         texts = {one.name.partition("/")[2]: archive.extractfile(one).read().decode() for one in archive}
