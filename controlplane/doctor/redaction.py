@@ -54,7 +54,8 @@ class Redactor:
 
     def clean(self, text: str) -> str:
         """Return the text without secrets."""
-        parts, kept_from = [], 0
+        parts: list[str] = []
+        kept_from = 0
         for start, end in sorted(self._places(text)):
             if start > kept_from or not parts:
                 parts += [text[kept_from:start], _REMOVED]
