@@ -46,6 +46,8 @@ class _Crowd:
     def __init__(self) -> None:
         self._begun_s: float | None = None
         self._gap = Gap(_GAP_S)
+        #: The clock of the task that began the gap. In virtual time, a gap must not depend on the machine's speed.
+        self._gap_clock: Clock = _MACHINE
         #: Futures of the tasks that wait to continue. The first one continues in the next iteration.
         self._waiting: deque[asyncio.Future[None]] = deque()
 
@@ -62,14 +64,15 @@ class _Crowd:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    async def wait(self, *, has_worked: bool) -> None:
+    async def wait(self, clock: Clock, *, has_worked: bool) -> None:
         """Wait until the caller may continue. A gap follows only a caller that has used a step, so that thousands of
         callers with little work pass quickly."""
         loop = asyncio.get_running_loop()
         turn = loop.create_future()
         self._waiting.append(turn)
         if has_worked:
-            self._gap.begin(_MACHINE.monotonic())
+            self._gap_clock = clock
+            self._gap.begin(clock.monotonic())
         if len(self._waiting) == 1:
             loop.call_soon(self._next)
         await turn
@@ -78,7 +81,7 @@ class _Crowd:
         while self._waiting and self._waiting[0].done():  # the task has already run, or was cancelled
             self._waiting.popleft()
         if self._waiting:
-            if not self._gap.lasts(_MACHINE.monotonic()):
+            if not self._gap.lasts(self._gap_clock.monotonic()):
                 self._waiting[0].set_result(None)
             asyncio.get_running_loop().call_soon(self._next)
 
@@ -113,7 +116,7 @@ class CooperativeLoop:
     async def pause(self) -> None:
         """Let other tasks run now. Call this before a part that takes a whole step: such parts run one at a time,
         however many tasks have one."""
-        await self._crowd.wait(has_worked=self._has_waited)
+        await self._crowd.wait(self._clock, has_worked=self._has_waited)
         self._crowd.worked_s(self._clock.monotonic())
         self._has_waited = True
 
