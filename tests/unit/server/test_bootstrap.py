@@ -15,8 +15,8 @@ def test_a_refused_default_object_stops_neither_replica_nor_controllers(monkeypa
     """Regression: the leader ended if a client of etcd deleted all keys between two writes of the bootstrap."""
     bootstrap = ApiServer.bootstrap
 
-    async def refused_at_the_end(self):
-        await bootstrap(self)
+    async def refused_at_the_end(self, **options):
+        await bootstrap(self, **options)
         raise NotFoundError(Code.NOT_FOUND, 'namespaces "kube-system" not found')
 
     monkeypatch.setattr(ApiServer, "bootstrap", refused_at_the_end)
