@@ -78,9 +78,9 @@ class OperatorProcess:
     def is_busy(self) -> bool:
         """Whether a thread of the operator runs or waits for a processor."""
         for process in self._family():
-            for stat in Path(f"/proc/{process.pid}/task").glob("*/stat"):
+            for thread in _entries(process, "task"):
                 with suppress(OSError):  # the thread has ended
-                    if stat.read_bytes().rpartition(b") ")[2].startswith((b"R", b"D")):
+                    if (thread / "stat").read_bytes().rpartition(b") ")[2].startswith((b"R", b"D")):
                         return True
         return False
 
@@ -88,7 +88,7 @@ class OperatorProcess:
         """Return the TCP ports on which the operator listens."""
         # psutil's list of connections needs socket.inet_ntop, which pysyncobj replaces with a function that fails.
         files = set()
-        for descriptor in (one for each in self._family() for one in Path(f"/proc/{each.pid}/fd").glob("*")):
+        for descriptor in (one for each in self._family() for one in _entries(each, "fd")):
             with suppress(OSError):  # it has been closed
                 files.add(str(descriptor.readlink()))
         rows = [row.split() for table in Path("/proc/self/net").glob("tcp*") for row in table.read_text().splitlines()]
@@ -110,3 +110,11 @@ class OperatorProcess:
             return [first, *first.children(recursive=True)]
         except psutil.NoSuchProcess:
             return []
+
+
+def _entries(process: psutil.Process, folder: str) -> list[Path]:
+    """List a folder of a process in /proc. It is empty if the process has ended or hides it."""
+    try:
+        return list(Path(f"/proc/{process.pid}/{folder}").iterdir())
+    except OSError:
+        return []

@@ -1,7 +1,8 @@
 """The server that runs trials: ``python -m controlplane.testing.operators.worker FOLDER``. ``workers`` is its client.
 
 It imports the cluster once and forks for each connection, so a trial costs neither imports nor a cold cache. A trial
-ends with its connection, and the server with its standard input. So no operator outlives the command.
+ends with its connection, and the server with its standard input. The server adopts orphans and finally kills all its
+descendants, so no operator outlives the command, not even one that has detached itself or whose trial was killed.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+import psutil
+
 from controlplane.base.clock import run_until_first
 from controlplane.base.errors import ConfigError
 from controlplane.testing.operators.records import OperatorSetup, TrialOrder, TrialRecord
@@ -34,11 +37,13 @@ from controlplane.testing.operators.trial import prepared_cluster, run_trial
 _NEW_USER, _NEW_NETWORK = 0x10000000, 0x40000000
 _SET_INTERFACE_FLAGS: Final = 0x8914
 _UP: Final = 1
+_SET_CHILD_SUBREAPER: Final = 36
 
 
 def main(folder: Path) -> None:
     logging.disable(logging.CRITICAL)  # a cluster logs the faults that are injected on purpose
     setup = OperatorSetup(**json.loads((folder / "setup.json").read_text()))
+    ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
     try:
         asyncio.run(_warm_up(setup, folder / "warm"))
         gc.freeze()
@@ -50,10 +55,17 @@ def main(folder: Path) -> None:
     except ConfigError as error:
         _say({"error": str(error)})
     finally:
-        with suppress(ChildProcessError):
-            while True:
-                os.wait()
+        _kill_descendants()
         shutil.rmtree(folder)
+
+
+def _kill_descendants() -> None:
+    """Kill this process's children until it has none. Their children become its own."""
+    while children := psutil.Process().children():
+        for child in children:
+            child.kill()
+        for child in children:
+            os.waitpid(child.pid, 0)
 
 
 def _say(message: dict[str, str]) -> None:

@@ -98,7 +98,7 @@ class TrialWorkers:
             reader, writer = await asyncio.open_unix_connection(self._address, limit=_RECORD_BYTES_MAX)
             try:
                 writer.write(json.dumps(order, default=_plain).encode() + b"\n")
-                while line := await reader.readline():
+                while (line := await reader.readline()).endswith(b"\n"):
                     message = json.loads(line)
                     if "record" in message:
                         return TrialRecord.from_json(message["record"])

@@ -71,20 +71,17 @@ def test_an_operator_that_exits_at_once_is_an_error_with_its_output(quarterdeck_
         quarterdeck_operator.sweep(["sh", "-c", "echo no such flag; exit 3"], apply=PAGE)
 
 
-def test_no_operator_outlives_an_interrupt(tmp_path: Path) -> None:
+def test_no_operator_outlives_an_interrupt_even_if_it_has_detached_itself(tmp_path: Path) -> None:
     pid = tmp_path / "pid"
     program = "from controlplane.testing.operators.cli import operator; operator()"
-    sleeper = ["sh", "-c", f"sleep 600 & echo $! > {pid}.new; mv {pid}.new {pid}; wait"]
+    sleeper = ["sh", "-c", f"(setsid sleep 600 & echo $! > {pid}.new); mv {pid}.new {pid}; sleep 600"]
     with subprocess.Popen([sys.executable, "-c", program, "test", "--apply", PAGE, "--", *sleeper]) as command:
         while not pid.exists() and command.poll() is None:
             time.sleep(0.05)
         child = psutil.Process(int(pid.read_text()))
         command.send_signal(signal.SIGINT)
         assert command.wait() == 130
-    with pytest.raises(psutil.NoSuchProcess):  # noqa: PT012
-        while child.status() != psutil.STATUS_ZOMBIE:
-            time.sleep(0.05)
-        raise psutil.NoSuchProcess(child.pid)
+    assert not child.is_running()
 
 
 def test_a_fault_in_a_tests_own_cluster_hits_only_the_named_request(quarterdeck, quarterdeck_operator, definition):
