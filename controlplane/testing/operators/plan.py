@@ -53,12 +53,13 @@ def points_of(scenario: Scenario, right: RightOutcome) -> list[Rated]:
 def in_order(points: Iterable[Rated], faults: Collection[str]) -> list[FaultPoint]:
     """Order the points so that the faults take turns by their shares, each with its most promising points first."""
     by_fault: dict[OperatorFault, list[Rated]] = defaultdict(list)
-    taken = Counter[tuple[str, str, int]]()
+    taken = Counter[tuple[str, str, int | str]]()
     for rating, point in sorted(points, key=lambda one: -one[0]):
         if point.fault in faults:
-            # Spread the trials over the steps, because the points of one step tend to find the same bug.
-            taken[place := (point.fault, point.scenario, point.step)] += 1
-            by_fault[OperatorFault(point.fault)].append((rating / taken[place] ** 0.5, point))
+            # Spread the trials, because the points of one step, or with one target, tend to find the same bug.
+            place, target = (point.fault, point.scenario, point.step), (point.fault, point.target, point.option)
+            taken.update((place, target))
+            by_fault[OperatorFault(point.fault)].append((rating / (taken[place] * taken[target]) ** 0.5, point))
     turns = [
         (number / _SHARES[fault], point)
         for fault, rated in by_fault.items()
@@ -84,6 +85,8 @@ def _at_writes(
     step: FaultPoint, writes: list[OperatorCall], right: RightOutcome, run: TrialRecord, watched: set[str]
 ) -> Iterator[Rated]:
     counts = Counter[str]()
+    users_kind = next((one.kind for one in run.changes if one.step == 1), "")
+    written_next = {one.object for one in run.calls if one.step == step.step + 1 and one.changed}
     for number, call in enumerate(writes):
         counts[target := right.target(call)] += 1
         if counts[target] > _REPEATS_MAX:
@@ -111,8 +114,12 @@ def _at_writes(
         if step.step and run.has_lock and is_stored:
             yield 0.5, at._replace(fault=OperatorFault.TWO_LEADERS)
             # No operator can keep a late creation from outliving the next step's cleanup.
-            if call.verb != "create" and step.step < run.last_step:
-                yield rating * 2, at._replace(fault=OperatorFault.TWO_LEADERS, option="two-steps")
+            if call.verb != "create" and call.code != 201 and step.step < run.last_step:
+                overwrites = call.object in written_next and call.kind != users_kind
+                yield (
+                    rating * (6 if overwrites else 2),
+                    at._replace(fault=OperatorFault.TWO_LEADERS, option="two-steps"),
+                )
 
 
 def _at_watches(step: FaultPoint, scenario: Scenario, run: TrialRecord, watched: set[str]) -> Iterator[Rated]:

@@ -108,6 +108,11 @@ def test_each_write_that_changes_something_is_a_point_and_a_deletion_comes_first
     assert set(crashes[1:]) == {"s:1:crash:update/Page/a", "s:1:crash:update/Page/a#2", "s:2:crash:update/Page/a"}
 
 
+def test_a_new_target_is_tried_before_a_known_one_in_another_step() -> None:
+    points = [(1.0, FaultPoint("s", step, "silent-watch", kind)) for step in (1, 2, 3) for kind in ("Page", "Pod")]
+    assert [one.target for one in in_order(points, ["silent-watch"])[:2]] == ["Page", "Pod"]
+
+
 def test_stale_lists_and_two_leaders_are_planned_only_where_kubernetes_allows_them() -> None:
     assert {one.fault for one in planned(may_be_stale=True, has_lock=True)} == set(OperatorFault)
     left_out = set(OperatorFault) - {one.fault for one in planned(may_be_stale=False, has_lock=False)}
