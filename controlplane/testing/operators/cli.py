@@ -37,7 +37,7 @@ _OUTPUT: Final = click.Path(dir_okay=False, writable=True, path_type=Path)
 #: Without a terminal, progress is a line at this interval.
 _LINE_S: Final = 15.0
 #: The options that decide the outcome of a trial.
-_REPLAYED: Final = ("apply", "scenarios", "samples", "ignore", "checks", "patience_s")
+_REPLAYED: Final = ("apply", "scenarios", "samples", "ignore", "checks", "patience_s", "jobs")
 
 
 def _duration(flag: str, name: str, default_s: float, text: str) -> Callable[[_Command], _Command]:
@@ -93,7 +93,8 @@ def test(
         return replay_command([*_words(context), *quiet], command)(point)
 
     def show(finding: OperatorFinding) -> None:
-        click.echo(finding_text(len(sweep.result.findings), finding, replay))
+        # By default, click would write past the redirection that keeps the line of progress apart.
+        click.echo(finding_text(len(sweep.result.findings), finding, replay), file=sys.stdout)
 
     try:
         for file in filter(None, (html, junit, role)):  # fail before the trials, not after them
@@ -119,7 +120,7 @@ def _words(context: click.Context) -> list[str]:
         name = option.name or ""
         if name in _REPLAYED and context.get_parameter_source(name) != click.core.ParameterSource.DEFAULT:
             given = context.params[name]
-            for value in given if option.multiple else [f"{given:g}s"]:
+            for value in given if option.multiple else [f"{given:g}s" if name.endswith("_s") else given]:
                 words += [option.opts[0], str(value)]
     return words
 
@@ -156,8 +157,8 @@ def _progress(result: SweepResult) -> str:
 
 def _write(result: SweepResult, replay: Replay, html: Path | None, junit: Path | None, role: Path | None) -> None:
     if html:
-        html.write_text(html_report(result, replay), encoding="utf-8")
+        html.write_text(html_report(result, replay), encoding="utf-8", errors="backslashreplace")
     if junit:
-        junit.write_text(junit_report(result, replay), encoding="utf-8")
+        junit.write_text(junit_report(result, replay), encoding="utf-8", errors="backslashreplace")
     if role:
         role.write_text(roles_yaml(result.permissions), encoding="utf-8")

@@ -122,7 +122,7 @@ def remarks(result: SweepResult) -> list[str]:
             lines.append(f"Finding {number} also at: {', '.join(_some([*map(str, finding.also)], _POINTS_SHOWN, ''))}")
     for status, label in (
         (TrialStatus.NOT_REPEATED, "Went wrong once, but not again"),
-        (TrialStatus.UNDECIDED, "Still wrong when the time was over"),
+        (TrialStatus.UNDECIDED, "Still wrong when the time was over (decide with --replay)"),
         (TrialStatus.NOT_TRIED, "Not tried"),
     ):
         if points := [str(point) for point, one in result.trials.items() if one == status]:
@@ -142,6 +142,8 @@ def verdict_line(result: SweepResult) -> str:
         return f"PASS: no finding; {extent}"
     if not result.has_learned:
         return "NO VERDICT: the runs without faults did not finish in time; raise --budget"
+    if result.lacks_time:
+        return f"NO VERDICT: there was no time to wait for a repair; raise --budget or lower --patience; {extent}"
     why = "some trials could not run" if counts[TrialStatus.FAILED] else "no trial has passed or found a bug"
     return f"NO VERDICT: {why}; {extent}"
 

@@ -60,6 +60,7 @@ class SweepResult:
         trials: every point, in the order in which they are tried.
         inapplicable: the faults that have no point with this operator.
         has_learned: the runs without faults are complete.
+        is_hurried: after them, the budget left too little time to wait for a repair.
         quiet_s: the time without a change after which these runs went on to the next step.
     """
 
@@ -70,6 +71,7 @@ class SweepResult:
     permissions: set[UsedPermission] = field(default_factory=set)
     notes: list[str] = field(default_factory=list)
     has_learned: bool = False
+    is_hurried: bool = False
     quiet_s: float = 0.0
     seconds: float = 0.0
 
@@ -82,4 +84,9 @@ class SweepResult:
         if self.findings:
             return 1
         counts = self.counts()
-        return 0 if counts[TrialStatus.PASSED] and not counts[TrialStatus.FAILED] else 2
+        return 0 if counts[TrialStatus.PASSED] and not counts[TrialStatus.FAILED] and not self.lacks_time else 2
+
+    @property
+    def lacks_time(self) -> bool:
+        """Whether a trial looks wrong, and the budget was too short for any finding."""
+        return self.is_hurried and TrialStatus.UNDECIDED in self.trials.values()

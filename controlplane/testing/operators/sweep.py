@@ -36,6 +36,8 @@ _LOG_LINES: Final = 20
 _LOOKOUTS_MAX: Final = 3
 _PAUSE_S_MAX: Final = 35.0
 _PAUSE_MARGIN_S: Final = 3.0
+#: A finding needs about this many times the patience: its repetition starts a little after the trial.
+_PATIENCES_FOR_A_FINDING: Final = 1.5
 #: Many operators wait a minute after an error and then recover, so a wrong state is not yet worth a repetition.
 _OFTEN_REPAIRED: Final = (OperatorFault.REFUSED, OperatorFault.LOST_ANSWER, OperatorFault.DEAD_LEADER)
 
@@ -118,12 +120,14 @@ class OperatorSweep:
         await self._learn_all(scenarios)
         if replay is None:
             trials = self._spawn(self._try_all())
+            if (jobs := self._workers.jobs) is not None and jobs <= 2 * _LOOKOUTS_MAX:
+                await trials  # otherwise the lookouts would keep them waiting for minutes
             if not (pause_s := await self._overlooked_pause_s()):
                 await trials
                 return
             await self._cancel_all()
             result.quiet_s = math.ceil(pause_s + _PAUSE_MARGIN_S)
-            result.notes.append(f"The operator pauses for {pause_s:.0f} s; save time with --quiet {result.quiet_s}s.")
+            self._note(f"The operator pauses for {pause_s:.0f} s; save time with --quiet {result.quiet_s}s.")
             await self._learn_all(scenarios)
         await self._try_all()
 
@@ -144,6 +148,8 @@ class OperatorSweep:
         result.trials, result.has_learned = dict.fromkeys(points, TrialStatus.NOT_TRIED), True
 
     async def _try_all(self) -> None:
+        left_s = (self._budget.when() or 0.0) - asyncio.get_running_loop().time()
+        self.result.is_hurried = left_s < _PATIENCES_FOR_A_FINDING * self._options.setup.patience_s
         trials = []
         for point in self.result.trials:
             started = asyncio.Event()
@@ -213,7 +219,7 @@ class OperatorSweep:
         self._isolated = True
         if problem := (await self._run(start)).error:
             self._isolated, self._workers.jobs = False, 1
-            self.result.notes.append(
+            self._note(
                 f"Trials ran one at a time, because the operator listens on port {_usable(first, '').ports[0]} and "
                 f"does not run in a network of its own ({problem}). Switch its ports off to test faster."
             )
@@ -221,7 +227,7 @@ class OperatorSweep:
     async def _learn(self, scenario: Scenario) -> None:
         runs = await asyncio.gather(*(self._spawn(self._run(scenario)) for _ in range(_REFERENCE_RUNS)))
         if scenario.is_guess and (refused := next((run for run in runs if run.step_refused), None)):
-            self.result.notes.append(f"The made-up scenario {scenario.name} was left out: {refused.error}")
+            self._note(f"The made-up scenario {scenario.name} was left out: {refused.error}")
             return
         good = [run for run in runs if not _usable(run, f"scenario {scenario.name}: ").discrepancies]
         self.result.scenarios.append(scenario)
@@ -230,7 +236,7 @@ class OperatorSweep:
             return
         if len(good) < len(runs):
             wrong = next(run.discrepancies[0].text for run in runs if run.discrepancies)
-            self.result.notes.append(f"In one run of {scenario.name} without faults, {wrong}.")
+            self._note(f"In one run of {scenario.name} without faults, {wrong}.")
         right = RightOutcome([dataclasses.replace(run, objects=[], log="", marks=[]) for run in good])
         self._learned[scenario.name] = _Learned(scenario, right)
         is_create = self._options.made_up and scenario.name == "create"
@@ -244,7 +250,7 @@ class OperatorSweep:
             step = scenario.describe_step(first.last_step)
             problem = f"scenario {scenario.name}: the wait after {step} does not end, even without faults"
             _usable(dataclasses.replace(first, error=first.discrepancies[0].text), f"{problem}: ")
-        self.result.notes.append(f"No faults were tried in {scenario.name}, because it goes wrong without them.")
+        self._note(f"No faults were tried in {scenario.name}, because it goes wrong without them.")
         self._report(OperatorFinding(scenario, None, first, first.discrepancies))
 
     # -- with faults ---------------------------------------------------------------------------------------------------
@@ -270,7 +276,7 @@ class OperatorSweep:
             first = await attempt(urgent=False, on_start=started.set, on_idle=on_idle)
             if first.error:
                 statuses[point] = TrialStatus.FAILED
-                self.result.notes.append(f"The trial {point} could not run: {first.error}")
+                self._note(f"The trial {point} could not run: {first.error}")
             elif not first.injected:
                 statuses[point] = TrialStatus.NOT_REACHED
             elif not first.discrepancies:
@@ -289,7 +295,8 @@ class OperatorSweep:
         self, learned: _Learned, point: FaultPoint, first: TrialRecord, again: Callable[[], Any]
     ) -> TrialStatus:
         step = first.last_step
-        control = self._control(learned, step, lingers=not all(one.is_final for one in first.discrepancies))
+        lingers = not all(one.is_final for one in first.discrepancies)
+        control = self._control(learned, step, lingers=lingers)
         for _ in range(_REPETITIONS_MAX):
             second: TrialRecord = await again()
             repeated = {_sign(learned, one) for one in second.discrepancies} if second.injected else set()
@@ -298,8 +305,14 @@ class OperatorSweep:
         else:
             return TrialStatus.NOT_REPEATED
         unfaulted, state = await asyncio.shield(control), first.states[step]
-        if unfaulted.error or unfaulted.last_step < step or state is None:
-            return TrialStatus.NOT_REPEATED
+        if unfaulted.last_step < step:  # one bad run must not hide every finding at this step
+            if learned.controls.get((step, lingers)) is control:
+                del learned.controls[step, lingers]
+            unfaulted = await asyncio.shield(self._control(learned, step, lingers=lingers))
+        if unfaulted.last_step < step or state is None:
+            why = unfaulted.error or "it has gone wrong in an earlier step"
+            self._note(f"The trial {point} went wrong twice, but the run without its fault has failed: {why}")
+            return TrialStatus.FAILED
         judge = RightOutcome([*learned.right.runs, unfaulted])
         still = {one.key for one in judge.discrepancies(step, state, point, first.calls)}
         anyway = {_sign(learned, one) for one in unfaulted.discrepancies}
@@ -307,11 +320,10 @@ class OperatorSweep:
             one for one in wrong if (one.key in still or not one.is_relative) and _sign(learned, one) not in anyway
         ]
         if not wrong:
-            note = (
+            self._note(
                 f"Without faults, {learned.scenario.describe_step(step)} of {point.scenario} does not always end in "
                 "the same state. If the operator pauses in its work, raise --quiet."
             )
-            self.result.notes += [] if note in self.result.notes else [note]
             return TrialStatus.PASSED
         self._report(OperatorFinding(learned.scenario, point, first, wrong))
         return TrialStatus.FOUND
@@ -325,6 +337,10 @@ class OperatorSweep:
             learned.controls[step, lingers] = self._spawn(self._run(part, references=references, lingers=lingers))
         return learned.controls[step, lingers]
 
+    def _note(self, text: str) -> None:
+        if text not in self.result.notes:
+            self.result.notes.append(text)
+
     def _report(self, finding: OperatorFinding) -> None:
         same = next((one for one in self.result.findings if one.is_like(finding)), None)
         if same is None:
@@ -332,7 +348,7 @@ class OperatorSweep:
             self._on_finding(finding)
             if self._options.fail_fast and not self._budget.expired():
                 self._budget.reschedule(0)
-        elif finding.point is not None:
+        elif finding.point is not None and finding.point not in (same.point, *same.also):
             same.also.append(finding.point)
 
 

@@ -47,7 +47,9 @@ async def prepared_cluster(
 ) -> AsyncIterator[tuple[InProcessCluster, ScenarioUser]]:
     """Start a cluster with the objects of the setup. Raises StepRefusedError."""
     # On a busy machine the node could miss its heartbeats, and would lose its pods.
-    site = InProcessCluster(folder, replicas=replicas, played=1, controllers="*,-node-lifecycle-controller")
+    controllers = "*,-node-lifecycle-controller"
+    # The recorder and stale lists read the history, also after a scenario has advanced the clock.
+    site = InProcessCluster(folder, replicas=replicas, played=1, controllers=controllers, auto_compaction_retention="0")
     await site.start()
     user = ScenarioUser(site, namespace)
     try:

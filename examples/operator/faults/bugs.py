@@ -45,15 +45,15 @@ def exactly(found: object) -> dict:
     return {"preconditions": {"uid": found.metadata.uid}}
 
 
-@kopf.on.startup()
+@kopf.on.startup(backoff=1)
 def start(**_: object) -> None:
     kubernetes.config.load_kube_config()
-    threading.Thread(target=follow_pods, daemon=True).start()
     # The bug: version 0 allows an old list, in which a living Page is missing.
     pages = CustomObjectsApi().list_cluster_custom_object(*PAGES, resource_version="0" if BUG == "stale-list" else "")
     for entry in CoreV1Api().list_namespaced_config_map(PUBLIC, label_selector="page").items:
         if entry.metadata.name not in [page["metadata"]["name"] for page in pages["items"]]:
             CoreV1Api().delete_namespaced_config_map(entry.metadata.name, PUBLIC, body=exactly(entry))
+    threading.Thread(target=follow_pods, daemon=True).start()
 
 
 @kopf.index("pods", labels={"page": kopf.PRESENT})

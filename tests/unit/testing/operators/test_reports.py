@@ -64,6 +64,13 @@ def test_passing_needs_a_trial_that_has_passed_and_none_that_could_not_run(statu
     assert SweepResult(trials=dict(zip(POINTS, statuses, strict=False))).exit_code == code
 
 
+def test_a_trial_that_looks_wrong_prevents_a_pass_if_the_budget_allowed_no_finding() -> None:
+    trials = dict(zip(POINTS, (TrialStatus.PASSED, TrialStatus.UNDECIDED), strict=False))
+    hurried = SweepResult(trials=trials, has_learned=True, is_hurried=True)
+    assert (hurried.exit_code, SweepResult(trials=trials, has_learned=True).exit_code) == (2, 0)
+    assert "raise --budget or lower --patience" in summary_text(hurried)
+
+
 def test_requests_across_namespaces_need_a_cluster_role_and_are_not_repeated_in_the_role() -> None:
     calls = [call("list", "Pod", namespace=""), call("list", "Pod"), call("patch", "Secret/a", code=201)]
     cluster_role, role = yaml.safe_load_all(roles_yaml(permissions_in(calls)))
