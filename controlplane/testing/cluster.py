@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, Self, TypeVar
 
 from controlplane.base.clock import run_until_first
+from controlplane.base.directories import unmount_below
 from controlplane.kube.selector_text import parse_label_selector
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.recovery.config import parse_age_s
@@ -112,6 +113,7 @@ class Cluster:
     def _stop(self) -> None:
         if self._real is not None:
             self._real.stop()
+            unmount_below(self._folder)  # a killed agent leaves its volumes mounted, and their files are not ours
             self._real = None
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._ended.set)

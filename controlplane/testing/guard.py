@@ -14,7 +14,8 @@ __all__ = ["Guard", "memory_folder"]
 
 _MEMORY: Final = Path("/dev/shm")  # noqa: S108 - a folder with a random name is created in it
 _MEMORY_BYTES_MIN: Final = 512 * 1024 * 1024
-#: Stops the process whose pid it has read, with SIGKILL after 15 seconds, and removes the folder.
+#: Stops the process whose pid it has read, with SIGKILL after 15 seconds, and removes the folder. It does not
+#: enter a volume that a killed agent has left mounted there.
 _SCRIPT: Final = """
 while read -r line; do pid=$line; done
 if [ -n "$pid" ] && kill "$pid"; then
@@ -22,7 +23,7 @@ if [ -n "$pid" ] && kill "$pid"; then
   while [ $tries -gt 0 ] && kill -0 "$pid"; do sleep 0.1; tries=$((tries - 1)); done
   kill -KILL "$pid"
 fi
-rm -rf "$1"
+find "$1" -xdev -delete
 """
 
 
