@@ -30,7 +30,7 @@ _POLL_S: Final = 0.1
 _START_S: Final = 120.0
 #: Time limits for an operator to open its watches again, and for work that shows only as use of a processor.
 _WATCHES_S: Final = 15.0
-_BUSY_S: Final = 10.0
+_BUSY_S: Final = 45.0
 #: After this silence with a wrong state, the trial probably only waits.
 _IDLE_S: Final = 4.0
 #: A request shows progress only the first few times in a step. After that it is probably made by a timer.
@@ -155,8 +155,13 @@ class OperatorRig:
         await self.until(lambda: _known(self._has_called and self._restart_at_s is None), _START_S)
 
     async def pause(self, quiet_s: float, limit_s: float) -> None:
-        """Wait until the operator has been quiet for ``quiet_s``, but at most for ``limit_s``."""
-        await self.until(lambda: _known(self._is_quiet(quiet_s)), limit_s)
+        """Wait until the operator has been quiet for ``quiet_s``, but at most for ``limit_s``. Time in which it only
+        computes, or waits for a processor, does not count."""
+        end_s, extra_s = self.now_s() + limit_s, 0.0
+        while (before_s := self.now_s()) < end_s + min(extra_s, _BUSY_S) and not self._is_quiet(quiet_s):
+            await self._poll_soon()
+            if self._active_s < before_s and self.process.is_busy():
+                extra_s += self.now_s() - before_s
 
     async def settle(
         self, quiet_s: float, patience_s: float, judge: Callable[[], Awaitable[list[Discrepancy]]]
@@ -187,7 +192,8 @@ class OperatorRig:
                 self.longest_pause_s = 0.0  # no quiet time is long enough for such an operator
                 return [*(self._restless() if is_looping or calm_s < _IDLE_S else ()), *await judge()]
             if calm_s >= _IDLE_S:
-                if not is_idle and (quiet_s >= patience_s or calm_s > quiet_s + _POLL_S):
+                only_waits = quiet_s >= patience_s or calm_s > quiet_s + _POLL_S
+                if not is_idle and only_waits and not self.process.is_busy():
                     is_idle = True
                     self.on_idle()
                 await self._clock.sleep(4 * _POLL_S)
