@@ -21,6 +21,7 @@ from node.images.store import Image
 from node.images.unpack import resolve_inside
 from node.runtime.base import ContainerConfig, CreateError, Mount
 from node.runtime.cri.messages import check_user
+from node.runtime.signals import stop_signal_name
 
 __all__ = ["ImageUser", "declared_volumes", "of_image", "switched_user"]
 
@@ -64,7 +65,8 @@ def of_image(config: ContainerConfig, image: Image) -> tuple[ContainerConfig, Im
     settings, container = image.settings, config.container
     argv = config.argv
     if not container.command:
-        argv = (*_texts(settings, "Entrypoint"), *(argv or _texts(settings, "Cmd")))
+        entry_point = _texts(settings, "Entrypoint")  # ENTRYPOINT [""] removes the entry point of a base image
+        argv = (*(() if entry_point == ("",) else entry_point), *(argv or _texts(settings, "Cmd")))
     if not argv:
         raise CreateError("CreateContainerError", "no command specified: neither the pod nor the image has one")
     user = _user(config, image)
@@ -76,7 +78,7 @@ def of_image(config: ContainerConfig, image: Image) -> tuple[ContainerConfig, Im
         working_dir=config.working_dir or get(settings, "WorkingDir", str) or "/",
         links={},
         mounts=[_placed(mount, image.root) for mount in config.mounts],
-        stop_signal=container.lifecycle.stopSignal or get(settings, "StopSignal", str) or "SIGTERM",
+        stop_signal=stop_signal_name(container.lifecycle.stopSignal or get(settings, "StopSignal", str)),
         run_as=(),
     )
     return completed, user

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from typing import Final
 
-__all__ = ["stop_signal_number"]
+__all__ = ["stop_signal_name", "stop_signal_number"]
 
 #: The range of real-time signals in containerd, whatever the C library of the agent or of the image says.
 _RTMIN, _RTMAX = 34, 64
@@ -22,3 +22,10 @@ _NUMBERS: Final = {
 def stop_signal_number(name: str) -> int:
     """Return the number of a signal such as ``SIGQUIT``, ``quit``, ``3`` or ``SIGRTMIN+3``. SIGTERM if unknown."""
     return _NUMBERS.get(name.upper().removeprefix("SIG"), signal.SIGTERM)
+
+
+def stop_signal_name(name: str) -> str:
+    """Return the usual name of a signal, or its number if it has none. Earlier releases read only the usual names from
+    the record of a container."""
+    number = stop_signal_number(name)
+    return next((one.name for one in signal.Signals if one == number), str(number))

@@ -59,6 +59,7 @@ def test_a_user_that_is_none_is_refused(root: Path, wanted: str) -> None:
         ("", "SIGTERM"),
         ("SIGNONE", "SIGTERM"),
         ("0", "SIGTERM"),
+        ("SIGRTMIN+3", "37"),
     ],
 )
 def test_the_signal_that_stops_it_has_a_name_or_a_number(root: Path, said: str, meant: str) -> None:
@@ -69,3 +70,7 @@ def test_its_own_variables_go_before_the_defaults(root: Path) -> None:
     env = completed(root, User="app", Env=["HOME=/own", "A=b=c", "=x", "EMPTY="])[0].env
     assert (env["HOME"], env["A"], env["EMPTY"]) == ("/own", "b=c", "")
     assert env["PATH"].endswith(":/sbin:/bin")
+
+
+def test_an_entry_point_of_one_empty_word_is_no_entry_point(root: Path) -> None:
+    assert completed(root, Entrypoint=[""])[0].argv == ("run",)
