@@ -384,9 +384,10 @@ class ProcessRuntime:
         finally:
             if given >= 0:
                 os.close(given)
-            for helper in {run.record.helper_pid, run.record.writer_pid} - {0} if not run.record.pid else ():
-                os.kill(helper, signal.SIGKILL)
-                self._reap_soon(helper)
+            if not run.record.pid:
+                for helper in {run.record.helper_pid, run.record.writer_pid} - {0}:
+                    os.kill(helper, signal.SIGKILL)
+                    self._reap_soon(helper)
         self._networks.started(uid)
         if why:
             if run.record.pid:
@@ -467,11 +468,11 @@ class ProcessRuntime:
         return [run.record.info for run in self._runs.values()]
 
     async def exec_sync(self, container_id: str, argv: Sequence[str], timeout_s: float) -> ExecResult:
-        with inside(self._running(container_id), argv) as place:
+        with inside(await self._set_up(container_id), argv) as place:
             return await run_command(argv, place, timeout_s=timeout_s, clock=self._clock)
 
     async def exec(self, container_id: str, argv: Sequence[str], *, stdin: bool, tty: bool) -> Command:
-        run, record = self._run(container_id), self._running(container_id)
+        run, record = self._run(container_id), await self._set_up(container_id)
         with inside(record, argv, {"TERM": "xterm"} if tty else {}, tty=tty) as place:
             command = ProcessCommand(
                 argv, place, stdin=stdin, tty=tty, beside=record.pid, mark=self._rand.token(8).hex()
@@ -506,10 +507,10 @@ class ProcessRuntime:
             await sweep(frozenset((run.record.id,)), procs.COMMAND_MARKER)
 
     def resize(self, container_id: str, width: int, height: int) -> None:
-        record = self._run(container_id).record
-        for number in range(3) if record.tty else ():
+        run = self._run(container_id)
+        for number in range(3) if run.record.tty and run.pidfd >= 0 else ():
             with contextlib.suppress(OSError):  # the program has closed or replaced it
-                descriptor = os.open(f"/proc/{record.pid}/fd/{number}", os.O_RDWR | os.O_NOCTTY | os.O_NONBLOCK)
+                descriptor = os.open(f"/proc/{run.record.pid}/fd/{number}", os.O_RDWR | os.O_NOCTTY | os.O_NONBLOCK)
                 try:
                     resize(descriptor, width, height)
                     return
@@ -534,10 +535,18 @@ class ProcessRuntime:
             raise ContainerRuntimeError("ContainerNotFound", f"no container {container_id}") from None
 
     def _running(self, container_id: str) -> ContainerRecord:
-        record = self._run(container_id).record
-        if not record.pid or record.finished_at_ms:
-            raise ContainerRuntimeError("ExecError", f"container {record.name} is not running")
-        return record
+        run = self._run(container_id)
+        if run.pidfd < 0:  # after the first process has ended, another process may have its PID
+            raise ContainerRuntimeError("ExecError", f"container {run.record.name} is not running")
+        return run.record
+
+    async def _set_up(self, container_id: str) -> ContainerRecord:
+        """Return the record of a running container after its start. During the start, the first process still has the
+        host's files and all capabilities, and a command would get them, too."""
+        starting = self._run(container_id).starting
+        if starting is not None and not starting.done():
+            await asyncio.wait([starting])
+        return self._running(container_id)
 
     def _last_words(self, record: ContainerRecord) -> Path:
         return self._layout.last_words(record.pod_uid, record.name, record.attempt)

@@ -72,13 +72,12 @@ def boot_id() -> str:
 def identity_of(pid: int) -> ProcessIdentity | None:
     """Return the identity of a process. None if it does not exist or is a zombie."""
     try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
+        stat = Path(f"/proc/{pid}/stat").read_bytes()
     except (FileNotFoundError, ProcessLookupError):
         return None
-    # The name of the command is in brackets, and can contain any character. Field 3, the state, follows the last
-    # bracket.
-    fields = stat.rpartition(")")[2].split()
-    if fields[0] in ("Z", "X"):
+    # The name of the command is in brackets, and can contain any byte. Field 3, the state, follows the last bracket.
+    fields = stat.rpartition(b")")[2].split()
+    if fields[0] in (b"Z", b"X"):
         return None
     return ProcessIdentity(pid=pid, start_ticks=int(fields[19]), boot_id=boot_id())
 

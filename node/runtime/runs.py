@@ -7,9 +7,7 @@ import dataclasses
 from typing import Any
 
 from node.runtime import kernel, procs
-from node.runtime.base import (
-    ContainerConfig,
-)
+from node.runtime.base import ContainerConfig
 from node.runtime.execute import ProcessCommand
 from node.runtime.mounts import ImageRoot
 from node.runtime.record import ContainerRecord

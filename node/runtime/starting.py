@@ -8,9 +8,7 @@ from collections.abc import Callable, Iterable
 
 from node.layout import Layout
 from node.runtime import host_files, procs
-from node.runtime.base import (
-    ContainerConfig,
-)
+from node.runtime.base import ContainerConfig
 from node.runtime.helper import spec
 from node.runtime.helper_link import HelperLink
 from node.runtime.mounts import MountNamespaces, ProcessStart
@@ -103,7 +101,12 @@ class HelperStarts:
         if self._why_no_pids is None:
             namespaces = MountNamespaces("mount" if kind == "mount" else "user")
             self._why_no_pids = asyncio.ensure_future(asyncio.to_thread(namespaces.check_pids))
-        if (why := await self._why_no_pids) and not config.pod.spec.hostPID:
+        try:
+            why = await self._why_no_pids
+        except OSError:  # the check could not run, so the next container repeats it
+            self._why_no_pids = None
+            raise
+        if why and not config.pod.spec.hostPID:
             problem = f"Container {config.name} sees the processes of its host, because it cannot have its own ({why})"
             config.tell("Warning", "SharedProcesses", f"{problem}. Start the agent's container with `--privileged`")
         return not why

@@ -15,9 +15,10 @@ from node.runtime.helper.linux import BIND, NODEV, NOEXEC, NOSUID, PATH, RDONLY,
 from node.runtime.helper.root import Root
 from node.runtime.helper.spec import IPC, PIDS, SHARED_MEMORY, StartSpec
 
-__all__ = ["mount_kernel_files"]
+__all__ = ["DEVICES", "mount_kernel_files"]
 
-_DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
+#: The devices of every container, with their major and minor numbers.
+DEVICES = {"null": (1, 3), "zero": (1, 5), "full": (1, 7), "random": (1, 8), "urandom": (1, 9), "tty": (5, 0)}
 _LINKS = {
     "fd": "/proc/self/fd",
     "stdin": "/proc/self/fd/0",
@@ -42,10 +43,12 @@ def mount_kernel_files(root: Root, spec: StartSpec, name: str, shared_memory: in
     else:
         root.add("/proc", os.open("/proc", PATH))
     _mount_sys(root, 0 if privileged else RDONLY)
-    mount(name, at(root.open("/dev")), "tmpfs", NOSUID | NODEV, "mode=755,size=64m")
+    mount(name, at(root.open("/dev")), "tmpfs", NOSUID, "mode=755,size=64m")
     _fill_dev(root, spec, shared_memory)
     if privileged:
         _show_all_devices(root)
+    else:  # the usual devices are mounts of their own, and stay usable
+        linux.restrict(f"{root.top}/dev", NODEV)
     for path in spec.read_only_paths:
         if os.path.exists(root.top + path):
             mount(root.top + path, root.top + path, "", BIND | REC)
@@ -54,7 +57,7 @@ def mount_kernel_files(root: Root, spec: StartSpec, name: str, shared_memory: in
         if os.path.isdir(root.top + path):
             mount("tmpfs", root.top + path, "tmpfs", RDONLY)
         elif os.path.exists(root.top + path):
-            mount("/dev/null", root.top + path, "", BIND)
+            mount(f"{root.top}/dev/null", root.top + path, "", BIND)
 
 
 def _try_mount(source: str, target: str, kind: str, flags: int, data: str = "") -> bool:
@@ -93,10 +96,22 @@ def _mount_sys(root: Root, flags: int) -> None:
     linux.restrict(place, flags)
 
 
+def _device_file(root: Root, name: str) -> str:
+    """Create a device file for the container, because its root could change the owner and mode of the host's file.
+    Return its path, or the host's if this process may not create devices."""
+    own = f"{root.top}/dev/{name}"
+    try:
+        os.mknod(own, stat.S_IFCHR, os.makedev(*DEVICES[name]))
+    except PermissionError:
+        return f"/dev/{name}"
+    os.chmod(own, 0o666)  # noqa: S103 - as everywhere
+    return own
+
+
 def _fill_dev(root: Root, spec: StartSpec, shared_memory: int) -> None:
-    for name in _DEVICES:
-        if os.path.exists(f"/dev/{name}"):
-            root.add(f"/dev/{name}", os.open(f"/dev/{name}", PATH))
+    for name in DEVICES:
+        if os.path.exists(source := _device_file(root, name)):
+            root.add(f"/dev/{name}", os.open(source, PATH))
     for name, target in _LINKS.items():
         os.symlink(target, f"{root.top}/dev/{name}")
     if os.path.exists("/proc/kcore"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 
 NEWNS, NEWCGROUP, NEWUTS, NEWIPC = 0x00020000, 0x02000000, 0x04000000, 0x08000000
@@ -19,6 +20,7 @@ _BENEATH = 0x08
 _WORKING_DIRECTORY, _RECURSIVE, _CLONE_TREE, _BOTH_PATHS_EMPTY = -100, 0x8000, 1, 0x44
 _CLONE_PARENT = 0x8000
 _SET_DUMPABLE = 4
+_DETACH = 2
 
 libc = ctypes.CDLL(None, use_errno=True)
 
@@ -45,6 +47,16 @@ def hide_from_container() -> None:
     check(prctl(_SET_DUMPABLE, 0), "prctl")
 
 
+def last_descriptor() -> int:
+    return max(map(int, os.listdir("/proc/self/fd")))
+
+
+def close_range(first: int, last: int, *, kept: int) -> None:
+    """Close a range of descriptors, except for one."""
+    os.closerange(first, kept)
+    os.closerange(kept + 1, last + 1)
+
+
 def unshare(flags: int) -> None:
     check(libc.unshare(flags), "unshare")
 
@@ -61,6 +73,23 @@ def fork_sibling() -> int:
 def mount(source: str, target: str, kind: str, flags: int, data: str = "") -> None:
     arguments = (os.fsencode(source), os.fsencode(target), kind.encode(), ctypes.c_ulong(flags), data.encode() or None)
     check(libc.mount(*arguments), target)
+
+
+def change_root(top: str, *, drop_old: bool) -> None:
+    """Make a mount the root directory of this mount namespace. ``drop_old`` removes all mounts outside of it.
+
+    Mounts that are only covered still count: with the host's /proc among them, the kernel lets a container mount a new
+    /proc, and so write to the host's /proc/sys. They also keep the host's file systems busy.
+    """
+    os.chdir(top)
+    if drop_old and libc.pivot_root(b".", b".") == 0:
+        check(libc.umount2(b".", _DETACH), "unmounting the host's files")
+    elif drop_old and ctypes.get_errno() != errno.EINVAL:  # EINVAL: the host's root is the initramfs
+        check(-1, "pivot_root")
+    else:
+        mount(".", "/", "", MOVE)
+        os.chroot(".")
+    os.chdir("/")
 
 
 def at(descriptor: int, name: str = "") -> str:

@@ -20,7 +20,7 @@ import sys
 import termios
 
 from node.runtime.helper import linux, namespaces, privileges
-from node.runtime.helper.kernel_files import mount_kernel_files
+from node.runtime.helper.kernel_files import DEVICES, mount_kernel_files
 from node.runtime.helper.root import OverlayRoot, Root
 from node.runtime.helper.spec import (
     COMMAND_GROUPS,
@@ -65,10 +65,12 @@ def _run_container(spec: StartSpec, agent: AgentSocket) -> None:
         shared_memory = namespaces.shared_memory(spec, agent)
         if spec.options:
             _become_first_process(spec, agent)
-        _enter_root(spec, shared_memory)
+        _enter_root(spec, agent, shared_memory)
         if TERMINAL in spec.flags:
             _open_terminal(spec, agent)
         _restrict(spec)
+        if spec.image:
+            _reopen_null_input()
     except OSError as error:
         _fail(agent.descriptor, f"{error.filename or 'setting up the container'}: {error.strerror}")
     if spec.open_files_max:  # set the limit now, because the mounts need many descriptors
@@ -102,7 +104,7 @@ def _raise_oom_score(score: str) -> None:
         return  # only a privileged agent can give a container a lower score than its own
 
 
-def _enter_root(spec: StartSpec, shared_memory: int) -> None:
+def _enter_root(spec: StartSpec, agent: AgentSocket, shared_memory: int) -> None:
     """Build the root directory, and change to it."""
     volumes, of_pod = [], os.path.dirname(spec.top) + "/"
     for path, volume, inside, read_only in spec.mounts:
@@ -125,9 +127,10 @@ def _enter_root(spec: StartSpec, shared_memory: int) -> None:
         no_devices = spec.image and "privileged" not in spec.flags and volume.startswith(of_node)
         root.add(place, source, read_only=closed, own=volume.startswith(of_pod), flags=linux.NODEV if no_devices else 0)
     root.finish()
-    os.chdir(spec.top)
-    linux.mount(".", "/", "", linux.MOVE)
-    os.chroot(".")
+    if spec.image:  # paths of the image could lead through /proc/self/fd to the host's directories
+        linux.close_range(3, linux.last_descriptor(), kept=agent.descriptor)
+    _forbid_imports()
+    linux.change_root(spec.top, drop_old=bool(spec.image))
     if spec.image:
         spec.cwd = _own_place(spec.cwd)
         os.makedirs(spec.cwd, exist_ok=True)
@@ -192,6 +195,7 @@ def _run_command(spec: int, argv: list[str]) -> None:
         with open(f"/proc/{pid}/status", "rb") as file:
             status = file.read()
         _share_limits(pid, os.environ.get(COMMAND_GROUPS, "").splitlines())
+        _forbid_imports()
         namespaces.enter_container(int(pid))
         linux.hide_from_container()
         if SUPERVISED in options:
@@ -207,6 +211,7 @@ def _run_command(spec: int, argv: list[str]) -> None:
             privileges.pretend_to_switch_users()
         os.chdir(_own_place(cwd))
         privileges.switch(list(map(int, run_as)), has_image="host" not in options)
+        _reopen_null_input()
         _become(argv, {**mapping(env), **marks})
     except OSError as error:
         _fail(2, f"cannot run {argv[0]!r}: {error.strerror}\n")
@@ -265,6 +270,20 @@ def _signal_group(child: int, number: int) -> None:
 # -- both --------------------------------------------------------------------------------------------------------------
 
 
+def _forbid_imports() -> None:
+    """Call this before the container's files replace the host's. Python imports modules on its own, for example to
+    print an exception, and would run the image's code with all privileges of this process."""
+    sys.path.clear()
+
+
+def _reopen_null_input() -> None:
+    """If the input is the host's /dev/null, replace it with the container's, which root may give another owner."""
+    if os.fstat(0).st_rdev == os.makedev(*DEVICES["null"]) and os.path.exists("/dev/null"):
+        null = os.open("/dev/null", os.O_RDWR)
+        os.dup2(null, 0)
+        os.close(null)
+
+
 def _own_place(path: str) -> str:
     """Resolve the links of a path by their text. If the kernel followed links in /proc, they could lead to directories
     of other processes, or to files that this process has open."""
@@ -285,6 +304,8 @@ def _become(argv: list[str], env: dict[str, str]) -> None:
             continue
         except OSError as error:
             found = error
+        except ValueError as error:  # the name of the program or of a variable is empty
+            raise OSError(errno.EINVAL, str(error)) from error
     raise found
 
 

@@ -13,7 +13,7 @@ import fcntl
 import os
 import select
 
-from node.runtime.helper import linux
+from node.runtime.helper import linux, privileges
 from node.runtime.helper.spec import IPC, NEW, NEW_SHARED, PIDS, SHARED_MEMORY, SYSCTL_FAILED, AgentSocket, StartSpec
 
 __all__ = ["enter_container", "enter_pod", "join_network", "narrow_users", "own_mounts", "shared_memory"]
@@ -160,7 +160,7 @@ def shared_memory(spec: StartSpec, agent: AgentSocket) -> int:
 
 
 def _start_pause(empty: str, agent: AgentSocket) -> None:
-    """Start process 1 of a PID namespace that containers share, with ``empty`` as its root directory."""
+    """Start process 1 of a PID namespace that containers share, with an empty root directory at ``empty``."""
     held, holder = os.pipe()
     ready, preparing = os.pipe()
     if os.fork() == 0:
@@ -174,17 +174,21 @@ def _start_pause(empty: str, agent: AgentSocket) -> None:
 
 
 def _pause(empty: str, held: int) -> None:
-    """Reap orphans until the agent has closed the pipe ``held``, and no other process is left in the namespace."""
+    """Reap orphans until the agent has closed the pipe ``held``, and no other process is left in the namespace.
+
+    A container with SYS_PTRACE can control this process, so it keeps no capability and no file of the host.
+    """
     os.setsid()
     _signal.signal(_signal.SIGCHLD, _signal.SIG_IGN)
     _signal.signal(_signal.SIGINT, _signal.SIG_DFL)
     _set_title(b"/pause")
-    descriptors = [int(name) for name in os.listdir("/proc/self/fd")]
+    last = linux.last_descriptor()
+    own_mounts("")
+    linux.mount("pause", empty, "tmpfs", linux.RDONLY)
+    linux.change_root(empty, drop_old=True)
+    privileges.drop_capabilities()
     linux.hide_from_container()
-    os.chroot(empty)
-    os.chdir("/")
-    os.closerange(0, held)
-    os.closerange(held + 1, max(descriptors) + 1)
+    linux.close_range(0, last, kept=held)
     os.read(held, 1)
     while True:
         try:

@@ -7,7 +7,14 @@ import os
 
 from node.runtime.helper.linux import check, libc, prctl
 
-__all__ = ["forbid_new_privileges", "limit_capabilities", "pretend_to_switch_users", "spare_apt_the_switch", "switch"]
+__all__ = [
+    "drop_capabilities",
+    "forbid_new_privileges",
+    "limit_capabilities",
+    "pretend_to_switch_users",
+    "spare_apt_the_switch",
+    "switch",
+]
 
 _CAPBSET_READ, _CAPBSET_DROP, _SET_NO_NEW_PRIVS = 23, 24, 38
 #: Maps an architecture to its ID in seccomp filters, and to its system calls that change users, groups or owners.
@@ -15,6 +22,8 @@ _SWITCHING_CALLS = {
     "x86_64": (0xC000003E, (92, 93, 94, 260, 105, 106, 113, 114, 116, 117, 119)),
     "aarch64": (0xC00000B7, (54, 55, 143, 144, 145, 146, 147, 149, 159)),
 }
+#: The version of the structures for capget and capset: two times the effective, permitted and inheritable bits.
+_CAPABILITY_VERSION = 0x20080522
 _SET_SECCOMP, _FILTER = 22, 2
 #: The instructions and results of a seccomp filter. With ``_SUCCEED``, the kernel skips a call and returns 0.
 _LOAD, _IF_EQUAL, _RETURN, _SUCCEED, _ALLOW = 0x20, 0x15, 0x06, 0x00050000, 0x7FFF0000
@@ -59,10 +68,10 @@ def spare_apt_the_switch() -> None:
     """Configure apt to download as root. It checks that its switch to another user had an effect, and would fail."""
     if os.path.isdir(_APT_SETTINGS) and os.stat(_APT_SETTINGS).st_dev == os.stat("/").st_dev:  # not in a volume
         try:
-            with open(f"{_APT_SETTINGS}/00quarterdeck-single-user", "w") as file:
+            with open(f"{_APT_SETTINGS}/00quarterdeck-single-user", "x") as file:
                 file.write('APT::Sandbox::User "root";\n')
         except OSError:
-            return  # a read-only volume covers the directory, and apt reports its own error
+            return  # the file exists, or a read-only volume covers the directory and apt reports its own error
 
 
 def forbid_new_privileges() -> None:
@@ -70,10 +79,21 @@ def forbid_new_privileges() -> None:
 
 
 def limit_capabilities(allowed: int) -> None:
-    """Remove all other capabilities from the bounding set, so that no later program gets them."""
+    """Remove all other capabilities from the bounding set, and empty the inheritable set, so that no later program
+    gets them."""
+    header, sets = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION), (ctypes.c_uint32 * 6)()
+    check(libc.capget(header, sets), "capget")
+    sets[2] = sets[5] = 0
+    check(libc.capset(header, sets), "capset")
     for number in range(64):
         if not allowed >> number & 1 and prctl(_CAPBSET_READ, number) == 1:
             check(prctl(_CAPBSET_DROP, number), "dropping capabilities")
+
+
+def drop_capabilities() -> None:
+    """Give up all capabilities, now and for later programs."""
+    limit_capabilities(0)
+    check(libc.capset((ctypes.c_uint32 * 2)(_CAPABILITY_VERSION), (ctypes.c_uint32 * 6)()), "capset")
 
 
 def switch(run_as: list[int], *, has_image: bool) -> None:

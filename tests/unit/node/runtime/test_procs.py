@@ -43,3 +43,11 @@ def test_a_marked_process_is_found_while_it_starts_a_program(
 def test_an_environment_may_be_empty() -> None:
     with subprocess.Popen(["/bin/cat"], env={}, stdin=subprocess.PIPE) as process:
         assert procs.environment_of(process.pid) == {}
+
+
+def test_the_name_of_a_process_need_not_be_utf_8() -> None:
+    """Regression: the kernel can cut a name within a character, and the next agent then failed to start."""
+    script = r"printf '\303' >/proc/$$/comm; echo; read line"
+    with subprocess.Popen(["/bin/sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        assert procs.identity_of(process.pid).pid == process.pid

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import json
 import os
 import signal
@@ -14,9 +16,11 @@ import pytest
 from controlplane.base import user_namespaces
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodSpec
 from node.runtime import procs
-from node.runtime.base import ContainerConfig, ContainerInfo, ExecTimeoutError, ImageError, SandboxConfig
+from node.runtime.base import ContainerConfig, ContainerInfo, ExecTimeoutError, ImageError, Mount, SandboxConfig
+from node.runtime.helper_link import HelperLink
 from node.runtime.mounts import MountNamespaces
 from node.runtime.signals import stop_signal_number
+from tests.conftest import not_run
 from tests.unit.node.images.support import Made, directory, save, tar
 from tests.unit.node.runtime.test_image_containers import AS_ROOT, UID, Host, image_layer
 from tests.unit.node.runtime.test_mounts import KINDS
@@ -74,6 +78,75 @@ async def test_a_daemon_without_an_environment_ends_with_its_container(host: Hos
     (daemon,) = daemons()
     await host.runtime.stop_container(info.id, 0)
     assert has_ended(daemon)
+
+
+async def test_a_container_cannot_mount_a_proc_without_the_masks(host: Host) -> None:
+    """Regression: the host's /proc stayed mounted below the root directory, so the kernel allowed a new one."""
+    script = "busybox unshare -Urmpf sh -c 'echo trying; busybox mount -t proc none /run 2>&- || echo refused'"
+    assert (await host.prints(script, pod=Pod(spec=PodSpec(hostNetwork=True)))).split() == ["trying", "refused"]
+
+
+async def test_the_program_is_not_found_through_descriptors_of_the_helper(host: Host, tmp_path: Path) -> None:
+    (tmp_path / "volume").mkdir()
+    (tmp_path / "beside").write_text("#!/bin/sh\n")
+    (tmp_path / "beside").chmod(0o755)
+    places = ":".join(f"/proc/self/fd/{number}/.." for number in range(3, 40))
+    save(host.folder / "own.tar", "own:1", image=Made([image_layer()], {**AS_ROOT, "Env": [f"PATH={places}"]}))
+    said = await host.prints(command=["beside"], mounts=[Mount("/v", tmp_path / "volume")])
+    assert said.startswith("cannot run 'beside'")
+
+
+async def test_an_empty_program_name_is_a_start_error(host: Host) -> None:
+    assert (await host.prints(command=[""])).startswith("cannot run ''")
+
+
+async def test_root_has_its_own_device_files(host: Host) -> None:
+    """Regression: ``chown`` of /dev/null or /dev/stdin in a container changed the host's /dev/null."""
+    if "mount" not in KINDS:
+        not_run("needs root")
+    host.kind = "mount"
+    await host.runtime.close()
+    host.runtime = host.an_agent()
+    await host.runtime.start()
+    script = "stat -Lc %d /dev /dev/null /dev/stdin; busybox mknod /dev/made c 1 3; cat /dev/made 2>&- || echo refused"
+    own, *others = (await host.prints(script)).split()
+    assert others == [own, own, "refused"]
+
+
+async def test_a_command_waits_until_its_container_has_left_the_files_of_the_host(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waiting: list[HelperLink] = []
+    permit = HelperLink.permit
+    monkeypatch.setattr(HelperLink, "permit", lambda link: waiting.append(link))
+    starting = asyncio.create_task(host.run("exec sleep 300"))
+    await eventually(lambda: waiting)
+    (info,) = host.runtime.list_containers()
+    before = set(psutil.Process().children())
+    command = asyncio.create_task(host.runtime.exec_sync(info.id, ["/bin/cat", "/of-image"], 60))
+    await asyncio.sleep(0)
+    started_early = set(psutil.Process().children()) - before
+    permit(waiting[0])
+    await starting
+    assert ((await command).output, started_early) == ("whole\n", set())
+
+
+async def test_process_1_of_a_pod_has_no_capabilities_and_no_mounts_of_the_host(host: Host) -> None:
+    """A container with SYS_PTRACE can use both."""
+    pod = Pod(spec=PodSpec(shareProcessNamespace=True))
+    said = await host.prints("cat /proc/1/status; echo mounts $(busybox wc -l </proc/1/mountinfo)", pod=pod)
+    assert f"CapPrm:\t{0:016}" in said
+    assert said.endswith("mounts 1\n")
+
+
+async def test_a_failed_check_for_pid_namespaces_is_repeated(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_: MountNamespaces) -> str:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(MountNamespaces, "check_pids", fail)
+        assert "Too many open files" in await host.prints("echo $$")
+    assert await host.prints("echo $$") == "1\n"
 
 
 async def test_a_command_that_runs_out_of_time_is_killed_with_its_children(host: Host) -> None:
