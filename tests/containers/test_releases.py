@@ -16,6 +16,7 @@ from controlplane.local.containerd_image import find_busybox, write_archive
 from tests.conftest import not_run
 from tests.e2e.support import REPOSITORY
 
+pytestmark = pytest.mark.timeout(600)  # each agent of the release compiles its modules first
 #: The last release whose containers had no PID namespaces.
 RELEASE = "29af1ac1"
 #: An agent that lives for one step. It starts a container if it has a name, and runs a command in each container.
