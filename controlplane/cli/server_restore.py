@@ -44,7 +44,7 @@ async def restore_cluster(
     """
     if not is_url(source.url) and not Path(source.url).exists():
         raise ConfigError(f"{source.url} does not exist: give --restore a folder of backups, a snapshot or a URL")
-    recovery, in_place = VolumeRecovery(SystemRand().token(4).hex()), None
+    recovery, in_place, present = VolumeRecovery(SystemRand().token(4).hex()), None, None
     with tempfile.NamedTemporaryFile("w") as key_file:
         if (settings := await asyncio.to_thread(_place_at, source.url)) is not None:
             settings = replace(settings, key=given_secret(source.key_file, source.url))
@@ -53,6 +53,7 @@ async def restore_cluster(
             source = replace(source, key_file=Path(key_file.name))
             recovery = replace(recovery, place=settings.place, environment=settings.environment)
             in_place = None if keys_file else await asyncio.to_thread(BackupPlace(settings).cluster_keys)
+            present = await asyncio.to_thread(BackupPlace(settings).volume_snapshots)
         keys = ClusterKeys.decode(in_place, source.url) if in_place else _keys_beside(source, keys_file, options)
         if new_authority:
             if (pki := pki_of(folder)).exists:
@@ -61,7 +62,9 @@ async def restore_cluster(
         machine = choose_settings({**keys.options, **options}, HostFacts.inspect())
         async with snapshot_file(source) as snapshot:
             header = describe_file(snapshot)[0].header
-            planned, lines = await asyncio.to_thread(plan_recovery, snapshot, folder, machine, survivors, recovery)
+            planned, lines = await asyncio.to_thread(
+                plan_recovery, snapshot, folder, machine, survivors, recovery, present
+            )
             machine = restore(machine, folder, snapshot, keys, rand=SystemRand(), recovery=planned)
     kept = "its certificates stay valid" if "ca.key" in keys.files else "machines and users need new certificates"
     err.print(f"restored the cluster from {source.url}; {kept}")

@@ -17,6 +17,7 @@ import json
 import logging
 import os
 import re
+import shutil
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -29,7 +30,7 @@ from controlplane.kube.backups import BackupSettings
 from controlplane.machine.settings import MachineSettings, backups_of, flag_value, pki_of
 from controlplane.recovery import encryption
 from controlplane.recovery.config import BackupConfig, KeepRules
-from controlplane.recovery.names import AGE_SUFFIX, SegmentName, SnapshotName
+from controlplane.recovery.names import AGE_SUFFIX, LOG, SegmentName, SnapshotName
 from controlplane.recovery.object_store import check_reserve, open_objects
 from controlplane.recovery.place import BackupPlace
 from controlplane.recovery.repository import BackupKeys, Repository, clusters
@@ -43,6 +44,7 @@ __all__ = [
     "fetch_copy",
     "fill_outbox",
     "is_outbox_wanted",
+    "limit_log",
     "read_outbox",
     "save_keys",
     "save_keys_in",
@@ -58,6 +60,8 @@ _FORMAT: Final = 1
 _OUTBOX: Final = "outbox"
 _PKI_FILES: Final = ("ca.crt", "ca.key", "ca.crt.crl", BACKUP_KEY)
 _COPIES_KEPT: Final = KeepRules(last=2)
+#: The share of the disk that the log of a default archive may use. The replica and the pods need the same disk.
+_LOG_SHARE: Final = 0.05
 _CHUNK_BYTES: Final = 512 * 1024
 #: The paths of all files in an outbox.
 _COPIED: Final = re.compile(
@@ -164,6 +168,22 @@ def save_keys_in(settings: BackupSettings, machine: MachineSettings, folder: Pat
         stored = None
     if stored is None or (stored != keys.encode() and "ca.key" in keys.files):
         place.save_cluster_keys(keys.encode())
+
+
+def limit_log(folder: Path) -> None:
+    """Remove the oldest snapshots with their log while the log is too large for the disk. The newest snapshot and the
+    log after it always stay, and so do the backups of earlier clusters. Blocks. Raises StorageError or OSError."""
+    own = open_objects(str(backups_of(folder)))
+    saved = [(name.created_at_ms, one) for one in clusters(own) for name in Repository(own, one).snapshots()]
+    if not saved:
+        return
+    newest_ms, cluster = max(saved, key=lambda one: one[0])
+    repository, bytes_max = Repository(own, cluster), _LOG_SHARE * shutil.disk_usage(backups_of(folder)).total
+    for count in range(len(repository.snapshots()) - 1, 0, -1):
+        if (log_bytes := sum(one.size for one in own.listing(f"{cluster}/{LOG}"))) <= bytes_max:
+            return
+        log.warning("event=archive_shortened log_bytes=%d snapshots=%d", log_bytes, count)
+        prune(repository, KeepRules(last=count), newest_ms)
 
 
 def fill_outbox(folder: Path) -> None:

@@ -76,10 +76,19 @@ class VolumeRecovery(JsonRecord):
 
 
 def plan_recovery(
-    snapshot: Path, folder: Path, machine: MachineSettings, survivors: Collection[str], recovery: VolumeRecovery
+    snapshot: Path,
+    folder: Path,
+    machine: MachineSettings,
+    survivors: Collection[str],
+    recovery: VolumeRecovery,
+    present: Collection[str] | None = None,
 ) -> tuple[VolumeRecovery | None, list[str]]:
     """Complete ``recovery`` for the first machine, and describe the fate of each volume. The plan is None if the
-    cluster had no backups of volumes. Raises ConfigError if a survivor is unknown. Blocks."""
+    cluster had no backups of volumes. Raises ConfigError if a survivor is unknown. Blocks.
+
+    Args:
+        present: the short ids of restic's snapshots; None: unknown. An earlier state lists backups that have expired.
+    """
     from controlplane.recovery.resources import ObjectId, contents_of  # a slow import that other starts do not need
 
     name, encryption = machine.name, flag_value(machine.replica_args, "--encryption-provider-config")
@@ -93,6 +102,7 @@ def plan_recovery(
     stored = contents.objects.get(ObjectId("ConfigMap", NAMESPACE, NAME))
     place_id = BackupStatus.of(stored.data).plan.place_id if stored is not None else None
     backups = [one for one in map(backup_in, by_kind["VolumeBackup"]) if one is not None and one.place_id == place_id]
+    backups = [one for one in backups if present is None or one.snapshot[:8] in present]
     volumes = (read(one, PersistentVolume) for one in by_kind["PersistentVolume"])
     chosen, lines = {}, []
     for volume in sorted(

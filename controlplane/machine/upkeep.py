@@ -59,6 +59,7 @@ class ReplicaUpkeep:
             _repeat(self.certify_api_address, _MEMBERS_S, "api_address_not_certified", clock),
             _repeat(self._cluster.address_watch(self._machine.name).check, _ADDRESS_S, "api_address_unknown", clock),
             _repeat(self.complete_backups, _BACKUPS_S, "backup_incomplete", clock),
+            _repeat(self.limit_backups, _BACKUPS_S, "archive_not_shortened", clock),
             _repeat(self.refresh_outbox, _OUTBOX_S, "backup_not_offered", clock),
             _repeat(self.save_keys_in_place, _BACKUPS_S, "cluster_keys_not_saved", clock),
             _repeat(self.renew_certificates, _CERTIFICATES_S, "not_renewed", clock),
@@ -108,6 +109,11 @@ class ReplicaUpkeep:
     async def complete_backups(self) -> None:
         """Add the cluster's keys to the backups."""
         backups.save_keys(self._machine, self._folder)
+
+    async def limit_backups(self) -> None:
+        """Keep the default archive from filling the disk. An archive that the user has chosen has its own rules."""
+        if backups.backup_flags(self._machine, self._folder):
+            await asyncio.to_thread(backups.limit_log, self._folder)
 
     async def refresh_outbox(self) -> None:
         """Bring the encrypted copy of the backups up to date, if a machine without a replica fetches it."""

@@ -118,6 +118,10 @@ class BackupPlace:
         with self._objects.writing(_MARKER) as file:
             file.write(json.dumps({"version": _FORMAT, "id": self._settings.place_id}).encode())
 
+    def volume_snapshots(self) -> set[str]:
+        """Return the first eight digits of the id of each snapshot in restic's repository."""
+        return {one.name[:8] for one in self.listing("volumes/snapshots")}
+
     def save_cluster_keys(self, data: bytes) -> None:
         with self.writing(_CLUSTER_KEYS) as file:
             encryption.encrypt(io.BytesIO(data), file, keys_of(self._settings).recipients)

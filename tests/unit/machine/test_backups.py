@@ -13,14 +13,22 @@ from controlplane.__main__ import main as replica
 from controlplane.base.errors import ConfigError
 from controlplane.cli.server import restore_cluster
 from controlplane.cli.snapshot.source import Source
+from controlplane.client.backup_objects import VOLUME_BACKUPS, backup_object
+from controlplane.kube.backups import NAME, NAMESPACE, VolumeBackup
+from controlplane.kube.encoding.messages import as_unstructured
+from controlplane.kube.kinds import info_of
+from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.local.pki import Pki
 from controlplane.machine import backups
 from controlplane.machine.cluster_settings import ClusterSettings
+from controlplane.machine.restored import VolumeRecovery, plan_recovery
 from controlplane.machine.running import replica_argv
 from controlplane.machine.settings import MachineSettings, backups_of, pki_of
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, PersistentVolume
 from controlplane.recovery.object_store import open_objects
 from controlplane.recovery.point_in_time import materialize
 from controlplane.recovery.repository import Repository
+from controlplane.recovery.resources import Contents, ObjectId
 from controlplane.transport.tls import TlsFiles
 from tests.unit.cli.commands import qd
 from tests.unit.recovery.support import Life
@@ -72,7 +80,7 @@ def flags(machine: MachineSettings) -> dict[str, Any]:
     return replica.make_context("replica", argv[3:]).params
 
 
-def test_a_replica_saves_a_snapshot_twice_a_day_unless_the_user_has_chosen_otherwise() -> None:
+def test_a_replica_saves_a_snapshot_every_hour_unless_the_user_has_chosen_otherwise() -> None:
     assert (flags(OLD)["archive"], flags(OLD)["archive_snapshot_every"]) == ("/d/backups", "3600s")
     own = flags(replace(OLD, replica_args=("--archive=s3://bucket",)))
     assert (own["archive"], own["archive_interval_ms"]) == ("s3://bucket", 1000)
@@ -127,6 +135,28 @@ async def test_a_restore_from_a_mistyped_path_says_that_it_does_not_exist(tmp_pa
         await restore_cluster(Source(str(tmp_path / "bakups")), None, NEW, tmp_path / "n1", new_authority=False)
 
 
+@pytest.mark.parametrize(
+    ("present", "chosen"), [({"00000001", "00000002"}, "v-00000002"), ({"00000001"}, "v-00000001")]
+)
+def test_a_restore_skips_the_backups_of_a_volume_that_have_expired_since(
+    monkeypatch: pytest.MonkeyPatch, present: set[str], chosen: str
+) -> None:
+    volume = PersistentVolume(metadata={"name": "v"}, status={"phase": "Bound"})
+    source = volume.spec.persistentVolumeSource.csi
+    source.driver, source.volumeHandle, source.volumeAttributes["node"] = LOCAL_PROVISIONER, "v", "m2"
+    contents = Contents()
+    which = ObjectId("PersistentVolume", "", "v")
+    contents.objects[which], contents.infos[which] = as_unstructured(volume, "v1"), info_of(PersistentVolume)
+    contents.objects[ObjectId("ConfigMap", NAMESPACE, NAME)] = ConfigMap()
+    for number in (1, 2):
+        made = backup_object(VolumeBackup(volume="v", handle="v", snapshot=f"{number:08}", time_ms=number))
+        which = ObjectId("VolumeBackup", "", made.metadata.name)
+        contents.objects[which], contents.infos[which] = made, VOLUME_BACKUPS
+    monkeypatch.setattr("controlplane.recovery.resources.contents_of", lambda *_: contents)
+    planned, _ = plan_recovery(Path("snapshot"), Path("n1"), OLD, (), VolumeRecovery(), present)
+    assert planned == VolumeRecovery(backups={"v": chosen})
+
+
 def test_a_restore_never_replaces_a_machine(old: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controlplane.cli.server.log_what_matters", lambda: None)
     OLD.save(old)
@@ -164,6 +194,23 @@ async def test_a_node_has_the_writes_after_the_last_snapshot(old: Path, state: L
             state.repository.segments()[0], state.index - 1
         )
     restored = materialize(str(backups_of(node)), key_file=old / "pki" / "backup.key", scratch=tmp_path / "scratch")
+    assert (restored.index, restored.notes) == (state.index, ())
+
+
+def test_a_log_that_is_too_large_for_the_disk_is_shortened_to_the_newest_snapshot(
+    old: Path, state: Life, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for _ in range(2):
+        save(state)
+        state.archive(state.index, state.index)
+    state.put(b"later")
+    state.archive(state.index, state.index)
+    backups.limit_log(old)
+    assert (len(state.repository.snapshots()), len(state.repository.segments())) == (3, 3)
+    monkeypatch.setattr(backups, "_LOG_SHARE", 0)
+    backups.limit_log(old)
+    assert (len(state.repository.snapshots()), len(state.repository.segments())) == (1, 1)
+    restored = materialize(str(backups_of(old)), scratch=tmp_path / "scratch")
     assert (restored.index, restored.notes) == (state.index, ())
 
 
