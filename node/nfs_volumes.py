@@ -22,6 +22,8 @@ __all__ = ["NfsExport", "is_nfs_mount_point", "mount_nfs", "release_nfs"]
 
 _FOLDER: Final = ".nfs"
 _MOUNT_S: Final = 60.0
+#: A user can name any server, which must not provide devices or set-user-ID programs. ``mountOptions`` override this.
+_INERT: Final = ("nosuid", "nodev")
 _SYSTEM_PATH: Final = "/usr/sbin:/sbin:/usr/bin:/bin"
 #: The containers of a pod start at the same time, and each asks for the mount.
 _locks: weakref.WeakValueDictionary[Path, asyncio.Lock] = weakref.WeakValueDictionary()
@@ -65,8 +67,8 @@ async def mount_nfs(layout: Layout, uid: str, name: str, export: NfsExport) -> P
 
 
 async def _mount(export: NfsExport, target: Path) -> None:
-    options = ",".join((*export.options, "ro") if export.read_only else export.options)
-    argv = ["mount", "-t", "nfs", *(["-o", options] if options else []), "--", str(export), str(target)]
+    options = ",".join((*_INERT, *export.options, *(["ro"] if export.read_only else [])))
+    argv = ["mount", "-t", "nfs", "-o", options, "--", str(export), str(target)]
     env = {"PATH": f"{os.environ.get('PATH', _SYSTEM_PATH)}:{_SYSTEM_PATH}", "LC_ALL": "C"}
     try:
         async with asyncio.timeout(_MOUNT_S), tethered(argv, env=env) as program:

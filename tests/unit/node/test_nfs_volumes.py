@@ -57,8 +57,8 @@ async def start(layout: Layout, source: dict[str, Any]) -> Path:
 @pytest.mark.parametrize(
     ("source", "words"),
     [
-        ({"nfs": {"server": "files", "path": "/media"}}, "-t nfs -- files:/media"),
-        ({"persistentVolumeClaim": {"claimName": "c"}}, "-t nfs -o vers=4.1,ro -- [fd00::1]:/media"),
+        ({"nfs": {"server": "files", "path": "/media"}}, "-t nfs -o nosuid,nodev -- files:/media"),
+        ({"persistentVolumeClaim": {"claimName": "c"}}, "-t nfs -o nosuid,nodev,vers=4.1,ro -- [fd00::1]:/media"),
     ],
 )
 async def test_a_volume_is_mounted_once_and_again_after_a_reboot(
