@@ -41,6 +41,9 @@ log = logging.getLogger("quarterdeck.backup")
 #: The time between two reads of the ConfigMap: on a leader with backups, and otherwise.
 _LEADER_S: Final = 0.2
 _OTHER_S: Final = 2.0
+#: For a second after each change, the leader reads more often, because ``qd backup`` may send its next request.
+_LIVELY_S: Final = 0.025
+_LIVELY_READS: Final = 40
 _ON_ETCD: Final = "etcd stores the objects, so back them up with etcdctl"
 
 _POINT = Gauge("quarterdeck_backup_recovery_point_timestamp_seconds", "Time of the last write in a backup.", ["part"])
@@ -79,10 +82,14 @@ class BackupFollower:
         """Follow the settings until cancelled."""
         work: asyncio.Task[None] | None = None
         working_for: BackupPlan | None = None
+        unchanged = 0
         try:
             while True:
-                await self._clock.sleep(_OTHER_S if work is None else _LEADER_S)
+                leader_s = _LIVELY_S if unchanged < _LIVELY_READS else _LEADER_S
+                await self._clock.sleep(_OTHER_S if work is None else leader_s)
+                before = self._status
                 await self._read()
+                unchanged = unchanged + 1 if self._status is before else 0
                 wanted = self._status.plan if self._leads() and self._status.plan.enabled else None
                 if wanted != working_for or (work is not None and work.done()):
                     await _cancel(work)

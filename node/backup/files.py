@@ -67,7 +67,10 @@ async def dig_holes(directory: Path) -> None:
 
 async def move(directory: Path, target: Path) -> None:
     """Rename a directory, which may belong to a user of a container."""
-    await _run("move", str(directory), str(target))
+    if subordinate_ids.find().as_root:
+        await _run("move", str(directory), str(target))
+    else:
+        await asyncio.to_thread(directory.rename, target)
 
 
 async def flush(directory: Path) -> None:

@@ -12,13 +12,15 @@ import click
 from controlplane.cli.backup.common import POLL_S, ProgressLines, current_status
 from controlplane.cli.common import Client, err, fail
 from controlplane.client.backup_objects import list_backups, list_local_volumes
-from controlplane.kube.backups import RESTORED, WAITS_FOR_POD, claim_of, moment_text, node_of, order_of
+from controlplane.kube.backups import RESTORED, WAITS_FOR_POD, BackupReport, claim_of, moment_text, node_of, order_of
 
 __all__ = ["follow_orders", "wait_until_detached"]
 
 #: How long controllers get to create a claim's pod. After that, the command does not wait for the volume.
 _POD_S: Final = 3.0
 _DETACH_S: Final = 60.0
+#: The volumes are listed when the report changes, and after this time. Constant listing would slow restic down.
+_LIST_S: Final = 0.5
 
 
 async def wait_until_detached(client: Client, names: Collection[str]) -> None:
@@ -37,10 +39,14 @@ async def follow_orders(client: Client, names: Collection[str]) -> None:
     """Print the progress and the result of the orders of these volumes. End the command if one fails."""
     lines, waiting, failures = ProgressLines(), set(names), []
     podless_since: dict[str, float] = {}
+    seen, listed_s = BackupReport(), 0.0
     try:
         while waiting:
             await asyncio.sleep(POLL_S)
             status = await current_status(client)
+            if status.volumes == seen and time.monotonic() - listed_s < _LIST_S:
+                continue
+            seen, listed_s = status.volumes, time.monotonic()
             volumes = {one.metadata.name: one for one in await list_local_volumes(client)}
             for name in sorted(waiting):
                 volume = volumes.get(name)
