@@ -83,8 +83,8 @@ class VolumeJobs:
     async def run(self) -> None:
         """Accept jobs until cancelled. Call this after the pods were adopted."""
         try:
+            await self._saver.recover()  # first, because pods may be paused
             self._volumes.discard_staged()
-            await self._saver.recover()
         except OSError as error:
             log.error("event=backup_not_recovered reason=%s", error)
         self._accepts = True
@@ -135,6 +135,9 @@ class VolumeJobs:
         def tell(text: str) -> None:
             status.progress = text
 
+        def made(snapshot: str) -> None:
+            status.saved.volumes.add(snapshot=snapshot)  # after an error, the controller deletes these
+
         restic = Restic(
             repository.location, repository.password, dict(repository.environment), repository.key_hint,
             self._cache, subordinate_ids.find().as_root,
@@ -142,7 +145,7 @@ class VolumeJobs:
         match job.WhichOneof("kind"):
             case "save":
                 async with self._saving:
-                    status.saved.CopyFrom(await self._saver.save(restic, job.save, tell))
+                    status.saved.CopyFrom(await self._saver.save(restic, job.save, tell, made))
             case "restore":
                 async with self._restoring:
                     await reading.restore(restic, job.restore, self._volumes, self._clock, tell)

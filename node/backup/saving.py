@@ -96,8 +96,11 @@ class VolumeSaver:
                 log.error("event=backup_hook_failed reason=%s", error)
         self._journal.unlink()
 
-    async def save(self, restic: Restic, job: SaveVolumes, tell: Callable[[str], None]) -> SaveResult:
-        """Make the snapshot. Raises VolumeJobError, ResticError or OSError."""
+    async def save(
+        self, restic: Restic, job: SaveVolumes, tell: Callable[[str], None], made: Callable[[str], object]
+    ) -> SaveResult:
+        """Make the snapshot. ``made`` receives the id of the snapshot of each pass, which is useless if this call
+        fails. Raises VolumeJobError, ResticError or OSError."""
         handles, clock = list(job.handles), self._clock
         for path in map(self._layout.persistent_volume, handles):
             if not path.is_dir():
@@ -108,6 +111,7 @@ class VolumeSaver:
         began_ms = clock.wall_ms()
         before = await self._scan(handles)
         first = await self._pass(restic, job, job.parent, "first", tell, _nothing)
+        made(first.id)
         pods = self._users.pods(self._users.uids(handles))
         has_hooks = any(hooks.pre_hook(pod) or hooks.post_hook(pod) for pod in pods)
         if not (has_hooks or first.unread or any(one.mapped for one in before)) and before == await self._scan(handles):
@@ -124,6 +128,7 @@ class VolumeSaver:
                     at_rest.extend(await self._scan(handles, touch_since_ms=since_ms))
 
             last = await self._pass(restic, job, first.id, "last", tell, come_to_rest)
+            made(last.id)
             after = await self._scan(handles, before_touch=True)
         is_checked = result.method == "paused"
         if is_checked and [one.digest for one in at_rest] != [one.digest for one in after]:

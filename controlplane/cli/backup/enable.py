@@ -64,6 +64,11 @@ async def enable(
             **changes,
         )  # fmt: skip
         settings = await asyncio.to_thread(_take_place, settings, key_file)
+        if before.place == place and before.place_id != settings.place_id:
+            err.print(
+                f"! {place} lacks this cluster's earlier backups. If it is only not mounted, mount it, and repeat the "
+                "command with --key-file"
+            )
         if not before.key:  # store the new secret before anything is encrypted with it
             await write_settings(client, replace(settings, enabled=False))
         settings = replace(settings, node_key_id=await _prepare_repository(settings))

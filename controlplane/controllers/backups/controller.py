@@ -83,6 +83,7 @@ class _Term:
         retry_at_s: the earliest time for the next scheduled backup after a failure, by volume.
         saving: the volumes of each job that saves, as they were at its start.
         forgetting: the backups that the running job deletes.
+        abandoned: the snapshots that failed backups have left.
         trial: the last trial, which the cache may not show yet.
         fenced: the handles of the volumes that can fail over, for each node that has volumes.
         seen: the handle of each volume when its agent was last asked for its directories.
@@ -99,6 +100,7 @@ class _Term:
     retry_at_s: dict[str, float] = field(default_factory=dict)
     saving: dict[str, list[PersistentVolume]] = field(default_factory=dict)
     forgetting: list[VolumeBackup] = field(default_factory=list)
+    abandoned: set[str] = field(default_factory=set)
     forgotten_s: float = 0.0
     pruned_s: float | None = None
     trial: RestoreTrial = field(default_factory=RestoreTrial)
@@ -149,6 +151,7 @@ class BackupController(Controller):
         await term.restores.advance(volumes)
         await self._collect()
         if term.settings.is_active_in(self._cluster_id()):
+            await term.restores.fail_over(volumes)
             self._start_work(status, volumes)
         self._follow_nodes(volumes)
         if (report := self._report(status, volumes)) != status.volumes:
@@ -324,7 +327,9 @@ class BackupController(Controller):
         gone = {one.name for one in term.forgetting}
         kept = {one.snapshot for name, one in inventory.backups.items() if name not in gone}
         drafts = islice((one.draft for one in inventory.backups.values() if one.draft), _FORGOTTEN_MAX)
-        snapshots = sorted({*drafts, *(one.snapshot for one in term.forgetting)} - kept)
+        snapshots = sorted(
+            {*drafts, *islice(term.abandoned, _FORGOTTEN_MAX), *(one.snapshot for one in term.forgetting)} - kept
+        )
         if (snapshots or gone) and (node := self._some_agent()):
             prune = term.pruned_s is None or now_s - term.pruned_s >= _PRUNE_S
             message = VolumeJob(id=self.env.rand.token(8).hex(), forget=ForgetBackups(snapshots=snapshots, prune=prune))
@@ -352,7 +357,9 @@ class BackupController(Controller):
     async def _saved(self, job: AgentJob) -> None:
         term, error = self._term, job.status.error
         volumes = term.saving[job.message.id]
-        if not error:
+        if error:
+            term.abandoned.update(one.snapshot for one in job.status.saved.volumes)
+        else:
             await self._inventory.record(volumes, job.node, job.status.saved)
         for volume in volumes:
             term.failures.pop(claim_of(volume), None)
@@ -378,6 +385,7 @@ class BackupController(Controller):
         for backup in term.forgetting:
             await inventory.remove(backup)
         forgotten = set(job.message.forget.snapshots)
+        term.abandoned -= forgotten
         for backup in [one for one in inventory.backups.values() if one.draft in forgotten]:
             await inventory.clear_draft(backup)
 

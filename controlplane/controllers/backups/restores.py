@@ -80,7 +80,9 @@ class VolumeRestores:
         self.failures: dict[str, str] = {}
 
     async def advance(self, volumes: Mapping[str, PersistentVolume]) -> None:
-        """Take the next step of each order, and order failovers. Raises FencedError."""
+        """Take the next step of each order, and note which nodes are down. Raises FencedError."""
+        down = {node for node in map(node_of, volumes.values()) if node and not self._inventory.is_ready(node)}
+        self._down_since_s = {node: self._down_since_s.get(node, self._env.clock.monotonic()) for node in down}
         orders = {(name, order.id): order for name, one in volumes.items() if (order := order_of(one)) is not None}
         for key in self._orders.keys() - orders.keys():
             self._drop_jobs(self._orders.pop(key))
@@ -101,7 +103,6 @@ class VolumeRestores:
             self.progress[claim_of(volume)] = text
             if known.failure:
                 self.failures[claim_of(volume)] = f"the restore failed, and is repeated: {known.failure}"
-        await self._fail_over(volumes)
 
     async def _step(self, volume: PersistentVolume, order: RestoreOrder, known: _Progress) -> str:
         match order.step:
@@ -248,15 +249,15 @@ class VolumeRestores:
             order = replace(order, backup=before.backup)  # the old directory still stems from that backup
         await self._patch(volume, {RESTORE: None, RESTORED: replace(order, step="").encode()})
 
-    async def _fail_over(self, volumes: Mapping[str, PersistentVolume]) -> None:
+    async def fail_over(self, volumes: Mapping[str, PersistentVolume]) -> None:
+        """Order the restore of the volumes of failed nodes, if their claims ask for it. Call this only while backups
+        are made: otherwise the last one may be months old. Raises ApiError."""
         inventory, now_s = self._inventory, self._env.clock.monotonic()
-        down = {node for node in map(node_of, volumes.values()) if node and not inventory.is_ready(node)}
-        self._down_since_s = {node: self._down_since_s.get(node, now_s) for node in down}
-        for volume in volumes.values() if down and inventory.agents() else ():
+        for volume in volumes.values() if self._down_since_s and inventory.agents() else ():
             claim, node = inventory.claim(volume), node_of(volume)
             if claim is None or not wants_failover(claim) or now_s - self._down_since_s.get(node, now_s) < FAILOVER_S:
                 continue
-            if (backup := inventory.current(volume)) is not None:
+            if (backup := inventory.current(volume)) is not None and not inventory.has_opted_out(volume):
                 order = RestoreOrder(id=self._env.rand.token(4).hex(), backup=backup.name, lost=True)
                 with contextlib.suppress(ConflictError, NotFoundError):  # decided again when the cache has the change
                     await self._store(volume, order)

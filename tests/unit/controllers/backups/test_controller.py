@@ -80,7 +80,7 @@ class BackupRig:
 
     def _run(self, node: str, job: VolumeJob) -> VolumeJobStatus:
         status = VolumeJobStatus(id=job.id, done=True, error="broken" if job.WhichOneof("kind") in self.failing else "")
-        if job.HasField("save") and not status.error:
+        if job.HasField("save"):  # like a failing hook, a failure leaves a snapshot
             snapshot, handle = f"{len(self._results):08}", job.save.handles[0]
             self.snapshots[snapshot], status.saved.time_ms = self.files.get(handle, ""), self.f.clock.wall_ms()
             status.saved.volumes.append(SavedVolume(snapshot=snapshot, handle=handle))
@@ -181,6 +181,29 @@ async def test_a_volume_fails_over_only_if_its_claim_asks_and_only_after_the_age
         assert (node_of(new) != node_of(old), rig.files[handle_of(new)]) == (asks, "monday")
         assert rig.f.disks.there[handle_of(old)] == node_of(old)
         assert asks or f"qd backup move {node_of(old)}" in (await rig.status()).volumes.failures["default/data-db-0"]
+
+
+@pytest.mark.parametrize("disabled", [True, False])
+async def test_a_volume_that_gets_no_more_backups_does_not_fail_over(disabled: bool) -> None:
+    async with database() as rig:
+        old = await rig.volume()
+        await rig.mark(FAILOVER)
+        if disabled:
+            await stored.write_settings(rig.f.client, BackupSettings(place="/place", place_id="p1", enabled=False))
+        else:
+            await rig.mark(EXCLUDE)
+        rig.f.silent.add(node_of(old))
+        await rig.f.pass_time(FAILOVER_S + 24)
+        assert (await rig.volume()).spec == old.spec
+
+
+async def test_the_snapshots_of_failed_backups_are_deleted() -> None:
+    async with database(every_s=20) as rig:
+        rig.failing = {"save"}
+        await rig.f.pass_time(24)
+        assert len(rig.snapshots) == 2
+        await rig.f.pass_time(10)
+        assert rig.snapshots.keys() == {one.snapshot for one in await rig.backups()}
 
 
 async def test_old_backups_expire_and_a_claim_can_opt_out() -> None:

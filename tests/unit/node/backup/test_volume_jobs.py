@@ -59,6 +59,7 @@ class WritingPod:
         self.pod.metadata.uid, self.pod.metadata.name = "u1", "db"
         self.pod.spec.containers.add(name="main")
         self.commands: list[str] = []
+        self.snapshots: list[str] = []
         runtime: Any = self
         users = VolumeUsers(runtime, lambda _: ["u1"], lambda _: self.pod)
         self.saver = VolumeSaver(self.layout, folder / "journal", users, pause.PausedContainers(), SystemClock())
@@ -74,7 +75,7 @@ class WritingPod:
         return psutil.Process(self.process.pid).status() == psutil.STATUS_STOPPED
 
     async def save(self, restic: Restic) -> SaveResult:
-        return await self.saver.save(restic, SaveVolumes(handles=["v"]), lambda _: None)
+        return await self.saver.save(restic, SaveVolumes(handles=["v"]), lambda _: None, self.snapshots.append)
 
 
 @pytest.fixture
@@ -150,6 +151,7 @@ async def test_hooks_replace_the_pause_and_the_last_hook_always_runs(
     else:
         with pytest.raises(VolumeJobError, match="exit code 1: it said no"):
             await pod.save(fake_restic)
+    assert len(pod.snapshots) == (2 if method else 1)
     assert pod.commands == [before, "thaw"]
 
 
