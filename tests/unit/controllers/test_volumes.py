@@ -320,6 +320,7 @@ async def test_a_pod_with_two_claims_waits_for_a_node_that_has_a_volume_for_each
             await put(f, by_hand(f"node-{number}", storageClassName="by-hand"), f"one-{number}")
         await put(f, CLAIM, storageClassName="by-hand")
         await put(f, CLAIM, "more", storageClassName="by-hand")
+        await f.live(1)  # through a socket, the scheduler could see the pod before it has seen all nodes
         await put(f, pod("a", "data", "more"))
         await f.live(2)
         none = "0/3 nodes are available: 3 node(s) didn't find available persistent volumes to bind."
