@@ -141,7 +141,8 @@ async def test_a_restore_from_a_mistyped_path_says_that_it_does_not_exist(tmp_pa
 def test_a_restore_skips_the_backups_of_a_volume_that_have_expired_since(
     monkeypatch: pytest.MonkeyPatch, present: set[str], chosen: str
 ) -> None:
-    volume = PersistentVolume(metadata={"name": "v"}, status={"phase": "Bound"})
+    volume = PersistentVolume()
+    volume.metadata.name, volume.status.phase = "v", "Bound"
     source = volume.spec.persistentVolumeSource.csi
     source.driver, source.volumeHandle, source.volumeAttributes["node"] = LOCAL_PROVISIONER, "v", "m2"
     contents = Contents()
