@@ -19,9 +19,9 @@ from typing import Final
 from chaos.bench.apiserver import ApiFront, kube_apiserver, of_replicas
 from chaos.bench.context import BenchContext
 from chaos.bench.figures import percentile
-from chaos.bench.http1 import Http1Client, connect
 from chaos.bench.load import Sample
 from chaos.bench.peers import OURS, PEER
+from chaos.flood.http1 import Http1Client, connect
 
 __all__ = [
     "Request",

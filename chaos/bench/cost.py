@@ -25,9 +25,9 @@ from pathlib import Path
 import psutil
 
 from chaos.bench.checkperf import check_perf
-from chaos.bench.h2client import connect
 from chaos.bench.load import closed_loop, put_of
 from chaos.bench.peers import OURS, PEER, STATUS, BenchCluster
+from chaos.flood.h2client import connect
 from controlplane.pb.etcd import rpc_pb2
 
 __all__ = ["Cost", "main", "measure"]

@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from chaos.bench.h2client import H2Client, connect
 from chaos.bench.peers import PUT
+from chaos.flood.h2client import H2Client, connect
 from controlplane.pb.etcd import rpc_pb2
 
 __all__ = ["longest_gap"]

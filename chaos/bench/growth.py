@@ -17,10 +17,10 @@ from typing import Final
 from chaos.bench import agents, api
 from chaos.bench.apiserver import ApiFront, of_replicas, working
 from chaos.bench.context import BenchContext
-from chaos.bench.kube import kube_client
 from chaos.bench.observer import PODS, ClusterObserver
 from chaos.bench.peers import OURS, started
 from chaos.bench.usage import ClusterUsage, usage_of
+from chaos.flood.kube import kube_client
 
 __all__ = ["growth"]
 

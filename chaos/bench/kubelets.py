@@ -20,9 +20,9 @@ from typing import Any, Final
 import uvloop
 
 from chaos.bench.agents import PROCESS
-from chaos.bench.kube import KubeClient, RequestFailedError, kube_client
 from chaos.bench.kwok import LEASE_S, LEASES, node_manifest
 from chaos.bench.peers import BenchCluster
+from chaos.flood.kube import KubeClient, RequestFailedError, kube_client
 from controlplane.local import programs
 from controlplane.local.cluster import LocalCluster
 

@@ -9,9 +9,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-from chaos.bench.agents import CAPACITY
 from chaos.bench.apiserver import ApiFront
-from chaos.bench.kube import KubeClient
+from chaos.flood.kube import KubeClient
+from chaos.flood.simulated_agent import CAPACITY
 from controlplane.base.errors import ConfigError
 from controlplane.local import etcd
 

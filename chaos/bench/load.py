@@ -18,8 +18,8 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-from chaos.bench.h2client import H2Client, connect
 from chaos.bench.peers import PUT, RANGE
+from chaos.flood.h2client import H2Client, connect
 from controlplane.pb.etcd import rpc_pb2
 
 __all__ = [

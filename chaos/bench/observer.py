@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from typing import Any, Final
 
 from chaos.bench.apiserver import ApiFront
-from chaos.bench.kube import KubeClient, kube_client
+from chaos.flood.kube import KubeClient, kube_client
 
 __all__ = ["PODS", "ClusterObserver", "ReadyPods", "deployments", "is_ready", "observed"]
 

@@ -23,8 +23,8 @@ from typing import Final
 
 import psutil
 
-from chaos.bench.h2client import CallFailedError, connect
 from chaos.bench.looplag import LoopLag
+from chaos.flood.h2client import CallFailedError, connect
 from controlplane.base.errors import ConfigError
 from controlplane.client import OperatorClient
 from controlplane.local import etcd, hints, ports

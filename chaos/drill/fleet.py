@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from chaos.bench.h2client import CallFailedError, connect
 from chaos.bench.load import fill
 from chaos.bench.peers import PUT
 from chaos.cluster.observe import processes_of_pods
+from chaos.flood.h2client import CallFailedError, connect
 from controlplane.base.errors import QuarterdeckError
 from controlplane.cli.examples import examples_folder
 from controlplane.local.cluster import FOLDER, LocalCluster

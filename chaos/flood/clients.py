@@ -19,10 +19,9 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-from chaos.bench import h2client, http1
-from chaos.bench.agents import SimulatedAgent, hold_session
-from chaos.flood import dns, tenant
+from chaos.flood import dns, h2client, http1, tenant
 from chaos.flood.generators import GeneratorOrder, GeneratorTally
+from chaos.flood.simulated_agent import SimulatedAgent, hold_session
 from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.options import split_address

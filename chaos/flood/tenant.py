@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
-from chaos.bench.kube import KubeClient, RequestFailedError, kube_client
 from chaos.cluster.undo import FaultError
+from chaos.flood.kube import KubeClient, RequestFailedError, kube_client
 from controlplane.local.cluster import LocalCluster
 from controlplane.transport.tls import client_context
 

@@ -9,7 +9,7 @@ import pytest
 
 from chaos.bench import __main__ as bench
 from chaos.bench.budget import GOAL_NAMES, expected
-from chaos.bench.h2client import CallFailedError
+from chaos.flood.h2client import CallFailedError
 
 
 class Quiet:

@@ -11,11 +11,12 @@ from typing import Any, cast
 import pytest
 from click.testing import CliRunner
 
-from chaos.bench.agents import SimulatedAgent, room_for
+from chaos.bench.agents import room_for
 from chaos.bench.kubelets import ready_status
 from chaos.bench.observer import ClusterObserver, ReadyPods, deployments, is_ready
 from chaos.bench.scale import main
 from chaos.bench.scale_verdict import HEADER, ScaleOutcome, figures_line, judge
+from chaos.flood.simulated_agent import SimulatedAgent
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, Assignments, ReplicaMessage, StatusAck, Welcome
 

@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from chaos.bench.kube import KubeClient, RequestFailedError
+from chaos.flood.kube import KubeClient, RequestFailedError
 
 
 @asynccontextmanager

@@ -15,8 +15,8 @@ import pytest
 from hpack import Encoder
 
 from chaos.bench import load
-from chaos.bench.h2client import CallFailedError, connect
 from chaos.bench.peers import PUT, RANGE
+from chaos.flood.h2client import CallFailedError, connect
 from controlplane.pb.etcd import rpc_pb2 as e
 from tests.integration.etcd_rig import Ours, ours
 

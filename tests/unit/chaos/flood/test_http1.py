@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from chaos.bench.http1 import Http1Client
+from chaos.flood.http1 import Http1Client
 
 
 class Wire:
