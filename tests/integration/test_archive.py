@@ -148,7 +148,9 @@ async def test_the_loss_of_all_disks_costs_only_writes_that_the_archive_had_no_t
     repository = Repository(objects, cluster)
     assert audit(repository, tmp_path).problems == [], f"seed {seed}"
     first = min(name.revision for name in repository.snapshots())
-    between = [write.revision for write in acknowledged if first <= write.revision <= found.revision]
+    # A snapshot just before the kill may be ahead of the log. The revisions between the two are in no file.
+    last = min(found.revision, max(name.revision for name in repository.segments()))
+    between = [write.revision for write in acknowledged if first <= write.revision <= last]
     for revision in chance.sample(between, 3):
         earlier = materialize(str(archive), to_revision=revision, scratch=tmp_path / "found")
         assert earlier.revision == revision
