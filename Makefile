@@ -107,13 +107,12 @@ test: setup-dev ## The quick tests: units, 20 simulated seeds, and one cluster; 
 
 test-all: setup-dev ## All other tests that CI runs, about 20 minutes
 	@$(BIN)/python -m pytest -m "slow and not long" $(TWO_WORKERS)
-	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(SEEDS)
-	@$(MAKE) --no-print-directory test-native lowest
-	@$(BIN)/python deploy/pythons.py 3.14
+	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(if $(call said,SEEDS,yes),$(SEEDS),80)
+	@$(MAKE) --no-print-directory test-native
 
 test-long: setup-dev ## Tests that CI has no time for: applications, drills, Kubernetes' own programs, etcd's clients (root)
 	@$(BIN)/python -m pytest -m long
-	@$(MAKE) --no-print-directory clients pythons
+	@$(MAKE) --no-print-directory clients lowest pythons sim
 
 release-check: setup-dev kube-apiserver ## Everything that CI has no time for, before a release; hours (root)
 	@$(MAKE) --no-print-directory --keep-going conformance api-diff test-long dr-drill

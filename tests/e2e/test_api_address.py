@@ -57,6 +57,7 @@ class Lister:
         self._thread.join()
 
 
+@pytest.mark.long
 def test_each_replica_is_killed_and_started_and_the_user_sees_no_error(qd: Qd) -> None:
     up = qd.ok("local", "up", "--replicas", "3", "--nodes", "1", "--port-base", str(PORT_BASE))
     assert up.stdout.splitlines()[-1] == f"export KUBECONFIG={qd.root}/kubeconfig"

@@ -43,6 +43,7 @@ def test_a_case_is_measured_on_both_and_written_down(tmp_path: Path) -> None:
     nothing_runs()
 
 
+@pytest.mark.long
 def test_ctrl_c_writes_what_there_is_and_leaves_nothing_running(tmp_path: Path) -> None:
     out, log = tmp_path / "benchmarks.md", tmp_path / "log"
     with log.open("wb") as output:

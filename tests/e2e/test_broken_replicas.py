@@ -41,11 +41,13 @@ async def test_a_log_that_lies_about_what_is_on_disk_loses_acknowledged_writes_i
     assert stopped or BUILDS["forgets-the-tail"].because in broken_rules(found), "\n".join(said)
 
 
+@pytest.mark.long
 async def test_a_leader_that_takes_silence_for_death_runs_two_pods_of_one_ordinal(tmp_path: Path) -> None:
     found, said = await played("replaces-at-once", tmp_path, port_base=14_250, hosts="links")
     assert BUILDS["replaces-at-once"].because in broken_rules(found), "\n".join(said)
 
 
+@pytest.mark.long
 def test_reads_that_ask_nobody_go_back_in_time_when_a_leader_is_isolated_and_fail_the_set(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

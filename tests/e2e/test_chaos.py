@@ -180,7 +180,9 @@ def test_one_container_is_killed_starts_again_and_nothing_else_does(qd: Qd) -> N
     ("name", "rules"),
     [
         ("manager-hang", ["no other leader elected", "controllers and scheduler at work within"]),
-        ("poison-objects", ["no other leader elected", "reads answered again within"]),
+        pytest.param(
+            "poison-objects", ["no other leader elected", "reads answered again within"], marks=pytest.mark.long
+        ),
     ],
 )
 def test_controllers_go_on_and_no_replica_is_elected(qd: Qd, name: str, rules: list[str]) -> None:

@@ -67,6 +67,7 @@ def answers(ip: str, *, within_s: float = 5.0) -> bool:
         return False
 
 
+@pytest.mark.long
 def test_zones_load_balancers_and_nodes_that_come_and_go_outlive_a_leader(qd: Qd) -> None:
     qd.ok("local", "up", "--replicas", "1", "--nodes", "1", "--port-base", str(PORT_BASE))
     cloud, manifest = qd.root / "cloud.yaml", qd.folder / "web.yaml"

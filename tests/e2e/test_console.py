@@ -30,6 +30,7 @@ def state(name: str) -> str:
     return f"document.querySelector('#replicas [data-key={name}] td').textContent"
 
 
+@pytest.mark.long
 def test_the_page_outlives_every_replica(qd: Qd, tmp_path: Path) -> None:
     with console(qd, nodes=2) as address, browser(tmp_path / "profile") as window:
         window.open(address)

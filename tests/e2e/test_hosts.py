@@ -104,6 +104,7 @@ async def test_on_hosts_of_their_own_pods_serve_and_every_fault_of_links_bites(q
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.long
 async def test_behind_relays_every_fault_of_links_but_lost_packets_bites(qd: Qd) -> None:
     up = qd.ok("local", "up", "--hosts", "links", "--nodes", "2", "--port-base", "15500", "--apply", str(WEB))
     assert "service web answers: 1/1" in up.stderr

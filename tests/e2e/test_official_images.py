@@ -219,6 +219,7 @@ def test_redis_leaves_root_and_writes_to_its_volume(cluster: Cluster) -> None:
         wait_until(lambda: "so it starts as the user redis" in cluster.kubectl("get", "events"), PATIENCE_S)
 
 
+@pytest.mark.long
 def test_postgres_keeps_its_data_in_a_claim_that_can_be_deleted(cluster: Cluster) -> None:
     cluster.ready("pod", "postgres")
     ask = 'PGPASSWORD=secret /usr/lib/postgresql/*/bin/psql -h db -U postgres -Atc "select 6 * 7"'
@@ -229,6 +230,7 @@ def test_postgres_keeps_its_data_in_a_claim_that_can_be_deleted(cluster: Cluster
     wait_until(lambda: not any(data.parents[1].iterdir()), PATIENCE_S)
 
 
+@pytest.mark.long
 def test_a_daemon_of_another_user_ends_with_its_container(cluster: Cluster) -> None:
     cluster.ready("pod", "daemon")
     wait_until(lambda: cluster.kubectl("logs", "daemon") != "", PATIENCE_S)

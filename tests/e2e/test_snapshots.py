@@ -200,6 +200,7 @@ def test_a_namespace_and_an_object_come_back_and_the_rest_stays(qd: Qd) -> None:
 
 
 @pytest.mark.needs("kubectl", "kubernetes-client")
+@pytest.mark.long
 def test_what_differs_is_exported_and_imported(qd: Qd) -> None:
     namespace = "apiVersion: v1\nkind: Namespace\nmetadata: {name: moved}\n---\n"
     apply(qd, namespace, config_map("kept", "old", "moved"), config_map("lost", "there", "moved"))
@@ -246,6 +247,7 @@ def test_what_differs_is_exported_and_imported(qd: Qd) -> None:
         assert re.search(reason, done.stderr), done.stderr
 
 
+@pytest.mark.long
 def test_what_is_not_restored_is_refused_with_its_reason_and_nothing_changes(
     qd: Qd, monkeypatch: pytest.MonkeyPatch
 ) -> None:

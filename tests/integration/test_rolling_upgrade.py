@@ -436,6 +436,7 @@ async def test_the_newest_release_is_upgraded_to_this_tree_and_back_under_load(t
 
 
 @pytest.mark.parametrize("version", list(releases.RELEASES)[:-1])
+@pytest.mark.long
 async def test_an_earlier_release_is_upgraded_under_load_and_refuses_to_start_afterwards(
     tmp_path: Path, version: str
 ) -> None:
@@ -454,6 +455,7 @@ async def test_an_earlier_release_is_upgraded_under_load_and_refuses_to_start_af
         assert (await fleet.agreed()).revision >= before.revision
 
 
+@pytest.mark.long
 async def test_agents_with_pods_and_a_service_are_upgraded_with_the_replicas(tmp_path: Path) -> None:
     old = await asyncio.to_thread(releases.source_of, releases.newest(), tmp_path / "old")
     async with running(tmp_path, old, nodes=2) as fleet:
