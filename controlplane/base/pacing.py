@@ -44,7 +44,7 @@ _BUDGETS_S: Final = (0.004, 0.003, 0.001, 0.002)
 #: second. Otherwise a busy process would hardly read any more, and a fail-over would take longer.
 _USUAL_ITERATION_S, _STRETCH_MAX = 0.01, 4.0
 #: The longest gap after a lane has used up its time. The lane of the cluster has none.
-_GAPS_S: Final = (0.0, 0.01, 0.01, 0.01)
+_GAP_S: Final = 0.01
 _EVENTS: Final = select.EPOLLIN | select.EPOLLOUT | select.EPOLLRDHUP | select.EPOLLET
 _EVENTS_AT_ONCE: Final = 1_024
 
@@ -95,7 +95,7 @@ class TurnScheduler:
         self._epoll = select.epoll()
         self._sockets: dict[int, Paced] = {}
         self._lanes: tuple[deque[PortCaller], ...] = tuple(deque() for _ in Lane)
-        self._gaps = tuple(Gap(longest_s) for longest_s in _GAPS_S)
+        self._gaps = [Gap(_GAP_S) for _ in Lane]
         #: Whether turns are running, or are scheduled for the next iteration.
         self._is_due = False
         self._loop.add_reader(self._epoll.fileno(), self._on_readable)
@@ -152,7 +152,7 @@ class TurnScheduler:
             for number, lane in enumerate(self._lanes):
                 if lane and not self._gaps[number].lasts(self._now_s()):
                     self._serve(lane, _BUDGETS_S[number] * stretch)
-                    if lane:
+                    if lane and number != Lane.CLUSTER:
                         self._gaps[number].begin(self._now_s())
         finally:
             self._is_due = False
