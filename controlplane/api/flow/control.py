@@ -52,6 +52,9 @@ _BODY_COPIES: Final = 8
 _FLOW_BYTES_MAX: Final = 48 * MIB
 _BYTES_MAX: Final = 192 * MIB
 _SMALL_BYTES: Final = 128 * 1024
+#: While a flow's started requests have this much in bodies, its large writes wait. Otherwise all other writes would
+#: wait behind them in Raft's log.
+_FLOW_BODY_BYTES_MAX: Final = MIB // 2
 #: For a quiet flow's request up to this size, no other flow counts with more than its limit. Otherwise one large list,
 #: which a client reads slowly, would stop the lists and watches of all clients.
 _MODEST_BYTES: Final = 8 * MIB
@@ -200,6 +203,8 @@ class FlowControl:
         size = _BODY_COPIES * ticket.body_bytes + request_class.answer_bytes
         if size < _SMALL_BYTES:
             return True
+        if flow.body_bytes >= _FLOW_BODY_BYTES_MAX and ticket.body_bytes:
+            return False
         if not flow.bytes:  # a request may be larger than the limits, and a quiet flow must not wait for noisy ones
             held = self._bytes - (self._excess_bytes if size <= _MODEST_BYTES else 0)
             return held < (2 * _BYTES_MAX if flow.level.limits.is_exempt else _BYTES_MAX)
@@ -218,6 +223,7 @@ class FlowControl:
         ticket.seats, ticket.bytes = seats, _BODY_COPIES * ticket.body_bytes + request_class.answer_bytes
         request_class.started += 1
         flow.executing += 1
+        flow.body_bytes += ticket.body_bytes
         flow.seats += seats
         self._count_bytes(flow, ticket.bytes)
         level.seats += seats
@@ -242,6 +248,7 @@ class FlowControl:
         if seats:
             ticket.seats = 0.0
             flow.executing -= 1
+            flow.body_bytes -= ticket.body_bytes
             flow.seats -= seats
             flow.level.seats -= seats
             flow.metrics.executing.value -= 1

@@ -63,6 +63,7 @@ class Flow:
         queue: the waiting requests in the order of their arrival. Those that have left are removed when they are first.
         waiting, waiting_bytes: the number of waiting requests, and the size of their bodies.
         executing, bytes: the number of requests that have seats, and the memory of all that have started.
+        body_bytes: the size of the bodies of the requests that have seats.
     """
 
     level: PriorityLevel
@@ -76,6 +77,7 @@ class Flow:
     executing: int = 0
     seats: float = 0.0
     bytes: int = 0
+    body_bytes: int = 0
     virtual_s: float = 0.0
     is_in_heap: bool = False
     _retry_s: int = 1

@@ -88,7 +88,7 @@ async def test_a_level_without_queues_refuses_at_once(replica):
 async def test_large_bodies_are_limited_by_their_bytes(replica):
     requests = replica.send(ADMIN, PATCH, 500, body_bytes=MIB)
     await replica.settle()
-    assert len(started(requests)) == 6
+    assert len(started(requests)) == 1
     assert sum(not one.done() for one in requests) == 32
 
 
