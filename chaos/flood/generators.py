@@ -28,7 +28,7 @@ CLIENTS_MAX: Final = 10_000
 
 @dataclass(frozen=True, slots=True)
 class GeneratorOrder:
-    """What a generator does.
+    """The settings of one load generator.
 
     Attributes:
         behaviour: a key of ``clients.BEHAVIOURS``.

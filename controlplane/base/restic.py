@@ -69,7 +69,7 @@ def repository_in(place: str, environment: Mapping[str, str]) -> tuple[str, dict
 
 @dataclass(frozen=True, slots=True)
 class Restic:
-    """One repository. The coroutines raise ResticError, and stop restic if they are cancelled.
+    """Runs restic on one repository. The coroutines raise ResticError, and stop restic if they are cancelled.
 
     Attributes:
         key_hint: the id of the key that the password opens. Each other key that restic tries takes half a second.

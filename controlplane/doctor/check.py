@@ -67,7 +67,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class MachineRole:
-    """What a machine does, or is about to do.
+    """The current or planned role of a machine, which decides the checks that apply.
 
     Attributes:
         folder: its data directory, which may not exist yet.

@@ -62,7 +62,7 @@ _FALSE: Final = ("0", "f", "false")
 
 @dataclass(frozen=True, slots=True)
 class ServerFlags:
-    """What the flags ask for. ``address`` is ``host:port``, and ``warnings`` name the flags that have no effect."""
+    """The parsed flags of kube-apiserver. ``address`` is ``host:port``; ``warnings`` name the ignored flags."""
 
     address: str
     cert_dir: Path

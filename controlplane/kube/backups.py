@@ -108,7 +108,7 @@ class BackupPlan(JsonRecord):
 
 @dataclass(frozen=True, slots=True)
 class BackupSettings(BackupPlan):
-    """All settings.
+    """The backup plan with its keys and credentials.
 
     Attributes:
         key: the user's secret. It is the age identity of the objects' backups, and a password of restic's repository.

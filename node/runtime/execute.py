@@ -48,7 +48,7 @@ _UNLOCK_TERMINAL, _OPEN_PEER = 0x40045431, 0x5441
 
 @dataclass(frozen=True, slots=True)
 class CommandPlace:
-    """Where and how a command runs.
+    """The user, namespaces and control groups in which a command runs.
 
     Attributes:
         run_as, within, keep: see ``procs.spawn``.

@@ -74,7 +74,7 @@ _CLEANUP: Final = "old backups"
 
 @dataclass(slots=True)
 class _Term:
-    """What the controller knows in one term.
+    """The state of the backup controller during one term.
 
     Attributes:
         request: the request of ``qd backup now`` that is being carried out, or was last.

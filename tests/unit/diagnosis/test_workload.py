@@ -45,7 +45,7 @@ def test_a_crashing_pod_is_a_problem_also_in_the_moment_in_which_it_runs() -> No
     assert of_pods([restarting(3, START_S + 9_000, is_running=True, ran_s=3_000)], (START_S + 9_001) * 1000) == []
 
 
-def test_a_pod_that_was_replaced_because_its_node_shut_down_is_no_problem() -> None:
+def test_a_pod_terminated_by_a_node_shutdown_gives_no_finding() -> None:
     ended = crashing("web-1", "node-1", owner="web", at_s=START_S)
     ended.status.phase = "Failed"
     assert len(of_pods([ended], START_S * 1000)) == 1
@@ -84,7 +84,7 @@ def test_a_pod_may_start_as_slowly_as_its_probes_allow() -> None:
     assert [one.cause for one in of_pods([slow], (START_S + 400) * 1000)] == ["pod_not_ready"]
 
 
-def test_a_pod_that_waits_at_a_scheduling_gate_is_no_problem() -> None:
+def test_a_pod_with_a_scheduling_gate_gives_no_finding() -> None:
     gated = Pod()
     gated.metadata.creationTimestamp.seconds = START_S
     gated.status.conditions.add(type="PodScheduled", status="False", reason="SchedulingGated")

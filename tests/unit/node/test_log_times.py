@@ -124,7 +124,7 @@ async def test_no_line_is_cut_where_files_begin(log, file_system):
         assert await log.read(tail_lines=count) == await log.since(41 - count) == "".join(lines[-count:])
 
 
-async def test_a_follower_gets_what_was_rotated_away_between_two_looks(log, file_system):
+async def test_following_a_log_loses_no_line_in_two_rotations(log, file_system):
     """Regression: the follower went on in the new file, and so lost the end of the old one."""
     lines = [f"{number:04999}\n" for number in range(4)]
 

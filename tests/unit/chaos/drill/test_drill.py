@@ -40,7 +40,7 @@ async def test_a_drill_that_falls_short_fails_with_its_reason() -> None:
     assert (await practise("all replicas lost", None)).verdict == "PASS"
 
 
-async def test_a_defect_of_the_drill_is_no_verdict() -> None:
+async def test_an_exception_in_a_drill_is_raised_instead_of_a_verdict() -> None:
     with pytest.raises(ZeroDivisionError):
         await practise("all replicas lost", ZeroDivisionError())
 

@@ -7,7 +7,7 @@ from chaos.experiment.slack import eased
 from chaos.run.actions import catalogue
 
 
-def test_a_flood_shrinks_and_its_description_says_what_is_not_judged():
+def test_slack_shrinks_a_flood_and_lists_the_dropped_checks():
     found = eased(read("noisy-program", catalogue()), 30)
     tenant, flood, _ = found.method
     assert (tenant.arguments["pods"], flood.arguments["clients"], flood.arguments["for_s"]) == (10, 10, 5)

@@ -37,7 +37,7 @@ async def test_a_missing_preparation_is_named(tmp_path, fault, needs):
         await REGISTRY[fault].inject(test_cluster, planned(test_cluster, fault))
 
 
-async def test_a_generator_that_has_ended_is_no_proof_and_can_be_undone(tmp_path):
+async def test_proof_fails_and_undo_succeeds_if_the_generator_has_ended(tmp_path):
     test_cluster, _ = cluster(tmp_path)
     flood = planned(test_cluster, "flood")
     with pytest.raises(FaultError, match="has ended"):

@@ -55,7 +55,7 @@ def not_passed(history):
     return {found.rule: found.verdict for found in trial.findings if found.verdict is not Verdict.PASS}
 
 
-def test_a_flood_that_nobody_notices_passes_and_shows_its_numbers():
+def test_a_flood_within_budgets_passes_and_reports_its_figures():
     report = judge_history(flood())
     assert report.verdict is Verdict.PASS
     assert report.trials[0].observed["api_p99_s"] == 0.01

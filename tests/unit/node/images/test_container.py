@@ -72,5 +72,5 @@ def test_its_own_variables_go_before_the_defaults(root: Path) -> None:
     assert env["PATH"].endswith(":/sbin:/bin")
 
 
-def test_an_entry_point_of_one_empty_word_is_no_entry_point(root: Path) -> None:
+def test_an_entry_point_of_one_empty_string_is_ignored(root: Path) -> None:
     assert completed(root, Entrypoint=[""])[0].argv == ("run",)

@@ -74,7 +74,7 @@ def test_endpoints_have_the_forms_of_k3s_and_of_earlier_releases(read, endpoint,
     assert [f"{one.url}{one.api}" for one in found] == places
 
 
-def test_only_mirrors_are_told_the_registry_and_get_rewritten_paths(read):
+def test_only_mirror_endpoints_name_the_registry_and_rewrite_paths(read):
     found = read("mirrors:\n  '*': {endpoint: [m.example.com], rewrite: {'(.*)': 'all/${1}'}}\n").endpoints("quay.io")
     assert [(one.mirrored, one.repository("a/b")) for one in found] == [("quay.io", "all/a/b"), ("", "a/b")]
 

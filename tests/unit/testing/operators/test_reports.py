@@ -38,7 +38,7 @@ def test_a_finding_has_a_sentence_a_marked_timeline_and_a_replay() -> None:
     assert "\x1b" not in text
 
 
-def test_the_summary_names_what_was_not_tried() -> None:
+def test_the_summary_lists_the_untried_trials() -> None:
     assert f"Not tried: {POINTS[2]}" in summary_text(failed())
 
 
