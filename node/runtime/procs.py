@@ -53,6 +53,9 @@ _RESTORED = frozenset({signal.SIGPIPE, signal.SIGXFSZ})
 #: How often, and at which interval, the environment of a process is read while the process starts another program.
 _EXEC_CHECKS_MAX = 1_000
 _EXEC_CHECK_MS = 1
+#: How often, and at which interval, killed processes are checked. One that waits for a disk may not end at all.
+_END_CHECKS_MAX = 1_000
+_END_CHECK_MS = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -307,8 +310,8 @@ def kill_where(file: str, is_wanted: Callable[[bytes], bool]) -> int:
 
 
 def _kill_each(is_wanted: Callable[[int], bool]) -> int:
-    """Kill all processes whose PID ``is_wanted`` accepts. Return their number."""
-    killed = 0
+    """Kill all processes whose PID ``is_wanted`` accepts, and wait for their end. Return their number."""
+    killed: list[ProcessIdentity] = []
     for entry in os.scandir("/proc"):
         if not entry.name.isdigit():
             continue
@@ -319,9 +322,9 @@ def _kill_each(is_wanted: Callable[[int], bool]) -> int:
             continue  # the process has ended, or the number belongs to a thread
         try:
             # The descriptor was opened before this read, so both refer to the same process.
-            if is_wanted(pid):
+            if is_wanted(pid) and (identity := identity_of(pid)):
                 kernel.pidfd_send_signal(descriptor, signal.SIGKILL)
-                killed += 1
+                killed.append(identity)
         except (FileNotFoundError, ProcessLookupError, PermissionError):
             continue  # the process has ended, or belongs to another user, and so to no container of this agent
         except OSError as error:
@@ -329,4 +332,13 @@ def _kill_each(is_wanted: Callable[[int], bool]) -> int:
                 raise
         finally:
             os.close(descriptor)
-    return killed
+    _wait_for_ends(killed)
+    return len(killed)
+
+
+def _wait_for_ends(killed: Sequence[ProcessIdentity]) -> None:
+    """Wait for killed processes. Another search would not do: a process loses its marks before it closes its ports."""
+    for _ in range(_END_CHECKS_MAX):
+        if not (killed := [one for one in killed if is_alive(one)]):
+            return
+        select.poll().poll(_END_CHECK_MS)

@@ -35,6 +35,7 @@ def test_a_marked_process_is_found_while_it_starts_a_program(
 ) -> None:
     """Regression: a daemon could outlive the command that had just started it."""
     monkeypatch.setattr(procs.kernel, "pidfd_send_signal", lambda *_: None)  # keeps the process for the next search
+    monkeypatch.setattr(procs, "_END_CHECKS_MAX", 0)
     for _ in range(20):
         time.sleep(0.0005)
         assert procs.kill_marked(frozenset((_MARK,)), procs.COMMAND_MARKER) == 1
