@@ -140,15 +140,15 @@ sim: setup-dev ## Simulate SEEDS seeds, or replay one: make sim SEED=7
 clients: setup-dev ## The Python clients of etcd (aetcd, etcd3, etcd3gw) run their own tests against us
 	@$(BIN)/python -m tests.clients
 
-api-diff: setup-dev ## Compare our answers with those of a real kube-apiserver, about 15 minutes; writes docs/kubernetes-api.md
-	@$(BIN)/python -m tests.api_diff --cases 16000 --seed $(or $(SEED),1) --report docs/kubernetes-api.md
+api-diff: setup-dev ## Compare our answers with those of a real kube-apiserver, about 15 minutes; writes docs/reference/kubernetes-api.md
+	@$(BIN)/python -m tests.api_diff --cases 16000 --seed $(or $(SEED),1) --report docs/reference/kubernetes-api.md
 
 # It is not put on PATH, where tests would find Kubernetes' other programs too.
 kube-apiserver: setup ## Install the kube-apiserver for api-diff in .venv, from conda-forge (needs micromamba)
 	@[ -x $(VENV)/kubernetes/bin/kube-apiserver ] || micromamba create --yes --quiet --prefix $(abspath $(VENV))/kubernetes \
 	  --channel conda-forge kubernetes-server=1.34.3 >/dev/null
 
-conformance: setup-dev ## Kubernetes' published behaviours, on a cluster with containers (root); writes docs/conformance.md
+conformance: setup-dev ## Kubernetes' published behaviours, on a cluster with containers (root); writes docs/reference/conformance.md
 	@$(BIN)/python -m tests.conformance $(call said,RUNTIME,--runtime $(RUNTIME)) $(ONLY)
 
 kubernetes: setup ## Serve the API of another Kubernetes release, and list what is new: make kubernetes VERSION=1.38
@@ -157,11 +157,11 @@ kubernetes: setup ## Serve the API of another Kubernetes release, and list what 
 transcripts: setup-dev ## Every sub-command of etcdctl, and the Python clients, against us; writes reports/transcripts.md
 	@$(BIN)/python -m tests.clients.transcripts --port-base $(PORT_BASE)
 
-bench: setup-dev ## What make cluster runs beside a real etcd on this machine, over an hour; writes docs/benchmarks.md
+bench: setup-dev ## What make cluster runs beside a real etcd on this machine, over an hour; writes docs/reference/benchmarks.md
 ifneq ($(QD_NATIVE),off)
 	@$(BIN)/python deploy/native.py --if-possible
 endif
-	@$(BIN)/python -m chaos.bench --out docs/benchmarks.md $(BENCH)
+	@$(BIN)/python -m chaos.bench --out docs/reference/benchmarks.md $(BENCH)
 
 scale: setup ## Grow a cluster of NODES simulated nodes and PODS pods, kill its leader, with a verdict
 	@$(BIN)/python -m chaos.bench.scale $(call said,NODES,--nodes $(NODES)) $(if $(PODS),--pods $(PODS)) $(call said,PORT_BASE,--port-base $(PORT_BASE)) $(SCALE)

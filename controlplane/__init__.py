@@ -1,4 +1,4 @@
-"""The control plane. ``docs/architecture.md`` describes its packages."""
+"""The control plane. ``docs/internals/architecture.md`` describes its packages."""
 
 from controlplane import moved
 

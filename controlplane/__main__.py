@@ -91,7 +91,9 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
 @click.option("--audit-log-maxsize", default=100, help="Size in megabytes at which the audit log is rotated.")
 @click.option("--audit-log-maxbackup", default=0, help="Number of old audit logs to keep; 0 keeps all.")
 @click.option("--audit-log-maxage", default=0, help="Days to keep old audit logs; 0 keeps them for ever.")
-@_setting("--cloud-provider", envvar="QUARTERDECK_CLOUD_PROVIDER", help="local, or MODULE:CLASS (docs/cloud.md).")
+@_setting(
+    "--cloud-provider", envvar="QUARTERDECK_CLOUD_PROVIDER", help="local, or MODULE:CLASS (docs/operating/cloud.md)."
+)
 @click.option("--cloud-config", type=_FILE, envvar="QUARTERDECK_CLOUD_CONFIG", help="The provider's settings.")
 @_setting(
     "--controllers",

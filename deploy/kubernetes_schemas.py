@@ -221,7 +221,9 @@ def main() -> None:
         parser.error(f"{arguments.version!r} is no release: give its first two numbers, such as 1.38")
     with tempfile.TemporaryDirectory() as folder:
         lines = update(arguments.wheel or _download(arguments.version, folder), arguments.version)
-    done = f"The schemas are those of Kubernetes {arguments.version}. docs/contributing.md has the next steps."
+    done = (
+        f"The schemas are those of Kubernetes {arguments.version}. docs/internals/contributing.md has the next steps."
+    )
     sys.stdout.write("".join(f"{line}\n" for line in (*lines, done)))
 
 

@@ -1,4 +1,6 @@
-"""Fixtures with a whole cluster (docs/testing.md). Pytest imports this module in every run: it imports nothing itself.
+"""Fixtures with a whole cluster (docs/reference/testing.md).
+
+Pytest imports this module in every run, so it imports nothing itself.
 
 ``quarterdeck`` is a cluster of the test's own. ``quarterdeck_session`` is one for all tests of a run, in which
 ``quarterdeck_namespace`` is a namespace of the test's own. While a test has one of these, whatever looks for a

@@ -1,2 +1,2 @@
 """`make bench`: compares our store with a real etcd on the same machine in one run. The results are in
-docs/benchmarks.md."""
+docs/reference/benchmarks.md."""

@@ -1,4 +1,4 @@
-"""`make bench`: compare our store with a three-member etcd on this machine, and write docs/benchmarks.md.
+"""`make bench`: compare our store with a three-member etcd on this machine, and write docs/reference/benchmarks.md.
 
 Without options, this takes about an hour and a half. ``--goals`` measures only the rows of the page, in at most 22
 minutes. ``--budget 40`` reduces all measurements, so that they take 40 minutes. Every case has a time limit, and the

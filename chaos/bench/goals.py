@@ -1,4 +1,4 @@
-"""The goals of the project's performance: the first table of docs/benchmarks.md."""
+"""The goals of the project's performance: the first table of docs/reference/benchmarks.md."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Writes the results of `make bench`: a JSON file with everything that was measured, and a short page about it.
 
-``python -m chaos.bench.report`` writes docs/benchmarks.md again from the results of the last run.
+``python -m chaos.bench.report`` writes docs/reference/benchmarks.md again from the results of the last run.
 """
 
 from __future__ import annotations
@@ -180,7 +180,7 @@ def _versions(kube_apiserver: str | None) -> str:
     etcd = _said("etcd", "--version").split("\n")[0].removeprefix("etcd Version: ")
     commit = _said("git", "rev-parse", "--short", "HEAD").strip()
     # The report itself is ignored, because it is written after every case.
-    own = (":!docs/benchmarks.md", ":!docs/benchmarks-raw.json")
+    own = (":!docs/reference/benchmarks.md", ":!docs/reference/benchmarks-raw.json")
     changed = _said("git", "status", "--porcelain", "--untracked-files=no", "--", ".", *own).strip()
     dirty = " and changes" if commit and changed else ""
     return ", ".join(
@@ -202,5 +202,5 @@ def _said(*command: str) -> str:
 
 
 if __name__ == "__main__":
-    _PAGE = Path("docs/benchmarks.md")
+    _PAGE = Path("docs/reference/benchmarks.md")
     write(json.loads(raw_file(_PAGE).read_text(encoding="utf-8")), _PAGE)

@@ -1,4 +1,4 @@
-"""Disasters that hit a database with its volume. The drills use only the commands of ``docs/backup.md``.
+"""Disasters that hit a database with its volume. The drills use only the commands of ``docs/operating/backup.md``.
 
 A drill passes if every row that was committed before the recovery point that the command printed is back, and the pod
 never started on an empty directory. The drills share one site, and each leaves it with a database that is written to.

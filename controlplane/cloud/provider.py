@@ -1,4 +1,4 @@
-"""The interface that a cloud provider implements. docs/cloud.md explains how to write one.
+"""The interface that a cloud provider implements. docs/operating/cloud.md explains how to write one.
 
 Only :meth:`CloudProvider.instance` is required. It is called for several nodes concurrently; all other methods are
 called one at a time. Each term of a leader creates a new provider. So a provider must be able to restore its state from

@@ -4,7 +4,7 @@ Layout of the folder::
 
     .quarterdeck/
       cluster.json              the cluster's specification (spec.py)
-      cloud.yaml                configuration of the local cloud provider (docs/cloud.md)
+      cloud.yaml                configuration of the local cloud provider (docs/operating/cloud.md)
       registries.yaml           mirrors, credentials and certificates of image registries, if a user has written it
       run/NAME.json             pid records (processes.py)
       logs/NAME.log             output of each process

@@ -163,8 +163,8 @@ END""",
     Section(
         "Checks",
         ["etcdctl check perf --load=s --auto-compact", "etcdctl check datascale --load=s"],
-        "`check perf` takes a minute, and judges. `check datascale` fails with TLS: [why](../docs/etcd-api.md#etcdctl)."
-        " Below, it is run once more without.",
+        "`check perf` takes a minute, and judges. `check datascale` fails with TLS:"
+        " [why](../docs/reference/etcd-api.md#etcdctl). Below, it is run once more without.",
     ),
     Section(
         "Without a server",
@@ -310,7 +310,7 @@ _HEAD: Final = """\
 What the clients of etcd print with a cluster of ours: every sub-command of etcdctl 3.4, and the own tests of three
 Python clients. Written by `make transcripts` from three fresh replicas with TLS; nothing here was typed by hand. Ids
 are replaced by names (`ID-r1`), ports by those of `make cluster`; the warnings of etcdctl's own log are left out.
-What is not served, and etcdctl's quirks: [etcd-api.md](../docs/etcd-api.md).
+What is not served, and etcdctl's quirks: [etcd-api.md](../docs/reference/etcd-api.md).
 
 ```
 export ETCDCTL_API=3 ETCDCTL_ENDPOINTS=https://127.0.0.1:7410,https://127.0.0.1:7420,https://127.0.0.1:7430

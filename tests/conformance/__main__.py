@@ -1,4 +1,4 @@
-"""Run the conformance tests on a new local cluster, and record the results in results.tsv and docs/conformance.md.
+"""Run the conformance tests on a new local cluster, and update results.tsv and docs/reference/conformance.md.
 
 The environment variable PATIENCE multiplies all time limits. KUBECTL names another kubectl.
 """

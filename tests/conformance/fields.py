@@ -1,4 +1,4 @@
-"""Lists the fields that our agents do not support or ignore, for docs/conformance.md.
+"""Lists the fields that our agents do not support or ignore, for docs/reference/conformance.md.
 
 To find unsupported fields, the code sets each field in an otherwise empty pod and asks ``kube.agent_support``.
 """
@@ -30,7 +30,7 @@ _CONDITIONS: Final = {
 _HEAD: Final = """## Fields
 
 The API stores every field. This table lists the fields of pods that our agents treat
-differently. [Pods](pods.md#what-pods-may-have) describes other differences from Kubernetes.
+differently. [Pods](../operating/pods.md#what-pods-may-have) describes other differences from Kubernetes.
 
 - **Needs a kubelet**: the scheduler keeps the pod away from our agents, and a FailedScheduling Event names the field.
 - **Ignored**: the pod runs, and gets a FieldsIgnored Event.

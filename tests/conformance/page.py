@@ -1,4 +1,4 @@
-"""Writes docs/conformance.md from the recorded results of behaviours and from the fields that the code supports.
+"""Writes docs/reference/conformance.md from the recorded results and from the fields that the code supports.
 
 Run ``python -m tests.conformance.page`` after a change; a test checks that the page is up to date.
 """
@@ -15,7 +15,7 @@ from tests.conformance.results import FAILED, PASSED, RUNTIMES, read_results
 
 __all__ = ["PAGE", "behaviour_tables", "page"]
 
-PAGE: Final = Path(__file__).resolve().parents[2] / "docs" / "conformance.md"
+PAGE: Final = Path(__file__).resolve().parents[2] / "docs/reference/conformance.md"
 
 _HEAD: Final = """# Conformance
 
@@ -33,7 +33,7 @@ make conformance                                       # all behaviours, with co
 ```
 
 Each run updates the rows of its behaviours. Without containers, agents run the same images as
-[processes](pods.md#processes-with-images).
+[processes](../operating/pods.md#processes-with-images).
 """  # noqa: E501
 
 

@@ -1,4 +1,4 @@
-"""Every command in the code blocks of docs/backup.md works as it is written, on the machine in its prompt."""
+"""Every command in the code blocks of docs/operating/backup.md works as it is written, on the machine in its prompt."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.e2e.machines import PATIENCE_S, Machines, machines_on
 from tests.e2e.support import REPOSITORY, wait_until
 from tests.tidy.test_docs import CODE
 
-PAGE = (REPOSITORY / "docs" / "backup.md").read_text()
+PAGE = (REPOSITORY / "docs/operating/backup.md").read_text()
 OLD, NEW = ("m1", "m2", "m3"), ("n1", "n2")
 #: The pod adds a line with its node at each start. It never runs on the first machine of a cluster.
 _OBJECTS = """

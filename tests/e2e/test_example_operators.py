@@ -17,7 +17,7 @@ from controlplane.testing.operators.faults import OperatorFault
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 ROOT = Path(__file__).parents[2]
-TUTORIAL = (ROOT / "docs" / "operator-tutorial.md").read_text()
+TUTORIAL = (ROOT / "docs/tutorials/find-an-operator-bug.md").read_text()
 BUGS = "qd operator test --apply faults/peering.yaml --apply page.yaml --patience 15s {} -- kopf run -A faults/bugs.py"
 
 

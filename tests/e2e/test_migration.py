@@ -1,4 +1,4 @@
-"""The steps of docs/migration.md, with etcd and the programs of Kubernetes."""
+"""The steps of docs/operating/migration.md, with etcd and the programs of Kubernetes."""
 
 from __future__ import annotations
 

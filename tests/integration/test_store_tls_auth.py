@@ -171,7 +171,7 @@ async def test_nobody_gets_in_without_the_right_certificates(guarded: Guarded, w
 @pytest.mark.slow
 @pytest.mark.parametrize("user", ["root", "control"])
 def test_a_replica_on_a_guarded_etcd_becomes_ready(guarded: Guarded, tmp_path: Path, user: str) -> None:
-    """The user ``control`` has exactly the permissions that docs/operations.md lists."""
+    """The user ``control`` has exactly the permissions that the manual lists for an existing etcd."""
     peer, client, metrics = (f"127.0.0.1:{free_port()}" for _ in range(3))
     folder = guarded.folder
     with (tmp_path / "log").open("wb") as log:

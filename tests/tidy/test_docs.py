@@ -10,7 +10,7 @@ import pytest
 
 from tests.tidy.sources import ROOT
 
-PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").rglob("*.md"))]
 LINK = re.compile(r"\]\(([^()\s]+)\)")
 CODE = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 #: This excludes files of users, such as `/etc/x/y.yaml` and `.quarterdeck/y.yaml`.
@@ -37,7 +37,12 @@ def test_every_link_leads_somewhere(page: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["README.md", *(f"docs/{name}.md" for name in ("architecture", "operations", "pods", "chaos"))]
+    "name",
+    [
+        "README.md",
+        "docs/internals/architecture.md",
+        *(f"docs/operating/{name}.md" for name in ("operations", "pods", "chaos")),
+    ],
 )
 def test_every_source_file_that_a_page_names_exists(name: str) -> None:
     named = set(SOURCE.findall((ROOT / name).read_text()))

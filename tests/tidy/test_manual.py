@@ -31,7 +31,8 @@ from tests.tidy.sources import ROOT, modules
 
 
 def page(name: str) -> str:
-    return (ROOT / "docs" / f"{name}.md").read_text()
+    (path,) = (ROOT / "docs").glob(f"*/{name}.md")
+    return path.read_text()
 
 
 def rows(text: str, first_header: str) -> list[list[str]]:

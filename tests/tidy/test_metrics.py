@@ -1,4 +1,4 @@
-"""docs/metrics.md lists every metric of the product with its type, and no others."""
+"""docs/reference/metrics.md lists every metric of the product with its type, and no others."""
 
 from __future__ import annotations
 
@@ -26,6 +26,6 @@ def declared() -> dict[str, str]:
 def test_the_page_of_metrics_has_them_all_with_their_types_and_no_others() -> None:
     made = declared()
     assert len(made) > 40
-    rows = ROW.findall((ROOT / "docs" / "metrics.md").read_text())
+    rows = ROW.findall((ROOT / "docs/reference/metrics.md").read_text())
     assert len(rows) == len(dict(rows))  # no metric is listed twice
     assert dict(rows) == made

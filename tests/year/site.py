@@ -1,5 +1,4 @@
-"""Machines with replicas and agents that are operated by hand, as docs/operations.md describes: with flags, `qd` and
-signals.
+"""Machines with replicas and agents that are operated by hand: with flags, `qd` and signals.
 
 This module manages the machines (network namespaces whose addresses change), their processes, and the operator's files:
 the certificates and the archive. Everything is controlled from outside, as by an operator.

@@ -7,7 +7,7 @@ An expression is compiled once and evaluated many times.
 
 The cost of an evaluation is limited in steps (``base.regex``). Otherwise a user who may create definitions could write
 ``self.all(a, self.all(b, ...))``, and the replica could not answer other requests in the meantime. This is why no
-library is used; see ``docs/dependencies.md``.
+library is used; see ``docs/internals/dependencies.md``.
 
 ``syntax`` parses the text. This module checks the types in the syntax tree (``types``) and converts the tree to Python
 functions that call each other (``evaluation``). ``functions`` describes where the functions for expressions are

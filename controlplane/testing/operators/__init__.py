@@ -1,4 +1,4 @@
-"""Finds bugs of operators by injecting faults: ``qd operator test`` and its pytest fixture (docs/operators.md).
+"""Finds bugs of operators with faults: ``qd operator test`` and its pytest fixture (docs/reference/operators.md).
 
 Start reading at ``sweep``. It runs each scenario without faults, plans the trials, and confirms what they find.
 

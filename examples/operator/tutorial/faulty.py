@@ -1,4 +1,4 @@
-"""An operator that passes every ordinary test, and has a bug. docs/operator-tutorial.md finds it."""
+"""An operator that passes every ordinary test, and has a bug. docs/tutorials/find-an-operator-bug.md finds it."""
 
 import kopf
 import kubernetes

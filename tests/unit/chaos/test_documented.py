@@ -1,4 +1,4 @@
-"""docs/chaos.md mentions every experiment and every fault."""
+"""docs/operating/chaos.md mentions every experiment and every fault."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from chaos.experiment.file import names
 from chaos.faults import REGISTRY
 from chaos.run.actions import catalogue
 
-DOCS = (Path(__file__).parents[3] / "docs" / "chaos.md").read_text()
+DOCS = (Path(__file__).parents[3] / "docs/operating/chaos.md").read_text()
 
 
 def test_every_experiment_and_fault_is_documented() -> None:

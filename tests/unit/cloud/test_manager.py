@@ -1,4 +1,4 @@
-"""The cloud controllers on a cluster in memory, with the provider from docs/cloud.md."""
+"""The cloud controllers on a cluster in memory, with the provider from docs/operating/cloud.md."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.fakes.api import FakeApi
 from tests.unit.cloud.test_node_groups import machine, waiting
 from tests.unit.controllers.objects import node, pod
 
-PAGE = Path(__file__).parents[3] / "docs" / "cloud.md"
+PAGE = Path(__file__).parents[3] / "docs/operating/cloud.md"
 ZONE = "topology.kubernetes.io/zone"
 FINALIZER = "service.kubernetes.io/load-balancer-cleanup"
 

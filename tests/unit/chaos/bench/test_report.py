@@ -15,7 +15,7 @@ from chaos.bench.context import BenchContext, Conditions
 from chaos.bench.report import page, raw_file, results, write
 from chaos.bench.stock import control_planes
 
-PAGE = Path(__file__).parents[4] / "docs" / "benchmarks.md"
+PAGE = Path(__file__).parents[4] / "docs/reference/benchmarks.md"
 
 
 @pytest.fixture

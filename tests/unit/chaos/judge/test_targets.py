@@ -24,7 +24,7 @@ def trials(name: str, *gaps_s: float) -> list[TrialReport]:
 
 
 def test_every_target_is_of_an_experiment_there_is_and_documented() -> None:
-    docs = (Path(__file__).parents[4] / "docs" / "chaos.md").read_text()
+    docs = (Path(__file__).parents[4] / "docs/operating/chaos.md").read_text()
     assert set(TARGETS) <= set(names())
     for name, targets in TARGETS.items():
         (line,) = [line for line in docs.splitlines() if line.startswith(f"| `{name}` |")]

@@ -416,7 +416,7 @@ async def test_everything_at_once_breaks_clocks_disks_processor_and_memory_too()
     assert schedule is not None
     kinds = {choice.fault for choice in schedule.faults}
     assert {"clock-step", "clock-skew", "disk-full", "disk-error", "cpu-throttle", "memory-pressure"} <= kinds
-    # This fault is excluded because it ends leases early: that is correct behaviour when a clock jumps (docs/chaos.md).
+    # This fault is excluded because it ends leases early: that is correct behaviour when a clock jumps.
     assert "monotonic-jump" not in kinds
 
 

@@ -19,7 +19,7 @@ from controlplane.testing.operators.samples import finishing_scenario, usual_sce
 from controlplane.testing.operators.scenario import Scenario, ScenarioStep, read_scenario
 from tests.unit.testing.operators.support import EXAMPLES, PAGE, call, run, small_operator, state
 
-MANUAL = (EXAMPLES.parents[1] / "docs" / "operators.md").read_text()
+MANUAL = (EXAMPLES.parents[1] / "docs/reference/operators.md").read_text()
 
 
 def scenario_in(folder: Path, text: str) -> Scenario:
