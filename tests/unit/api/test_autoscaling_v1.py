@@ -22,7 +22,7 @@ def scaler(version: str, spec: dict[str, Any], status: dict[str, Any] | None = N
     return made
 
 
-def test_the_share_of_processor_time_is_the_same_in_both() -> None:
+def test_the_cpu_utilization_target_is_the_same_in_both_versions() -> None:
     old = scaler("v1", {"scaleTargetRef": TARGET, "maxReplicas": 9, "targetCPUUtilizationPercentage": 70})
     stored = to_v2(old)
     assert stored.api_version == "autoscaling/v2"
@@ -31,7 +31,7 @@ def test_the_share_of_processor_time_is_the_same_in_both() -> None:
     assert to_values(from_v2(stored)) == to_values(old)
 
 
-def test_what_the_old_version_does_not_know_survives_a_change_in_it() -> None:
+def test_fields_that_v1_lacks_survive_an_update_through_v1() -> None:
     spec = {"scaleTargetRef": TARGET, "maxReplicas": 9, "metrics": [MEMORY], "behavior": PACE}
     old = from_v2(scaler("v2", spec))
     values = fields_of(old)
@@ -43,7 +43,7 @@ def test_what_the_old_version_does_not_know_survives_a_change_in_it() -> None:
     assert not changed.metadata.annotations
 
 
-def test_the_present_share_is_in_the_old_status() -> None:
+def test_the_current_cpu_utilization_is_in_the_v1_status() -> None:
     current = {"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": 42}}}
     made = from_v2(scaler("v2", {"maxReplicas": 1}, {"currentReplicas": 1, "currentMetrics": [current]}))
     assert fields_of(made)["status"] == {"currentReplicas": 1, "currentCPUUtilizationPercentage": 42}

@@ -75,7 +75,7 @@ ADDRESSES = [{"ip": "1.2.3.4"}, {"hostname": "a-long-name.elb.example.com"}]
          ["a", "v", "n", False]),
     ],
 )  # fmt: skip
-def test_the_cells_of_a_kind(kind: str, values: dict[str, Any], cells: list[Any]) -> None:
+def test_a_kind_has_the_expected_table_cells(kind: str, values: dict[str, Any], cells: list[Any]) -> None:
     columns = next(one.columns for one in BUILT_IN if one.kind == kind)
     assert [column.read(values) for column in columns or () if column.name != "Age"] == cells
 
@@ -110,7 +110,7 @@ def test_a_slice_names_ports_without_a_number() -> None:
     assert columns_of("endpointslices").cells(made, 0, wide=False)[2:4] == ["80,web,*", "<unset>"]
 
 
-def test_a_long_list_is_cut() -> None:
+def test_a_long_list_is_truncated() -> None:
     assert some_of(["a", "b", "c"]) == "a,b,c"
     assert some_of(["a", "b", "c", "d", "e"]) == "a,b,c + 2 more..."
 

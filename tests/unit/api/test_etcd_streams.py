@@ -28,7 +28,7 @@ class Watching(rpc_pb2_grpc.WatchServicer):
         yield etcd.WatchResponse(watch_id=2)
 
 
-async def test_a_stream_ends_when_its_caller_may_no_more(tmp_path: Path) -> None:
+async def test_a_stream_ends_when_its_caller_loses_permission(tmp_path: Path) -> None:
     """Regression: the stream still sent every change of every Secret."""
     gate = Gate(tmp_path)
     await gate.cluster.start()

@@ -14,7 +14,7 @@ from tests.unit.etcd.fakes import FakeContext, Replica
 
 
 @pytest.mark.parametrize("enabled", [False, True])
-async def test_with_authentication_on_nobody_unknown_gets_a_snapshot(enabled: bool) -> None:
+async def test_with_authentication_on_an_anonymous_caller_gets_no_snapshot(enabled: bool) -> None:
     """Regression: without TLS, anybody could read the whole state, including password hashes."""
     replica = Replica()
     if enabled:

@@ -87,7 +87,7 @@ async def test_an_invalid_template_is_refused(values: dict[str, Any], said: str)
 
 
 @pytest.mark.parametrize("size", ["much", "-1"])
-async def test_a_size_that_is_none_is_refused_from_every_client(size: str) -> None:
+async def test_an_invalid_size_limit_is_refused(size: str) -> None:
     cluster = await Cluster().start()
     made = pod("a")
     made.spec.volumes.add(name="v").volumeSource.emptyDir.sizeLimit.string = size
@@ -95,7 +95,7 @@ async def test_a_size_that_is_none_is_refused_from_every_client(size: str) -> No
         await cluster.create(made)
 
 
-async def test_names_of_a_pod_and_its_resolver_are_served() -> None:
+async def test_host_names_aliases_and_dns_settings_of_a_pod_are_accepted_without_warnings() -> None:
     cluster = await Cluster().start()
     alias, config = (
         {"ip": "10.0.0.1", "hostnames": ["db.example"]},
@@ -135,7 +135,7 @@ async def stored_by_an_older_version(cluster: Cluster) -> Any:
     return await cluster.get("deployments", "web")
 
 
-async def test_a_stored_object_that_would_now_be_refused_can_be_changed_otherwise() -> None:
+async def test_a_stored_object_that_is_now_invalid_can_still_be_updated_in_other_fields() -> None:
     cluster = await Cluster().start()
     stored = await stored_by_an_older_version(cluster)
     stored.status.replicas = 3

@@ -55,7 +55,7 @@ async def test_a_bound_pod_loses_its_nomination_and_gets_the_zone_if_it_reads_it
     assert not bound.status.nominatedNodeName
 
 
-async def test_each_pod_fails_for_its_own_reason(cluster: Cluster) -> None:
+async def test_each_failed_binding_has_its_own_reason(cluster: Cluster) -> None:
     made = await cluster.create(pod("ok"))
     await cluster.create(pod("taken", node="n2"))
     leaving = pod("leaving")
@@ -89,7 +89,7 @@ async def test_a_pod_is_bound_once(cluster: Cluster) -> None:
     assert await bind(cluster, binding("a", (await cluster.get("pods", "a")).spec.nodeName)) == ["bound"]
 
 
-async def test_a_pod_changed_while_it_is_bound_is_bound_on_its_new_state(cluster: Cluster) -> None:
+async def test_a_pod_that_changes_during_its_binding_is_bound_in_its_new_state(cluster: Cluster) -> None:
     await cluster.create(pod("a"))
     bound, _ = await asyncio.gather(
         bind(cluster, binding("a")), cluster.patch("pods", "a", {"metadata": {"labels": {"x": "y"}}})

@@ -76,7 +76,9 @@ async def test_a_generated_name_is_new_each_time(cluster: Cluster) -> None:
         ("a" * 254, "default", "must be no more than 253 characters"),
     ],
 )
-async def test_a_bad_name_says_what_a_good_one_is(cluster: Cluster, name: str, namespace: str, said: str) -> None:
+async def test_an_invalid_name_is_refused_with_the_allowed_form(
+    cluster: Cluster, name: str, namespace: str, said: str
+) -> None:
     with pytest.raises(InvalidError) as caught:
         await cluster.create(config_map(name, namespace=namespace))
     assert said in caught.value.message
@@ -94,13 +96,13 @@ async def test_an_object_needs_its_namespace(cluster: Cluster) -> None:
         await cluster.create(config_map("a", namespace="nowhere"))
 
 
-async def test_a_config_map_has_a_megabyte_of_data(cluster: Cluster) -> None:
+async def test_a_config_map_holds_at_most_a_megabyte_of_data(cluster: Cluster) -> None:
     await cluster.create(config_map("fits", blob="x" * MIB))
     with pytest.raises(InvalidError, match=r"\[\]: Too long: may not be more than 1048576 bytes"):
         await cluster.create(config_map("big", blob="x" * MIB, more="x"))
 
 
-async def test_an_empty_request_or_unknown_resource_names_what_there_is(cluster: Cluster) -> None:
+async def test_the_error_for_an_empty_request_or_unknown_resource_lists_the_choices(cluster: Cluster) -> None:
     with pytest.raises(ApiError, match="the object is empty: set one of namespace, node, pod"):
         await cluster.api.create(api_pb2.CreateRequest())
     with pytest.raises(ApiError, match="doesn't have a resource type 'pod'; it has: namespaces, nodes, pods"):
@@ -109,7 +111,7 @@ async def test_an_empty_request_or_unknown_resource_names_what_there_is(cluster:
         await cluster.get("pods", "a", namespace="")
 
 
-async def test_a_missing_object_is_not_found_by_kubernetes_words(cluster: Cluster) -> None:
+async def test_a_missing_object_gives_the_not_found_message_of_kubernetes(cluster: Cluster) -> None:
     with pytest.raises(NotFoundError, match='pods "x" not found') as caught:
         await cluster.get("pods", "x")
     assert caught.value.reason == "NotFound"
@@ -141,7 +143,7 @@ async def test_an_update_on_an_old_version_is_a_conflict(cluster: Cluster) -> No
     assert (await cluster.get("configmaps", "c")).data["k"] == "2"
 
 
-async def test_an_update_without_a_version_takes_the_present_one(cluster: Cluster) -> None:
+async def test_an_update_without_a_version_uses_the_current_one(cluster: Cluster) -> None:
     made = await cluster.create(config_map("c", k="1"))
     asked = config_map("c", k="2")
     updated = await cluster.update(asked)
@@ -150,7 +152,7 @@ async def test_an_update_without_a_version_takes_the_present_one(cluster: Cluste
     assert updated.metadata.creationTimestamp == made.metadata.creationTimestamp
 
 
-async def test_kinds_that_need_one_are_not_updated_without_a_version(cluster: Cluster) -> None:
+async def test_some_kinds_refuse_an_update_without_a_version(cluster: Cluster) -> None:
     """Regression: there could be two leaders, because each client that elects by a Lease took the Lease without having
     read its holder."""
     lease = api_pb2.Unstructured(api_version="coordination.k8s.io/v1", kind="Lease")
@@ -172,7 +174,7 @@ async def test_kinds_that_need_one_are_not_updated_without_a_version(cluster: Cl
         await cluster.update(lease)
 
 
-async def test_updates_need_a_version_where_those_of_kubernetes_do() -> None:
+async def test_the_same_kinds_as_in_kubernetes_need_a_version_for_updates() -> None:
     assert all(kind.versioned_updates for kind in kinds_of(await created(definition())))
     assert {kind.resource for kind in BUILT_IN if kind.versioned_updates} == {
         "csidrivers", "csinodes", "csistoragecapacities", "customresourcedefinitions", "leases",
@@ -183,7 +185,7 @@ async def test_updates_need_a_version_where_those_of_kubernetes_do() -> None:
     }  # fmt: skip
 
 
-async def test_a_replaced_object_is_a_conflict_by_its_uid(cluster: Cluster) -> None:
+async def test_an_update_with_the_uid_of_a_replaced_object_is_a_conflict(cluster: Cluster) -> None:
     made = await cluster.create(config_map("c"))
     await cluster.delete("configmaps", "c")
     await cluster.create(config_map("c"))
@@ -203,7 +205,7 @@ async def test_generation_counts_changes_of_the_spec_alone(cluster: Cluster) -> 
     assert made.metadata.generation == 2
 
 
-async def test_an_update_leaves_the_status_and_a_status_update_the_rest(cluster: Cluster) -> None:
+async def test_an_update_ignores_the_status_and_a_status_update_ignores_the_spec(cluster: Cluster) -> None:
     made = await cluster.create(deployment())
     made.status.replicas = 3
     made.spec.replicas = 7
@@ -218,7 +220,7 @@ async def test_an_update_leaves_the_status_and_a_status_update_the_rest(cluster:
     assert (after_update.status.replicas, after_update.spec.replicas) == (3, 2)
 
 
-async def test_a_write_of_the_status_takes_the_metadata_that_kubernetes_takes(cluster: Cluster) -> None:
+async def test_a_status_update_changes_the_same_metadata_as_in_kubernetes(cluster: Cluster) -> None:
     """Regression: ``kubectl patch --subresource=status`` changed no annotation."""
     await cluster.create(deployment())
     meta = {"annotations": {"a": "b"}, "labels": {"c": "d"}, "finalizers": ["example.com/x"]}
@@ -270,7 +272,7 @@ async def test_an_object_with_its_empty_fields_written_out_is_no_change(cluster:
     assert (await cluster.update(written_out)).spec.template.spec.terminationGracePeriodSeconds == 0
 
 
-async def test_a_pod_with_its_empty_fields_written_out_may_change_what_pods_may(cluster: Cluster) -> None:
+async def test_explicit_empty_fields_do_not_count_as_a_change_of_a_pod_spec(cluster: Cluster) -> None:
     """Regression: the update was refused with "pod updates may not change fields other than the image"."""
     made = await cluster.create(pod("a"))
     made.spec.nodeName = made.spec.containers[0].workingDir = made.status.message = ""
@@ -279,7 +281,7 @@ async def test_a_pod_with_its_empty_fields_written_out_may_change_what_pods_may(
     assert (await cluster.update(made)).spec.containers[0].image == "host:2"
 
 
-async def test_a_pod_does_not_become_the_picture_of_a_static_one_by_an_annotation(cluster: Cluster) -> None:
+async def test_an_update_cannot_add_or_remove_the_mirror_pod_annotation(cluster: Cluster) -> None:
     """Regression: the node ended such a pod, because none of the node's manifest files contained it."""
     made = await cluster.create(pod("a"))
     made.metadata.annotations["kubernetes.io/config.mirror"] = "x"
@@ -300,7 +302,7 @@ async def test_a_selector_never_changes(cluster: Cluster) -> None:
         await cluster.update(made)
 
 
-async def test_bootstrap_is_idempotent_and_gives_the_standing_namespaces(cluster: Cluster) -> None:
+async def test_bootstrap_is_idempotent_and_creates_the_system_namespaces(cluster: Cluster) -> None:
     await cluster.api.bootstrap()
     assert await cluster.names("namespaces") == ["default", "kube-node-lease", "kube-public", "kube-system"]
     made: Namespace = await cluster.get("namespaces", "default", "")
@@ -308,7 +310,7 @@ async def test_bootstrap_is_idempotent_and_gives_the_standing_namespaces(cluster
     assert made.metadata.labels["kubernetes.io/metadata.name"] == "default"
 
 
-async def test_what_lies_under_a_key_but_is_no_object_is_named(cluster: Cluster) -> None:
+async def test_a_value_that_is_not_an_object_gives_an_error_with_its_key(cluster: Cluster) -> None:
     await cluster.put_raw(b"/registry/configmaps/default/odd", b"garbage")
     with pytest.raises(ApiError, match="stored at /registry/configmaps/default/odd is no ConfigMap") as caught:
         await cluster.get("configmaps", "odd")

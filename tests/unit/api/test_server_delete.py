@@ -17,7 +17,7 @@ async def cluster() -> Cluster:
     return await Cluster().start()
 
 
-async def test_an_object_nothing_holds_goes_at_once(cluster: Cluster) -> None:
+async def test_an_object_without_finalizers_is_deleted_at_once(cluster: Cluster) -> None:
     made = await cluster.create(config_map("c", k="1"))
     last = await cluster.delete("configmaps", "c")
     assert (last.metadata.uid, last.data["k"]) == (made.metadata.uid, "1")
@@ -25,7 +25,7 @@ async def test_an_object_nothing_holds_goes_at_once(cluster: Cluster) -> None:
     assert not await cluster.exists("configmaps", "c")
 
 
-async def test_an_unbound_pod_goes_at_once(cluster: Cluster) -> None:
+async def test_an_unbound_pod_is_deleted_at_once(cluster: Cluster) -> None:
     await cluster.create(pod("a"))
     await cluster.delete("pods", "a")
     assert not await cluster.exists("pods", "a")
@@ -63,7 +63,7 @@ async def test_without_grace_a_pod_of_a_stateful_set_still_waits_for_its_node(
         assert not await cluster.exists("pods", "a-0")
 
 
-async def test_a_finished_pod_goes_at_once(cluster: Cluster) -> None:
+async def test_a_finished_pod_is_deleted_at_once(cluster: Cluster) -> None:
     made = await cluster.create(pod("a", node="n1"))
     made.status.phase = "Succeeded"
     await cluster.update_status(made)
@@ -117,7 +117,7 @@ async def test_a_running_pod_with_finalizers_waits_for_both(cluster: Cluster) ->
     assert not await cluster.exists("pods", "a")
 
 
-async def test_no_finalizer_can_be_added_to_what_is_being_deleted(cluster: Cluster) -> None:
+async def test_no_finalizer_can_be_added_to_an_object_that_is_being_deleted(cluster: Cluster) -> None:
     asked = config_map("c")
     asked.metadata.finalizers.append("example.com/a")
     await cluster.create(asked)
@@ -131,7 +131,7 @@ async def test_no_finalizer_can_be_added_to_what_is_being_deleted(cluster: Clust
     ("policy", "finalizers"),
     [("Foreground", ["foregroundDeletion"]), ("Orphan", ["orphan"])],
 )
-async def test_propagation_is_a_finalizer_for_the_garbage_collector(
+async def test_the_propagation_policy_becomes_a_finalizer_for_the_garbage_collector(
     cluster: Cluster, policy: str, finalizers: list[str]
 ) -> None:
     await cluster.create(config_map("c"))
@@ -142,7 +142,7 @@ async def test_propagation_is_a_finalizer_for_the_garbage_collector(
     assert not await cluster.exists("configmaps", "c")
 
 
-async def test_wrong_options_say_what_is_allowed(cluster: Cluster) -> None:
+async def test_invalid_options_are_refused_with_the_allowed_values(cluster: Cluster) -> None:
     await cluster.create(config_map("c"))
     with pytest.raises(ApiError, match=r'"Sideways": supported values: Background, Foreground, Orphan'):
         await cluster.delete("configmaps", "c", propagation_policy="Sideways")
@@ -189,7 +189,7 @@ async def test_a_namespace_terminates_until_its_controller_has_emptied_it(cluste
     assert await cluster.names("namespaces") == ["default", "kube-node-lease", "kube-public", "kube-system"]
 
 
-async def test_the_standing_namespaces_stay(cluster: Cluster) -> None:
+async def test_the_system_namespaces_cannot_be_deleted(cluster: Cluster) -> None:
     with pytest.raises(ApiError, match="this namespace may not be deleted") as caught:
         await cluster.delete("namespaces", "default", "")
     assert caught.value.reason == "Forbidden"
@@ -203,7 +203,7 @@ async def test_an_eviction_is_a_graceful_delete(cluster: Cluster) -> None:
     assert said == [("True", "EvictionByEvictionAPI", "Eviction API: evicting")]
 
 
-async def test_clients_do_not_say_that_the_control_plane_disrupts_a_pod(cluster: Cluster) -> None:
+async def test_only_the_control_plane_may_delete_a_pod_with_a_disruption_reason(cluster: Cluster) -> None:
     await cluster.create(pod("a"))
     deletion = api_pb2.DeleteRequest(
         resource="pods", namespace="default", name="a", disruption=api_pb2.Disruption(reason="DeletionByPodGC")

@@ -38,7 +38,7 @@ async def test_a_list_has_every_object_with_its_own_version(cluster: Cluster) ->
     assert names(await page(cluster, namespace="kube")) == []
 
 
-async def test_pages_are_of_one_moment_whatever_is_written_between(cluster: Cluster) -> None:
+async def test_pages_show_one_revision_despite_concurrent_writes(cluster: Cluster) -> None:
     for name in "abcde":
         await cluster.create(config_map(name))
     first = await page(cluster, limit=2)
@@ -69,7 +69,7 @@ async def test_pages_with_a_selector_are_full(cluster: Cluster) -> None:
     assert found == ["c00", "c02", "c04", "c06", "c08", "c10"]
 
 
-async def test_a_list_longer_than_a_chunk_is_whole(cluster: Cluster) -> None:
+async def test_a_list_longer_than_a_chunk_is_complete(cluster: Cluster) -> None:
     for index in range(LIST_PAGE_MAX + 3):
         await cluster.create(config_map(f"c{index:04}"))
     assert len((await page(cluster)).items) == LIST_PAGE_MAX + 3
@@ -88,7 +88,7 @@ async def test_a_token_of_compacted_history_is_expired(cluster: Cluster) -> None
     assert (names(rest), rest.resource_version) == (["b", "c", "d"], str(cluster.kv.revision))
 
 
-async def test_a_list_can_be_read_as_it_was(cluster: Cluster) -> None:
+async def test_a_list_can_be_read_at_an_earlier_revision(cluster: Cluster) -> None:
     for name in "abc":
         made = await cluster.create(config_map(name))
     await cluster.delete("configmaps", "a")
@@ -165,7 +165,7 @@ async def test_field_selectors_select_by_the_kinds_fields(cluster: Cluster) -> N
     assert await cluster.names("events", field_selector="involvedObject.name=b") == []
 
 
-async def test_a_field_that_cannot_be_selected_names_those_that_can(cluster: Cluster) -> None:
+async def test_an_unsupported_field_selector_is_refused_with_the_supported_fields(cluster: Cluster) -> None:
     with pytest.raises(ApiError, match=r'not supported for pods: "spec.image"; supported: .*spec.nodeName'):
         await cluster.names("pods", field_selector="spec.image=x")
     with pytest.raises(ApiError, match="is not of the form path=value"):

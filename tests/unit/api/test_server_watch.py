@@ -51,7 +51,7 @@ async def watch(cluster: Cluster, resource: str = "configmaps", **request: Any) 
         yield Events(events)
 
 
-async def test_a_new_watch_tells_what_is_there_then_what_changes(cluster: Cluster) -> None:
+async def test_a_new_watch_sends_the_existing_objects_and_then_the_changes(cluster: Cluster) -> None:
     made = await cluster.create(config_map("a"))
     async with watch(cluster) as events:
         first = await events.event()
@@ -87,7 +87,7 @@ async def test_a_list_and_a_watch_from_it_miss_nothing(cluster: Cluster) -> None
         assert await events.take(1) == ["ADDED b"]
 
 
-async def test_the_last_state_comes_with_the_deletions_revision(cluster: Cluster) -> None:
+async def test_a_deletion_event_has_the_last_state_and_the_revision_of_the_deletion(cluster: Cluster) -> None:
     made = await cluster.create(config_map("a", k="v"))
     await cluster.delete("configmaps", "a")
     async with watch(cluster, resource_version=made.metadata.resourceVersion) as events:
@@ -150,7 +150,7 @@ async def test_a_deletion_whose_last_state_is_compacted_keeps_the_name(cluster: 
     assert event.object.config_map.metadata.namespace == "default"
 
 
-async def test_bookmarks_come_to_an_idle_watch_that_asks(cluster: Cluster) -> None:
+async def test_an_idle_watch_gets_bookmarks_on_request(cluster: Cluster) -> None:
     async with watch(cluster, resource_version=str(cluster.kv.revision), bookmarks=True) as events:
         waiting = asyncio.create_task(events.event())
         await asyncio.sleep(0)
@@ -163,13 +163,13 @@ async def test_bookmarks_come_to_an_idle_watch_that_asks(cluster: Cluster) -> No
 
 
 @pytest.mark.parametrize("version", ["x", "-1", "1.0", "9" * 30])
-async def test_a_version_that_is_none_is_refused(cluster: Cluster, version: str) -> None:
+async def test_an_invalid_resource_version_is_refused(cluster: Cluster, version: str) -> None:
     with pytest.raises(ApiError, match="resource_version: Invalid value"):
         async with watch(cluster, resource_version=version):
             raise AssertionError("the watch is open")
 
 
-async def test_what_all_watches_of_a_kind_are_told_is_made_once(cluster: Cluster) -> None:
+async def test_an_event_is_built_once_for_all_watches_of_a_kind(cluster: Cluster) -> None:
     asked = api_pb2.WatchRequest(resource="configmaps", namespace="default", resource_version=str(cluster.kv.revision))
     async with cluster.api.watch_bytes(asked) as one, cluster.api.watch_bytes(asked) as other:
         first, second = asyncio.ensure_future(anext(one)), asyncio.ensure_future(anext(other))
@@ -180,9 +180,7 @@ async def test_what_all_watches_of_a_kind_are_told_is_made_once(cluster: Cluster
         assert api_pb2.WatchEvent.FromString(await first).object.config_map.metadata.name == "x"
 
 
-async def test_what_a_watch_catches_up_on_is_not_kept_for_others(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_events_replayed_for_one_watch_are_not_cached(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A watch that catches up gets events of its own, so a cached one would never be used again. Each cached event
     keeps its whole response in memory."""
     kept = ByteLimitedCache[Any](1 << 20)

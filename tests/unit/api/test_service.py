@@ -58,7 +58,7 @@ async def wire() -> AsyncIterator[Wire]:
     await server.stop(None)
 
 
-async def test_a_write_is_told_where_the_log_is_before_it_is_proposed(wire: Wire) -> None:
+async def test_a_write_is_told_the_log_index_before_it_is_proposed(wire: Wire) -> None:
     options = api_pb2.WriteOptions(request_id=b"0123456789abcdef")
     call = wire.stub.Create(api_pb2.CreateRequest(object=api_pb2.Object(config_map=config_map("a")), options=options))
     before = dict(await call.initial_metadata())
@@ -66,7 +66,7 @@ async def test_a_write_is_told_where_the_log_is_before_it_is_proposed(wire: Wire
     assert before["qd-log-index"] == "41"
 
 
-async def test_what_is_written_is_read_listed_and_watched(wire: Wire) -> None:
+async def test_a_written_object_can_be_read_listed_and_watched(wire: Wire) -> None:
     made = await wire.stub.Create(api_pb2.CreateRequest(object=api_pb2.Object(config_map=config_map("a", k="v"))))
     got = await wire.stub.Get(api_pb2.GetRequest(resource="configmaps", namespace="default", name="a"))
     listed = await wire.stub.List(api_pb2.ListRequest(resource="configmaps"))
@@ -79,7 +79,7 @@ async def test_what_is_written_is_read_listed_and_watched(wire: Wire) -> None:
     watch.cancel()
 
 
-async def test_an_open_watch_says_so_before_its_first_event(wire: Wire) -> None:
+async def test_a_watch_confirms_that_it_is_open_before_its_first_event(wire: Wire) -> None:
     watch = wire.stub.Watch(api_pb2.WatchRequest(resource="pods", resource_version=str(wire.cluster.kv.revision)))
     await asyncio.wait_for(watch.initial_metadata(), 60)
     watch.cancel()
@@ -105,7 +105,7 @@ async def test_an_error_carries_its_reason_and_fields(wire: Wire) -> None:
     assert not seen.unknown_outcome
 
 
-async def test_an_error_with_very_much_to_say_still_arrives(wire: Wire) -> None:
+async def test_a_very_large_error_still_reaches_the_client(wire: Wire) -> None:
     bad = pod("a")
     bad.metadata.labels.update({f"{'x' * 200}é{i}": "y" for i in range(200)})
     error = await wire.refused(wire.stub.Create(api_pb2.CreateRequest(object=api_pb2.Object(pod=bad))))
@@ -149,7 +149,7 @@ async def test_logs_come_from_the_pods_node(wire: Wire) -> None:
         assert said in (error.details() or "")
 
 
-async def test_renewals_of_a_lease_are_no_news_in_the_record(wire: Wire, caplog: pytest.LogCaptureFixture) -> None:
+async def test_lease_renewals_are_audited_only_at_debug_level(wire: Wire, caplog: pytest.LogCaptureFixture) -> None:
     """Regression: an open console page wrote ten lines a second into the audit log."""
     caplog.set_level(logging.DEBUG, "quarterdeck.audit")
     lease = api_pb2.Unstructured(api_version="coordination.k8s.io/v1", kind="Lease")
@@ -186,7 +186,7 @@ async def test_requests_are_counted_with_known_names_only(wire: Wire) -> None:
     assert count("", "404") == invented + 1
 
 
-async def test_each_write_from_outside_is_one_line_with_who_made_it(
+async def test_each_external_write_is_one_audit_line_with_its_caller(
     wire: Wire, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Regression: nobody could find out who had deleted a Deployment."""

@@ -72,7 +72,7 @@ async def test_a_retried_json_patch_that_adds_to_a_list_adds_once(cluster: Clust
     assert again == await cluster.get("configmaps", "c")
 
 
-async def test_a_write_that_never_left_says_so(cluster: Cluster) -> None:
+async def test_a_write_that_was_never_sent_is_reported_as_not_applied(cluster: Cluster) -> None:
     cluster.raft.fail_next()
     with pytest.raises(UnavailableError) as caught:
         await cluster.create(config_map("c"))
@@ -156,7 +156,7 @@ async def test_the_generation_is_not_lost_in_a_retried_update(cluster: Cluster) 
     assert (await cluster.update(made, request_id=RID)).metadata.generation == 2
 
 
-async def test_a_request_id_used_again_for_another_object_writes_that_one_too(cluster: Cluster) -> None:
+async def test_a_request_id_reused_for_another_object_also_writes_that_object(cluster: Cluster) -> None:
     await cluster.create(config_map("one"), request_id=RID)
     await cluster.create(config_map("two"), request_id=RID)
     assert (await cluster.get("configmaps", "two")).metadata.name == "two"

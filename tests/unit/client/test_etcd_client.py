@@ -49,7 +49,7 @@ def connect(
     )
 
 
-async def test_an_acknowledged_write_has_its_revision_and_who_said_so(start: Start) -> None:
+async def test_an_acknowledged_write_has_its_revision_and_the_replica_that_answered(start: Start) -> None:
     replica = await start()
     async with connect(replica) as client:
         outcome = await client.put(b"k", b"v")
@@ -65,7 +65,7 @@ async def test_a_refused_write_failed_and_is_not_repeated(start: Start) -> None:
     assert len(replica.requests) == 1
 
 
-async def test_a_write_of_unknown_fate_is_repeated_elsewhere_under_the_same_id(start: Start) -> None:
+async def test_a_write_with_an_unknown_outcome_is_retried_on_another_replica_with_the_same_id(start: Start) -> None:
     first, second = await start(unavailable(unknown=True)), await start()
     async with connect(first, second) as client:
         assert isinstance(await client.put(b"k", b"v"), Acknowledged)
@@ -75,7 +75,7 @@ async def test_a_write_of_unknown_fate_is_repeated_elsewhere_under_the_same_id(s
     assert all(len(i) == 32 and int(i, 16) >= 0 for i in ids)
 
 
-async def test_a_retry_elsewhere_says_how_old_the_write_is(start: Start) -> None:
+async def test_a_retry_on_another_replica_carries_the_log_index_of_the_first_attempt(start: Start) -> None:
     first, second = await start(0.0, unavailable(unknown=True)), await start(unavailable(unknown=True))
     first.log_index, second.log_index = 100, 900
     async with connect(first, second) as client:
@@ -86,7 +86,7 @@ async def test_a_retry_elsewhere_says_how_old_the_write_is(start: Start) -> None
     assert [m.get("qd-log-index") for m in second.metadata] == ["500"]
 
 
-async def test_a_retry_says_how_old_a_write_is_that_a_replica_never_answered(start: Start) -> None:
+async def test_a_retry_carries_the_log_index_even_if_the_first_replica_never_answered(start: Start) -> None:
     # on a busy machine, the first replica's log index may arrive later than this
     for attempt_timeout_ms in (200, 2_000, 20_000):
         first, second = await start(3_600.0), await start()
@@ -99,7 +99,7 @@ async def test_a_retry_says_how_old_a_write_is_that_a_replica_never_answered(sta
     assert told == ["500"]
 
 
-async def test_a_retry_whose_first_replica_said_nothing_names_what_was_heard_before(start: Start) -> None:
+async def test_a_retry_carries_an_earlier_log_index_if_the_first_replica_sent_none(start: Start) -> None:
     first, second = await start(0.0, unavailable(unknown=True)), await start()
     first.log_index = 100
     async with connect(first, second) as client:
@@ -109,7 +109,7 @@ async def test_a_retry_whose_first_replica_said_nothing_names_what_was_heard_bef
     assert [m.get("qd-log-index") for m in second.metadata] == ["100"]
 
 
-async def test_without_retries_an_unknown_fate_is_the_outcome(start: Start) -> None:
+async def test_without_retries_an_unknown_outcome_is_returned(start: Start) -> None:
     first, second = await start(unavailable(unknown=True)), await start()
     async with connect(first, second, retry_writes=False) as client:
         outcome = await client.put(b"k", b"v")
@@ -117,14 +117,14 @@ async def test_without_retries_an_unknown_fate_is_the_outcome(start: Start) -> N
     assert second.requests == []
 
 
-async def test_without_retries_a_write_that_surely_did_not_happen_is_still_tried_elsewhere(start: Start) -> None:
+async def test_without_retries_a_write_that_certainly_failed_is_still_tried_on_another_replica(start: Start) -> None:
     first, second = await start(unavailable(unknown=False)), await start()
     async with connect(first, second, retry_writes=False) as client:
         assert isinstance(await client.put(b"k", b"v"), Acknowledged)
 
 
 @pytest.mark.parametrize("unknown", [False, True])
-async def test_when_the_time_is_up_the_outcome_is_as_sure_as_the_attempts_were(start: Start, unknown: bool) -> None:
+async def test_after_a_timeout_the_outcome_is_unknown_only_if_an_attempt_was(start: Start, unknown: bool) -> None:
     replica = await start(
         *[unavailable(unknown=False)] * 3, unavailable(unknown=unknown), *[unavailable(unknown=False)] * 999
     )
@@ -133,7 +133,7 @@ async def test_when_the_time_is_up_the_outcome_is_as_sure_as_the_attempts_were(s
     assert isinstance(outcome, Unknown if unknown else Failed)
 
 
-async def test_a_refusal_after_an_unknown_fate_does_not_make_it_known(start: Start) -> None:
+async def test_a_refusal_after_an_unknown_outcome_leaves_the_outcome_unknown(start: Start) -> None:
     replica = await start(
         unavailable(unknown=True), StatusError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
     )
@@ -142,7 +142,7 @@ async def test_a_refusal_after_an_unknown_fate_does_not_make_it_known(start: Sta
     assert isinstance(outcome, Unknown)
 
 
-async def test_reads_go_on_to_the_next_replica(start: Start) -> None:
+async def test_reads_fail_over_to_the_next_replica(start: Start) -> None:
     first, second = await start(unavailable(unknown=False)), await start()
     async with connect(first, second) as client:
         assert await client.get(b"k") is None
@@ -168,11 +168,11 @@ async def test_status_of_a_replica_that_is_gone_raises_at_once(start: Start) -> 
 @pytest.mark.parametrize(
     ("prefix", "end"), [(b"a", b"b"), (b"a\xff", b"b"), (b"ab", b"ac"), (b"\xff", b"\0"), (b"", b"\0")]
 )
-def test_the_end_of_a_prefix(prefix: bytes, end: bytes) -> None:
+def test_the_range_end_of_a_prefix_is_computed(prefix: bytes, end: bytes) -> None:
     assert prefix_end(prefix) == end
 
 
-async def test_a_grant_of_unknown_fate_is_repeated_under_the_same_lease_and_id(start: Start) -> None:
+async def test_a_grant_with_an_unknown_outcome_is_retried_with_the_same_lease_and_request_id(start: Start) -> None:
     first, second = await start(unavailable(unknown=True)), await start()
     async with connect(first, second) as client:
         outcome = await client.lease_grant(77, 5)
@@ -182,7 +182,7 @@ async def test_a_grant_of_unknown_fate_is_repeated_under_the_same_lease_and_id(s
     assert first.metadata[0]["qd-request-id"] == second.metadata[0]["qd-request-id"]
 
 
-async def test_a_lease_is_renewed_once_and_a_failure_leaves_it_open_whether_it_was(start: Start) -> None:
+async def test_a_renewal_is_not_retried_and_its_failure_has_an_unknown_outcome(start: Start) -> None:
     replica = await start(0.0, unavailable(unknown=True))
     async with connect(replica) as client:
         assert (await client.lease_keep_alive(77)).TTL == 9
@@ -192,7 +192,7 @@ async def test_a_lease_is_renewed_once_and_a_failure_leaves_it_open_whether_it_w
     assert len(replica.requests) == 2
 
 
-async def test_progress_is_asked_for_on_the_stream_of_the_watch_and_refused_when_that_is_over(start: Start) -> None:
+async def test_a_progress_request_fails_once_the_watch_stream_has_ended(start: Start) -> None:
     replica = await start()
     async with connect(replica) as client, client.watch(b"k", prev_kv=True) as stream:
         responses = aiter(stream)

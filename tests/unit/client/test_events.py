@@ -32,7 +32,7 @@ def recorder(api: FakeApi, clock: ManualClock) -> EventRecorder:
     return EventRecorder(api, "scheduler", host="r1", clock=clock, rand=SeededRand(1))
 
 
-async def test_an_event_says_what_about_which_object_and_who_says_it(api: FakeApi, recorder: EventRecorder) -> None:
+async def test_an_event_names_its_object_reason_message_and_source(api: FakeApi, recorder: EventRecorder) -> None:
     recorder.event(pod("web", 5, uid="u1"), "Warning", "FailedScheduling", "no node fits")
     await recorder.flush()
     [event] = api.all(Event)
@@ -51,7 +51,7 @@ async def test_an_event_says_what_about_which_object_and_who_says_it(api: FakeAp
     assert event.firstTimestamp.seconds == 1_700_000_000
 
 
-async def test_the_same_again_counts_up_on_one_object(
+async def test_a_repeated_event_increases_the_count_of_one_object(
     api: FakeApi, clock: ManualClock, recorder: EventRecorder
 ) -> None:
     for _ in range(3):
@@ -72,7 +72,7 @@ async def minutes(clock: ManualClock, count: int) -> None:
         await settle()
 
 
-async def test_what_goes_on_for_hours_costs_ever_fewer_writes(
+async def test_an_event_that_repeats_for_hours_is_written_less_and_less_often(
     api: FakeApi, clock: ManualClock, recorder: EventRecorder
 ) -> None:
     """Regression: a probe that failed every ten seconds caused a write every ten seconds."""
@@ -87,7 +87,7 @@ async def test_what_goes_on_for_hours_costs_ever_fewer_writes(
     task.cancel()
 
 
-async def test_a_pod_that_fits_nowhere_has_one_event_with_the_newest_reason(
+async def test_an_unschedulable_pod_has_one_event_with_the_newest_reason(
     api: FakeApi, clock: ManualClock, recorder: EventRecorder
 ) -> None:
     task = asyncio.create_task(recorder.run())
@@ -98,7 +98,9 @@ async def test_a_pod_that_fits_nowhere_has_one_event_with_the_newest_reason(
     task.cancel()
 
 
-async def test_many_that_differ_only_in_their_words_become_one(api: FakeApi, recorder: EventRecorder) -> None:
+async def test_many_events_that_differ_only_in_their_message_are_aggregated(
+    api: FakeApi, recorder: EventRecorder
+) -> None:
     """Regression: scaling a ReplicaSet to a thousand pods wrote a thousand Events."""
     for i in range(100):
         recorder.event(pod("web", 5), "Normal", "SuccessfulCreate", f"Created pod: web-{i}")
@@ -108,7 +110,7 @@ async def test_many_that_differ_only_in_their_words_become_one(api: FakeApi, rec
     assert events[-1].message == "(combined from similar events): Created pod: web-99"
 
 
-async def test_another_replica_that_says_the_same_goes_on_with_its_event(api: FakeApi, clock: ManualClock) -> None:
+async def test_a_new_leader_continues_the_event_of_its_predecessor(api: FakeApi, clock: ManualClock) -> None:
     """Regression: each new leader wrote another Event for every pod that fits nowhere."""
 
     async def say(host: str, message: str) -> None:
@@ -127,7 +129,7 @@ async def test_another_replica_that_says_the_same_goes_on_with_its_event(api: Fa
     assert [(e.count, e.message) for e in api.all(Event)] == [(2, "0/3 nodes")]
 
 
-async def test_what_happened_before_and_happens_again_is_seen_at_once(api: FakeApi, clock: ManualClock) -> None:
+async def test_a_restarted_agent_writes_a_repeated_event_at_once(api: FakeApi, clock: ManualClock) -> None:
     for _ in range(2):
         agent = EventRecorder(api, "kubelet", host="n1", clock=clock, rand=SeededRand(1))
         task = asyncio.create_task(agent.run())
@@ -145,7 +147,7 @@ async def test_what_happened_before_and_happens_again_is_seen_at_once(api: FakeA
     ]
 
 
-async def test_an_event_somebody_deleted_is_said_anew(api: FakeApi, recorder: EventRecorder) -> None:
+async def test_a_deleted_event_is_created_again_when_it_recurs(api: FakeApi, recorder: EventRecorder) -> None:
     recorder.event(pod("web", 5), "Normal", "Pulled", "again")
     await recorder.flush()
     [event] = api.all(Event)
@@ -174,7 +176,7 @@ async def test_a_name_of_full_length_leaves_room_for_the_suffix(api: FakeApi, re
     assert len(event.message) == 1_024
 
 
-async def test_what_waits_is_bounded_and_what_is_too_much_counted(api: FakeApi, recorder: EventRecorder) -> None:
+async def test_the_queue_is_bounded_and_dropped_events_are_counted(api: FakeApi, recorder: EventRecorder) -> None:
     dropped = metrics.EVENTS_DROPPED._value.get()
     for i in range(EVENTS_WAITING_MAX + 5):
         recorder.event(pod(f"p{i}", 1), "Normal", "Pulled", "m")
@@ -183,7 +185,9 @@ async def test_what_waits_is_bounded_and_what_is_too_much_counted(api: FakeApi, 
     assert metrics.EVENTS_DROPPED._value.get() - dropped == 5
 
 
-async def test_a_refusing_api_costs_the_event_and_nothing_else(api: FakeApi, recorder: EventRecorder) -> None:
+async def test_an_event_that_the_api_refuses_is_dropped_without_other_effects(
+    api: FakeApi, recorder: EventRecorder
+) -> None:
     api.fail_next("create", UnavailableError(Code.UNAVAILABLE, "no leader"))
     recorder.event(pod("a", 1), "Normal", "Pulled", "m")
     await recorder.flush()
@@ -192,7 +196,7 @@ async def test_a_refusing_api_costs_the_event_and_nothing_else(api: FakeApi, rec
     assert [e.involvedObject.name for e in api.all(Event)] == ["b"]
 
 
-async def test_running_gathers_for_a_moment_and_writes(
+async def test_the_recorder_batches_events_for_a_moment_before_writing(
     api: FakeApi, clock: ManualClock, recorder: EventRecorder
 ) -> None:
     task = asyncio.create_task(recorder.run())

@@ -71,7 +71,7 @@ async def test_the_late_write_of_a_deposed_leader_does_not_break_the_fence_of_th
     deposed.cancel()
 
 
-async def test_a_rival_that_came_between_is_overwritten() -> None:
+async def test_a_concurrent_write_of_a_rival_is_overwritten() -> None:
     replica = Replica()
     slow = held_back(replica)
     gate = slow.hold()
@@ -97,7 +97,7 @@ async def test_an_attempt_that_took_effect_without_an_answer_is_not_written_agai
     assert (await replica.kv.range(e.RangeRequest(key=LEADER_KEY))).kvs[0].version == 1
 
 
-async def test_a_cluster_that_a_client_declared_corrupt_is_waited_out() -> None:
+async def test_the_leader_waits_until_a_corrupt_alarm_is_cleared() -> None:
     replica = Replica()
     await replica.kv.alarm(e.AlarmRequest.ACTIVATE, 0, e.CORRUPT)
     taking = asyncio.ensure_future(acquire_fence(replica.kv, name="r1", term=2, clock=replica.clock))

@@ -30,7 +30,7 @@ WRITES: dict[str, Write] = {
 
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES.keys())
-async def test_every_write_needs_a_term_and_ends_it_when_the_store_knows_a_newer_one(write: Write) -> None:
+async def test_every_write_needs_a_fence_and_a_stale_fence_ends_the_leadership(write: Write) -> None:
     api = FakeApi()
     api.put(pod())
     ended: list[str] = []

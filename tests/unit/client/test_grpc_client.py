@@ -82,7 +82,7 @@ async def test_a_read_returns_the_object(start: Start, connect: Connect) -> None
     assert replica.requests == [api_pb2.GetRequest(resource="pods", namespace="default", name="a")]
 
 
-async def test_a_dead_replica_is_left_at_once_and_not_returned_to(start: Start, connect: Connect) -> None:
+async def test_a_dead_replica_is_skipped_at_once_and_then_avoided(start: Start, connect: Connect) -> None:
     dead, alive = await start(), await start()
     await dead.stop()
     client = connect(dead.endpoint, alive.endpoint)
@@ -105,14 +105,16 @@ async def test_a_replica_that_never_answers_costs_one_attempt(
     await silent.stop()
 
 
-async def test_a_slow_answer_is_not_cut_off_for_ever(start: Start, connect: Connect) -> None:
+async def test_a_slow_answer_eventually_gets_enough_time(start: Start, connect: Connect) -> None:
     # An answer takes 0.5 s, and the first attempt lasts 0.2 s. Later rounds get more time, or no attempt would ever
     # succeed.
     replica = await start(*[0.5] * 1_000)
     await connect(replica.endpoint, attempt_timeout_ms=200).get(Pod, "a", namespace="default")
 
 
-async def test_a_write_of_unknown_fate_is_repeated_under_its_own_request_id(start: Start, connect: Connect) -> None:
+async def test_a_write_with_an_unknown_outcome_is_retried_with_the_same_request_id(
+    start: Start, connect: Connect
+) -> None:
     first, second = await start(unavailable(unknown=True)), await start()
     client = connect(first.endpoint, second.endpoint)
     await client.create(pod("a", 0))
@@ -123,7 +125,9 @@ async def test_a_write_of_unknown_fate_is_repeated_under_its_own_request_id(star
     assert [len(i) for i in ids] == [16, 16, 16]
 
 
-async def test_a_retry_elsewhere_says_how_old_the_write_is(start: Start, connect: Connect) -> None:
+async def test_a_retry_on_another_replica_carries_the_log_index_of_the_first_attempt(
+    start: Start, connect: Connect
+) -> None:
     first, second = await start(0.0, unavailable(unknown=True)), await start()
     first.log_index, second.log_index = 100, 900
     client = connect(first.endpoint, second.endpoint)
@@ -133,7 +137,9 @@ async def test_a_retry_elsewhere_says_how_old_the_write_is(start: Start, connect
     assert [r.options.born_index for r in (*first.requests, *second.requests)] == [0, 0, 500]
 
 
-async def test_a_retry_says_how_old_a_write_is_that_a_replica_never_answered(start: Start, connect: Connect) -> None:
+async def test_a_retry_carries_the_log_index_even_if_the_first_replica_never_answered(
+    start: Start, connect: Connect
+) -> None:
     # on a busy machine, the first replica's log index may arrive later than this
     for attempt_timeout_ms in (200, 2_000, 20_000):
         first, second = await start(3_600.0), await start()
@@ -145,7 +151,7 @@ async def test_a_retry_says_how_old_a_write_is_that_a_replica_never_answered(sta
     assert told == [500]
 
 
-async def test_a_retry_whose_first_replica_said_nothing_names_what_was_heard_before(
+async def test_a_retry_carries_an_earlier_log_index_if_the_first_replica_sent_none(
     start: Start, connect: Connect
 ) -> None:
     first, second = await start(0.0, unavailable(unknown=True)), await start()
@@ -167,7 +173,7 @@ async def test_when_the_time_is_up_the_error_says_whether_the_write_may_have_hap
         assert caught.value.unknown_outcome is unknown
 
 
-async def test_a_replica_that_takes_requests_and_answers_none_is_said_to_lack_a_quorum_perhaps(
+async def test_the_error_for_a_replica_that_never_answers_suggests_a_missing_quorum(
     start: Start, connect: Connect
 ) -> None:
     stuck = await start(*[30.0] * 20)
@@ -190,7 +196,7 @@ async def test_a_write_whose_connection_broke_may_have_happened(start: Start, co
     assert caught.value.unknown_outcome
 
 
-async def test_a_refusal_after_an_attempt_of_unknown_fate_says_so(start: Start, connect: Connect) -> None:
+async def test_a_refusal_after_an_unknown_outcome_is_marked_as_unknown(start: Start, connect: Connect) -> None:
     replica = await start(unavailable(unknown=True), detailed(ConflictError(Code.ABORTED, "changed")))
     with pytest.raises(ConflictError) as caught:
         await connect(replica.endpoint).create(pod("a", 0))
@@ -212,7 +218,7 @@ async def test_a_refusal_after_an_attempt_of_unknown_fate_says_so(start: Start, 
     ],
     ids=lambda e: type(e).__name__,
 )
-async def test_an_answer_is_not_repeated_and_keeps_its_type_reason_and_causes(
+async def test_an_api_error_is_not_retried_and_keeps_its_type_reason_and_causes(
     start: Start, connect: Connect, sent: ApiError
 ) -> None:
     replica = await start(detailed(sent))
@@ -230,7 +236,7 @@ async def test_an_answer_is_not_repeated_and_keeps_its_type_reason_and_causes(
     assert len(replica.requests) == 1
 
 
-async def test_a_watch_yields_events_and_ends_with_an_error_that_moves_the_client_on(
+async def test_a_watch_yields_events_and_after_an_error_the_client_uses_the_next_replica(
     start: Start, connect: Connect
 ) -> None:
     first, second = await start(), await start()
@@ -259,7 +265,7 @@ async def test_an_expired_watch_raises_expired(start: Start, connect: Connect) -
 
 
 @pytest.mark.slow
-async def test_a_watch_on_a_replica_that_went_deaf_ends_within_three_seconds(start: Start, connect: Connect) -> None:
+async def test_a_watch_on_a_silent_replica_ends_within_three_seconds(start: Start, connect: Connect) -> None:
     replica = await start()
 
     async def measured_s() -> float:
@@ -284,7 +290,7 @@ async def test_a_watch_on_a_replica_that_went_deaf_ends_within_three_seconds(sta
 
 
 @pytest.mark.slow
-async def test_an_idle_watch_is_left_alone_by_the_keepalive(start: Start, connect: Connect) -> None:
+async def test_the_keepalive_does_not_end_an_idle_watch(start: Start, connect: Connect) -> None:
     """The client sends frequent pings. The server must not treat them as abuse, which it would do after three."""
     replica = await start()
     client = connect(replica.endpoint)
@@ -296,7 +302,7 @@ async def test_an_idle_watch_is_left_alone_by_the_keepalive(start: Start, connec
         assert (await anext(events)).resource_version == "10"
 
 
-async def test_kinds_and_logs(start: Start, connect: Connect) -> None:
+async def test_the_client_lists_kinds_and_streams_logs(start: Start, connect: Connect) -> None:
     client = connect((await start()).endpoint)
     assert [kind.kind for kind in await client.kinds()] == ["Pod"]
     assert b"".join([chunk async for chunk in client.logs(api_pb2.LogsRequest(pod="a"))]) == b"one\ntwo\n"

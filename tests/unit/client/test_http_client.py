@@ -30,7 +30,7 @@ async def replica(status, body=""):
 
 
 @pytest.mark.parametrize(("method", "status"), [("GET", 503), ("GET", 0), ("DELETE", 429)])
-async def test_the_next_replica_is_asked_and_then_kept(method, status):
+async def test_the_client_fails_over_to_the_next_replica_and_stays_there(method, status):
     async with replica(status) as (bad, refused), replica(200, "[1]") as (good, _):
         async with HttpClient([f"127.0.0.1:{free_port()}", bad, good], None) as http:
             assert await http.ask(method, "/") == [1]

@@ -68,7 +68,7 @@ async def rig() -> AsyncIterator[Rig]:
         yield running
 
 
-async def test_a_deferred_informer_lists_only_when_somebody_waits_for_it() -> None:
+async def test_a_deferred_informer_lists_only_when_a_caller_waits_for_it() -> None:
     rig = Rig(ListResult([pod("a", 3)], "10"))
     rig.informer.defer()
     async with Running(rig):
@@ -91,7 +91,7 @@ async def test_a_deferred_informer_does_not_delay_readiness_and_starts_for_a_new
     await asyncio.wait([running])
 
 
-async def test_first_list_fills_the_cache_and_tells_it_as_additions(rig: Rig) -> None:
+async def test_the_first_list_fills_the_cache_and_is_reported_as_additions(rig: Rig) -> None:
     assert rig.informer.synced.is_set()
     assert rig.changes == [(None, "a@3"), (None, "b@5")]
     assert rig.api.watched_from == ["10"]
@@ -112,7 +112,7 @@ async def test_other_tasks_run_while_a_long_list_is_stored() -> None:
     assert max(after - before for before, after in pairwise(sizes)) <= 15
 
 
-async def test_no_task_sees_a_part_of_a_later_list() -> None:
+async def test_no_task_sees_a_partly_stored_relist() -> None:
     """A reader that skipped the cache until it was synced was not woken again if the last objects were unchanged."""
     before, after = ([pod(f"{prefix}{number}", 3) for number in range(20)] for prefix in "ab")
     rig = Rig(ListResult(before, "10"), ListResult(after, "20"))
@@ -150,14 +150,14 @@ async def test_a_broken_stream_resumes_without_losing_the_rest_of_a_revision(rig
     assert rig.api.lists == 1
 
 
-async def test_a_deletion_seen_twice_is_told_once(rig: Rig) -> None:
+async def test_a_deletion_seen_twice_is_reported_once(rig: Rig) -> None:
     await rig.api.send(deleted(pod("a", 11), 11), None)
     await rig.pass_time()
     await rig.api.send(deleted(pod("a", 11), 11))
     assert rig.changes[2:] == [("a@11", None)]
 
 
-async def test_an_old_deletion_does_not_remove_the_successor(rig: Rig) -> None:
+async def test_a_replayed_deletion_does_not_remove_a_newer_object_of_the_same_name(rig: Rig) -> None:
     await rig.api.send(deleted(pod("a", 11), 11), added(pod("a", 12, uid="second")), None)
     await rig.pass_time()
     await rig.api.send(deleted(pod("a", 11), 11), added(pod("a", 12, uid="second")))
@@ -165,20 +165,20 @@ async def test_an_old_deletion_does_not_remove_the_successor(rig: Rig) -> None:
     assert rig.changes[2:] == [("a@11", None), (None, "a@12")]
 
 
-async def test_bookmarks_move_the_place_to_resume_from(rig: Rig) -> None:
+async def test_bookmarks_advance_the_resume_revision(rig: Rig) -> None:
     await rig.api.send(bookmark(40), None)
     await rig.pass_time()
     assert rig.api.watched_from == ["10", "40"]
     assert rig.informer.resource_version == 40
 
 
-async def test_the_place_never_goes_back_on_old_events(rig: Rig) -> None:
+async def test_old_events_never_lower_the_resume_revision(rig: Rig) -> None:
     await rig.api.send(bookmark(40), modified(pod("a", 2)), bookmark(20))
     assert rig.informer.resource_version == 40
     assert rig.informer.get("a", "default") == pod("a", 3)
 
 
-async def test_an_expired_place_is_listed_again_and_only_differences_are_told() -> None:
+async def test_an_expired_watch_relists_and_reports_only_the_differences() -> None:
     rig = Rig(
         ListResult([pod("a", 3), pod("b", 5), pod("c", 6, uid="old")], "10"),
         ListResult([pod("a", 3), pod("c", 90, uid="new"), pod("d", 91)], "100"),
@@ -190,7 +190,7 @@ async def test_an_expired_place_is_listed_again_and_only_differences_are_told() 
         assert rig.api.watched_from == ["10", "100"]
 
 
-async def test_a_refused_stream_is_listed_again_and_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_refused_watch_relists_and_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     """Regression: when the replica could not read a value, the watch requested the same revision for ever, 25 times a
     second."""
     refused = ApiError(Code.INTERNAL, "a stored Pod is damaged")
@@ -204,7 +204,7 @@ async def test_a_refused_stream_is_listed_again_and_logged_once(caplog: pytest.L
         assert len([r for r in caplog.records if "watch refused" in r.getMessage()]) == 1
 
 
-async def test_a_restore_may_take_the_place_back() -> None:
+async def test_a_restore_may_lower_the_resume_revision() -> None:
     rig = Rig(ListResult([pod("a", 3)], "10"), ListResult([pod("a", 2)], "5"))
     async with Running(rig):
         await rig.api.send(ExpiredError(Code.OUT_OF_RANGE, "from before a restore"))
@@ -213,7 +213,7 @@ async def test_a_restore_may_take_the_place_back() -> None:
         assert rig.changes[1:] == [("a@3", "a@2")]
 
 
-async def test_pages_are_put_together() -> None:
+async def test_pages_are_joined() -> None:
     rig = Rig(ListResult([pod("a", 3)], "10", continue_token="next"), ListResult([pod("b", 4)], "10"))
     async with Running(rig):
         assert rig.names == {"a", "b"}
@@ -231,7 +231,7 @@ async def test_a_page_that_expires_half_way_starts_the_list_again() -> None:
         assert rig.names == {"b"}
 
 
-async def test_failures_wait_longer_and_longer_with_jitter_and_start_short_again_after_an_event() -> None:
+async def test_failures_back_off_with_jitter_and_an_event_resets_the_backoff() -> None:
     rig = Rig(*[UnavailableError(Code.UNAVAILABLE, "no leader")] * 4, ListResult([], "10"))
     async with Running(rig):
         waits = []
@@ -260,20 +260,20 @@ async def test_an_index_follows_its_objects() -> None:
         assert rig.informer.index_keys("node") == ["n2"]
 
 
-async def test_an_index_added_late_holds_what_is_there(rig: Rig) -> None:
+async def test_an_index_added_late_contains_the_cached_objects(rig: Rig) -> None:
     rig.informer.add_index("name", lambda p: [p.metadata.name])
     assert rig.informer.by_index("name", "a") == [pod("a", 3)]
     with pytest.raises(ValueError, match="already has an index name"):
         rig.informer.add_index("name", lambda p: [])
 
 
-async def test_a_handler_added_late_is_told_what_is_there(rig: Rig) -> None:
+async def test_a_handler_added_late_gets_the_cached_objects(rig: Rig) -> None:
     seen: list[str] = []
     rig.informer.on_change(lambda old, new: seen.append(new.metadata.name if new else "-"))
     assert sorted(seen) == ["a", "b"]
 
 
-async def test_a_handlers_mistake_is_not_swallowed() -> None:
+async def test_an_exception_of_a_handler_propagates() -> None:
     rig = Rig(ListResult([], "1"))
 
     def broken(old: Pod | None, new: Pod | None) -> None:
@@ -287,7 +287,7 @@ async def test_a_handlers_mistake_is_not_swallowed() -> None:
         await task
 
 
-async def test_a_list_because_the_place_was_gone_is_told_and_until_then_the_cache_is_not_in_step() -> None:
+async def test_after_an_expired_watch_the_cache_is_not_synced_until_the_relist_is_reported() -> None:
     rig = Rig(ListResult([pod("a", 3)], "10"), ListResult([pod("a", 2)], "1000"))
     told: list[int] = []
     rig.informer.on_relist(lambda: told.append(rig.informer.resource_version))

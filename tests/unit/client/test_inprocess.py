@@ -52,7 +52,7 @@ def config_map(name: str = "a", **data: str) -> ConfigMap:
     return c
 
 
-async def test_every_verb_takes_and_gives_the_kind(rig: Rig) -> None:
+async def test_every_verb_accepts_and_returns_typed_objects(rig: Rig) -> None:
     client = rig.client
     created = await client.create(config_map(x="1"))
     assert (await client.get(ConfigMap, "a", namespace="default")) == created
@@ -112,7 +112,7 @@ async def test_a_write_the_replica_could_not_send_is_tried_again(rig: Rig) -> No
     assert (await task).metadata.name == "a"
 
 
-async def test_a_write_of_unknown_fate_is_applied_once_and_answered_as_it_was(rig: Rig) -> None:
+async def test_a_write_with_an_unknown_outcome_is_applied_once_and_gets_its_original_answer(rig: Rig) -> None:
     rig.raft.lose_next(applied=True)
     task = asyncio.create_task(rig.client.create(config_map()))
     await settle()

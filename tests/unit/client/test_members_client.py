@@ -48,21 +48,21 @@ async def test_a_learner_is_promoted_once_it_has_started_and_caught_up() -> None
     assert 0 < clock.monotonic() - 1_000.0 < 60
 
 
-async def test_when_the_time_is_over_the_last_refusal_is_told() -> None:
+async def test_after_the_timeout_the_last_refusal_is_raised() -> None:
     clock = Impatient()
     with pytest.raises(ApiError, match="in sync"):
         await Asked(*(refused(BEHIND) for _ in range(100))).promote_within(7, 10.0, clock)
     assert 10 <= clock.monotonic() - 1_000.0 < 11
 
 
-async def test_without_time_it_is_asked_once() -> None:
+async def test_without_a_timeout_the_promotion_is_tried_once() -> None:
     client = Asked(refused(BEHIND), None)
     with pytest.raises(ApiError, match="in sync"):
         await client.promote_within(7, 0, Impatient())
     assert client.answers == [None]
 
 
-async def test_what_waiting_does_not_change_is_told_at_once() -> None:
+async def test_a_permanent_refusal_is_raised_at_once() -> None:
     for refusal in (refused("etcdserver: member not found", Code.NOT_FOUND), refused(NO_LEARNER)):
         client = Asked(refusal, None)
         with pytest.raises(ApiError, match=refusal.message):
@@ -70,6 +70,6 @@ async def test_what_waiting_does_not_change_is_told_at_once() -> None:
         assert client.answers == [None]
 
 
-async def test_a_promotion_of_unknown_fate_that_was_done_is_done() -> None:
+async def test_a_promotion_with_an_unknown_outcome_succeeds_if_the_member_is_already_a_voter() -> None:
     lost = UnavailableError(Code.UNAVAILABLE, "etcdserver: request timed out", unknown_outcome=True)
     await Asked(lost, refused(NO_LEARNER)).promote_within(7, 60.0, Impatient())

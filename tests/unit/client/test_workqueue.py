@@ -57,7 +57,7 @@ def bench() -> Bench:
     return Bench()
 
 
-async def test_a_key_added_many_times_before_it_is_worked_is_worked_once(bench: Bench) -> None:
+async def test_a_key_added_many_times_while_queued_is_processed_once(bench: Bench) -> None:
     for key in ["a", "b", "a", "a"]:
         bench.queue.add(key)
     assert len(bench.queue) == 2
@@ -65,7 +65,7 @@ async def test_a_key_added_many_times_before_it_is_worked_is_worked_once(bench: 
         assert bench.started == ["a", "b"]
 
 
-async def test_a_key_added_while_it_is_worked_is_worked_again_but_never_twice_at_a_time(bench: Bench) -> None:
+async def test_a_key_added_during_its_processing_is_processed_again_but_never_concurrently(bench: Bench) -> None:
     bench.held = {"a"}
     async with bench.working(n=4):
         bench.queue.add("a")
@@ -79,7 +79,7 @@ async def test_a_key_added_while_it_is_worked_is_worked_again_but_never_twice_at
         assert bench.started == ["a", "a"]
 
 
-async def test_no_more_keys_than_workers_are_worked_at_a_time(bench: Bench) -> None:
+async def test_the_number_of_workers_limits_concurrent_keys(bench: Bench) -> None:
     bench.held = {"a", "b", "c"}
     async with bench.working(n=2):
         for key in "abc":
@@ -134,7 +134,7 @@ async def test_the_longest_back_off_is_bounded(bench: Bench) -> None:
         assert bench.started == ["a"]
 
 
-async def test_a_bug_in_one_keys_work_is_logged_and_stops_no_other(
+async def test_an_exception_for_one_key_is_logged_and_does_not_stop_other_keys(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(key: str) -> None:
@@ -165,7 +165,7 @@ async def test_work_may_ask_to_be_called_again_later(bench: Bench) -> None:
         assert bench.started == ["a", "a"]
 
 
-async def test_a_key_whose_work_was_cancelled_is_worked_by_the_next_workers(bench: Bench) -> None:
+async def test_a_key_whose_work_was_cancelled_is_processed_by_the_next_workers(bench: Bench) -> None:
     bench.held = {"a"}
     async with bench.working():
         bench.queue.add("a")
@@ -191,7 +191,7 @@ async def test_other_tasks_run_between_keys_that_finish_without_waiting(bench: B
 
 
 @pytest.mark.parametrize("circle", ["a", "abc"])
-async def test_keys_that_only_add_each_other_are_slowed_down_until_something_else_adds_them(
+async def test_keys_that_only_add_each_other_are_throttled_until_an_outside_event_adds_them(
     bench: Bench, circle: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(key: str) -> None:
@@ -212,7 +212,7 @@ async def test_keys_that_only_add_each_other_are_slowed_down_until_something_els
         assert len(bench.started) > 5
 
 
-async def test_work_that_adds_other_keys_holds_none_of_them_back(bench: Bench) -> None:
+async def test_work_that_adds_other_keys_does_not_delay_them(bench: Bench) -> None:
     async def work(key: str) -> None:
         bench.started.append(key)
         if key == "owner":
@@ -226,7 +226,7 @@ async def test_work_that_adds_other_keys_holds_none_of_them_back(bench: Bench) -
     assert len(bench.started) == 30 * 101
 
 
-async def test_metrics_tell_depth_adds_and_work_in_progress(bench: Bench) -> None:
+async def test_metrics_report_depth_adds_and_work_in_progress(bench: Bench) -> None:
     adds = metrics.QUEUE_ADDS.labels("test")._value.get()
     bench.held = {"a"}
     async with bench.working():

@@ -39,7 +39,7 @@ async def alarm(maintenance: MaintenanceService, action: Any, **fields: Any) -> 
     return [(alarm.memberID, alarm.alarm) for alarm in response.alarms]
 
 
-async def test_a_full_store_refuses_what_adds_and_takes_what_frees_on_every_replica() -> None:
+async def test_a_full_store_refuses_growth_but_accepts_deletions_on_every_replica() -> None:
     replica = Replica()
     follower = Replica("r2", join=replica)
     kv = limited(replica, 20_000)
@@ -85,7 +85,7 @@ async def test_without_a_quota_nothing_is_refused() -> None:
     await put(kv, b"k", bytes(100_000))
 
 
-def test_a_quota_of_0_is_the_default() -> None:
+def test_a_quota_of_0_means_the_default() -> None:
     """Regression: 0 meant no limit, but for etcd's flag it means 2 GiB."""
     assert limited(Replica(), 0).quota_bytes == 2 << 30
 
@@ -105,7 +105,7 @@ async def test_alarms_are_listed_by_member_and_type() -> None:
     assert (await refused(nothing))[0] is Code.INVALID_ARGUMENT
 
 
-async def test_a_member_with_a_corrupt_state_serves_nobody_and_the_others_go_on() -> None:
+async def test_a_member_with_a_corrupt_state_stops_serving_and_the_others_continue() -> None:
     replica = Replica()
     odd = Replica("r2", join=replica)
     await put(replica.kv, b"k")
@@ -123,7 +123,7 @@ async def test_a_member_with_a_corrupt_state_serves_nobody_and_the_others_go_on(
 
 
 @pytest.mark.parametrize("member_id", [0, 2, 99], ids=["of all", "of one", "of nobody"])
-async def test_a_clients_corrupt_alarm_has_requests_refused_until_it_is_cleared_and_stops_nobody(
+async def test_a_corrupt_alarm_from_a_client_blocks_requests_until_cleared_but_stops_no_replica(
     member_id: int,
 ) -> None:
     """As in etcd, nobody can read or change keys and leases, whichever member the alarm names. Users and alarms can
@@ -164,7 +164,7 @@ async def test_a_clients_corrupt_alarm_has_requests_refused_until_it_is_cleared_
     await asyncio.gather(*running, return_exceptions=True)
 
 
-async def test_who_may_clear_an_alarm_can_while_nothing_can_be_read() -> None:
+async def test_read_barriers_still_work_under_a_corrupt_alarm_so_that_it_can_be_cleared() -> None:
     """With authentication on, the server identifies the caller after a read barrier, which this alarm must not
     block."""
     replica = Replica()
@@ -173,7 +173,7 @@ async def test_who_may_clear_an_alarm_can_while_nothing_can_be_read() -> None:
     assert (await replica.kv.lease_leases()).leases == []
 
 
-async def test_a_lease_that_runs_out_while_the_cluster_is_declared_corrupt_ends_when_that_is_cleared() -> None:
+async def test_a_lease_that_expires_under_a_corrupt_alarm_ends_when_the_alarm_is_cleared() -> None:
     replica = Replica()
     replica.kv.start()
     await settle()
@@ -192,7 +192,7 @@ async def test_a_lease_that_runs_out_while_the_cluster_is_declared_corrupt_ends_
     await replica.kv.stop()
 
 
-async def test_a_verdict_survives_a_snapshot_as_one() -> None:
+async def test_a_quarantine_survives_a_snapshot_and_does_not_become_a_corrupt_alarm() -> None:
     replica = Replica()
     await replica.kv.quarantine(1)
     other = Replica()

@@ -90,7 +90,7 @@ async def refused(call: Awaitable[Any]) -> tuple[Code, str]:
 # -- logging in
 
 
-async def test_a_password_buys_a_token_and_a_token_opens_what_the_user_may(desk: Desk) -> None:
+async def test_a_password_gets_a_token_with_the_permissions_of_its_user(desk: Desk) -> None:
     alice = await desk.login("alice")
     assert await desk.put(b"a/1", alice) == 2
     assert await desk.get(b"a/", alice, b"a0") == 1
@@ -100,7 +100,7 @@ async def test_a_password_buys_a_token_and_a_token_opens_what_the_user_may(desk:
     assert await desk.put(b"b", root) == 3
 
 
-async def test_who_cannot_log_in_is_not_told_why(desk: Desk, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_failed_login_does_not_reveal_the_reason(desk: Desk, caplog: pytest.LogCaptureFixture) -> None:
     await desk.users.UserAdd(
         e.AuthUserAddRequest(name="cert-only", options=auth_pb2.UserAddOptions(no_password=True)),
         await desk.login("root"),
@@ -111,7 +111,7 @@ async def test_who_cannot_log_in_is_not_told_why(desk: Desk, caplog: pytest.LogC
     assert "wrong" not in caplog.text
 
 
-async def test_there_is_no_logging_in_while_authentication_is_disabled() -> None:
+async def test_login_is_refused_while_authentication_is_disabled() -> None:
     desk = Desk(Replica())
     await populate(desk)
     told = await refused(desk.login("alice"))
@@ -119,7 +119,7 @@ async def test_there_is_no_logging_in_while_authentication_is_disabled() -> None
     assert await desk.put(b"k", FakeContext({"token": "anything"})) == 2, "and a token is not looked at"
 
 
-async def test_who_shows_nothing_or_something_else_is_turned_away_unlogged(desk: Desk) -> None:
+async def test_a_missing_or_forged_token_is_refused_without_a_log_entry(desk: Desk) -> None:
     before = len(desk.replica.raft.proposals)
     assert await refused(desk.put(b"a/1", NOBODY)) == EMPTY
     assert await refused(desk.put(b"a/1", FakeContext({"token": "forged"}))) == BAD_TOKEN
@@ -127,13 +127,13 @@ async def test_who_shows_nothing_or_something_else_is_turned_away_unlogged(desk:
     assert len(desk.replica.raft.proposals) == before
 
 
-async def test_the_json_clients_way_of_showing_a_token_is_accepted(desk: Desk) -> None:
+async def test_a_token_in_the_header_of_json_clients_is_accepted(desk: Desk) -> None:
     token = dict((await desk.login("alice")).invocation_metadata())["token"]
     assert await desk.put(b"a/1", FakeContext({"authorization": token})) == 2
     assert await desk.put(b"a/1", FakeContext({"authorization": f"Bearer {token}"})) == 3
 
 
-async def test_a_new_password_ends_the_old_tokens(desk: Desk) -> None:
+async def test_a_new_password_invalidates_the_old_tokens(desk: Desk) -> None:
     alice, root = await desk.login("alice"), await desk.login("root")
     await desk.users.UserChangePassword(e.AuthUserChangePasswordRequest(name="alice", password="new"), root)
     assert await refused(desk.put(b"a/1", alice)) == BAD_TOKEN
@@ -141,7 +141,7 @@ async def test_a_new_password_ends_the_old_tokens(desk: Desk) -> None:
     await desk.put(b"a/1", await desk.login("alice", "new"))
 
 
-async def test_a_deleted_users_token_does_not_serve_the_next_of_that_name(desk: Desk) -> None:
+async def test_the_token_of_a_deleted_user_is_invalid_for_a_new_user_of_that_name(desk: Desk) -> None:
     alice, root = await desk.login("alice"), await desk.login("root")
     await desk.users.UserDelete(e.AuthUserDeleteRequest(name="alice"), root)
     await desk.users.UserAdd(e.AuthUserAddRequest(name="alice", password="pw"), root)
@@ -155,7 +155,7 @@ async def test_an_expired_token_is_refused(desk: Desk) -> None:
     assert await refused(desk.put(b"a/1", alice)) == BAD_TOKEN
 
 
-async def test_status_is_for_everybody(desk: Desk) -> None:
+async def test_status_needs_no_permission(desk: Desk) -> None:
     status = await desk.users.AuthStatus(e.AuthStatusRequest(), NOBODY)
     assert (status.enabled, status.authRevision) == (True, desk.auth.revision)
 
@@ -163,7 +163,7 @@ async def test_status_is_for_everybody(desk: Desk) -> None:
 # -- secrets
 
 
-async def test_a_password_is_nowhere_but_in_the_request(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_password_appears_only_in_the_request(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     desk = Desk(Replica())
     await populate(desk)
@@ -182,7 +182,9 @@ async def test_a_password_is_nowhere_but_in_the_request(caplog: pytest.LogCaptur
     assert desk.auth.token_key not in caplog.text.encode()
 
 
-async def test_every_change_is_in_the_audit_log_with_who_and_what(desk: Desk, caplog: pytest.LogCaptureFixture) -> None:
+async def test_every_change_is_in_the_audit_log_with_its_user_and_operation(
+    desk: Desk, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO, "quarterdeck.auth")
     root = await desk.login("root")
     await grant(desk, "r", P.READ, b"x", b"y", by=root)
@@ -210,7 +212,7 @@ async def test_a_refused_change_is_not_in_the_audit_log(desk: Desk, caplog: pyte
     assert not caplog.records
 
 
-async def test_a_hash_from_outside_is_not_accepted(desk: Desk) -> None:
+async def test_a_password_hash_from_a_client_is_not_accepted(desk: Desk) -> None:
     request = e.AuthUserChangePasswordRequest(name="alice", hashedPassword="scrypt$1$8$1$AAAA$AAAA")
     code, _ = await refused(desk.users.UserChangePassword(request, await desk.login("root")))
     assert code is Code.INVALID_ARGUMENT
@@ -238,7 +240,7 @@ async def test_users_see_themselves_and_their_roles_and_root_sees_all(desk: Desk
     assert (await refused(users.RoleGet(e.AuthRoleGetRequest(role="x"), root)))[1] == "etcdserver: role name not found"
 
 
-async def test_only_root_passes_the_guard_of_administration(desk: Desk) -> None:
+async def test_only_root_may_make_administrative_calls(desk: Desk) -> None:
     alice, root = await desk.login("alice"), await desk.login("root")
     guard = desk.replica.authorizer
     await guard.require_root(root)
@@ -262,7 +264,7 @@ async def test_reading_transactions_are_checked_like_reads(desk: Desk) -> None:
     assert await refused(desk.keys.Txn(e.TxnRequest(success=ops[:1]), NOBODY)) == EMPTY
 
 
-async def test_a_transaction_is_looked_through_only_for_who_may_ask_for_it(desk: Desk) -> None:
+async def test_a_transaction_is_validated_only_after_its_caller_is_authorized(desk: Desk) -> None:
     """Checking an impossible transaction takes time. Regression: the server did so for callers without permission
     too."""
     alice = await desk.login("alice")
@@ -275,7 +277,7 @@ async def test_a_transaction_is_looked_through_only_for_who_may_ask_for_it(desk:
         assert await refused(desk.keys.Txn(e.TxnRequest(success=twice), context)) == answer
 
 
-async def test_who_may_not_write_cannot_fill_the_quota(desk: Desk) -> None:
+async def test_a_caller_without_write_permission_cannot_fill_the_quota(desk: Desk) -> None:
     """Regression: a write that exceeded the quota raised the alarm that stops all writes, even if its caller had no
     permission."""
     desk.kv.quota_bytes = 1_000
@@ -298,7 +300,7 @@ async def test_compaction_needs_the_right_to_write_every_key(desk: Desk) -> None
     await desk.keys.Compact(e.CompactionRequest(revision=3), alice)
 
 
-async def test_leases_are_guarded_by_their_keys(desk: Desk) -> None:
+async def test_access_to_a_lease_needs_permission_for_its_keys(desk: Desk) -> None:
     alice, root = await desk.login("alice"), await desk.login("root")
     desk.kv.start()
     leases = desk.leases
@@ -333,7 +335,7 @@ async def test_leases_are_guarded_by_their_keys(desk: Desk) -> None:
     await desk.kv.stop()
 
 
-async def test_locks_and_elections_act_as_their_caller(desk: Desk) -> None:
+async def test_locks_and_elections_use_the_permissions_of_their_caller(desk: Desk) -> None:
     alice = await desk.login("alice")
     assert (await desk.locks.Lock(v3lock_pb2.LockRequest(name=b"a/lock"), alice)).key.startswith(b"a/lock/")
     assert await refused(desk.locks.Lock(v3lock_pb2.LockRequest(name=b"lock"), alice)) == DENIED
@@ -349,7 +351,7 @@ async def test_locks_and_elections_act_as_their_caller(desk: Desk) -> None:
     await settle()
 
 
-async def test_members_are_listed_for_users_and_for_one_that_was_added_and_starts(desk: Desk) -> None:
+async def test_listing_members_needs_a_user_except_while_a_new_member_joins(desk: Desk) -> None:
     """Regression: anybody could read the cluster's members and their addresses."""
     replica = desk.replica
     cluster = ClusterService(desk.kv, replica.raft, replica.authorizer)
@@ -360,7 +362,7 @@ async def test_members_are_listed_for_users_and_for_one_that_was_added_and_start
     assert len((await cluster.MemberList(e.MemberListRequest(linearizable=True), NOBODY)).members) == 2
 
 
-async def test_an_observer_who_may_no_longer_read_is_told(desk: Desk) -> None:
+async def test_an_observer_gets_an_error_when_its_read_permission_is_revoked(desk: Desk) -> None:
     alice, root = await desk.login("alice"), await desk.login("root")
     observing = desk.elections.Observe(v3election_pb2.LeaderRequest(name=b"a/job"), alice)
     next_one = asyncio.ensure_future(anext(observing))
@@ -374,7 +376,7 @@ async def test_an_observer_who_may_no_longer_read_is_told(desk: Desk) -> None:
 # -- replicas that are behind
 
 
-async def test_a_token_of_one_replica_opens_another() -> None:
+async def test_a_token_from_one_replica_is_valid_on_another() -> None:
     first = Desk(Replica())
     second = Desk(Replica("r2", join=first.replica))
     await populate(first)
@@ -415,7 +417,7 @@ def role_added(number: int) -> Command:
     return Command(auth_role_add=e.AuthRoleAddRequest(name=f"new-{number}"))
 
 
-async def test_a_write_overtaken_by_a_change_of_the_auth_store_is_proposed_anew(desk: Desk) -> None:
+async def test_a_write_overtaken_by_a_change_of_the_auth_store_is_proposed_again(desk: Desk) -> None:
     caller = Behind(desk, [role_added(1), role_added(2)], ["alice"])
     answer = await desk.kv.put(e.PutRequest(key=b"a/1"), request_id=b"i" * 16, caller=caller)
     assert answer.header.revision == 2
@@ -431,7 +433,7 @@ async def test_a_write_overtaken_by_a_revocation_is_denied(desk: Desk) -> None:
     assert desk.kv.revision == 1
 
 
-async def test_a_write_overtaken_for_ever_gives_up(desk: Desk) -> None:
+async def test_a_write_that_is_always_overtaken_gives_up(desk: Desk) -> None:
     caller = Behind(desk, [role_added(number) for number in range(50)], ["alice"])
     told = await refused(desk.kv.put(e.PutRequest(key=b"a/1"), caller=caller))
     assert told == (Code.INVALID_ARGUMENT, "etcdserver: revision of auth store is old")
@@ -448,7 +450,7 @@ async def test_a_user_of_a_cluster_that_just_enabled_authentication_is_recognise
     assert (await desk.kv.put(e.PutRequest(key=b"a/1"), caller=caller)).header.revision == 2
 
 
-async def test_nobody_is_turned_away_for_what_is_news_to_this_replica(desk: Desk) -> None:
+async def test_a_replica_catches_up_before_it_refuses_an_unknown_caller(desk: Desk) -> None:
     """Authentication was disabled elsewhere, or this replica does not know the user yet. The replica catches up with
     the quorum before it refuses a caller."""
     replica = desk.replica

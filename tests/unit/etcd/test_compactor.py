@@ -31,7 +31,7 @@ async def pass_time(replica: Replica, seconds: float, *, writes_each: int = 1, s
         await settle()
 
 
-async def test_history_older_than_the_retention_goes_and_younger_stays() -> None:
+async def test_only_history_older_than_the_retention_is_compacted() -> None:
     replica = Replica()
     async with compacting(replica, Retention(seconds=60)):
         await pass_time(replica, 54)
@@ -42,7 +42,7 @@ async def test_history_older_than_the_retention_goes_and_younger_stays() -> None
         assert 10 <= replica.store.revision - replica.store.compact_revision <= 20
 
 
-async def test_by_revision_so_many_revisions_stay() -> None:
+async def test_retention_by_revision_keeps_that_number_of_revisions() -> None:
     replica = Replica()
     async with compacting(replica, Retention(revisions=25)):
         await pass_time(replica, 300, writes_each=2)
@@ -52,7 +52,7 @@ async def test_by_revision_so_many_revisions_stay() -> None:
         assert replica.store.compact_revision == before
 
 
-async def test_only_the_leader_compacts_and_a_new_one_knows_what_is_old() -> None:
+async def test_only_the_leader_compacts_and_a_new_leader_knows_the_age_of_revisions() -> None:
     replica = Replica()
     leads = False
     compactor = AutoCompactor(replica.kv, replica.clock, lambda: leads, Retention(seconds=60))
@@ -97,13 +97,13 @@ async def test_zero_keeps_everything() -> None:
         ("revision", "0", Retention()),
     ],
 )
-def test_retention_is_said_as_etcds_flags_say_it(mode: str, text: str, wanted: Retention) -> None:
+def test_retention_has_the_syntax_of_etcds_flags(mode: str, text: str, wanted: Retention) -> None:
     assert parse_retention(mode, text) == wanted
 
 
 @pytest.mark.parametrize(
     ("mode", "text"), [("periodic", ""), ("periodic", "soon"), ("periodic", "5 m"), ("revision", "5m"), ("never", "1")]
 )
-def test_a_wrong_retention_says_what_is_wanted(mode: str, text: str) -> None:
+def test_an_invalid_retention_is_refused_with_the_expected_form(mode: str, text: str) -> None:
     with pytest.raises(ConfigError, match="want"):
         parse_retention(mode, text)

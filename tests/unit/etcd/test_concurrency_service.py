@@ -79,7 +79,7 @@ async def test_a_revoked_lease_frees_its_lock(locks: LockService, replica: Repli
     await waiting
 
 
-async def test_a_caller_that_goes_away_leaves_the_queue(locks: LockService, replica: Replica) -> None:
+async def test_a_caller_that_disconnects_leaves_the_queue(locks: LockService, replica: Replica) -> None:
     first = await lock(locks, 1)
     gone = lock(locks, 2)
     await settle()
@@ -102,7 +102,7 @@ async def test_a_waiter_whose_lease_is_gone_does_not_get_the_lock(locks: LockSer
         await waiting
 
 
-async def test_without_a_lease_one_is_made(locks: LockService, replica: Replica) -> None:
+async def test_a_lock_without_a_lease_gets_a_new_lease(locks: LockService, replica: Replica) -> None:
     before = {status.ID for status in (await replica.kv.lease_leases()).leases}
     response = await lock(locks, 0)
     (made,) = {status.ID for status in (await replica.kv.lease_leases()).leases} - before
@@ -135,7 +135,7 @@ async def test_the_first_campaigner_leads_until_it_resigns(elections: ElectionSe
     assert await leader_value(elections) == b"two"
 
 
-async def test_a_leader_proclaims_and_a_former_one_cannot(elections: ElectionService) -> None:
+async def test_only_the_current_leader_can_proclaim(elections: ElectionService) -> None:
     first = await campaign(elections, 1, b"one")
     await elections.Proclaim(ve.ProclaimRequest(leader=first.leader, value=b"uno"), CONTEXT)
     assert await leader_value(elections) == b"uno"

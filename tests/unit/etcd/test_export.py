@@ -81,11 +81,11 @@ entries_st = st.dictionaries(st.binary(max_size=20), st.binary(max_size=3_000) |
 
 
 @given(st.dictionaries(st.sampled_from([b"key", b"lease", b"meta"]), entries_st, min_size=1))
-def test_a_bolt_file_holds_what_was_put_into_it(buckets: Buckets) -> None:
+def test_a_bolt_file_contains_the_entries_written_to_it(buckets: Buckets) -> None:
     assert read(bolt(buckets)) == buckets
 
 
-def test_many_entries_make_branches_over_branches() -> None:
+def test_many_entries_create_several_levels_of_branch_pages() -> None:
     buckets = {b"key": {b"%017d" % number: b"v" * 180 for number in range(40_000)}, b"empty": {}}
     assert read(bolt(buckets)) == buckets
 
@@ -104,7 +104,7 @@ def revisions(buckets: Buckets) -> list[tuple[int, int, bool]]:
     return [(*unpack_from(">qxq", key), key[17:] == b"t") for key in buckets[b"key"]]
 
 
-async def test_the_key_bucket_has_what_is_retained_in_etcds_own_keys() -> None:
+async def test_the_key_bucket_has_the_retained_revisions_in_etcds_key_format() -> None:
     replica = Replica()
     await put(replica.kv, b"a")
     await put(replica.kv, b"b")
@@ -136,7 +136,7 @@ async def test_the_key_bucket_has_what_is_retained_in_etcds_own_keys() -> None:
     assert read(await exported(Export(other.store, replica.raft.status(), tls=False)))[b"key"] == compacted[b"key"]
 
 
-async def test_the_cut_is_one_moment_and_the_loop_goes_on() -> None:
+async def test_an_export_is_consistent_and_does_not_block_the_event_loop() -> None:
     replica = Replica()
     for number in range(3_000):
         await put(replica.kv, b"k%04d" % (number % 1_500), bytes(100))
@@ -191,7 +191,7 @@ def castagnoli(data: bytes) -> int:
     return crc ^ 0xFFFFFFFF
 
 
-async def test_hashes_are_the_crc_32c_of_what_the_database_file_holds() -> None:
+async def test_hashes_are_the_crc_32c_of_the_content_of_the_database_file() -> None:
     assert castagnoli(b"123456789") == 0xE3069283
     replica = Replica()
     await put(replica.kv, b"a", bytes(70))
@@ -208,7 +208,7 @@ async def test_hashes_are_the_crc_32c_of_what_the_database_file_holds() -> None:
     assert await export.hash() == castagnoli(b"".join(everything))
 
 
-async def test_hashes_follow_the_state_not_the_replica() -> None:
+async def test_hashes_depend_on_the_state_and_not_on_the_replica() -> None:
     replica = Replica()
     other = Replica("r2", join=replica)
 

@@ -114,7 +114,7 @@ async def test_an_error_has_its_status_and_the_text_that_clients_match(site: Sit
     assert (status, answer["code"]) == (404, 5)
 
 
-async def test_a_field_that_is_not_known_is_ignored(site: Site) -> None:
+async def test_an_unknown_field_is_ignored(site: Site) -> None:
     """Regression: a request of a newer etcd client was refused because of one additional field."""
     assert (await site.post("/v3/kv/put", {"key": b64("k"), "value": b64("v"), "since_3_9": {"a": [1]}}))[0] == 200
     request = {"compare": [{"key": b64("k"), "target": "VERSION", "version": "1", "more": 1}], "else": []}
@@ -128,7 +128,7 @@ async def test_a_failed_precondition_is_a_bad_request_as_in_etcd(site: Site) -> 
 
 
 @pytest.mark.parametrize("body", ["{", "[]", '{"key": "k', '{"kee": ""}', '{"key": 7}', b"\xff", "[" * 100_000])
-async def test_a_body_that_is_not_the_request_is_refused_and_says_why(site: Site, body: str | bytes) -> None:
+async def test_an_invalid_body_is_refused_with_the_reason(site: Site, body: str | bytes) -> None:
     status, answer = await site.post("/v3/kv/range", body)
     assert (status, answer["code"]) == (400, 3)
     assert answer["message"]
@@ -164,7 +164,7 @@ async def test_a_foreign_web_page_may_not_use_the_gateway(
     assert (site.replica.store.revision > 1) is (expected == 200)
 
 
-async def test_a_body_that_does_not_come_is_not_waited_for(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_body_that_never_arrives_times_out(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controlplane.etcd.gateway._BODY_S", 0.0)
     reader, writer = await asyncio.open_connection(*site.address)
     writer.write(b"POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{")
@@ -172,7 +172,7 @@ async def test_a_body_that_does_not_come_is_not_waited_for(site: Site, monkeypat
     writer.close()
 
 
-async def test_a_write_as_big_as_a_replica_may_take_fits(site: Site) -> None:
+async def test_a_write_of_the_maximum_size_is_accepted(site: Site) -> None:
     """Regression: with the highest ``--max-request-bytes``, the gateway refused such a value, but gRPC accepted it."""
     site.replica.kv._request_bytes_max = 3 * MIB
     body = json.dumps({"key": b64("k"), "value": b64("x" * (3 * MIB - 100))}).encode()
@@ -219,7 +219,7 @@ async def test_a_keep_alive_answers_and_ends_with_its_body(site: Site) -> None:
     assert [a["result"]["TTL"] for a in answers] == ["60"]
 
 
-async def test_a_stream_that_fails_before_its_first_message_has_the_errors_status(site: Site) -> None:
+async def test_a_stream_that_fails_before_its_first_message_has_the_http_status_of_the_error(site: Site) -> None:
     site.replica.raft.set_leader(None)
     status, answer = await site.post(
         "/v3/watch", {"create_request": {"key": b64("k")}}, headers={"Grpc-Metadata-hasleader": "true"}
@@ -227,7 +227,7 @@ async def test_a_stream_that_fails_before_its_first_message_has_the_errors_statu
     assert (status, answer["message"]) == (503, "etcdserver: no leader")
 
 
-async def test_a_caller_without_the_certificate_that_is_needed_has_no_body_read() -> None:
+async def test_the_body_is_not_read_if_the_caller_lacks_a_required_certificate() -> None:
     async with Site(required_certificate) as site:
         assert (await site.post("/v3/kv/put", "not even JSON"))[0] == 401
         assert site.replica.store.revision == 1

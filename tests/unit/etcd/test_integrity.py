@@ -64,7 +64,7 @@ async def test_equal_states_raise_no_alarm() -> None:
 
 
 @pytest.mark.parametrize("number", [0, 1, 2], ids=["leader", "follower", "other follower"])
-async def test_the_odd_replica_is_named_and_stops_and_the_others_serve_on(number: int) -> None:
+async def test_a_diverging_replica_is_named_and_stops_while_the_others_keep_serving(number: int) -> None:
     cluster = await trio()
     await cluster.damage(number)
     await cluster.tick()
@@ -80,7 +80,7 @@ async def test_the_odd_replica_is_named_and_stops_and_the_others_serve_on(number
     await cluster.close()
 
 
-async def test_the_alarm_stops_the_odd_replica_again_when_it_comes_back() -> None:
+async def test_the_alarm_stops_a_diverging_replica_again_after_its_restart() -> None:
     cluster = await trio()
     await cluster.damage(2)
     await cluster.tick()
@@ -91,7 +91,7 @@ async def test_the_alarm_stops_the_odd_replica_again_when_it_comes_back() -> Non
     await cluster.close()
 
 
-async def test_two_that_differ_wait_for_the_third_which_decides() -> None:
+async def test_two_replicas_that_differ_wait_for_the_third_to_decide() -> None:
     cluster = await trio()
     cluster.replicas[1].raft.reachable = False
     await cluster.damage(2)
@@ -126,7 +126,7 @@ async def test_a_replica_that_installed_a_snapshot_is_compared_from_there_on() -
     await cluster.close()
 
 
-def test_the_majority_of_the_voters_is_right() -> None:
+def test_the_state_of_the_majority_of_voters_counts_as_correct() -> None:
     assert judge({1: A, 2: A, 3: A}, [1, 2, 3]) == []
     assert judge({1: A, 2: A, 3: B}, [1, 2, 3]) == [3]
     assert judge({1: A, 2: B, 3: B}, [1, 2, 3]) == [1]
@@ -142,7 +142,7 @@ def test_the_majority_of_the_voters_is_right() -> None:
     st.dictionaries(st.integers(1, 5), st.sampled_from([A, B, C])),
     st.lists(st.integers(1, 5), unique=True, min_size=1),
 )
-def test_nobody_of_a_majority_is_ever_found_odd(hashes: dict[int, bytes], voters: list[int]) -> None:
+def test_a_member_of_the_majority_is_never_judged_to_diverge(hashes: dict[int, bytes], voters: list[int]) -> None:
     odd = judge(hashes, voters)
     for digest in (A, B, C):
         alike = [member for member, theirs in hashes.items() if theirs == digest]

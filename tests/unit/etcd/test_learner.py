@@ -72,12 +72,12 @@ async def learner() -> AsyncIterator[Learner]:
         await replica.kv.stop()
 
 
-def test_the_list_is_that_of_the_protocol() -> None:
+def test_no_method_was_added_since_the_calls_of_a_learner_were_reviewed() -> None:
     assert len(METHODS) == 47, "methods were added: does a learner serve them?"
 
 
 @pytest.mark.parametrize("method", METHODS)
-async def test_of_all_calls_a_learner_serves_two(method: str, learner: Learner) -> None:
+async def test_a_learner_serves_only_two_calls(method: str, learner: Learner) -> None:
     if method in SERVED:
         await learner.call(method)
         return

@@ -54,7 +54,7 @@ async def pair() -> AsyncIterator[Pair]:
     await pair.follower.kv.stop()
 
 
-async def test_a_lease_expires_after_its_ttl_and_takes_its_keys_along(pair: Pair) -> None:
+async def test_a_lease_expires_after_its_ttl_and_its_keys_are_deleted(pair: Pair) -> None:
     await pair.grant(1, 10)
     await put(pair.leader.kv, b"k", lease=1)
     await pair.advance(9.9)
@@ -72,7 +72,7 @@ async def test_expiry_is_a_logged_command_that_names_the_term(pair: Pair) -> Non
     assert (command.lease_expire.id, command.lease_expire.term) == (1, 2)
 
 
-async def test_a_renewed_lease_lives_on_and_costs_no_log_entry(pair: Pair) -> None:
+async def test_a_renewal_extends_a_lease_without_a_log_entry(pair: Pair) -> None:
     await pair.grant(1, 5)
     entries = len(pair.leader.raft.proposals)
     for _ in range(5):
@@ -92,7 +92,7 @@ async def test_a_follower_renews_through_the_leader(pair: Pair) -> None:
     assert pair.alive(1)
 
 
-async def test_a_leader_that_stood_still_reads_the_renewals_of_that_time_first(pair: Pair) -> None:
+async def test_a_leader_that_was_paused_reads_pending_renewals_before_it_expires_leases(pair: Pair) -> None:
     await pair.grant(1, 5)
     await pair.grant(2, 5)
     await settle()
@@ -160,7 +160,7 @@ async def test_a_checkpoint_bounds_what_a_leader_change_can_add(pair: Pair) -> N
     assert not pair.alive(1)
 
 
-async def test_renewing_a_checkpointed_lease_makes_it_full_for_later_leaders_too(pair: Pair) -> None:
+async def test_renewing_a_checkpointed_lease_restores_its_full_ttl_for_later_leaders_too(pair: Pair) -> None:
     await pair.grant(1, 600)
     await pair.advance(500)
     assert await pair.renew(1) == 600
@@ -169,9 +169,7 @@ async def test_renewing_a_checkpointed_lease_makes_it_full_for_later_leaders_too
     assert pair.alive(1), "expired early: an acknowledged renewal was forgotten by the leader change"
 
 
-async def test_a_renewal_while_a_checkpoint_is_on_its_way_is_not_undone_by_it(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_checkpoint_in_flight_does_not_undo_a_renewal(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the checkpoint undid a renewal that had been answered, so the lease could expire early after the next
     leader change."""
     raft = pair.leader.raft
@@ -250,7 +248,7 @@ async def test_a_lease_whose_expiry_is_in_the_log_cannot_be_renewed(pair: Pair) 
     assert not pair.alive(1)
 
 
-async def test_an_expiry_of_unknown_fate_is_asked_again_and_happens_once(pair: Pair) -> None:
+async def test_an_expiry_with_an_unknown_outcome_is_retried_and_happens_once(pair: Pair) -> None:
     await pair.grant(1, 5)
     await put(pair.leader.kv, b"k", lease=1)
     pair.leader.raft.lose_next(applied=False)
@@ -258,7 +256,7 @@ async def test_an_expiry_of_unknown_fate_is_asked_again_and_happens_once(pair: P
     assert not pair.alive(1)
 
 
-async def test_an_expiry_that_never_left_is_tried_again(pair: Pair) -> None:
+async def test_an_expiry_that_was_never_sent_is_retried(pair: Pair) -> None:
     await pair.grant(1, 5)
     pair.leader.raft.fail_next()
     await pair.advance(5.5)
@@ -297,7 +295,7 @@ async def test_a_revoked_lease_is_not_expired_again(pair: Pair) -> None:
     assert len(pair.leader.raft.proposals) == entries
 
 
-async def test_a_lease_granted_anew_under_an_old_id_gets_its_own_time(pair: Pair) -> None:
+async def test_a_lease_granted_again_under_an_old_id_gets_a_new_deadline(pair: Pair) -> None:
     await pair.grant(1, 5)
     await pair.advance(4)
     await pair.leader.kv.lease_revoke(e.LeaseRevokeRequest(ID=1))

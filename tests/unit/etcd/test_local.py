@@ -23,7 +23,7 @@ async def replica() -> Replica:
     return Replica()
 
 
-def test_it_is_a_kv_store_over_a_raft_handle() -> None:
+def test_local_kv_and_the_fake_raft_implement_their_protocols() -> None:
     replica = Replica()
     kv: KVStore = replica.kv
     raft: RaftHandle = replica.raft
@@ -31,7 +31,7 @@ def test_it_is_a_kv_store_over_a_raft_handle() -> None:
     assert raft.status().leader == "r1"
 
 
-async def test_a_put_can_be_read_back_and_headers_say_who_answered(replica: Replica) -> None:
+async def test_a_put_can_be_read_back_and_headers_name_the_member(replica: Replica) -> None:
     written = await replica.kv.put(e.PutRequest(key=b"k", value=b"v"))
     read = await replica.kv.range(e.RangeRequest(key=b"k"))
     assert (read.kvs[0].value, read.kvs[0].mod_revision) == (b"v", 2)
@@ -39,7 +39,7 @@ async def test_a_put_can_be_read_back_and_headers_say_who_answered(replica: Repl
         assert (header.cluster_id, header.member_id, header.revision, header.raft_term) == (0xC1, 1, 2, 1)
 
 
-async def test_a_put_that_is_answered_serialized_says_the_same(replica: Replica) -> None:
+async def test_a_serialized_reply_to_a_put_equals_the_ordinary_reply(replica: Replica) -> None:
     for request in (
         e.PutRequest(key=b"k", value=b"v" * 300),
         e.PutRequest(key=b"k", value=b"w", prev_kv=True),
@@ -53,7 +53,7 @@ async def test_a_put_that_is_answered_serialized_says_the_same(replica: Replica)
         assert answer == said.SerializeToString()
 
 
-async def test_every_kind_of_write_says_who_answered(replica: Replica) -> None:
+async def test_the_reply_to_every_kind_of_write_names_the_member(replica: Replica) -> None:
     put_k = e.RequestOp(request_put=e.PutRequest(key=b"k"))
     kv = replica.kv
     answers = [
@@ -76,7 +76,7 @@ async def test_headers_follow_the_term(replica: Replica) -> None:
     assert (await replica.kv.put(e.PutRequest(key=b"k"))).header.raft_term == replica.raft.term == 2
 
 
-async def test_without_a_leader_writes_and_linearizable_reads_say_no_leader(replica: Replica) -> None:
+async def test_without_a_leader_writes_and_linearizable_reads_fail_with_no_leader(replica: Replica) -> None:
     await put(replica.kv, b"k")
     replica.raft.set_leader(None)
     for call in (replica.kv.put(e.PutRequest(key=b"k")), replica.kv.range(e.RangeRequest(key=b"k"))):
@@ -125,7 +125,7 @@ async def test_a_txn_with_a_write_is_one_proposal(replica: Replica) -> None:
     assert len(replica.raft.proposals) == 1
 
 
-async def test_delete_range_says_how_many(replica: Replica) -> None:
+async def test_delete_range_returns_the_number_of_deleted_keys(replica: Replica) -> None:
     await put(replica.kv, b"a")
     await put(replica.kv, b"b")
     response = await replica.kv.delete_range(e.DeleteRangeRequest(key=b"a", range_end=b"z", prev_kv=True))
@@ -141,25 +141,27 @@ async def test_compaction_refuses_older_reads(replica: Replica) -> None:
     assert replica.kv.compact_revision == 4
 
 
-async def test_a_picked_lease_id_is_positive_and_new(replica: Replica) -> None:
+async def test_a_generated_lease_id_is_positive_and_unused(replica: Replica) -> None:
     ids = {(await replica.kv.lease_grant(e.LeaseGrantRequest(TTL=60))).ID for _ in range(20)}
     assert len(ids) == 20
     assert all(0 < lease_id < 1 << 63 for lease_id in ids)
 
 
 @pytest.mark.parametrize(("asked_s", "granted_s"), [(-5, 2), (0, 2), (1, 2), (2, 2), (3, 3)])
-async def test_a_ttl_is_at_least_one_and_a_half_elections(replica: Replica, asked_s: int, granted_s: int) -> None:
+async def test_a_ttl_is_at_least_one_and_a_half_election_timeouts(
+    replica: Replica, asked_s: int, granted_s: int
+) -> None:
     response = await replica.kv.lease_grant(e.LeaseGrantRequest(ID=1, TTL=asked_s))
     assert granted_s == response.TTL
 
 
-async def test_a_taken_lease_id_is_refused(replica: Replica) -> None:
+async def test_a_lease_id_in_use_is_refused(replica: Replica) -> None:
     await replica.kv.lease_grant(e.LeaseGrantRequest(ID=1, TTL=60))
     error = await refused(replica.kv.lease_grant(e.LeaseGrantRequest(ID=1, TTL=60)))
     assert (error.code, error.message) == (Code.FAILED_PRECONDITION, "etcdserver: lease already exists")
 
 
-async def test_leases_lists_what_was_granted(replica: Replica) -> None:
+async def test_granted_leases_are_listed(replica: Replica) -> None:
     for lease_id in (3, 1):
         await replica.kv.lease_grant(e.LeaseGrantRequest(ID=lease_id, TTL=60))
     assert {status.ID for status in (await replica.kv.lease_leases()).leases} == {1, 3}
@@ -186,7 +188,7 @@ async def test_a_long_range_is_the_same_in_steps_and_serialized(replica: Replica
     assert parsed == await replica.kv.range(request)
 
 
-async def test_compacting_to_nothing_is_accepted_while_nothing_is_compacted(replica: Replica) -> None:
+async def test_compacting_at_revision_0_is_accepted_until_the_first_compaction(replica: Replica) -> None:
     """Regression: the request was refused on a new store, where etcd accepts it."""
     nothing = e.CompactionRequest(revision=0)
     assert (await replica.kv.compact(nothing)).header.revision == 1
@@ -198,7 +200,7 @@ async def test_compacting_to_nothing_is_accepted_while_nothing_is_compacted(repl
     assert (await refused(replica.kv.compact(nothing))).code is Code.OUT_OF_RANGE
 
 
-async def test_what_was_compacted_is_given_back_though_nobody_writes(replica: Replica) -> None:
+async def test_compacted_history_is_freed_without_further_writes(replica: Replica) -> None:
     """Regression: after a compaction, the store stayed full until enough had been written, but a full store refuses
     writes."""
     for n in range(1_000):
@@ -214,7 +216,7 @@ async def test_what_was_compacted_is_given_back_though_nobody_writes(replica: Re
 
 
 @pytest.mark.interpreted  # the test replaces a method
-async def test_a_sweep_that_fails_is_seen(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_failed_sweep_is_reported(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the failure was not logged, and the store filled up."""
     await put(replica.kv, b"k")
     await put(replica.kv, b"k")
@@ -252,7 +254,7 @@ def many(**changes: Any) -> e.RangeRequest:
         pytest.param(lambda kv: hash_kv(kv._store, 2), id="hash-of-a-time-with-few-keys"),
     ],
 )
-async def test_whatever_reads_many_keys_lets_others_run_meanwhile(
+async def test_every_read_of_many_keys_yields_to_other_tasks(
     replica: Replica, read: Callable[[LocalKV], Awaitable[object]]
 ) -> None:
     """Regression: a sorted, filtered or old range, or a hash, blocked the event loop for up to seconds, and another
@@ -285,7 +287,7 @@ async def test_nested_transactions_have_a_limit_for_all_levels(replica: Replica)
 
 
 @pytest.mark.interpreted  # the test replaces a constant
-async def test_a_transaction_that_writes_reads_no_more_than_fits_in_one_go(
+async def test_a_transaction_that_writes_may_read_only_as_much_as_fits_in_one_step(
     replica: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: ranges over 100,000 keys in a transaction with one put blocked all replicas at once."""

@@ -15,7 +15,7 @@ async def replica() -> Replica:
     return Replica()
 
 
-async def test_a_watch_delivers_what_follows(replica: Replica) -> None:
+async def test_a_watch_delivers_later_changes(replica: Replica) -> None:
     await put(replica.kv, b"k", b"before")
     async with replica.kv.watch(e.WatchCreateRequest(key=b"k")) as responses:
         reading = asyncio.ensure_future(anext(responses))
@@ -43,7 +43,7 @@ async def test_a_watch_of_compacted_history_ends_with_the_revision_to_start_from
     assert [(answer.canceled, answer.compact_revision) for answer in answers] == [(True, 4)]
 
 
-async def test_an_idle_watch_that_asked_gets_bookmarks(replica: Replica) -> None:
+async def test_an_idle_watch_gets_bookmarks_on_request(replica: Replica) -> None:
     async with replica.kv.watch(e.WatchCreateRequest(key=b"k", progress_notify=True)) as responses:
         reading = asyncio.ensure_future(anext(responses))
         await settle()

@@ -26,11 +26,11 @@ def why_not(*urls: str, tls: bool = False) -> tuple[Code, str]:
     ["", "127.0.0.1:2380", "http://", "http://host", "http://host:0", "http://host:99999", "http://h:1/path",
      "ftp://h:1", "http://user@h:1", "http://:2380"],
 )  # fmt: skip
-def test_a_url_no_peer_can_be_reached_at_is_refused_in_etcds_words(url: str) -> None:
+def test_an_unreachable_peer_url_is_refused_with_etcds_message(url: str) -> None:
     assert why_not(url) == BAD
 
 
-def test_a_peer_url_is_one_url_of_the_clusters_scheme() -> None:
+def test_a_member_needs_exactly_one_peer_url_with_the_scheme_of_the_cluster() -> None:
     assert peer_address(["http://10.0.0.4:2380"], tls=False) == "10.0.0.4:2380"
     assert peer_address(["https://db-4.example:2380"], tls=True) == "db-4.example:2380"
     assert peer_address(["http://[::1]:2380"], tls=False) == "[::1]:2380"
@@ -40,7 +40,7 @@ def test_a_peer_url_is_one_url_of_the_clusters_scheme() -> None:
     assert "one peer URL" in why_not("http://a:1", "http://b:1")[1]
 
 
-async def test_a_member_comes_as_a_learner_is_promoted_moves_and_goes() -> None:
+async def test_a_member_can_be_added_as_a_learner_promoted_updated_and_removed() -> None:
     replica = Replica()
     cluster = ClusterService(replica.kv, replica.raft, replica.authorizer)
     request = e.MemberAddRequest(peerURLs=["http://10.0.0.4:2380"], isLearner=True)

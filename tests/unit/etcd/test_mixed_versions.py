@@ -12,7 +12,7 @@ from controlplane.store.txn import peer_revision_of
 from tests.unit.etcd.fakes import Replica, put
 
 
-async def test_what_an_old_member_does_not_know_is_refused_until_it_runs_the_new_version() -> None:
+async def test_a_new_command_is_refused_until_all_members_are_upgraded() -> None:
     replica = Replica()
     replica.raft.revisions = {"r2": 0, "r3": 1}
     with pytest.raises(StatusError) as caught:
@@ -28,7 +28,7 @@ async def test_what_an_old_member_does_not_know_is_refused_until_it_runs_the_new
     await replica.kv.alarm(e.AlarmRequest.ACTIVATE, 1, e.CORRUPT)
 
 
-async def test_a_full_store_says_so_though_its_alarm_must_wait_for_the_upgrade() -> None:
+async def test_a_full_store_refuses_writes_even_if_its_alarm_must_wait_for_the_upgrade() -> None:
     replica = Replica()
     replica.raft.revisions = {"r2": 0}
     kv = LocalKV(replica.raft, replica.store, clock=replica.clock, rand=replica.rand, quota_bytes=1)
@@ -41,7 +41,7 @@ async def test_a_full_store_says_so_though_its_alarm_must_wait_for_the_upgrade()
     assert replica.store.alarms.no_space
 
 
-def test_only_what_version_0_1_knows_goes_to_it() -> None:
+def test_version_0_1_is_sent_only_the_commands_that_it_knows() -> None:
     op = Command.DESCRIPTOR.oneofs_by_name["op"]
     known = {field.name for field in op.fields if peer_revision_of(field.name) == 0}
     assert known == {

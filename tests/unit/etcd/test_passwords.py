@@ -44,7 +44,7 @@ async def test_hashes_made_at_another_cost_still_match() -> None:
     assert await cheap().matches("x", hashed)
 
 
-async def test_it_is_scrypt_with_the_parameters_it_says() -> None:
+async def test_a_hash_is_scrypt_with_the_parameters_that_it_records() -> None:
     """RFC 7914, second test vector: the first 32 of its 64 bytes."""
     expected = bytes.fromhex("fdbabe1c9d3472007856e7190d01e9fe7c6ad7cbc8237830e77376634b373162")
     salt, hashed = base64.b64encode(b"NaCl").decode(), base64.b64encode(expected).decode()
@@ -52,7 +52,7 @@ async def test_it_is_scrypt_with_the_parameters_it_says() -> None:
     assert await passwords.matches("password", f"scrypt$10$8$16${salt}${hashed}")
 
 
-async def test_by_default_a_thread_of_its_own_does_the_work_at_a_cost_that_hurts_who_guesses() -> None:
+async def test_by_default_hashing_is_expensive_and_runs_in_its_own_thread() -> None:
     passwords = Passwords(SeededRand(1))
     hashed = await passwords.hash("x")
     assert LOG2_COST >= 14
@@ -84,7 +84,7 @@ async def test_a_flood_is_refused_and_cancelled_work_makes_room() -> None:
     await asyncio.gather(*waiting, return_exceptions=True)
 
 
-async def test_a_password_too_long_is_refused_without_being_shown() -> None:
+async def test_a_password_that_is_too_long_is_refused_without_being_quoted() -> None:
     with pytest.raises(StatusError) as refusal:
         await cheap().hash("secret" * 1_000)
     assert "secret" not in refusal.value.message

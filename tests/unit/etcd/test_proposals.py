@@ -35,14 +35,14 @@ async def test_two_writes_have_different_request_ids(replica: Replica) -> None:
     assert first.request_id != second.request_id
 
 
-async def test_the_same_request_id_writes_once_and_answers_alike(replica: Replica) -> None:
+async def test_the_same_request_id_writes_once_and_gets_the_same_reply(replica: Replica) -> None:
     first = await replica.kv.put(e.PutRequest(key=b"k"), request_id=ID)
     again = await replica.kv.put(e.PutRequest(key=b"k"), request_id=ID)
     assert again == first
     assert replica.kv.revision == 2
 
 
-async def test_a_request_id_used_for_another_kind_of_request_is_refused_not_answered_with_the_first_ones_reply(
+async def test_a_request_id_reused_for_another_kind_of_request_is_refused(
     replica: Replica,
 ) -> None:
     """Regression: the request was answered as successful, but it was never applied."""
@@ -74,7 +74,7 @@ async def test_a_rejection_of_the_state_machine_arrives_as_its_error(replica: Re
 
 
 @pytest.mark.parametrize("applied", [True, False])
-async def test_a_write_nobody_saw_applied_is_unknown_whatever_really_happened(replica: Replica, applied: bool) -> None:
+async def test_a_write_without_a_confirmed_result_has_an_unknown_outcome(replica: Replica, applied: bool) -> None:
     replica.raft.lose_next(applied=applied)
     error = await refused(replica.kv.put(e.PutRequest(key=b"k"), request_id=ID))
     assert (error.code, error.message) == (Code.UNAVAILABLE, "etcdserver: request timed out")
@@ -83,7 +83,7 @@ async def test_a_write_nobody_saw_applied_is_unknown_whatever_really_happened(re
     assert replica.kv.revision == 2, "the retry under the same id must not write twice"
 
 
-async def test_an_unknown_outcome_over_a_leader_change_says_so(replica: Replica) -> None:
+async def test_an_unknown_outcome_after_a_leader_change_names_that_cause(replica: Replica) -> None:
     replica.raft.hold()
     replica.raft.lose_next(applied=False)
     writing = asyncio.ensure_future(replica.kv.put(e.PutRequest(key=b"k")))
@@ -95,7 +95,7 @@ async def test_an_unknown_outcome_over_a_leader_change_says_so(replica: Replica)
     assert error.unknown_outcome
 
 
-async def test_a_write_that_never_left_is_safe_to_retry(replica: Replica) -> None:
+async def test_a_write_that_was_never_sent_is_safe_to_retry(replica: Replica) -> None:
     replica.raft.fail_next()
     error = await refused(replica.kv.put(e.PutRequest(key=b"k")))
     assert error.code is Code.UNAVAILABLE

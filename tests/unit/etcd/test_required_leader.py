@@ -82,7 +82,7 @@ async def _ended(*streams: asyncio.Future[list[Any]]) -> None:
 
 
 @pytest.mark.parametrize("method", STREAMS)
-async def test_a_stream_that_asked_for_a_leader_is_cut_when_it_is_lost(method: str, desk: Desk) -> None:
+async def test_a_stream_with_hasleader_ends_when_the_leader_is_lost(method: str, desk: Desk) -> None:
     """Regression: only watches ended. Lease keep-alives and election observers stayed open for ever."""
     demanding = asyncio.ensure_future(desk.call(method, STREAMS[method](), {"hasleader": "true"}))
     patient = asyncio.ensure_future(desk.call(method, STREAMS[method](), {}))
@@ -100,7 +100,7 @@ async def test_a_stream_that_asked_for_a_leader_is_cut_when_it_is_lost(method: s
 
 
 @pytest.mark.parametrize("method", STREAMS)
-async def test_a_short_election_cuts_none(method: str, desk: Desk) -> None:
+async def test_a_short_election_ends_no_stream(method: str, desk: Desk) -> None:
     demanding = asyncio.ensure_future(desk.call(method, STREAMS[method](), {"hasleader": "true"}))
     await settle()
     for leader in (None, "r1", None, "r1", None, "r1"):
@@ -111,7 +111,7 @@ async def test_a_short_election_cuts_none(method: str, desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("method", [*STREAMS, "/etcdserverpb.Maintenance/Snapshot", "/etcdserverpb.Maintenance/Status"])
-async def test_a_call_that_asks_for_a_leader_is_refused_at_once_where_there_is_none(method: str, desk: Desk) -> None:
+async def test_a_call_with_hasleader_is_refused_at_once_without_a_leader(method: str, desk: Desk) -> None:
     desk.replica.raft.set_leader(None)
     request = STREAMS.get(method, e.SnapshotRequest)()
     if method.endswith("Status"):
@@ -120,7 +120,7 @@ async def test_a_call_that_asks_for_a_leader_is_refused_at_once_where_there_is_n
         await desk.call(method, request, {"hasleader": "true"})
 
 
-async def test_a_backup_that_asked_for_a_leader_comes_whole(desk: Desk) -> None:
+async def test_a_snapshot_stream_with_hasleader_is_complete(desk: Desk) -> None:
     method = "/etcdserverpb.Maintenance/Snapshot"
     asked = await desk.call(method, e.SnapshotRequest(), {"hasleader": "true"})
     plain = await desk.call(method, e.SnapshotRequest(), {})
@@ -128,7 +128,7 @@ async def test_a_backup_that_asked_for_a_leader_comes_whole(desk: Desk) -> None:
     assert asked[-1].remaining_bytes == 0
 
 
-async def test_a_backup_is_cut_between_two_of_its_pieces(desk: Desk) -> None:
+async def test_a_snapshot_stream_can_be_ended_between_two_chunks(desk: Desk) -> None:
     closed = []
 
     async def pieces() -> AsyncGenerator[int, None]:
@@ -156,7 +156,7 @@ async def test_a_backup_is_cut_between_two_of_its_pieces(desk: Desk) -> None:
     assert closed
 
 
-async def test_what_a_stream_fails_with_is_what_its_client_hears(desk: Desk) -> None:
+async def test_the_error_of_a_stream_reaches_its_client(desk: Desk) -> None:
     guard = LeaderGuard(desk.replica.raft, desk.replica.clock, election_timeout_ms=1_000)
 
     async def failing() -> None:

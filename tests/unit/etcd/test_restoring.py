@@ -95,7 +95,7 @@ async def test_another_clusters_snapshot_needs_force(rig: Rig) -> None:
     await rig.restores[0].begin(rig.begin(cluster_id=5, force=True), state_bytes=1)
 
 
-async def test_a_state_whose_objects_have_moved_waits_for_members_that_would_not_find_them(rig: Rig) -> None:
+async def test_a_snapshot_with_moved_objects_waits_until_all_members_support_the_new_keys(rig: Rig) -> None:
     """Replicas of such a release would treat all nodes as deleted."""
     await rig.put(LAYOUT_KEY)
     rig.save()
@@ -110,7 +110,7 @@ async def test_a_state_whose_objects_have_moved_waits_for_members_that_would_not
     assert rig.values()[b"k00"] == b"changed"
 
 
-async def test_a_member_without_room_is_named_and_nothing_begins(rig: Rig) -> None:
+async def test_a_restore_does_not_begin_and_names_the_member_that_lacks_disk_space(rig: Rig) -> None:
     rig.free[2] = 1_000
     with pytest.raises(StatusError, match="r3: its disk has 1000 bytes free, and the restore needs"):
         await rig.restores[0].begin(rig.begin(), state_bytes=1)
@@ -125,7 +125,7 @@ async def test_a_member_without_room_is_named_and_nothing_begins(rig: Rig) -> No
     assert rig.stores[0].restoring is None
 
 
-async def test_who_begins_again_through_a_replica_that_is_behind_is_not_asked_for_room_again(rig: Rig) -> None:
+async def test_a_repeated_begin_on_a_lagging_replica_does_not_check_disk_space_again(rig: Rig) -> None:
     """The first answer was lost. The staged data already occupies the disk space, so the check must not run again."""
     rig.rafts[1].lags = True
     await rig.restores[0].begin(rig.begin(), state_bytes=1)

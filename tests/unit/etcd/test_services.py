@@ -50,7 +50,7 @@ async def refused(call: Any) -> tuple[Code, str]:
     return caught.value.code, caught.value.message
 
 
-async def test_status_names_the_leader_and_where_the_log_is(replica: Replica) -> None:
+async def test_status_reports_the_leader_and_the_log_indexes(replica: Replica) -> None:
     follower = Replica("r2", join=replica)
     await put(replica.kv, b"k")
     for asked in (replica, follower):
@@ -61,13 +61,13 @@ async def test_status_names_the_leader_and_where_the_log_is(replica: Replica) ->
         assert list(status.errors) == []
 
 
-async def test_status_without_a_leader_says_so_and_still_answers(replica: Replica) -> None:
+async def test_status_answers_without_a_leader_and_reports_that(replica: Replica) -> None:
     replica.raft.set_leader(None)
     status = await maintenance(replica).Status(e.StatusRequest(), PLAIN)
     assert (status.leader, list(status.errors)) == (0, ["etcdserver: no leader"])
 
 
-def test_the_version_turns_on_what_kube_apiserver_looks_for() -> None:
+def test_the_reported_version_enables_the_features_that_kube_apiserver_checks() -> None:
     assert tuple(map(int, ETCD_VERSION.split("."))) >= (3, 5, 13)
 
 
@@ -78,7 +78,7 @@ async def test_members_have_ids_names_and_urls(replica: Replica) -> None:
     assert all(m.peerURLs[0].startswith("http://") and m.clientURLs[0].startswith("http://") for m in members)
 
 
-async def test_moving_the_leader_is_refused_as_etcd_refuses_it(replica: Replica) -> None:
+async def test_an_invalid_leader_transfer_is_refused_as_in_etcd(replica: Replica) -> None:
     follower = Replica("r2", join=replica)
     move = e.MoveLeaderRequest(targetID=9)
     not_leader = await refused(maintenance(follower).MoveLeader(move, PLAIN))
@@ -87,7 +87,7 @@ async def test_moving_the_leader_is_refused_as_etcd_refuses_it(replica: Replica)
     assert bad_target == (Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
 
 
-async def test_replicas_hash_alike_and_a_change_changes_the_hash(replica: Replica) -> None:
+async def test_replicas_have_equal_hashes_and_a_write_changes_the_hash(replica: Replica) -> None:
     follower = Replica("r2", join=replica)
     for i in range(2_500):  # more than one page
         await put(replica.kv, b"k%d" % i)
@@ -143,14 +143,14 @@ async def test_a_keep_alive_that_fails_ends_its_stream(replica: Replica) -> None
     assert await refused(serving) == (Code.UNAVAILABLE, "etcdserver: no leader")
 
 
-async def test_a_clients_plain_put_is_one_that_the_store_reads_without_the_library(replica: Replica) -> None:
+async def test_a_plain_put_of_a_client_takes_the_fast_path_of_the_store(replica: Replica) -> None:
     service = KVService(replica.kv, guard(replica), replica.authorizer)
     nobody: Any = FakeContext()
     await service.Put(e.PutRequest(key=b"k", value=b"v"), nobody)
     assert plain_put(replica.raft.proposals[0].payload) == (b"k", b"v")
 
 
-async def test_a_client_gives_its_own_request_id(replica: Replica) -> None:
+async def test_a_client_may_choose_the_request_id(replica: Replica) -> None:
     context: Any = FakeContext({"qd-request-id": "00" * 15 + "ff"})
     service = KVService(replica.kv, guard(replica), replica.authorizer)
     for _ in range(3):
@@ -159,7 +159,7 @@ async def test_a_client_gives_its_own_request_id(replica: Replica) -> None:
     assert replica.raft.proposals[0].request_id == b"\x00" * 15 + b"\xff"
 
 
-async def test_a_write_under_a_request_id_tells_how_far_the_log_is_before_it_is_proposed(replica: Replica) -> None:
+async def test_a_write_with_a_request_id_is_told_the_log_index_before_it_is_proposed(replica: Replica) -> None:
     service = KVService(replica.kv, guard(replica), replica.authorizer)
     for _ in range(3):
         await put(replica.kv, b"k")
@@ -173,7 +173,7 @@ async def test_a_write_under_a_request_id_tells_how_far_the_log_is_before_it_is_
     assert nameless.initial == {}
 
 
-async def test_a_retry_older_than_what_is_remembered_is_refused_with_its_fate_unknown(replica: Replica) -> None:
+async def test_a_retry_older_than_the_remembered_replies_is_refused_with_an_unknown_outcome(replica: Replica) -> None:
     replica.store._dedup = Dedup(entries_max=2)
     await put(replica.kv, b"k")
     service = KVService(replica.kv, guard(replica), replica.authorizer)
@@ -209,7 +209,7 @@ def test_a_malformed_request_id_is_refused_not_ignored(text: str) -> None:
 
 
 @pytest.mark.parametrize(("remaining_s", "timeout_ms"), [(None, None), (1e12, None), (2.5, 2_500), (0.0, 1)])
-def test_the_clients_deadline_is_the_works_deadline(remaining_s: float | None, timeout_ms: int | None) -> None:
+def test_the_deadline_of_the_client_limits_the_request(remaining_s: float | None, timeout_ms: int | None) -> None:
     context: Any = FakeContext(remaining_s=remaining_s)
     assert timeout_ms_of(context) == timeout_ms
 
@@ -246,7 +246,7 @@ async def test_state_metrics_show_the_state_at_the_scrape(replica: Replica) -> N
     assert value("etcd_server_leader_changes_seen_total") == 1
 
 
-async def test_requests_are_counted_by_the_clients_version_of_which_few_are_told_apart(replica: Replica) -> None:
+async def test_requests_are_counted_by_client_version_with_a_bounded_number_of_labels(replica: Replica) -> None:
     service = KVService(replica.kv, guard(replica), replica.authorizer)
 
     def count(version: str) -> float:

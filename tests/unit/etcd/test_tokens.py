@@ -53,7 +53,7 @@ def test_any_name_fits_in_a_token(name: str) -> None:
 
 
 @pytest.mark.parametrize("token", ["", ".", "...", "a.b", "YWxpY2U.2.0.", "ü", "x" * 10_000, "YWxpY2U.2.0." + "0" * 64])
-def test_what_we_did_not_sign_is_refused(token: str) -> None:
+def test_a_token_without_our_signature_is_refused(token: str) -> None:
     assert refused(Signers().one, token)
 
 
@@ -83,7 +83,7 @@ def test_a_token_lives_five_minutes_from_its_last_use() -> None:
     assert refused(signers.one, token), "and it does not come back"
 
 
-def test_a_token_is_void_once_the_credentials_change() -> None:
+def test_a_token_is_invalid_once_the_credentials_change() -> None:
     signers = Signers()
     token = signers.one.issue(ALICE)
     assert signers.one.user_of(token) == "alice"
@@ -93,7 +93,7 @@ def test_a_token_is_void_once_the_credentials_change() -> None:
     assert refused(signers.one, token)
 
 
-def test_a_token_is_void_once_authentication_is_enabled_anew() -> None:
+def test_a_token_is_invalid_once_authentication_is_enabled_again() -> None:
     signers = Signers()
     token = signers.one.issue(ALICE)
     assert signers.one.user_of(token) == "alice"
@@ -102,7 +102,7 @@ def test_a_token_is_void_once_authentication_is_enabled_anew() -> None:
 
 
 @pytest.mark.interpreted  # the test replaces a constant
-def test_what_is_remembered_is_bounded_and_what_is_forgotten_counts_from_its_issue(
+def test_the_token_cache_is_bounded_and_an_evicted_token_ages_from_its_issue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(tokens_module, "_REMEMBERED_MAX", 2)

@@ -51,7 +51,7 @@ async def enable_auth(replica: Replica) -> str:
         (b"", b"\0", DENIED_TEXT),
     ],
 )
-async def test_a_watch_needs_leave_to_read_all_of_its_range(
+async def test_a_watch_needs_read_permission_for_its_whole_range(
     replica: Replica, key: bytes, range_end: bytes, reason: str
 ) -> None:
     client = Client(replica, {"token": await enable_auth(replica)})
@@ -62,7 +62,7 @@ async def test_a_watch_needs_leave_to_read_all_of_its_range(
     await client.end()
 
 
-async def test_a_watch_of_nobody_is_refused_and_the_stream_goes_on(replica: Replica) -> None:
+async def test_an_anonymous_watch_is_refused_and_the_stream_continues(replica: Replica) -> None:
     await enable_auth(replica)
     client = Client(replica)
     for _ in range(2):
@@ -71,7 +71,7 @@ async def test_a_watch_of_nobody_is_refused_and_the_stream_goes_on(replica: Repl
     await client.end()
 
 
-async def test_a_revoked_permission_cuts_the_watch_and_nothing_after_it_is_sent(replica: Replica) -> None:
+async def test_a_revoked_permission_ends_the_watch_before_any_later_event(replica: Replica) -> None:
     client = Client(replica, {"token": await enable_auth(replica)})
     client.create(key=b"a/", range_end=b"a0")
     client.create(key=b"a/1")
@@ -98,7 +98,7 @@ async def test_a_revoked_permission_cuts_the_watch_and_nothing_after_it_is_sent(
     await client.end()
 
 
-async def test_an_idle_watch_is_cut_without_waiting_for_an_event(replica: Replica) -> None:
+async def test_an_idle_watch_ends_at_a_revocation_without_waiting_for_an_event(replica: Replica) -> None:
     client = Client(replica, {"token": await enable_auth(replica)})
     client.create(key=b"a/1")
     assert (await client.next()).created
@@ -107,7 +107,7 @@ async def test_an_idle_watch_is_cut_without_waiting_for_an_event(replica: Replic
     await client.end()
 
 
-async def test_a_watch_of_nobody_is_cut_when_authentication_is_enabled(replica: Replica) -> None:
+async def test_an_anonymous_watch_ends_when_authentication_is_enabled(replica: Replica) -> None:
     client = Client(replica)
     client.create(key=b"a/1")
     assert (await client.next()).created
@@ -116,7 +116,7 @@ async def test_a_watch_of_nobody_is_cut_when_authentication_is_enabled(replica: 
     await client.end()
 
 
-async def test_a_stream_that_ended_listens_no_more(replica: Replica) -> None:
+async def test_a_stream_that_has_ended_removes_its_listener(replica: Replica) -> None:
     client = Client(replica)
     client.create(key=b"a/1")
     assert (await client.next()).created

@@ -101,7 +101,7 @@ async def test_each_watch_gets_its_own_events(client: Client) -> None:
     assert seen == {a: [b"to-a"], b: [b"to-b"]}
 
 
-async def test_a_cancelled_watch_answers_and_is_silent_from_then_on(client: Client, replica: Replica) -> None:
+async def test_a_cancelled_watch_is_confirmed_and_sends_no_more_events(client: Client, replica: Replica) -> None:
     watch_id = await client.created(key=b"a")
     client.cancel(watch_id)
     response = await client.next()
@@ -116,7 +116,7 @@ async def test_cancelling_an_unknown_watch_is_ignored(client: Client) -> None:
     assert await client.quiet()
 
 
-async def test_a_duplicate_id_is_refused_and_the_first_watch_lives(client: Client) -> None:
+async def test_a_duplicate_id_is_refused_and_the_first_watch_continues(client: Client) -> None:
     await client.created(key=b"a", watch_id=7)
     client.create(key=b"b", watch_id=7)
     refused = await client.next()
@@ -126,14 +126,14 @@ async def test_a_duplicate_id_is_refused_and_the_first_watch_lives(client: Clien
     assert (await client.next()).watch_id == 7
 
 
-async def test_a_negative_start_revision_is_compacted_by_definition(client: Client) -> None:
+async def test_a_negative_start_revision_counts_as_compacted(client: Client) -> None:
     client.create(key=b"a", start_revision=-1)
     refused = await client.next()
     assert (refused.watch_id, refused.created, refused.canceled) == (-1, True, True)
     assert refused.cancel_reason == "etcdserver: mvcc: required revision has been compacted"
 
 
-async def test_compacted_history_is_told_after_created(client: Client) -> None:
+async def test_a_compaction_is_reported_after_the_created_response(client: Client) -> None:
     for _ in range(5):
         await put(client.kv, b"k")
     await client.kv.compact(e.CompactionRequest(revision=4))
@@ -156,7 +156,7 @@ async def test_a_client_that_reads_late_loses_nothing(client: Client) -> None:
     assert seen == [b"%d" % i for i in range(3_000)]
 
 
-async def test_a_response_is_kept_for_the_next_stream_unless_it_is_big(replica: Replica) -> None:
+async def test_a_response_is_cached_for_other_streams_unless_it_is_large(replica: Replica) -> None:
     """Regression: large responses were cached too, although streams never share them. 64 of them used up to 200 MB."""
     responses = watch.SharedResponses(replica.kv)
     small, big = (kv_pb2.Event(kv=kv_pb2.KeyValue(key=b"k", value=b"v" * size)) for size in (10, 100_000))
@@ -165,7 +165,7 @@ async def test_a_response_is_kept_for_the_next_stream_unless_it_is_big(replica: 
     assert responses.of(1, 7, big) == responses.of(1, 7, big)
 
 
-async def test_a_client_that_is_overtaken_by_compaction_is_told(client: Client) -> None:
+async def test_a_client_that_is_overtaken_by_compaction_gets_the_compact_revision(client: Client) -> None:
     watch_id = await client.created(key=b"k")
     client.context.gate.clear()
     for _ in range(10):
@@ -192,7 +192,7 @@ async def test_a_revision_is_never_split(client: Client) -> None:
         revisions.append({event.kv.mod_revision for event in response.events})
 
 
-async def test_a_response_is_split_between_revisions_to_be_no_bigger_than_clients_take(client: Client) -> None:
+async def test_a_response_is_split_between_revisions_to_fit_the_size_limit_of_clients(client: Client) -> None:
     """Regression: one response contained four transactions of 1.2 MB, which exceeds gRPC's default limit of 4 MiB. The
     watch failed at every resume."""
     for _ in range(4):
@@ -213,7 +213,7 @@ async def test_the_header_revision_is_safe_to_resume_after(client: Client) -> No
     assert (values(response), response.header.revision) == ([b"1"], 3)
 
 
-async def test_progress_on_request_comes_after_everything_else(client: Client) -> None:
+async def test_requested_progress_is_sent_after_all_pending_events(client: Client) -> None:
     await client.created(key=b"k")
     await put(client.kv, b"k", b"1")
     client.ask_progress()
@@ -222,7 +222,9 @@ async def test_progress_on_request_comes_after_everything_else(client: Client) -
     assert (progress.watch_id, progress.header.revision, list(progress.events)) == (-1, 2, [])
 
 
-async def test_idle_watches_that_asked_hear_the_revision_now_and_then(client: Client, replica: Replica) -> None:
+async def test_idle_watches_with_progress_notify_get_the_revision_periodically(
+    client: Client, replica: Replica
+) -> None:
     asked = await client.created(key=b"k", progress_notify=True)
     await client.created(key=b"k")
     await put(client.kv, b"other")
@@ -233,7 +235,9 @@ async def test_idle_watches_that_asked_hear_the_revision_now_and_then(client: Cl
     assert await client.quiet()
 
 
-async def test_a_watch_from_a_future_revision_hears_of_none_before_it(client: Client, replica: Replica) -> None:
+async def test_a_watch_from_a_future_revision_gets_no_progress_before_that_revision(
+    client: Client, replica: Replica
+) -> None:
     """Regression: the watch received progress for revisions before its start, from which a client would resume."""
     await client.created(key=b"k", start_revision=4, progress_notify=True)
     for _ in range(2):
@@ -259,7 +263,7 @@ async def test_a_busy_watch_needs_no_progress(client: Client, replica: Replica) 
     assert not (await client.next()).events
 
 
-async def test_a_half_closed_stream_goes_on_delivering(client: Client) -> None:
+async def test_a_half_closed_stream_keeps_delivering(client: Client) -> None:
     await client.created(key=b"k")
     client.half_close()
     await settle()
@@ -276,7 +280,7 @@ async def test_a_stream_that_ends_leaves_no_watch_behind(client: Client, replica
     assert len(replica.store.watches) == 0
 
 
-async def test_a_stream_that_requires_a_leader_ends_when_there_is_none_for_long(replica: Replica) -> None:
+async def test_a_stream_that_requires_a_leader_ends_after_a_long_time_without_one(replica: Replica) -> None:
     patient, demanding = Client(replica), Client(replica, {"hasleader": "true"})
     await patient.created(key=b"k")
     await demanding.created(key=b"k")
@@ -306,7 +310,7 @@ async def test_a_short_election_ends_no_stream(replica: Replica) -> None:
     await asyncio.gather(client.serving, return_exceptions=True)
 
 
-async def test_too_big_a_response_is_fragmented_only_for_those_who_asked(client: Client) -> None:
+async def test_an_oversized_response_is_fragmented_only_on_request(client: Client) -> None:
     whole = await client.created(key=b"k", range_end=b"l", prev_kv=True)
     pieces = await client.created(key=b"k", range_end=b"l", prev_kv=True, fragment=True)
     value = b"x" * (REQUEST_BYTES_MAX // 3)
@@ -324,7 +328,7 @@ async def test_too_big_a_response_is_fragmented_only_for_those_who_asked(client:
     assert not seen[pieces][-1][1]
 
 
-def test_fragments_cover_all_events_in_order_and_only_the_last_says_so() -> None:
+def test_fragments_have_all_events_in_order_and_the_last_one_is_marked() -> None:
     events = [kv_pb2.Event(kv=kv_pb2.KeyValue(key=b"%d" % i, value=b"x" * 100)) for i in range(10)]
     response = e.WatchResponse(watch_id=3, header=e.ResponseHeader(revision=9), events=events)
     pieces = list(fragments(response, 400))
@@ -334,7 +338,7 @@ def test_fragments_cover_all_events_in_order_and_only_the_last_says_so() -> None
     assert len(pieces) > 1
 
 
-async def test_thousands_of_watches_on_one_stream_cost_nothing_to_writes_that_do_not_concern_them(
+async def test_thousands_of_watches_on_one_stream_do_not_slow_down_writes_to_other_keys(
     client: Client, replica: Replica
 ) -> None:
     for i in range(5_000):

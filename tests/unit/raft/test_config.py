@@ -18,7 +18,7 @@ def test_the_defaults_are_valid() -> None:
 
 
 @pytest.mark.parametrize(("heartbeat", "low", "high"), [(50, 500, 1000), (5, 16, 20), (100, 1000, 2000)])
-def test_what_follows_from_a_users_settings_is_valid(heartbeat: int, low: int, high: int) -> None:
+def test_a_configuration_derived_from_user_settings_is_valid(heartbeat: int, low: int, high: int) -> None:
     config = RaftConfig.of(heartbeat_ms=heartbeat, election_min_ms=low, election_max_ms=high, snapshot_entries=100)
     config.validate()
     assert config.step_down_ms < low
@@ -44,7 +44,7 @@ def test_what_follows_from_a_users_settings_is_valid(heartbeat: int, low: int, h
         ({"resend_ms": 50}, "resend 50 ms"),
     ],
 )
-def test_a_broken_relation_names_the_setting(change: dict[str, int], says: str) -> None:
+def test_inconsistent_settings_are_refused_with_the_name_of_the_setting(change: dict[str, int], says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         dataclasses.replace(RaftConfig(), **change).validate()
 

@@ -98,7 +98,7 @@ class Trio:
         return told
 
 
-def test_an_entry_has_the_newest_format_that_all_other_members_were_seen_to_know() -> None:
+def test_an_entry_has_the_newest_format_that_all_other_members_support() -> None:
     trio = Trio()
     leader = trio.elect()
     other = leader % 3 + 1
@@ -143,7 +143,7 @@ def test_a_read_sees_every_write_that_was_answered_before_it() -> None:
     assert trio.machines[follower].log == [b"w"]
 
 
-def test_reads_that_wait_together_cost_one_round() -> None:
+def test_concurrent_reads_share_one_quorum_round() -> None:
     trio = Trio()
     leader = trio.elect()
     told = [trio.read(leader) for _ in range(50)]
@@ -154,7 +154,7 @@ def test_reads_that_wait_together_cost_one_round() -> None:
     assert all(isinstance(results[0], int) for results in told)
 
 
-def test_a_leader_sends_its_entries_ahead_of_its_own_sync_and_a_follower_its_word_after_it() -> None:
+def test_a_leader_sends_entries_before_its_sync_and_a_follower_acknowledges_after_its_sync() -> None:
     trio = Trio()
     leader = trio.elect()
     trio.propose(leader, b"w")
@@ -182,7 +182,7 @@ def test_an_entry_is_committed_only_in_a_step_after_the_leader_synced_it() -> No
     assert next_told == []
 
 
-def test_what_a_replica_says_in_the_step_of_its_election_waits_for_its_disk() -> None:
+def test_messages_of_an_election_are_sent_only_after_the_sync() -> None:
     trio = Trio()
     leader = trio.elect()
     trio.isolate(leader)
@@ -203,7 +203,7 @@ def test_what_a_replica_says_in_the_step_of_its_election_waits_for_its_disk() ->
     assert not any(ready.answers_before_sync or ready.messages_before_sync for ready in disturbed)
 
 
-def test_a_replica_that_votes_alone_lets_nothing_out_before_its_disk_has_it() -> None:
+def test_a_single_voter_releases_nothing_before_its_sync() -> None:
     alone = Core(
         config=RaftConfig(),
         me=MEMBERS[0],
@@ -226,7 +226,7 @@ def test_a_replica_that_votes_alone_lets_nothing_out_before_its_disk_has_it() ->
     assert answered
 
 
-def test_a_replica_that_votes_alone_leads_at_once_and_then_rests() -> None:
+def test_a_single_voter_leads_at_once_and_then_is_idle() -> None:
     """No other replica could lead, so there is no election timeout to wait for."""
     journal = memory_journal()
     for index, term in ((1, 0), (2, 1), (3, 1)):
@@ -248,7 +248,7 @@ def test_a_replica_that_votes_alone_leads_at_once_and_then_rests() -> None:
     assert alone.next_wake() > clock.monotonic()
 
 
-def test_a_long_log_is_applied_in_turns_and_only_then_an_election_is_stood_for() -> None:
+def test_a_long_log_is_applied_in_steps_before_the_replica_campaigns() -> None:
     fleet = Fleet(3)
     leader = fleet.elect()
     for n in range(60):
@@ -277,7 +277,7 @@ def test_a_long_log_is_applied_in_turns_and_only_then_an_election_is_stood_for()
     assert core.engine.is_leader
 
 
-def test_no_read_is_answered_before_the_snapshot_is_read_back() -> None:
+def test_no_read_is_answered_before_the_snapshot_is_loaded() -> None:
     """Regression: the core reported that its state was complete, although the snapshot had not been loaded."""
     fleet = Fleet(3)
     leader = fleet.elect()
@@ -297,7 +297,7 @@ def test_no_read_is_answered_before_the_snapshot_is_read_back() -> None:
     assert (told, core.ready) == ([index], True)
 
 
-def test_a_leader_that_is_left_alone_lets_nothing_out_before_its_disk_has_the_change() -> None:
+def test_a_leader_that_becomes_the_only_voter_releases_nothing_before_the_change_is_synced() -> None:
     fleet = Fleet(2)
     fleet.pass_time(2.5)
     leader = fleet.leader()
@@ -333,7 +333,7 @@ def test_a_read_on_a_follower_needs_no_step_and_no_probe() -> None:
     assert index == trio.cores[leader].engine.commit_index
 
 
-def test_a_read_on_the_leader_needs_no_step_but_the_answer_of_a_follower() -> None:
+def test_a_read_on_the_leader_needs_a_followers_answer_but_no_step() -> None:
     trio = Trio()
     leader = trio.elect()
     trio.read(leader)
@@ -357,7 +357,7 @@ def test_a_read_waits_for_the_step_that_is_being_applied() -> None:
     ("voters", "terms_ahead", "expected"),
     [(3, 0, "read_index_reply"), (3, 1, "probe"), (4, 0, "probe"), (5, 0, "probe")],
 )
-def test_a_request_confirms_the_leader_only_in_its_term_and_if_both_are_a_majority(
+def test_a_read_request_confirms_the_leader_only_in_the_same_term_and_if_the_two_form_a_majority(
     voters: int, terms_ahead: int, expected: str
 ) -> None:
     fleet = Fleet(voters)
@@ -382,7 +382,7 @@ def test_an_isolated_leader_answers_no_read_and_no_write() -> None:
     assert not trio.cores[old].engine.is_leader
 
 
-def test_a_write_taken_by_an_isolated_leader_is_carried_to_the_next_one() -> None:
+def test_a_write_accepted_by_an_isolated_leader_is_resent_to_the_next_leader() -> None:
     trio = Trio()
     old = trio.elect()
     trio.isolate(old)
@@ -394,7 +394,7 @@ def test_a_write_taken_by_an_isolated_leader_is_carried_to_the_next_one() -> Non
     assert trio.machines[1].log == [b"w"]
 
 
-def test_a_write_without_a_leader_was_never_sent() -> None:
+def test_a_write_without_a_leader_is_reported_as_never_sent() -> None:
     trio = Trio()
     for n in (1, 2, 3):
         trio.isolate(n)
@@ -403,7 +403,7 @@ def test_a_write_without_a_leader_was_never_sent() -> None:
     assert isinstance(told[0], NeverSent)
 
 
-def test_leadership_is_announced_after_an_own_entry_is_committed_and_withdrawn_at_its_end() -> None:
+def test_leadership_is_announced_after_the_first_commit_of_the_term_and_withdrawn_when_it_ends() -> None:
     trio = Trio()
     old = trio.elect()
     term = trio.cores[old].engine.term
@@ -426,7 +426,7 @@ def test_a_stopping_leader_hands_over_without_an_election_timeout() -> None:
     assert trio.cores[old].engine.leader == new
 
 
-def test_a_stopping_leader_passes_over_who_still_reads_its_state_back() -> None:
+def test_a_stopping_leader_does_not_choose_a_successor_that_is_still_loading_its_state() -> None:
     trio = Trio()
     old = trio.elect()
     others = [n for n in (1, 2, 3) if n != old]
@@ -455,7 +455,7 @@ def test_stopping_does_not_make_a_replica_ready() -> None:
 
 
 @pytest.mark.interpreted
-def test_what_peers_send_while_a_turn_cannot_end_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_inbox_is_bounded_while_the_disk_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: while a disk stalled, the messages of peers filled the memory."""
     monkeypatch.setattr("controlplane.raft.core.INBOX_BYTES_MAX", 10_000)
     trio = Trio()
@@ -484,7 +484,7 @@ def _heartbeat(trio: Trio, leader: int, follower: int) -> RaftMessage:
     return trio.wires[leader, follower].pop()
 
 
-def test_heartbeats_and_their_answers_keep_the_leader_without_steps_of_the_followers() -> None:
+def test_followers_answer_heartbeats_without_steps_and_the_leader_stays() -> None:
     trio = Trio()
     leader = trio.elect()
     term = trio.cores[leader].engine.term
@@ -565,7 +565,7 @@ def test_followers_learn_of_a_single_commit_at_once() -> None:
     assert [machine.log for machine in trio.machines.values()] == [[b"a", b"b"]] * 3
 
 
-def test_in_a_run_of_writes_followers_learn_of_a_commit_with_the_next_entry_or_after_two_milliseconds() -> None:
+def test_under_load_followers_learn_of_a_commit_with_the_next_entry_or_after_two_milliseconds() -> None:
     trio = Trio()
     leader = trio.elect()
     follower = trio.machines[leader % 3 + 1]
@@ -603,7 +603,7 @@ def test_a_follower_that_returns_does_not_wait_for_the_next_heartbeat() -> None:
     assert follower in [peer for peer, _ in core.step().messages_before_sync]
 
 
-def test_in_a_run_of_writes_no_client_of_a_follower_waits_for_a_commit() -> None:
+def test_under_load_no_client_of_a_follower_waits_for_a_commit_notice() -> None:
     trio = Trio()
     leader = trio.elect()
     writing, reading = sorted({1, 2, 3} - {leader})

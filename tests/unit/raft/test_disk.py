@@ -27,7 +27,7 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
     real.close()
 
 
-def test_what_is_appended_is_read_back_by_range(disk: Disk) -> None:
+def test_appended_bytes_are_read_back_by_range(disk: Disk) -> None:
     disk.make_dir("d")
     file = disk.open_append("d/a")
     file.append(b"hello ")
@@ -41,7 +41,7 @@ def test_what_is_appended_is_read_back_by_range(disk: Disk) -> None:
     file.close()
 
 
-def test_appending_goes_on_at_the_end_after_reopening_and_truncating(disk: Disk) -> None:
+def test_appending_continues_at_the_end_after_reopening_and_truncating(disk: Disk) -> None:
     disk.make_dir("d")
     file = disk.open_append("d/a")
     file.append(b"abcdef")
@@ -80,7 +80,7 @@ def test_making_a_directory_twice_keeps_its_files(disk: Disk) -> None:
     assert disk.list("d") == ["a"]
 
 
-def test_there_is_free_space(disk: Disk) -> None:
+def test_free_space_is_reported(disk: Disk) -> None:
     assert disk.free_bytes() > 0
 
 
@@ -92,7 +92,7 @@ def test_a_missing_directory_is_a_config_error_unless_it_may_be_created(tmp_path
     RealDisk(path).close()
 
 
-def test_a_file_in_the_directorys_place_is_a_config_error(tmp_path: Path) -> None:
+def test_a_file_at_the_path_of_the_directory_is_a_config_error(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"")
     with pytest.raises(ConfigError, match="not a directory"):
@@ -116,7 +116,7 @@ def test_a_directory_that_cannot_hold_the_lock_file_is_a_config_error(tmp_path: 
         RealDisk(tmp_path)
 
 
-def test_two_holders_of_one_directory_are_refused_until_the_first_lets_go(tmp_path: Path) -> None:
+def test_a_directory_is_locked_until_its_first_user_closes_it(tmp_path: Path) -> None:
     first = RealDisk(tmp_path)
     with pytest.raises(ConfigError, match=rf"in use by another process \(pid {os.getpid()}\)"):
         RealDisk(tmp_path)
@@ -125,7 +125,7 @@ def test_two_holders_of_one_directory_are_refused_until_the_first_lets_go(tmp_pa
 
 
 @pytest.mark.slow
-def test_another_process_is_refused_too(tmp_path: Path) -> None:
+def test_the_lock_of_a_directory_also_excludes_other_processes(tmp_path: Path) -> None:
     holder = RealDisk(tmp_path)
     code = "import sys; from controlplane.raft.disk import RealDisk; RealDisk(sys.argv[1])"
     other = subprocess.run([sys.executable, "-c", code, str(tmp_path)], capture_output=True, text=True, check=False)
@@ -135,7 +135,7 @@ def test_another_process_is_refused_too(tmp_path: Path) -> None:
     assert "in use by another process" in other.stderr
 
 
-def test_a_full_device_is_a_storage_error_that_says_what_to_do() -> None:
+def test_a_full_device_raises_a_storage_error_with_advice() -> None:
     disk = RealDisk.__new__(RealDisk)
     disk._root = Path("/dev")
     file = disk.open_append("full")
@@ -144,7 +144,9 @@ def test_a_full_device_is_a_storage_error_that_says_what_to_do() -> None:
     file.close()
 
 
-def test_sync_is_an_fdatasync_and_its_failure_a_storage_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_calls_fdatasync_and_raises_a_storage_error_if_it_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def failing(_fd: int) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
@@ -163,7 +165,7 @@ def test_sync_is_an_fdatasync_and_its_failure_a_storage_error(tmp_path: Path, mo
 # -- data loss of the simulated disk -------------------------------------------------------------------------------
 
 
-def test_power_loss_keeps_synced_bytes_and_only_a_damaged_share_of_the_rest() -> None:
+def test_power_loss_keeps_synced_bytes_and_may_damage_or_drop_the_rest() -> None:
     seen = set()
     for seed in range(200):
         disk = SimDisk(seed)
@@ -202,7 +204,7 @@ def test_a_killed_process_loses_nothing_but_its_handles() -> None:
         file.append(b"y")
 
 
-def test_after_a_failed_sync_a_successful_one_proves_nothing() -> None:
+def test_a_successful_sync_after_a_failed_one_does_not_make_the_data_durable() -> None:
     disk = SimDisk(1)
     file = disk.open_append("a")
     disk.fsync_dir("")
@@ -216,7 +218,7 @@ def test_after_a_failed_sync_a_successful_one_proves_nothing() -> None:
     assert disk.read("a") == b"\0"
 
 
-def test_the_machine_stops_at_the_given_operation() -> None:
+def test_the_simulated_machine_stops_at_the_given_disk_operation() -> None:
     disk = SimDisk()
     file = disk.open_append("a")
     disk.stop_at = len(disk.operations)
@@ -225,7 +227,7 @@ def test_the_machine_stops_at_the_given_operation() -> None:
     assert disk.read("a") == b"12"
 
 
-async def test_a_sync_beside_the_loop_ends_on_it_with_what_the_disk_said(
+async def test_a_background_sync_delivers_its_result_to_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = RealDisk(tmp_path)
@@ -248,7 +250,7 @@ async def test_a_sync_beside_the_loop_ends_on_it_with_what_the_disk_said(
     disk.close()
 
 
-async def test_a_kernel_that_refuses_to_sync_beside_the_loop_is_not_asked_again(
+async def test_a_background_sync_is_not_tried_again_once_the_kernel_has_refused_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = RealDisk(tmp_path)

@@ -15,7 +15,7 @@ STEP_DOWN_S = RaftConfig().step_down_ms / 1000
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_a_replica_that_comes_back_from_isolation_disturbs_nobody(seed: int) -> None:
+def test_a_replica_that_returns_from_isolation_does_not_disrupt_the_leader(seed: int) -> None:
     fleet = Fleet(3, seed=seed)
     leader = fleet.elect()
     term = fleet.cores[leader].engine.term
@@ -30,7 +30,7 @@ def test_a_replica_that_comes_back_from_isolation_disturbs_nobody(seed: int) -> 
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_a_chain_where_the_ends_do_not_hear_each_other_keeps_its_leader(seed: int) -> None:
+def test_the_leader_stays_when_two_replicas_cannot_reach_each_other(seed: int) -> None:
     fleet = Fleet(3, seed=seed)
     leader = fleet.elect()
     end = leader % 3 + 1
@@ -44,7 +44,7 @@ def test_a_chain_where_the_ends_do_not_hear_each_other_keeps_its_leader(seed: in
 
 
 @pytest.mark.parametrize("deaf", [True, False])
-def test_a_leader_cut_in_one_direction_gives_up_within_an_election_timeout(deaf: bool) -> None:
+def test_a_leader_with_a_one_way_partition_steps_down_within_an_election_timeout(deaf: bool) -> None:
     fleet = Fleet(3)
     old = fleet.elect()
     others = {1, 2, 3} - {old}
@@ -59,7 +59,7 @@ def test_a_leader_cut_in_one_direction_gives_up_within_an_election_timeout(deaf:
     assert {c.engine.leader for c in fleet.cores.values()} == {leader}
 
 
-def test_a_follower_that_only_cannot_hear_its_leader_disturbs_nobody() -> None:
+def test_a_follower_that_cannot_hear_its_leader_does_not_disrupt_the_others() -> None:
     fleet = Fleet(3)
     leader = fleet.elect()
     fleet.cut.add((leader, leader % 3 + 1))
@@ -79,7 +79,7 @@ def test_two_leaders_never_overlap_when_the_old_one_is_cut_off() -> None:
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_the_death_of_the_leader_is_answered_at_once(seed: int) -> None:
+def test_the_death_of_the_leader_starts_an_election_at_once(seed: int) -> None:
     fleet = Fleet(3, seed=seed)
     old = fleet.elect()
     fleet.kill(old)
@@ -87,7 +87,7 @@ def test_the_death_of_the_leader_is_answered_at_once(seed: int) -> None:
     assert fleet.leader() != old
 
 
-def test_a_vote_is_refused_while_a_leader_lives_unless_the_leader_asked_for_the_election() -> None:
+def test_a_vote_is_refused_while_the_leader_is_alive_except_in_a_leader_transfer() -> None:
     fleet = Fleet(3)
     leader = fleet.elect()
     a, b = sorted({1, 2, 3} - {leader})
@@ -103,7 +103,7 @@ def test_a_vote_is_refused_while_a_leader_lives_unless_the_leader_asked_for_the_
     assert fleet.cores[a].engine.term == term + 1
 
 
-def test_a_replica_stuck_in_a_later_term_is_heard_and_comes_back() -> None:
+def test_a_replica_stuck_in_a_later_term_rejoins_the_cluster() -> None:
     fleet = Fleet(3)
     leader = fleet.elect()
     stuck = leader % 3 + 1
@@ -113,7 +113,7 @@ def test_a_replica_stuck_in_a_later_term_is_heard_and_comes_back() -> None:
     assert fleet.cores[stuck].engine.term > 50
 
 
-def test_a_leader_that_hears_of_a_later_term_gives_way() -> None:
+def test_a_leader_that_sees_a_later_term_steps_down() -> None:
     fleet = Fleet(3)
     leader = fleet.elect()
     news = RaftMessage(term=9, next_index=NextIndex(next_index=1))
@@ -124,7 +124,7 @@ def test_a_leader_that_hears_of_a_later_term_gives_way() -> None:
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_a_leader_that_is_asked_hands_over_and_no_write_is_lost(seed: int) -> None:
+def test_a_leader_transfer_loses_no_write(seed: int) -> None:
     fleet = Fleet(3, seed=seed)
     leader = fleet.elect()
     target = leader % 3 + 1
@@ -139,7 +139,7 @@ def test_a_leader_that_is_asked_hands_over_and_no_write_is_lost(seed: int) -> No
     assert all(isinstance(told[0], Applied) for told in writes)
 
 
-def test_whoever_has_the_whole_log_first_takes_over_unless_somebody_was_named() -> None:
+def test_the_first_follower_with_the_whole_log_takes_over_unless_a_successor_was_named() -> None:
     """Regression: writes waited up to half a second for a successor with a slow disk, while another replica was
     ready."""
     fleet = Fleet(3)
@@ -156,7 +156,7 @@ def test_whoever_has_the_whole_log_first_takes_over_unless_somebody_was_named() 
     assert isinstance(told[0], Applied)
 
 
-def test_a_successor_that_does_not_answer_is_replaced_by_the_next_unless_it_was_named() -> None:
+def test_a_silent_successor_is_replaced_by_the_next_unless_it_was_named() -> None:
     fleet = Fleet(3)
     leader = fleet.elect()
     other, first_choice = sorted({1, 2, 3} - {leader})
@@ -168,7 +168,7 @@ def test_a_successor_that_does_not_answer_is_replaced_by_the_next_unless_it_was_
     assert fleet.leader() == other
 
 
-def test_a_leader_whose_successor_does_not_answer_goes_on() -> None:
+def test_a_leader_stays_if_its_successor_does_not_answer() -> None:
     fleet = Fleet(3)
     leader = fleet.elect()
     target = leader % 3 + 1
@@ -198,7 +198,7 @@ def test_a_leader_does_not_hold_writes_for_a_successor_that_is_far_behind() -> N
     assert isinstance(told[0], Applied)
 
 
-def test_peers_of_a_version_without_pre_vote_still_elect() -> None:
+def test_peers_of_a_version_without_pre_vote_still_elect_a_leader() -> None:
     fleet = Fleet(3)
     for core in fleet.cores.values():
         for peer in sorted({1, 2, 3} - {core.me.id}):
@@ -207,7 +207,7 @@ def test_peers_of_a_version_without_pre_vote_still_elect() -> None:
     assert fleet.leader()
 
 
-def test_a_leader_that_loses_its_quorum_in_the_middle_of_a_transfer_says_so_in_time_and_rests() -> None:
+def test_a_leader_that_loses_its_quorum_in_a_transfer_fails_it_in_time_and_does_not_spin() -> None:
     """Regression: the caller waited beyond its deadline, and the replica's event loop used a whole processor."""
     fleet = Fleet(3)
     leader = fleet.elect()
@@ -223,7 +223,7 @@ def test_a_leader_that_loses_its_quorum_in_the_middle_of_a_transfer_says_so_in_t
 
 
 @pytest.mark.parametrize("slowest", ["the leader", "a follower"])
-def test_an_entry_that_takes_long_to_apply_does_not_cost_the_leader_its_place(slowest: str) -> None:
+def test_an_entry_that_is_slow_to_apply_does_not_depose_the_leader(slowest: str) -> None:
     """Regression: the followers learned of the commit only afterwards, and elected another leader. Each `etcdctl check
     perf` caused an election."""
     fleet = Fleet(3)
@@ -237,7 +237,7 @@ def test_an_entry_that_takes_long_to_apply_does_not_cost_the_leader_its_place(sl
     assert len(fleet.led) == 1
 
 
-def test_a_leader_that_dies_while_all_apply_is_missed_when_it_should_have_come_back() -> None:
+def test_a_leader_that_is_lost_during_a_slow_apply_is_replaced_afterwards() -> None:
     fleet = Fleet(3)
     old = fleet.elect()
     fleet.taking(b"long", 3.0)
@@ -249,7 +249,7 @@ def test_a_leader_that_dies_while_all_apply_is_missed_when_it_should_have_come_b
     assert fleet.leader() != old
 
 
-def test_a_leader_known_to_be_dead_is_not_waited_for_because_there_was_much_to_apply() -> None:
+def test_a_slow_apply_does_not_delay_the_replacement_of_a_leader_known_to_be_dead() -> None:
     fleet = Fleet(3)
     old = fleet.elect()
     fleet.taking(b"long", 2.0)
@@ -262,7 +262,7 @@ def test_a_leader_known_to_be_dead_is_not_waited_for_because_there_was_much_to_a
     assert fleet.leader() != old
 
 
-def test_a_leader_that_is_always_busy_still_gives_up_within_an_election_timeout() -> None:
+def test_a_leader_that_is_always_busy_still_steps_down_within_an_election_timeout() -> None:
     """Regression: the extensions of the leader's deadline added up, so it would have stayed leader for a minute without
     followers."""
     fleet = Fleet(3)
@@ -280,7 +280,7 @@ def test_a_leader_that_is_always_busy_still_gives_up_within_an_election_timeout(
     assert not fleet.cores[old].engine.is_leader
 
 
-def test_one_that_votes_alone_waits_for_nobody_when_it_has_read_its_log() -> None:
+def test_a_restarted_single_voter_leads_soon_after_replaying_its_log() -> None:
     fleet = Fleet(1)
     fleet.elect()
     fleet.acknowledged(1, b"long")
@@ -316,7 +316,7 @@ def test_a_follower_that_has_just_granted_a_pre_vote_does_not_split_the_votes(fi
     assert fleet.led[-1] == (first, term + 1)
 
 
-def test_a_follower_with_the_longer_log_stands_as_soon_as_it_refuses_a_pre_vote() -> None:
+def test_a_follower_with_the_longer_log_campaigns_as_soon_as_it_refuses_a_pre_vote() -> None:
     """Its first pre-vote came before the other follower knew of the leader's death, and then both waited."""
     fleet = Fleet(3)
     old = fleet.elect()
@@ -335,7 +335,7 @@ def test_a_follower_with_the_longer_log_stands_as_soon_as_it_refuses_a_pre_vote(
     assert fleet.cores[ahead].engine.is_leader
 
 
-def test_a_follower_gives_way_only_once_to_a_peer_that_never_stands() -> None:
+def test_a_follower_yields_only_once_to_a_peer_that_never_campaigns() -> None:
     fleet = Fleet(3)
     old = fleet.elect()
     waiting, asking = sorted({1, 2, 3} - {old})

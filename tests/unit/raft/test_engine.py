@@ -192,7 +192,7 @@ def test_a_mismatch_is_answered_with_the_start_of_the_conflicting_term() -> None
     assert (answer.reset, answer.success, answer.next_index) == (True, False, 6)
 
 
-def test_a_leader_ignores_a_rewind_that_answers_what_was_sent_before_the_last_one() -> None:
+def test_a_leader_ignores_a_stale_request_to_rewind() -> None:
     bench = Bench()
     term = bench.lead()
     rewind = raft_pb2.RaftMessage(term=term, next_index=raft_pb2.NextIndex(next_index=1, reset=True, seq=1))
@@ -213,7 +213,7 @@ def test_a_leader_ignores_a_rewind_that_answers_what_was_sent_before_the_last_on
     assert bench.engine.take_messages() == []
 
 
-def test_what_is_on_its_way_is_not_sent_again_when_an_earlier_entry_is_acknowledged() -> None:
+def test_entries_in_flight_are_not_resent_when_an_earlier_entry_is_acknowledged() -> None:
     """Regression: a follower that was one write behind received every entry two or three times."""
     bench = Bench()
     term = _lead_settled(bench)
@@ -228,7 +228,7 @@ def test_what_is_on_its_way_is_not_sent_again_when_an_earlier_entry_is_acknowled
     assert [entry.data for append in _appends(bench, 2) for entry in append.entries] == [b"three"]
 
 
-def test_a_follower_with_a_longer_log_does_not_push_the_leader_beyond_its_own() -> None:
+def test_a_follower_with_a_longer_log_does_not_move_its_next_index_beyond_the_leaders_log() -> None:
     bench = Bench()
     term = bench.lead()
     bench.engine.receive(
@@ -250,7 +250,7 @@ def test_a_leader_without_a_quorum_steps_down_before_anyone_can_be_elected() -> 
     assert bench.engine.next_wake() >= bench.clock.monotonic() + 0.5
 
 
-def test_the_death_of_the_leader_pulls_the_election_in() -> None:
+def test_the_death_of_the_leader_moves_the_election_deadline_forward() -> None:
     bench = Bench()
     bench.append(2, 1, (1, 0), [])
     bench.engine.peer_died(3)
@@ -269,7 +269,7 @@ def test_a_vote_is_given_once_per_term() -> None:
     assert bench.journal.getVotedForNodeId() == f"{2:016x}"
 
 
-def test_an_exception_of_the_state_machine_is_not_swallowed() -> None:
+def test_an_exception_of_the_state_machine_propagates() -> None:
     bench = Bench(members=1)
 
     def broken(index: int, term: int, data: bytes | None) -> None:
@@ -324,7 +324,7 @@ def _lead_settled(bench: Bench) -> int:
     return term
 
 
-def test_a_new_commit_index_is_told_at_once_and_as_news() -> None:
+def test_a_new_commit_index_is_sent_at_once_with_the_news_flag() -> None:
     bench = Bench()
     term = _lead_settled(bench)
     bench.engine.append(b"x")
@@ -337,7 +337,7 @@ def test_a_new_commit_index_is_told_at_once_and_as_news() -> None:
     assert (list(news.entries), news.news, news.commit_index) == ([], True, bench.engine.last_index)
 
 
-def test_entries_of_the_same_turn_tell_the_commit_index_alone() -> None:
+def test_entries_of_the_same_tick_carry_the_commit_index_without_an_extra_message() -> None:
     bench = Bench()
     term = _lead_settled(bench)
     bench.engine.append(b"x")
@@ -351,7 +351,7 @@ def test_entries_of_the_same_turn_tell_the_commit_index_alone() -> None:
     assert (len(both.entries), both.news, both.commit_index) == (1, False, committed)
 
 
-def test_a_heartbeat_that_is_due_is_no_news_though_it_tells_some() -> None:
+def test_a_due_heartbeat_has_no_news_flag_even_with_a_new_commit_index() -> None:
     """The leader knows from answers whether a majority still follows, so it requests at least one answer in each
     heartbeat interval."""
     bench = Bench()
@@ -366,7 +366,7 @@ def test_a_heartbeat_that_is_due_is_no_news_though_it_tells_some() -> None:
     assert (list(heartbeat.entries), heartbeat.news) == ([], False)
 
 
-def test_news_is_heard_and_not_answered_where_the_log_matches() -> None:
+def test_a_message_with_the_news_flag_gets_no_answer_if_the_log_matches() -> None:
     bench = Bench()
     assert bench.append(2, 1, (1, 0), [(1, b"x")], seq=1) is not None
     assert bench.append(2, 1, (2, 1), [], commit=2, seq=2, news=True) is None
@@ -378,7 +378,7 @@ def test_news_is_heard_and_not_answered_where_the_log_matches() -> None:
     assert (heartbeat.success, heartbeat.next_index, heartbeat.seq) == (True, 3, 3)
 
 
-def test_news_is_answered_where_the_log_does_not_match_or_the_term_is_over() -> None:
+def test_a_message_with_the_news_flag_is_answered_if_the_log_differs_or_the_term_is_over() -> None:
     bench = Bench()
     assert bench.append(2, 3, (1, 0), [(3, b"x")], seq=1) is not None
     shorter = bench.append(2, 3, (5, 3), [], commit=5, seq=2, news=True)
@@ -390,7 +390,7 @@ def test_news_is_answered_where_the_log_does_not_match_or_the_term_is_over() -> 
     assert bench.engine.commit_index == 1
 
 
-def test_entries_are_answered_whatever_they_are_called() -> None:
+def test_a_message_with_entries_is_answered_even_with_the_news_flag() -> None:
     bench = Bench()
     answer = bench.append(2, 1, (1, 0), [(1, b"x")], seq=1, news=True)
     assert answer is not None
@@ -409,7 +409,7 @@ class Interrupted(ManualClock):
         return super().monotonic()
 
 
-def test_a_replica_in_another_thread_changes_neither_clock_nor_chance_nor_log() -> None:
+def test_a_replica_in_another_thread_does_not_affect_the_clock_randomness_or_logger() -> None:
     """Regression: while the same process served another cluster, elections used that cluster's clock, and no leader was
     elected."""
     clock = Interrupted()

@@ -38,7 +38,7 @@ def engine(peers: tuple[int, ...] = (2, 3)) -> Engine:
     )
 
 
-def test_the_library_is_the_version_that_was_read() -> None:
+def test_the_library_has_the_reviewed_version() -> None:
     assert VERSION == "0.3.17"
     assert pysyncobj.SyncObj is library.SyncObj
 
@@ -46,7 +46,7 @@ def test_the_library_is_the_version_that_was_read() -> None:
 @pytest.mark.parametrize(
     "name", ["monotonicTime", "random", "createJournal", "createPoller", "pickle", "PIPE_NOTIFIER_ENABLED"]
 )
-def test_module_name_is_looked_up_in_the_module(name: str) -> None:
+def test_a_replaced_global_exists_in_the_library_and_is_used_there(name: str) -> None:
     assert hasattr(library, name)
     assert name in inspect.getsource(library.SyncObj)
 
@@ -105,42 +105,42 @@ def test_method_exists(method: str) -> None:
     assert callable(getattr(library.SyncObj, method))
 
 
-def test_a_tick_tells_followers_at_once_when_there_was_something_to_apply() -> None:
+def test_a_tick_that_applies_entries_sends_appends_at_once() -> None:
     source = inspect.getsource(library.SyncObj._onTick)
     assert "needSendAppendEntries = self.__applyLogEntries()" in source
     assert "if monotonicTime() > self.__newAppendEntriesTime or needSendAppendEntries:" in source
 
 
-def test_a_tick_takes_commands_behind_its_commits_and_the_journal_is_read_as_a_list() -> None:
+def test_a_tick_commits_before_it_takes_commands_and_uses_only_known_journal_methods() -> None:
     source = inspect.getsource(library.SyncObj._onTick)
     assert source.index("setRaftCommitIndex") < source.index("self._checkCommandsToApply()")
     journal = set(re.findall(r"self\.__raftLog\.(\w+)", inspect.getsource(library.SyncObj)))
     assert journal <= vars(LibraryLog(memory_journal())).keys()
 
 
-def test_readonly_nodes_get_the_log_and_are_not_counted() -> None:
+def test_read_only_nodes_get_the_log_but_do_not_count_towards_the_quorum() -> None:
     source = inspect.getsource(library.SyncObj)
     assert "for node in self.__otherNodes | self.__readonlyNodes:" in source, "fed, both when sending and when elected"
     assert source.count("> (len(self.__otherNodes) + 1) / 2") == 2, "votes: of the others, and our own"
     assert source.count("<= (len(self.__otherNodes) + 1) / 2") == 2, "commits and the answers that keep a leader"
 
 
-def test_an_election_is_held_when_the_deadline_has_passed_and_somebody_is_connected() -> None:
+def test_an_election_starts_when_the_deadline_has_passed_and_a_peer_is_connected() -> None:
     source = inspect.getsource(library.SyncObj._onTick)
     assert "self.__raftElectionDeadline < monotonicTime() and self.__connectedToAnyone()" in source
 
 
-def test_a_command_of_our_membership_kind_is_left_alone() -> None:
+def test_the_library_ignores_commands_of_our_membership_kind() -> None:
     assert library._COMMAND_TYPE.MEMBERSHIP == 2
     assert configuration(RaftConfig()).dynamicMembershipChange is False
 
 
-def test_entries_are_applied_in_the_method_that_is_overridden_and_nowhere_else() -> None:
+def test_entries_are_applied_only_in_the_overridden_method() -> None:
     assert inspect.getsource(library.SyncObj).count("self.__doApplyCommand(") == 1
     assert "self.__doApplyCommand(" in inspect.getsource(library.SyncObj._SyncObj__applyLogEntries)
 
 
-def test_the_role_changes_in_the_method_that_is_overridden_and_nowhere_else() -> None:
+def test_the_role_changes_only_in_the_overridden_method() -> None:
     source = inspect.getsource(library.SyncObj)
     assert source.count("self.__raftState = ") == 2, "when it is made, and in __setState"
     assert "self.__raftState = " in inspect.getsource(library.SyncObj._SyncObj__setState)

@@ -63,7 +63,7 @@ ONE_TO_FIVE = tuple(entry(index) for index in range(1, 6))
 # -- truncation -------------------------------------------------------------------------------------------------------
 
 
-def test_a_cut_tail_is_hidden_until_the_handler_ends_and_then_back() -> None:
+def test_a_deleted_tail_is_only_hidden_and_returns_when_the_handler_ends() -> None:
     r = replica(*ONE_TO_FIVE)
     r.journal.deleteEntriesFrom(2)
     assert (len(r.journal), r.journal.last_index, r.journal.term_at(3)) == (2, 2, None)
@@ -84,14 +84,14 @@ def test_a_resent_prefix_writes_nothing_and_loses_nothing() -> None:
     assert content(r.restart()) == list(ONE_TO_FIVE)
 
 
-def test_an_empty_heartbeat_behind_the_end_loses_nothing() -> None:
+def test_an_empty_heartbeat_for_an_earlier_index_loses_nothing() -> None:
     r = replica(*ONE_TO_FIVE)
     append_entries(r.journal, 2, [])
     r.journal.handler_ended()
     assert r.journal.last_index == 5
 
 
-def test_an_entry_of_another_term_drops_the_rest_for_good() -> None:
+def test_an_entry_of_another_term_drops_the_tail_permanently() -> None:
     r = replica(*ONE_TO_FIVE)
     append_entries(r.journal, 2, [entry(3), entry(4, 2)])
     r.journal.handler_ended()
@@ -101,7 +101,7 @@ def test_an_entry_of_another_term_drops_the_rest_for_good() -> None:
     assert content(r.restart()) == expected
 
 
-def test_a_longer_resend_takes_back_and_appends() -> None:
+def test_a_longer_resend_restores_the_hidden_tail_and_appends() -> None:
     r = replica(*ONE_TO_FIVE)
     append_entries(r.journal, 3, [entry(4), entry(5), entry(6)])
     r.journal.handler_ended()
@@ -198,14 +198,14 @@ def test_the_log_shrinks_only_where_terms_differ_and_memory_and_disk_agree(data:
 # -- commit index, term and vote --------------------------------------------------------------------------------------
 
 
-def test_the_highest_commit_index_survives_the_engine_lowering_it() -> None:
+def test_the_highest_commit_index_is_kept_when_the_engine_lowers_its_own() -> None:
     r = replica(*ONE_TO_FIVE)
     r.journal.setRaftCommitIndex(4)
     r.journal.setRaftCommitIndex(2)
     assert r.journal.getRaftCommitIndex() == r.journal.commit_index == 4
 
 
-def test_the_commit_index_rides_on_other_writes_and_on_the_timer_never_alone() -> None:
+def test_the_commit_index_is_saved_with_other_writes_or_by_the_timer() -> None:
     r = replica(*ONE_TO_FIVE)
     r.journal.setRaftCommitIndex(4)
     assert r.journal.take_dirty() is None
@@ -218,7 +218,7 @@ def test_the_commit_index_rides_on_other_writes_and_on_the_timer_never_alone() -
     assert r.restart().commit_index == 5
 
 
-def test_term_and_vote_are_durable_with_the_turns_flush() -> None:
+def test_term_and_vote_are_durable_after_the_next_flush() -> None:
     r = replica(*ONE_TO_FIVE)
     r.journal.setCurrentTerm(3, None)
     r.journal.setCurrentTerm(3, "b")
@@ -229,7 +229,7 @@ def test_term_and_vote_are_durable_with_the_turns_flush() -> None:
     assert r.journal.take_dirty() is None
 
 
-def test_a_second_vote_in_a_term_and_a_term_going_back_are_refused() -> None:
+def test_a_second_vote_in_a_term_and_a_decreasing_term_are_refused() -> None:
     r = replica(*ONE_TO_FIVE)
     r.journal.setCurrentTerm(3, "b")
     with pytest.raises(CorruptStateError, match="second vote in term 3: b, then c"):
@@ -240,13 +240,13 @@ def test_a_second_vote_in_a_term_and_a_term_going_back_are_refused() -> None:
         r.journal.setCurrentTerm(2, None)
 
 
-def test_an_empty_log_is_what_the_engine_expects_of_one() -> None:
+def test_an_empty_log_looks_as_the_engine_expects() -> None:
     journal = replica().journal
     assert (len(journal), journal.getRaftCommitIndex(), journal.getCurrentTerm()) == (0, 1, 0)
     assert (journal.getVotedForNodeId(), journal.first_index, journal.last_index) == (None, 1, 0)
 
 
-def test_the_engines_own_dump_loading_is_refused() -> None:
+def test_the_engine_may_not_load_its_own_dumps() -> None:
     with pytest.raises(CorruptStateError, match="clear the log"):
         replica().journal.clear()
 
@@ -263,7 +263,7 @@ def test_forgetting_entries_in_memory_touches_no_disk() -> None:
     assert len(r.disk.operations) == operations
 
 
-def test_an_installed_snapshot_leaves_a_placeholder_and_the_log_goes_on_behind_it() -> None:
+def test_an_installed_snapshot_leaves_a_placeholder_and_the_log_continues_after_it() -> None:
     r = replica(*ONE_TO_FIVE)
     r.journal.install(100, 7)
     assert [e[1:] for e in content(r.journal)] == [(100, 7)]
@@ -273,7 +273,7 @@ def test_an_installed_snapshot_leaves_a_placeholder_and_the_log_goes_on_behind_i
     assert [e[1:] for e in content(r.restart(LogBase(100, 7)))] == [(100, 7), (101, 7)]
 
 
-def test_a_snapshot_of_an_entry_the_log_holds_keeps_what_follows() -> None:
+def test_a_snapshot_of_an_entry_in_the_log_keeps_the_later_entries() -> None:
     r = replica(*ONE_TO_FIVE)
     r.journal.install(3, 1)
     assert content(r.journal) == [entry(3), entry(4), entry(5)]
@@ -281,14 +281,14 @@ def test_a_snapshot_of_an_entry_the_log_holds_keeps_what_follows() -> None:
     assert r.journal.bytes_in_log == 60
 
 
-def test_a_snapshot_older_than_what_is_committed_is_refused() -> None:
+def test_a_snapshot_older_than_the_commit_index_is_refused() -> None:
     r = replica(*ONE_TO_FIVE)
     r.journal.setRaftCommitIndex(4)
     with pytest.raises(CorruptStateError, match="ends at 3 would replace a log committed up to 4"):
         r.journal.install(3, 1)
 
 
-def test_stopping_between_the_saved_snapshot_and_the_log_starts_from_the_snapshot() -> None:
+def test_a_crash_between_saving_a_snapshot_and_updating_the_log_recovers_from_the_snapshot() -> None:
     r = replica(*ONE_TO_FIVE)
     assert [e[1:] for e in content(r.restart(LogBase(100, 7)))] == [(100, 7)]
     r.journal.add(*entry(101, 7))
@@ -296,7 +296,7 @@ def test_stopping_between_the_saved_snapshot_and_the_log_starts_from_the_snapsho
     assert [e[1:] for e in content(r.restart(LogBase(100, 7)))] == [(100, 7), (101, 7)]
 
 
-def test_an_uncommitted_entry_that_the_snapshot_contradicts_gives_way() -> None:
+def test_an_uncommitted_entry_that_the_snapshot_contradicts_is_dropped() -> None:
     r = replica(*ONE_TO_FIVE)
     assert [e[1:] for e in content(r.restart(LogBase(4, 2)))] == [(4, 2)]
 
@@ -310,7 +310,7 @@ def test_a_committed_entry_that_the_snapshot_contradicts_is_refused() -> None:
         r.restart(LogBase(4, 2))
 
 
-def test_entries_that_the_snapshot_also_holds_stay_for_followers_that_are_behind() -> None:
+def test_entries_covered_by_the_snapshot_are_kept_for_lagging_followers() -> None:
     r = replica(*ONE_TO_FIVE)
     assert content(r.restart(LogBase(3, 1))) == list(ONE_TO_FIVE)
     assert r.journal.commit_index == 3
@@ -327,7 +327,7 @@ def test_a_gap_between_snapshot_and_log_is_refused() -> None:
 
 
 @pytest.mark.parametrize("base", [None, LogBase(2, 1)])
-def test_a_log_that_ends_before_what_was_committed_is_refused(base: LogBase | None) -> None:
+def test_a_log_that_ends_before_the_commit_index_is_refused(base: LogBase | None) -> None:
     """Regression: such a log was opened, and its commit index was lowered to the end of the log."""
     disk = SimDisk()
     wal = Wal.create(disk, ME)
@@ -340,7 +340,7 @@ def test_a_log_that_ends_before_what_was_committed_is_refused(base: LogBase | No
         RaftJournal(wal, recovered, base)
 
 
-def test_a_log_that_begins_right_behind_the_snapshot_is_joined_to_it() -> None:
+def test_a_log_that_starts_right_after_the_snapshot_is_joined_to_it() -> None:
     disk = SimDisk()
     wal = Wal.create(disk, ME, first_index=51, hard_state=HardState(3, None, 50))
     wal.append_entry(*entry(51, 3))
@@ -349,7 +349,7 @@ def test_a_log_that_begins_right_behind_the_snapshot_is_joined_to_it() -> None:
     assert [e[1:] for e in content(RaftJournal(wal, recovered, LogBase(50, 3)))] == [(50, 3), (51, 3)]
 
 
-def test_the_bytes_held_are_counted_through_every_change() -> None:
+def test_the_size_in_memory_is_correct_after_every_change() -> None:
     r = replica(*ONE_TO_FIVE)
     assert r.journal.bytes_in_log == 100
     r.journal.deleteEntriesFrom(2)

@@ -93,7 +93,7 @@ def source(name: str) -> str:
     return textwrap.dedent(inspect.getsource(getattr(library.SyncObj, f"_SyncObj__{name}")))
 
 
-def test_it_is_the_release_whose_source_was_read() -> None:
+def test_the_library_has_the_reviewed_version() -> None:
     assert importlib.metadata.version("pysyncobj") == "0.3.17"
 
 
@@ -121,14 +121,14 @@ def test_the_journal_protocol_is_the_one_we_implement() -> None:
         ), name
 
 
-def test_an_empty_journal_answers_as_the_librarys_own() -> None:
+def test_an_empty_journal_behaves_like_the_journal_of_the_library() -> None:
     theirs, mine = pysyncobj.journal.MemoryJournal(), our_journal()
     assert mine.getRaftCommitIndex() == theirs.getRaftCommitIndex() == ours._FIRST_COMMIT_INDEX
     assert (mine.getCurrentTerm(), mine.getVotedForNodeId()) == (theirs.getCurrentTerm(), theirs.getVotedForNodeId())
     assert len(mine) == len(theirs) == 0
 
 
-def test_our_no_op_is_the_librarys() -> None:
+def test_our_no_op_entry_equals_that_of_the_library() -> None:
     assert library._bchr(library._COMMAND_TYPE.NO_OP) == ours._NO_OP == NO_OP
 
 

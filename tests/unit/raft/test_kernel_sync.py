@@ -14,7 +14,9 @@ from controlplane.base.errors import StorageError
 from controlplane.raft.disk import RealDisk
 
 
-async def test_an_end_that_cannot_be_read_is_a_failed_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_sync_whose_completion_cannot_be_read_has_failed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Regression: the replica waited for ever, and neither led nor stopped."""
     disk = RealDisk(tmp_path)
     file = disk.open_append("a")

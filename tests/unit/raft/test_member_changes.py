@@ -75,7 +75,7 @@ class AnsweringReplica:
         return []
 
 
-async def test_a_change_is_answered_with_what_is_in_force_when_the_next_change_was_quicker_than_the_answer() -> None:
+async def test_a_change_is_answered_with_the_current_membership_if_a_later_change_overtakes_it() -> None:
     """Regression: a member that published its name meanwhile stopped with StopIteration."""
     named = FOUNDERS.changed(UpdateMember(ASKER, name="r1", client_endpoint="h:9"), attempt_id=b"1", index=5)
     smaller = named.changed(RemoveMember(4), attempt_id=b"2", index=6)
@@ -99,7 +99,7 @@ class SyncingReplica(AnsweringReplica):
         self.durable_index = self.made.engine.applied_index
 
 
-async def test_a_leader_answers_for_a_change_once_its_own_disk_has_it() -> None:
+async def test_a_leader_answers_a_membership_change_only_after_syncing_it() -> None:
     """Regression: after the removal of the only other voter, the leader could answer before its disk had the change."""
     alone = Membership(FOUNDERS.members[:2]).changed(RemoveMember(2), attempt_id=b"1", index=5)
     memberships = Memberships(FOUNDERS, 0)
@@ -121,7 +121,7 @@ class ClingingReplica(AnsweringReplica):
         raise StatusError(Code.UNAVAILABLE, "etcdserver: request timed out")
 
 
-async def test_what_a_change_of_members_logs_comes_from_the_logger_of_members(caplog: pytest.LogCaptureFixture) -> None:
+async def test_membership_changes_are_logged_by_the_members_logger(caplog: pytest.LogCaptureFixture) -> None:
     """Regression: a filter for quarterdeck.members found nothing, because the lines came from quarterdeck.raft."""
     engine = AppliedEngine(Memberships(FOUNDERS, 0), applied_index=5, leader=ASKER, is_leader=True)
     changes = MemberChanges(ClingingReplica(AppliedCore(engine), index=5), ManualClock(), SeededRand(1))

@@ -95,12 +95,14 @@ def outdated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer, "PROTOCOL_REVISION", 0)
 
 
-async def test_members_do_not_change_while_one_of_them_does_not_know_how(outdated: None, cluster: Growing) -> None:
+async def test_membership_changes_are_refused_while_a_member_does_not_support_them(
+    outdated: None, cluster: Growing
+) -> None:
     with pytest.raises(StatusError, match=r"runs? an older version that does not know this request; upgrade first"):
         await cluster.add(await cluster.lead(), "r4")
 
 
-async def test_a_removed_follower_learns_it_and_stops_and_does_so_again_when_restarted(cluster: Growing) -> None:
+async def test_a_removed_follower_stops_and_stops_again_after_a_restart(cluster: Growing) -> None:
     leader = await cluster.lead()
     gone = next(n for n in cluster.names if n != leader)
     member_id = cluster.replicas[gone].status().member_id
@@ -118,7 +120,7 @@ async def test_a_removed_follower_learns_it_and_stops_and_does_so_again_when_res
         assert isinstance(await again.failed, RemovedError)
 
 
-async def test_a_member_removed_while_it_was_down_is_told_by_any_peer(cluster: Growing) -> None:
+async def test_a_member_removed_while_it_was_down_learns_that_from_any_peer(cluster: Growing) -> None:
     leader = await cluster.lead()
     gone = next(n for n in cluster.names if n != leader)
     member_id = cluster.replicas[gone].status().member_id
@@ -154,7 +156,7 @@ async def test_leadership_moves_to_the_member_that_was_named(cluster: Growing) -
     await cluster.until(lambda: cluster.leader() == target)
 
 
-async def test_an_identity_that_has_lived_does_not_come_back_on_an_empty_disk(cluster: Growing) -> None:
+async def test_a_member_that_has_run_before_cannot_rejoin_with_an_empty_disk(cluster: Growing) -> None:
     leader = await cluster.lead()
     lost = next(n for n in cluster.names if n != leader)
     await cluster.put(leader, b"w")
@@ -183,7 +185,7 @@ async def test_a_lost_member_is_replaced_by_a_new_one_at_the_same_address_under_
     await cluster.put(lost, b"through the new one")
 
 
-async def test_an_endpoint_is_published_and_seen_everywhere(cluster: Growing) -> None:
+async def test_a_published_endpoint_reaches_all_replicas(cluster: Growing) -> None:
     leader = await cluster.lead()
     me = cluster.replicas[leader].status().member_id
     await cluster.replicas[leader].change_members(UpdateMember(me, client_endpoint="h:1"), timeout_ms=60_000)

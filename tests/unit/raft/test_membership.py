@@ -32,7 +32,7 @@ def refused(call: object) -> str:
 # -- the rules of one change -------------------------------------------------------------------------------------------
 
 
-def test_an_id_that_was_removed_never_comes_back_and_an_address_gets_a_new_one() -> None:
+def test_a_removed_id_is_never_reused_and_its_address_gets_a_new_id() -> None:
     gone = FOUNDERS.changed(RemoveMember(2), attempt_id=b"1", index=9)
     assert gone.voters == {1, 3}
     assert (gone.removed[0].id, gone.removed[0].index) == (2, 9)
@@ -46,7 +46,7 @@ def added_id(membership: Membership) -> int:
     return next(m.id for m in membership.members if m.id > 1_000)
 
 
-def test_changes_that_do_not_fit_are_refused_in_etcds_words() -> None:
+def test_invalid_changes_are_refused_with_etcds_messages() -> None:
     def text(change: AddMember | RemoveMember | PromoteMember | UpdateMember, before: Membership = FOUNDERS) -> str:
         return refused(lambda: before.changed(change, attempt_id=ATTEMPT, index=9))
 
@@ -59,7 +59,7 @@ def test_changes_that_do_not_fit_are_refused_in_etcds_words() -> None:
     assert "named 'r2' already" in text(UpdateMember(1, name="r2"))
 
 
-def test_a_membership_survives_its_bytes_and_a_snapshots_header() -> None:
+def test_a_membership_survives_serialization_and_a_snapshot_header() -> None:
     changed = FOUNDERS.changed(AddMember("h:4", name="r4"), attempt_id=ATTEMPT, index=5)
     changed = changed.changed(RemoveMember(2), attempt_id=b"b", index=6)
     assert Membership.decode(changed.encode()) == changed
@@ -69,7 +69,7 @@ def test_a_membership_survives_its_bytes_and_a_snapshots_header() -> None:
     assert membership_of(older) == FOUNDERS
 
 
-def test_a_log_that_is_cut_brings_the_membership_before_back() -> None:
+def test_truncating_the_log_restores_the_previous_membership() -> None:
     terms = {5: 1, 8: 2}
     memberships = Memberships(FOUNDERS, 0)
     second = FOUNDERS.changed(RemoveMember(3), attempt_id=b"1", index=5)
@@ -88,7 +88,7 @@ def test_a_log_that_is_cut_brings_the_membership_before_back() -> None:
 # -- changes in the log ------------------------------------------------------------------------------------------------
 
 
-def test_a_membership_entry_is_in_force_at_once_and_out_of_force_when_it_is_replaced() -> None:
+def test_a_membership_entry_takes_effect_when_appended_and_is_undone_when_overwritten() -> None:
     bench = Bench(3)
     smaller = FOUNDERS.changed(RemoveMember(3), attempt_id=ATTEMPT, index=2)
     entry = Entry(index=2, term=1, kind=Entry.CONFIG, data=smaller.encode())
@@ -114,7 +114,7 @@ def test_a_change_waits_until_the_leader_has_committed_an_entry_of_its_own_term(
     assert fleet.change(RemoveMember(old)) is not None
 
 
-def test_two_changes_at_once_are_not_taken_and_a_retry_is_recognized() -> None:
+def test_a_second_concurrent_change_is_refused_and_a_retry_is_recognized() -> None:
     fleet = Fleet(3)
     leader = fleet.elect()
     first = fleet.change(AddMember("h:4"), ATTEMPT)
@@ -127,7 +127,7 @@ def test_two_changes_at_once_are_not_taken_and_a_retry_is_recognized() -> None:
     assert fleet.change(RemoveMember(leader % 3 + 1)) is not None
 
 
-def test_a_learner_gets_the_log_does_not_count_and_never_stands() -> None:
+def test_a_learner_gets_the_log_but_neither_votes_nor_campaigns() -> None:
     fleet = Fleet(3)
     leader = fleet.elect()
     fleet.change(AddMember("h:4"))
@@ -200,7 +200,7 @@ def test_a_voter_that_is_added_and_never_starts_costs_no_quorum_and_can_be_remov
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_a_voter_that_is_added_votes_by_itself_once_it_has_caught_up(size: int) -> None:
+def test_a_new_voter_is_promoted_automatically_once_it_has_caught_up(size: int) -> None:
     fleet = Fleet(size)
     leader = fleet.elect()
     for n in range(20):
@@ -221,7 +221,7 @@ def test_a_voter_that_is_added_votes_by_itself_once_it_has_caught_up(size: int) 
     fleet.acknowledged(new.id, b"through the new voter")
 
 
-def test_a_learner_that_is_added_stays_one() -> None:
+def test_a_new_learner_is_not_promoted_automatically() -> None:
     fleet = Fleet(3)
     leader = fleet.elect()
     fleet.change(AddMember("h:4"))
@@ -232,7 +232,7 @@ def test_a_learner_that_is_added_stays_one() -> None:
     assert fleet.cores[leader].engine.memberships.active.learners == {learner.id}
 
 
-def test_a_second_voter_is_refused_while_the_first_has_not_come() -> None:
+def test_a_second_new_voter_is_refused_until_the_first_has_started() -> None:
     fleet = Fleet(3)
     fleet.elect()
     fleet.change(AddMember("h:4", learner=False))
@@ -242,7 +242,7 @@ def test_a_second_voter_is_refused_while_the_first_has_not_come() -> None:
     assert fleet.change(AddMember("h:5", learner=True)) is not None, "etcd allows one learner beside it"
 
 
-def test_a_removed_replica_hears_of_it_only_once_it_is_committed_and_disturbs_nobody() -> None:
+def test_a_removed_replica_learns_of_its_removal_only_after_the_commit_and_disrupts_nobody() -> None:
     fleet = Fleet(3)
     leader = fleet.elect()
     gone, rest = leader % 3 + 1, (leader + 1) % 3 + 1

@@ -36,14 +36,14 @@ class Bench:
         return [] if made is None else [p.request_id for p in Batch.FromString(made[0]).proposals]
 
 
-def test_a_write_that_never_left_is_never_sent() -> None:
+def test_a_write_that_never_left_the_replica_is_reported_as_never_sent() -> None:
     bench = Bench()
     bench.add(b"a", deadline=1.0)
     bench.proposals.expire(1.0)
     assert isinstance(bench.settle()[b"a"][0], NeverSent)
 
 
-def test_a_forwarded_write_past_its_deadline_is_unknown() -> None:
+def test_a_forwarded_write_past_its_deadline_has_an_unknown_outcome() -> None:
     bench = Bench()
     bench.add(b"a", deadline=1.0)
     assert bench.forwarded() == [b"a"]
@@ -61,7 +61,7 @@ def test_an_expired_write_of_the_leaders_own_queue_can_no_longer_enter_the_log()
     assert bench.batch() == []
 
 
-def test_a_write_in_the_log_past_its_deadline_is_unknown() -> None:
+def test_a_write_in_the_log_past_its_deadline_has_an_unknown_outcome() -> None:
     bench = Bench()
     bench.proposals.lead([])
     bench.add(b"a", deadline=1.0)
@@ -71,7 +71,7 @@ def test_a_write_in_the_log_past_its_deadline_is_unknown() -> None:
     assert isinstance(bench.settle()[b"a"][0], UnknownOutcome)
 
 
-def test_a_write_that_also_came_from_another_replica_is_unknown_not_never_sent() -> None:
+def test_a_write_that_another_replica_also_proposed_has_an_unknown_outcome() -> None:
     bench = Bench()
     bench.proposals.lead([])
     bench.add(b"a", deadline=1.0)
@@ -81,7 +81,7 @@ def test_a_write_that_also_came_from_another_replica_is_unknown_not_never_sent()
     assert isinstance(bench.settle()[b"a"][0], UnknownOutcome)
 
 
-def test_every_waiter_of_an_id_hears_when_it_is_applied_whoever_proposed_it() -> None:
+def test_all_waiters_of_a_request_id_are_answered_whichever_replica_proposed_it() -> None:
     bench = Bench()
     bench.add(b"a")
     bench.add(b"a")
@@ -90,7 +90,7 @@ def test_every_waiter_of_an_id_hears_when_it_is_applied_whoever_proposed_it() ->
     assert len(bench.proposals) == 0
 
 
-def test_a_changed_route_sends_everything_again_and_silence_does_so_later() -> None:
+def test_writes_are_resent_at_once_to_a_new_leader_and_later_to_a_silent_one() -> None:
     bench = Bench()
     bench.add(b"a")
     assert bench.forwarded(0.0) == [b"a"]
@@ -112,7 +112,7 @@ def test_a_write_already_in_the_queue_or_the_log_tail_is_not_queued_again() -> N
     assert bench.batch() == []
 
 
-def test_a_new_leader_queues_the_writes_it_holds_itself() -> None:
+def test_a_new_leader_queues_its_own_pending_writes() -> None:
     bench = Bench()
     bench.add(b"a")
     bench.proposals.lead([])
@@ -129,7 +129,7 @@ def test_batches_are_bounded_in_writes_and_bytes() -> None:
     assert [bench.batch(), bench.batch()] == [[b"L0"], [b"L1"]]
 
 
-def test_too_many_and_too_large_are_refused_at_once() -> None:
+def test_too_many_or_too_large_writes_are_refused_at_once() -> None:
     bench = Bench(pending_max=1)
     bench.add(b"large", b"x" * BATCH_BYTES_MAX)
     bench.add(b"a")
@@ -140,7 +140,7 @@ def test_too_many_and_too_large_are_refused_at_once() -> None:
     assert told[b"a"] == []
 
 
-def test_stopping_tells_every_waiter_the_truth() -> None:
+def test_stopping_gives_every_waiter_the_correct_outcome() -> None:
     bench = Bench()
     bench.add(b"sent")
     bench.forwarded()
@@ -151,7 +151,7 @@ def test_stopping_tells_every_waiter_the_truth() -> None:
     assert isinstance(told[b"held"][0], NeverSent)
 
 
-def test_an_entry_of_a_newer_format_is_refused_not_half_understood() -> None:
+def test_an_entry_of_a_newer_format_is_refused() -> None:
     data = Batch(format_version=BATCH_FORMAT_VERSION + 1, proposals=[Proposal(request_id=b"a")]).SerializeToString()
     with pytest.raises(ConfigError, match="a log entry has format 4, this version applies up to 3"):
         decode_batch(data)

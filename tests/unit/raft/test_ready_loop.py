@@ -18,7 +18,7 @@ from controlplane.raft.replica import ReadyLoop
 
 
 @pytest.mark.interpreted
-async def test_a_replica_that_cannot_apply_stops_for_that_though_its_disk_fails_too() -> None:
+async def test_a_failed_apply_is_the_reported_error_even_if_the_disk_also_fails() -> None:
     def apply(ready: Ready) -> None:
         raise CorruptStateError("the replicas disagree")
 

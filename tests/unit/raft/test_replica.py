@@ -111,7 +111,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
         await made.stop_all()
 
 
-async def test_three_replicas_elect_replicate_and_read_anywhere(cluster: Cluster) -> None:
+async def test_three_replicas_elect_a_leader_replicate_and_serve_reads(cluster: Cluster) -> None:
     await cluster.until(lambda: all(r.status().ready for r in cluster.replicas.values()))
     for turn, name in enumerate(cluster.names * 5):
         await cluster.put(name, f"write {turn}".encode())
@@ -131,7 +131,7 @@ async def test_concurrent_writes_share_entries_and_none_is_lost_or_doubled(clust
     assert machine.applied_index < 150
 
 
-async def test_a_write_survives_the_leader_stopping_under_it(cluster: Cluster) -> None:
+async def test_a_write_in_flight_survives_the_stop_of_the_leader(cluster: Cluster) -> None:
     await cluster.until(lambda: all(r.status().ready for r in cluster.replicas.values()))
     leader = cluster.leader()
     assert leader is not None
@@ -152,7 +152,7 @@ async def test_a_restarted_replica_recovers_its_log_and_catches_up(cluster: Clus
     assert cluster.machines["r3"].log == [b"before", b"while away"]
 
 
-async def test_replicas_that_all_come_back_do_not_wait_out_an_election_timeout(cluster: Cluster) -> None:
+async def test_replicas_that_restart_together_elect_a_leader_before_the_election_timeout(cluster: Cluster) -> None:
     await cluster.until(cluster.leader)
     await cluster.put("r1", b"before")
     await cluster.stop_all()
@@ -163,7 +163,7 @@ async def test_replicas_that_all_come_back_do_not_wait_out_an_election_timeout(c
     assert cluster.machines["r1"].log == [b"before", b"after"]
 
 
-async def test_a_replica_that_comes_back_in_haste_leaves_the_leader_in_place(cluster: Cluster) -> None:
+async def test_quick_restarts_of_a_follower_do_not_change_the_leader_or_the_term(cluster: Cluster) -> None:
     await cluster.until(lambda: all(r.status().ready for r in cluster.replicas.values()))
     leader = cluster.leader()
     assert leader is not None
@@ -198,7 +198,7 @@ async def test_a_follower_behind_the_compacted_log_gets_a_snapshot(cluster: Clus
     assert cluster.machines["r3"].log[-1] == b"after"
 
 
-async def test_a_replica_takes_part_while_its_state_is_still_read_back(
+async def test_a_replica_takes_part_in_raft_while_its_state_is_still_loading(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: a replica with a large state did not count for seconds, and a second failure in that time stopped all
@@ -233,7 +233,7 @@ async def test_a_replica_takes_part_while_its_state_is_still_read_back(
     assert cluster.machines[back].state_hash == cluster.machines[leader].state_hash
 
 
-async def test_a_snapshot_that_cannot_be_read_back_fails_the_start(
+async def test_a_snapshot_that_cannot_be_loaded_fails_the_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alone = Cluster(tmp_path, 1)
@@ -255,7 +255,7 @@ async def test_a_snapshot_that_cannot_be_read_back_fails_the_start(
     await alone.stop("r1")
 
 
-async def test_a_snapshot_cut_on_demand_drops_the_log_it_holds_so_that_who_was_away_is_sent_it(
+async def test_a_snapshot_on_demand_compacts_the_log_so_an_absent_follower_gets_the_snapshot(
     cluster: Cluster,
 ) -> None:
     await cluster.until(cluster.leader)
@@ -287,7 +287,7 @@ async def test_a_snapshot_on_demand_can_keep_the_tail_of_the_log_for_the_archive
     assert replica.tail(cut.index - 1, entries_max=1, bytes_max=1_000) is not None
 
 
-async def test_a_snapshot_asked_for_on_a_disk_that_refuses_is_refused_and_the_log_stays(
+async def test_a_snapshot_on_demand_fails_on_a_failing_disk_and_the_log_is_kept(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cluster.until(cluster.leader)
@@ -320,7 +320,7 @@ async def test_a_snapshot_file_of_a_running_replica_verifies_and_restores(cluste
 
 @pytest.mark.usefixtures("synced_in_a_thread")
 @pytest.mark.interpreted
-async def test_a_disk_that_refuses_stops_the_replica_and_not_the_cluster(
+async def test_a_failing_disk_stops_the_replica_but_not_the_cluster(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cluster.until(lambda: all(r.status().ready for r in cluster.replicas.values()))
@@ -342,7 +342,7 @@ async def test_a_disk_that_refuses_stops_the_replica_and_not_the_cluster(
 @pytest.mark.usefixtures("synced_in_a_thread")
 @pytest.mark.interpreted
 @pytest.mark.parametrize(("settled", "told"), [(True, Applied), (False, UnknownOutcome)])
-async def test_answers_of_a_turn_that_cannot_be_made_durable_are_honest_and_do_not_hang(
+async def test_writes_get_their_true_outcome_at_once_when_a_sync_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settled: bool, told: type[Applied | UnknownOutcome]
 ) -> None:
     """Regression: the answers were never sent, so clients waited until the process was gone."""
@@ -409,7 +409,7 @@ async def test_a_peer_address_in_use_is_a_config_error_that_names_it(tmp_path: P
         await alone.start("r1")
 
 
-async def test_the_log_is_read_behind_an_entry_as_it_was_written(cluster: Cluster) -> None:
+async def test_the_log_after_a_given_entry_is_read_as_it_was_written(cluster: Cluster) -> None:
     await cluster.until(cluster.leader)
     leader = cluster.leader()
     assert leader is not None
@@ -431,7 +431,7 @@ async def test_the_log_is_read_behind_an_entry_as_it_was_written(cluster: Cluste
 
 @pytest.mark.usefixtures("synced_in_a_thread")
 @pytest.mark.interpreted
-async def test_what_is_not_synced_is_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unsynced_entries_are_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A single replica commits by its own sync alone. A crash before the end of the sync would lose the write."""
     alone = Cluster(tmp_path, 1)
     replica = await alone.start("r1")
@@ -461,7 +461,7 @@ async def test_what_is_not_synced_is_not_read(tmp_path: Path, monkeypatch: pytes
         await alone.stop("r1")
 
 
-async def test_who_has_data_may_lead_before_founders_that_have_none(tmp_path: Path) -> None:
+async def test_a_replica_with_data_campaigns_before_founders_with_empty_disks(tmp_path: Path) -> None:
     """Regression: a cluster that was restarted with two of three disks empty could start without its data, if the third
     replica was a tenth of a second late."""
     alone = Cluster(tmp_path, 3)

@@ -94,7 +94,7 @@ def test_a_snapshot_arrives_in_pieces() -> None:
     assert follower.machine.applied_index == INDEX
 
 
-def test_the_next_leaders_snapshot_of_the_same_entry_is_taken_from_its_start_even_if_its_file_is_another() -> None:
+def test_a_transfer_restarts_if_the_next_leader_has_another_file_for_the_same_snapshot() -> None:
     """Regression: the follower asked for a chunk that never came, until the leader changed again."""
     for longer, shorter in ((2, 3), (3, 2)):
         files = {longer: snapshot_file(1_700_000_000_000), shorter: snapshot_file(1)}
@@ -176,7 +176,7 @@ class Leader:
         return asyncio.create_task(end())
 
 
-def test_a_slow_follower_has_one_piece_on_its_way_however_often_it_asks() -> None:
+def test_a_slow_follower_has_one_piece_in_flight_however_often_it_asks() -> None:
     """Regression: each answer to a reminder started another stream of the same chunks."""
     leader = Leader(2)
     leader.snapshots.offer()
@@ -199,7 +199,7 @@ def test_a_piece_that_was_lost_is_sent_again_after_a_reminder() -> None:
     assert [c.offset for c in leader.hears(2, 0)] == [0]
 
 
-def test_every_follower_that_is_behind_gets_its_own_stream() -> None:
+def test_every_lagging_follower_gets_its_own_stream() -> None:
     leader = Leader(2, 3)
     leader.snapshots.offer()
     assert sorted(p for p, _ in leader.sent) == [2, 3]
@@ -208,7 +208,7 @@ def test_every_follower_that_is_behind_gets_its_own_stream() -> None:
     assert [c.offset for c in leader.hears(2, 0)] == [0], "a silent follower keeps nobody waiting"
 
 
-async def test_followers_together_get_so_many_bytes_a_second_in_the_order_in_which_they_ask() -> None:
+async def test_followers_share_the_bandwidth_limit_in_the_order_of_their_requests() -> None:
     leader = Leader(2, 3, bytes_per_s=100)
     leader.snapshots.offer()
     leader.sent.clear()
@@ -227,7 +227,7 @@ async def test_followers_together_get_so_many_bytes_a_second_in_the_order_in_whi
     assert [(p, c.offset, len(c.data)) for p, c in leader.sent[1:]] == [(3, 0, 50)]
 
 
-async def test_a_piece_that_waits_for_its_share_keeps_no_message_of_anybody_waiting() -> None:
+async def test_a_throttled_piece_delays_no_other_message() -> None:
     """At ten bytes a second the chunk waits for five seconds. Meanwhile, answers to reminders show that the follower is
     alive."""
     leader = Leader(2, 3, bytes_per_s=10)
@@ -249,7 +249,7 @@ async def test_a_piece_that_waits_for_its_share_keeps_no_message_of_anybody_wait
     assert [(p, c.offset, len(c.data)) for p, c in leader.sent if c.data] == [(2, 0, 50)]
 
 
-async def test_a_piece_that_waits_is_not_sent_once_somebody_else_leads() -> None:
+async def test_a_throttled_piece_is_not_sent_after_a_change_of_leader() -> None:
     leader = Leader(2, bytes_per_s=10)
     leader.snapshots.offer()
     piece = leader.is_asked(2, 0)
@@ -262,7 +262,7 @@ async def test_a_piece_that_waits_is_not_sent_once_somebody_else_leads() -> None
     assert leader.sent == []
 
 
-def test_the_larger_the_state_the_more_log_there_is_before_it_is_written_again() -> None:
+def test_a_larger_state_waits_for_more_log_before_its_next_snapshot() -> None:
     # A snapshot is due when the log has a quarter of the state's size. The minimum is the limit for small states, and
     # the maximum is eight times that.
     for state_bytes, log_bytes in ((10, 100), (2_000, 500), (10_000, 800)):
@@ -270,7 +270,7 @@ def test_the_larger_the_state_the_more_log_there_is_before_it_is_written_again()
         assert _is_due(state_bytes, log_bytes + 1)
 
 
-def test_a_large_state_waits_no_longer_once_clients_hardly_write() -> None:
+def test_a_large_state_gets_its_snapshot_early_when_writes_are_rare() -> None:
     """Regression: after a load, a restarted replica had to replay up to half a gigabyte of log."""
     leader = _with(10_000, 300)
     for _ in range(4):

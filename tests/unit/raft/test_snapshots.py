@@ -62,7 +62,7 @@ def file_bytes() -> bytes:
 # -- the file ---------------------------------------------------------------------------------------------------------
 
 
-def test_what_was_saved_is_read_back_chunk_by_chunk() -> None:
+def test_a_saved_snapshot_is_read_back_chunk_by_chunk() -> None:
     store = SnapshotStore(SimDisk())
     ref = save(store)
     info = store.verify(ref)
@@ -78,7 +78,7 @@ def test_the_saved_file_is_the_encoded_stream() -> None:
     assert store.read(ref, 0, 1 << 20) == file_bytes()
 
 
-def test_a_snapshot_file_anywhere_is_inspected_and_read(tmp_path: Path) -> None:
+def test_a_snapshot_file_at_any_path_can_be_inspected_and_read(tmp_path: Path) -> None:
     path = tmp_path / "backup.snap"
     path.write_bytes(file_bytes())
     info = inspect_snapshot_file(path)
@@ -88,7 +88,7 @@ def test_a_snapshot_file_anywhere_is_inspected_and_read(tmp_path: Path) -> None:
     assert list(chunks) == CHUNKS
 
 
-def test_every_flipped_bit_and_every_cut_is_refused(tmp_path: Path) -> None:
+def test_every_flipped_bit_and_every_truncation_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "backup.snap"
     whole = file_bytes()
     for offset in range(len(whole)):
@@ -102,7 +102,7 @@ def test_every_flipped_bit_and_every_cut_is_refused(tmp_path: Path) -> None:
             read_snapshot_file(path)
 
 
-def test_bytes_behind_the_end_are_refused(tmp_path: Path) -> None:
+def test_trailing_bytes_are_refused(tmp_path: Path) -> None:
     path = tmp_path / "backup.snap"
     path.write_bytes(file_bytes() + b"\0")
     with pytest.raises(CorruptStateError, match="checksum"):
@@ -115,7 +115,7 @@ def test_a_missing_file_is_a_config_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("version", "says"), [(2, "format 2, .* reads up to 1"), (0, "format 0, .* reads from 1 on")])
-def test_a_newer_format_and_one_too_old_are_told_from_damage(
+def test_a_format_that_is_too_new_or_too_old_is_not_reported_as_damage(
     version: int, says: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: a format version that is lower than any real one was read like the current version."""
@@ -140,7 +140,7 @@ def test_a_chunk_over_the_limit_is_refused_when_written_and_when_read(monkeypatc
 # -- the store --------------------------------------------------------------------------------------------------------
 
 
-def test_the_newest_ones_are_kept_and_what_is_in_use() -> None:
+def test_pruning_keeps_the_newest_snapshots_and_those_in_use() -> None:
     store = SnapshotStore(SimDisk(), keep=2)
     refs = [save(store, index) for index in (10, 20, 30, 40)]
     assert store.list() == refs[::-1]
@@ -150,11 +150,11 @@ def test_the_newest_ones_are_kept_and_what_is_in_use() -> None:
     assert store.list() == [refs[3], refs[2]]
 
 
-def test_an_empty_store_lets_nothing_be_compacted() -> None:
+def test_no_log_may_be_compacted_without_a_snapshot() -> None:
     assert SnapshotStore(SimDisk()).prune() == 0
 
 
-def test_an_unfinished_snapshot_is_none() -> None:
+def test_an_unfinished_snapshot_is_not_listed_and_is_removed_at_the_next_start() -> None:
     disk = SimDisk()
     store = SnapshotStore(disk)
     store.begin(header()).add(b"x")
@@ -199,7 +199,7 @@ def test_a_snapshot_that_fills_the_disk_gives_the_space_back() -> None:
     assert disk.free_bytes() == 500
 
 
-def test_a_snapshot_under_another_ones_name_is_refused() -> None:
+def test_a_snapshot_with_the_wrong_file_name_is_refused() -> None:
     disk = SimDisk()
     store = SnapshotStore(disk)
     ref = save(store, 10)
@@ -214,7 +214,7 @@ def save_and_prune(store: SnapshotStore) -> None:
 
 
 @pytest.mark.parametrize("stop", [SimDisk.power_loss, SimDisk.process_died], ids=["power loss", "kill -9"])
-def test_stopping_at_every_step_of_saving_and_pruning_leaves_a_usable_snapshot(stop: Callable[[SimDisk], None]) -> None:
+def test_a_crash_at_any_step_of_saving_and_pruning_leaves_a_usable_snapshot(stop: Callable[[SimDisk], None]) -> None:
     disk = SimDisk()
     store = SnapshotStore(disk, keep=1)
     save(store, 10)
@@ -245,7 +245,7 @@ def source_of(data: bytes) -> SnapshotSource:
     return SnapshotSource(SnapshotRef(10, 2), len(data), data[-32:])
 
 
-def test_a_snapshot_received_in_pieces_is_the_leaders() -> None:
+def test_a_snapshot_received_in_pieces_equals_that_of_the_leader() -> None:
     data = file_bytes()
     store = SnapshotStore(SimDisk())
     receiver = store.receive(source_of(data))
@@ -259,7 +259,7 @@ def test_a_snapshot_received_in_pieces_is_the_leaders() -> None:
     assert list(store.chunks(store.list()[0])) == CHUNKS
 
 
-def test_a_snapshot_received_damaged_or_short_is_refused_and_gone() -> None:
+def test_a_damaged_or_short_received_snapshot_is_refused_and_removed() -> None:
     data = file_bytes()
     disk = SimDisk()
     store = SnapshotStore(disk)
@@ -271,7 +271,7 @@ def test_a_snapshot_received_damaged_or_short_is_refused_and_gone() -> None:
         assert disk.list(SNAPSHOT_DIR) == []
 
 
-def test_what_has_arrived_outlives_a_restart_and_only_the_rest_is_asked_for() -> None:
+def test_a_transfer_resumes_after_a_restart() -> None:
     data = file_bytes()
     disk = SimDisk()
     receiver = SnapshotStore(disk).receive(source_of(data))
@@ -297,7 +297,7 @@ def test_pieces_of_another_file_are_dropped_when_a_transfer_begins() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_holes_that_a_loss_of_power_leaves_in_what_has_arrived_are_found(seed: int) -> None:
+def test_holes_from_a_power_loss_in_a_partial_transfer_are_detected(seed: int) -> None:
     data = file_bytes()
     disk = SimDisk(seed)
     SnapshotStore(disk).receive(source_of(data)).append(0, data[:-20])
@@ -315,7 +315,7 @@ def test_holes_that_a_loss_of_power_leaves_in_what_has_arrived_are_found(seed: i
     assert list(store.chunks(store.list()[0])) == CHUNKS
 
 
-def test_more_bytes_than_announced_are_not_taken() -> None:
+def test_more_bytes_than_announced_are_refused() -> None:
     receiver = SnapshotStore(SimDisk()).receive(SnapshotSource(SnapshotRef(10, 2), 5, b"id"))
     receiver.append(0, b"123456")
     assert receiver.offset == 0
@@ -356,7 +356,7 @@ def indices(storage: Storage) -> list[int]:
     return [e[1] for e in storage.journal[0 : len(storage.journal)]]
 
 
-def test_a_new_member_starts_empty_and_once() -> None:
+def test_a_new_member_is_initialized_empty_and_only_once() -> None:
     disk = SimDisk()
     assert not has_run_before(disk)
     storage = create_storage(disk, ME)
@@ -366,7 +366,7 @@ def test_a_new_member_starts_empty_and_once() -> None:
         create_storage(disk, ME)
 
 
-def test_recovery_is_the_newest_snapshot_and_the_log_behind_it() -> None:
+def test_recovery_uses_the_newest_snapshot_and_the_log_after_it() -> None:
     disk = SimDisk()
     a_life(disk)
     storage = recover(disk)
@@ -387,7 +387,7 @@ def test_a_damaged_newest_snapshot_falls_back_to_the_one_before_and_is_set_aside
     assert SnapshotRef(30, 2).name + ".corrupt" in [f"{SNAPSHOT_DIR}/{name}" for name in disk.list(SNAPSHOT_DIR)]
 
 
-def test_a_torn_newest_snapshot_is_found_out_wherever_it_ends() -> None:
+def test_a_torn_newest_snapshot_is_detected_at_any_length() -> None:
     whole = SimDisk()
     a_life(whole)
     data = whole.read(SnapshotRef(30, 2).name)
@@ -401,7 +401,7 @@ def test_a_torn_newest_snapshot_is_found_out_wherever_it_ends() -> None:
         assert storage.snapshots.list() == [SnapshotRef(20, 2)]
 
 
-def test_damage_to_every_snapshot_is_refused_and_names_them() -> None:
+def test_recovery_fails_and_names_the_snapshots_if_all_are_damaged() -> None:
     disk = SimDisk()
     a_life(disk)
     for index in (20, 30):
@@ -410,7 +410,7 @@ def test_damage_to_every_snapshot_is_refused_and_names_them() -> None:
         recover(disk)
 
 
-def test_a_damaged_only_snapshot_is_no_loss_while_the_log_is_whole() -> None:
+def test_damage_to_the_only_snapshot_loses_nothing_while_the_log_is_complete() -> None:
     disk = SimDisk()
     storage = create_storage(disk, ME)
     append(storage, 12)
@@ -441,7 +441,7 @@ def test_a_snapshot_of_another_cluster_is_refused() -> None:
 
 
 @pytest.mark.parametrize("stop", [SimDisk.power_loss, SimDisk.process_died], ids=["power loss", "kill -9"])
-def test_stopping_at_every_step_of_a_life_recovers_everything_acknowledged(stop: Callable[[SimDisk], None]) -> None:
+def test_a_crash_at_any_step_recovers_everything_acknowledged(stop: Callable[[SimDisk], None]) -> None:
     disk = SimDisk()
     a_life(disk)
     for stop_at in range(len(disk.operations)):

@@ -54,7 +54,7 @@ def test_a_new_log_is_empty_and_exists(disk: Disk) -> None:
     assert recovered.report.clean
 
 
-def test_entries_term_and_vote_come_back(disk: Disk) -> None:
+def test_entries_term_and_vote_are_recovered(disk: Disk) -> None:
     log = new_log(disk)
     log.append(3)
     log.vote(2, "b")
@@ -68,7 +68,7 @@ def test_entries_term_and_vote_come_back(disk: Disk) -> None:
     assert (recovered.report.frames, recovered.report.segments) == (3, 1)
 
 
-def test_appending_goes_on_after_reopening(disk: Disk) -> None:
+def test_appending_continues_after_reopening(disk: Disk) -> None:
     log = new_log(disk)
     log.append(3)
     log.flush()
@@ -81,7 +81,7 @@ def test_appending_goes_on_after_reopening(disk: Disk) -> None:
     assert reopen(disk).entries == log.given
 
 
-def test_a_truncated_tail_does_not_come_back(disk: Disk) -> None:
+def test_a_truncated_tail_is_not_recovered(disk: Disk) -> None:
     log = new_log(disk)
     log.append(5)
     log.flush()
@@ -92,7 +92,7 @@ def test_a_truncated_tail_does_not_come_back(disk: Disk) -> None:
     assert reopen(disk).entries == [entry(1), entry(2), entry(3, 2), entry(4, 2)]
 
 
-def test_after_a_snapshot_the_log_goes_on_behind_it(disk: Disk) -> None:
+def test_the_log_continues_after_a_snapshot(disk: Disk) -> None:
     log = new_log(disk)
     log.append(5)
     log.wal.restart_after(100, 7)
@@ -103,7 +103,7 @@ def test_after_a_snapshot_the_log_goes_on_behind_it(disk: Disk) -> None:
     assert (recovered.first_index, recovered.entries) == (101, [(b"x", 101, 7)])
 
 
-def test_an_empty_and_a_large_command_come_back(disk: Disk) -> None:
+def test_an_empty_and_a_large_command_are_recovered(disk: Disk) -> None:
     log = new_log(disk)
     large = bytes(range(256)) * 16_384
     log.wal.append_entry(b"", 1, 1)
@@ -126,7 +126,7 @@ def test_a_full_segment_is_followed_by_another(disk: Disk) -> None:
     assert recovered.hard_state == HardState(3, "a")
 
 
-def test_several_terms_in_the_turn_that_begins_a_segment_come_back(disk: Disk) -> None:
+def test_several_terms_in_the_first_flush_of_a_segment_are_recovered(disk: Disk) -> None:
     log = new_log(disk, segment_bytes=100)
     log.append(5)
     log.flush()
@@ -139,7 +139,7 @@ def test_several_terms_in_the_turn_that_begins_a_segment_come_back(disk: Disk) -
     assert reopen(disk).hard_state == HardState(3, "b")
 
 
-def test_one_turn_is_one_sync() -> None:
+def test_one_flush_costs_one_sync() -> None:
     disk = SimDisk()
     log = new_log(disk)
     before = disk.syncs
@@ -150,7 +150,7 @@ def test_one_turn_is_one_sync() -> None:
     assert disk.syncs == before + 1
 
 
-def test_what_is_recorded_during_a_flush_belongs_to_the_next(disk: Disk) -> None:
+def test_records_added_during_a_flush_belong_to_the_next_flush(disk: Disk) -> None:
     log = new_log(disk)
     log.append(1)
     flush = log.wal.take_dirty()
@@ -163,7 +163,7 @@ def test_what_is_recorded_during_a_flush_belongs_to_the_next(disk: Disk) -> None
     assert reopen(disk).entries == [entry(1)]
 
 
-def test_nothing_recorded_is_no_flush(disk: Disk) -> None:
+def test_without_records_there_is_no_flush(disk: Disk) -> None:
     log = new_log(disk)
     assert log.wal.take_dirty() is None
     assert not log.wal.pending
@@ -172,7 +172,7 @@ def test_nothing_recorded_is_no_flush(disk: Disk) -> None:
 # -- invalid writes ---------------------------------------------------------------------------------------------------
 
 
-def test_a_gap_a_term_going_back_and_a_truncation_past_the_end_are_refused(disk: Disk) -> None:
+def test_a_gap_a_decreasing_term_and_a_truncation_past_the_end_are_refused(disk: Disk) -> None:
     log = new_log(disk)
     log.append(2)
     log.vote(5)
@@ -190,7 +190,7 @@ def test_another_members_log_is_refused(disk: Disk) -> None:
         Wal.open(disk, LogOwner(0xC1, 0xA2))
 
 
-def test_creating_over_a_log_and_opening_none_are_refused(disk: Disk) -> None:
+def test_creating_an_existing_log_and_opening_a_missing_log_are_refused(disk: Disk) -> None:
     with pytest.raises(ConfigError, match="contains no log"):
         Wal.open(disk, ME)
     new_log(disk).wal.close()
@@ -217,7 +217,7 @@ def test_a_longer_header_of_a_newer_format_is_refused_by_its_version_alone() -> 
         Wal.open(disk, ME)
 
 
-def test_a_record_that_only_a_newer_version_knows_is_not_called_damage() -> None:
+def test_a_record_of_a_newer_version_is_not_reported_as_damage() -> None:
     disk = SimDisk()
     new_log(disk).wal.close()
     name = last_segment(disk)
@@ -274,7 +274,7 @@ def three_frames(disk: Disk) -> tuple[Written, list[int]]:
     return log, ends
 
 
-def test_the_last_frame_cut_at_every_byte_is_repaired_and_reported() -> None:
+def test_a_last_frame_torn_at_any_byte_is_repaired_and_reported() -> None:
     disk = SimDisk()
     log, ends = three_frames(disk)
     name = last_segment(disk)
@@ -360,7 +360,7 @@ def test_a_torn_end_of_a_segment_that_is_not_the_last_is_refused() -> None:
         Wal.open(disk, ME)
 
 
-def test_a_frame_copied_into_another_place_is_refused() -> None:
+def test_a_frame_copied_to_another_offset_is_refused() -> None:
     disk = SimDisk()
     _, ends = three_frames(disk)
     name = last_segment(disk)
@@ -370,7 +370,7 @@ def test_a_frame_copied_into_another_place_is_refused() -> None:
         Wal.open(disk, ME)
 
 
-def test_refusing_changes_nothing() -> None:
+def test_a_refused_log_is_left_unchanged() -> None:
     disk = SimDisk()
     three_frames(disk)
     name = last_segment(disk)
@@ -381,7 +381,7 @@ def test_refusing_changes_nothing() -> None:
     assert (disk.read(name), len(disk.operations)) == before
 
 
-def test_garbage_that_no_crash_leaves_is_refused() -> None:
+def test_garbage_that_a_crash_cannot_produce_is_refused() -> None:
     disk = SimDisk()
     three_frames(disk)
     name = last_segment(disk)
@@ -393,7 +393,7 @@ def test_garbage_that_no_crash_leaves_is_refused() -> None:
 # -- disk errors ------------------------------------------------------------------------------------------------------
 
 
-def test_after_a_failed_sync_nothing_is_taken_until_it_is_reopened() -> None:
+def test_after_a_failed_sync_writes_are_refused_until_the_log_is_reopened() -> None:
     disk = SimDisk()
     log = new_log(disk)
     log.append(3)
@@ -408,7 +408,7 @@ def test_after_a_failed_sync_nothing_is_taken_until_it_is_reopened() -> None:
     assert log.wal.failure
 
 
-async def test_after_a_sync_beside_the_loop_has_failed_nothing_is_taken_either(tmp_path: Path) -> None:
+async def test_after_a_failed_background_sync_writes_are_refused_too(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
     wal = Wal.create(disk, ME)
     with ThreadPoolExecutor(1) as thread:
@@ -429,7 +429,7 @@ async def test_after_a_sync_beside_the_loop_has_failed_nothing_is_taken_either(t
     disk.close()
 
 
-def test_what_a_failed_sync_left_in_the_page_cache_is_made_durable_before_it_counts() -> None:
+def test_entries_in_the_page_cache_after_a_failed_sync_are_made_durable_on_reopening() -> None:
     disk = SimDisk()
     log = new_log(disk)
     log.append(3)
@@ -463,7 +463,7 @@ def test_a_full_disk_is_survived_by_freeing_space_and_reopening() -> None:
     assert reopen(disk).entries == [*log.synced, entry(4)]
 
 
-def test_a_disk_that_lies_about_syncs_loses_whole_turns_but_never_half_ones() -> None:
+def test_a_disk_that_lies_about_syncs_loses_only_whole_flushes() -> None:
     lost = False
     for seed in range(30):
         disk = SimDisk(seed)
@@ -552,7 +552,7 @@ Stop = Callable[[SimDisk], None]
 
 
 @pytest.mark.parametrize("stop", [SimDisk.power_loss, SimDisk.process_died], ids=["power loss", "kill -9"])
-def test_stopping_at_every_disk_operation_loses_nothing_that_was_synced(stop: Stop) -> None:
+def test_a_crash_at_any_disk_operation_loses_nothing_that_was_synced(stop: Stop) -> None:
     disk = SimDisk()
     a_life(disk, new_log(disk, segment_bytes=400))
     operations = len(disk.operations)
@@ -608,7 +608,7 @@ def check_recovered(log: Written, recovered: Recovered) -> None:
     ),
     seed=st.integers(0, 2**32),
 )
-def test_any_history_with_crashes_gives_back_what_was_synced(steps: list[tuple[str, int]], seed: int) -> None:
+def test_any_history_with_crashes_recovers_the_synced_entries(steps: list[tuple[str, int]], seed: int) -> None:
     disk = SimDisk(SeededRand(seed))
     log = new_log(disk, segment_bytes=300)
     term = 0
@@ -637,7 +637,7 @@ def test_any_history_with_crashes_gives_back_what_was_synced(steps: list[tuple[s
             term = recovered.hard_state.term
 
 
-def test_it_works_on_a_real_disk_over_many_restarts(tmp_path: Path) -> None:
+def test_the_log_survives_many_restarts_on_a_real_disk(tmp_path: Path) -> None:
     given_entries: list[tuple[bytes, int, int]] = []
     for life in range(5):
         disk = RealDisk(tmp_path)

@@ -24,7 +24,7 @@ def put_proposal(request_id: bytes, key: bytes, first_attempt_index: int = 0) ->
     [b"", b"\xff", b"\x52\x05abc", Command(proposed_at_ms=1).SerializeToString(), b"\xfa\x7f\x00"],
     ids=["empty", "garbage", "truncated", "no-operation", "unknown-operation"],
 )
-def test_a_malformed_payload_is_rejected_and_the_store_goes_on(payload: bytes) -> None:
+def test_a_malformed_payload_is_rejected_and_the_store_continues(payload: bytes) -> None:
     driver = Driver()
     reply = driver.propose(Proposal(request_id=b"poison", payload=payload))
     assert reply.rejection.code == Code.INVALID_ARGUMENT
@@ -32,7 +32,7 @@ def test_a_malformed_payload_is_rejected_and_the_store_goes_on(payload: bytes) -
     assert driver.put(b"a") == 2
 
 
-def test_commands_that_no_check_has_seen_are_rejected_or_harmless() -> None:
+def test_unvalidated_commands_are_rejected_or_harmless() -> None:
     driver = Driver()
     assert driver.apply(Command(put=e.PutRequest())).rejection.message == "etcdserver: key is not provided"
     assert driver.apply(Command(delete_range=e.DeleteRangeRequest())).delete_range.deleted == 0
@@ -46,7 +46,7 @@ def test_commands_that_no_check_has_seen_are_rejected_or_harmless() -> None:
     assert b"".join(other.snapshot()) == driver.snapshot()
 
 
-def test_an_entry_is_applied_in_order_and_only_forward() -> None:
+def test_entries_are_applied_only_in_increasing_order() -> None:
     driver = Driver()
     driver.put(b"a")
     with pytest.raises(CorruptStateError):
@@ -92,7 +92,7 @@ def test_a_retry_survives_a_snapshot() -> None:
     assert other.store.revision == 2
 
 
-def test_a_proposal_older_than_what_is_forgotten_is_refused_as_unknown() -> None:
+def test_a_proposal_older_than_the_remembered_replies_is_refused_with_an_unknown_outcome() -> None:
     driver = Driver()
     driver.store._dedup = Dedup(entries_max=2)
     # applied at 1 to 4; the store has forgotten the IDs 0 and 1, and the last of these was applied at index 2
@@ -129,7 +129,7 @@ def test_without_a_request_id_every_proposal_is_applied() -> None:
 
 
 @pytest.mark.interpreted
-def test_an_exception_that_is_no_answer_is_not_swallowed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unexpected_exception_propagates(monkeypatch: pytest.MonkeyPatch) -> None:
     driver = Driver()
 
     def broken(*_: object) -> Reply:
@@ -140,7 +140,7 @@ def test_an_exception_that_is_no_answer_is_not_swallowed(monkeypatch: pytest.Mon
         driver.put(b"a")
 
 
-def test_what_many_deletes_leave_is_freed_a_little_with_each_entry_after_a_compaction() -> None:
+def test_deleted_keys_are_freed_in_small_steps_after_a_compaction() -> None:
     """Regression: after a million keys were deleted in large ranges, the next compaction blocked all replicas for 14
     s."""
     driver = Driver()

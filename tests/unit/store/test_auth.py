@@ -117,7 +117,7 @@ def test_enabling_needs_a_root_user_with_role_root() -> None:
     assert users.auth.token_key == b"first", "enabling what is enabled changes nothing"
 
 
-def test_while_enabled_nobody_locks_root_out() -> None:
+def test_root_cannot_be_locked_out_while_authentication_is_enabled() -> None:
     users = ready()
     users.role("root")
     refused = "etcdserver: invalid auth management"
@@ -129,7 +129,7 @@ def test_while_enabled_nobody_locks_root_out() -> None:
     assert users.remove("root") == OK
 
 
-def test_users_come_and_go() -> None:
+def test_users_can_be_added_and_deleted() -> None:
     users = Users()
     assert users.add("u") == OK
     assert users.add("u") == "etcdserver: user name already exists"
@@ -143,7 +143,7 @@ def test_users_come_and_go() -> None:
     assert users.auth.users == []
 
 
-def test_roles_come_and_go() -> None:
+def test_roles_can_be_added_and_deleted() -> None:
     users = Users()
     assert users.role("r") == OK
     assert users.role("r") == "etcdserver: role name already exists"
@@ -172,20 +172,20 @@ def test_listings_are_in_order_of_name() -> None:
 
 
 @pytest.mark.parametrize(("key", "range_end"), [(b"", b""), (b"b", b"a"), (b"b", b"b"), (b"", b"\0")])
-def test_a_permission_on_nothing_is_refused(key: bytes, range_end: bytes) -> None:
+def test_a_permission_for_an_empty_range_is_refused(key: bytes, range_end: bytes) -> None:
     users = Users()
     users.role("r")
     assert users.allow("r", P.READ, key, range_end) == "etcdserver: invalid auth management"
 
 
-def test_a_permission_must_be_given() -> None:
+def test_a_grant_without_a_permission_is_refused() -> None:
     users = Users()
     users.role("r")
     request = e.AuthRoleGrantPermissionRequest(name="r")
     assert users.told(Command(auth_role_grant_permission=request)) == "etcdserver: permission not given"
 
 
-def test_granting_an_interval_again_replaces_what_it_allows() -> None:
+def test_granting_an_interval_again_replaces_its_permission() -> None:
     users = Users()
     users.role("r", (P.READ, b"k", b"m"), (P.READ, b"k", b"l"), (P.READ, b"a", b""))
     users.allow("r", P.WRITE, b"k", b"l")
@@ -194,7 +194,7 @@ def test_granting_an_interval_again_replaces_what_it_allows() -> None:
     assert role.permissions == ((P.READ, b"a", b""), (P.READ, b"k", b"m"), (P.WRITE, b"k", b"l"))
 
 
-def test_the_revision_counts_changes_and_only_them() -> None:
+def test_the_auth_revision_counts_only_changes() -> None:
     users = Users()
     assert users.auth.revision == 1
     users.role("r")
@@ -211,7 +211,7 @@ def test_the_revision_counts_changes_and_only_them() -> None:
     assert users.auth.revision == 5
 
 
-def test_a_new_password_makes_new_credentials_and_a_new_role_does_not() -> None:
+def test_a_new_password_invalidates_credentials_but_a_new_role_does_not() -> None:
     users = Users()
     users.role("r")
     users.add("u")
@@ -232,7 +232,7 @@ def test_a_new_password_makes_new_credentials_and_a_new_role_does_not() -> None:
     assert again.credential_revision > third.credential_revision
 
 
-def test_a_user_made_without_a_password_does_not_get_one() -> None:
+def test_a_user_created_without_a_password_cannot_get_one() -> None:
     users = Users()
     users.add("u", password="")
     users.password("u", "hash")
@@ -251,7 +251,7 @@ def test_names_are_bounded() -> None:
 
 
 @pytest.mark.interpreted
-def test_what_was_too_many_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_users_roles_and_permissions_beyond_their_limits_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("AUTH_USERS_MAX", "AUTH_ROLES_MAX", "AUTH_PERMISSIONS_PER_ROLE_MAX"):
         assert getattr(auth_module, name) == getattr(limits, name)
         monkeypatch.setattr(auth_module, name, 2)
@@ -290,7 +290,7 @@ PERMISSIONS = st.lists(
 
 
 @given(PERMISSIONS, st.binary(min_size=1, max_size=2), st.one_of(st.just(b""), st.binary(min_size=1, max_size=2)))
-def test_merged_intervals_allow_what_one_of_them_allows_and_nothing_else(
+def test_merged_intervals_allow_exactly_the_union_of_their_keys(
     permissions: list[tuple[Any, bytes, bytes]], key: bytes, range_end: bytes
 ) -> None:
     """A range is allowed if every key in it is allowed. The test checks each boundary and the key right after it, which
@@ -322,13 +322,13 @@ def test_merged_intervals_allow_what_one_of_them_allows_and_nothing_else(
         ((b"zz", b"zzz"), True),
     ],
 )
-def test_an_interval_must_be_covered_whole(wanted: tuple[bytes, bytes], allowed: bool) -> None:
+def test_a_range_needs_permission_for_all_its_keys(wanted: tuple[bytes, bytes], allowed: bool) -> None:
     grants = merge([Permission(P.READ, b"a", b"c"), Permission(P.READ, b"c", b"d"), Permission(P.READ, b"x", b"\0")])
     assert covers(grants.read, key_range(*wanted)) is allowed
     assert grants.write == ()
 
 
-def test_a_kind_this_version_does_not_know_allows_nothing() -> None:
+def test_an_unknown_type_of_permission_allows_nothing() -> None:
     unknown: Any = 7
     assert merge([Permission(unknown, b"a", b"")]) == ((), ())
 
@@ -336,7 +336,7 @@ def test_a_kind_this_version_does_not_know_allows_nothing() -> None:
 # -- permissions at apply
 
 
-def test_nobody_is_asked_while_authentication_is_disabled() -> None:
+def test_no_permission_is_checked_while_authentication_is_disabled() -> None:
     users = Users()
     assert users.put(b"k", by="") == OK
     assert users.put(b"k", by="nobody") == OK
@@ -346,7 +346,7 @@ def test_the_control_plane_itself_may_do_everything() -> None:
     assert ready().put(b"z", by=None) == OK
 
 
-def test_who_says_no_name_is_refused_once_authentication_is_enabled() -> None:
+def test_a_request_without_a_user_is_refused_once_authentication_is_enabled() -> None:
     users = ready()
     assert users.put(b"a", by="") == EMPTY
     for command in (
@@ -379,7 +379,7 @@ def test_who_says_no_name_is_refused_once_authentication_is_enabled() -> None:
         (Command(txn=e.TxnRequest(compare=[e.Compare(key=b"b", range_end=b"e")], success=[put_op(b"a")])), DENIED),
     ],
 )
-def test_each_request_needs_what_it_touches(command: Command, told: str) -> None:
+def test_each_request_needs_permission_for_the_keys_it_uses(command: Command, told: str) -> None:
     users = ready()
     before = users.store.revision
     for key in (b"a", b"b", b"c", b"z"):
@@ -389,14 +389,14 @@ def test_each_request_needs_what_it_touches(command: Command, told: str) -> None
         assert users.store.revision == before + 4, "a refused request has no effect"
 
 
-def test_a_nested_transaction_needs_what_all_of_it_touches() -> None:
+def test_a_nested_transaction_needs_permission_for_the_keys_of_all_levels() -> None:
     users = ready()
     inner = e.TxnRequest(failure=[e.RequestOp(request_txn=e.TxnRequest(failure=[put_op(b"z")]))])
     outer = e.TxnRequest(success=[put_op(b"a"), e.RequestOp(request_txn=inner)])
     assert users.told(Command(txn=outer), by="alice") == DENIED
 
 
-def test_a_lease_is_its_users_who_may_write_all_its_keys() -> None:
+def test_using_a_lease_requires_write_permission_on_all_its_keys() -> None:
     users = ready()
     users.driver.grant(7)
     users.put(b"a", by=None, lease=7)
@@ -409,7 +409,7 @@ def test_a_lease_is_its_users_who_may_write_all_its_keys() -> None:
 
 
 @pytest.mark.parametrize("key", [b"/registry/pods/a", b"/quarterdeck/leader"])
-def test_what_the_control_plane_keeps_is_written_by_root_alone(key: bytes) -> None:
+def test_only_root_may_write_the_keys_of_the_control_plane(key: bytes) -> None:
     users = ready()
     users.allow("r", P.READWRITE, b"/", b"\0")
     assert users.put(key, by="alice") == DENIED
@@ -433,7 +433,7 @@ def test_only_root_changes_the_auth_store() -> None:
     assert users.disable(by="bob") == OK, "the role makes root, not the name"
 
 
-def test_a_permission_that_is_taken_has_no_effect_from_that_entry_on() -> None:
+def test_a_revoked_permission_is_denied_from_that_entry_on() -> None:
     users = ready()
     seen = users.auth.revision
     assert users.put(b"a", by="alice", revision=seen) == OK
@@ -442,7 +442,7 @@ def test_a_permission_that_is_taken_has_no_effect_from_that_entry_on() -> None:
     assert users.put(b"a", by="alice") == DENIED
 
 
-def test_what_was_refused_for_an_old_revision_may_be_proposed_again_under_its_id() -> None:
+def test_a_write_refused_for_an_old_auth_revision_may_be_retried_with_the_same_id() -> None:
     """A network that duplicates messages may also propose the request twice. It is applied once."""
     users = ready()
 
@@ -461,7 +461,7 @@ def test_what_was_refused_for_an_old_revision_may_be_proposed_again_under_its_id
     assert users.store.revision == first
 
 
-def test_changes_are_told_to_listeners() -> None:
+def test_listeners_are_notified_of_changes() -> None:
     users = Users()
     told: list[int] = []
     stop = users.auth.listen(lambda: told.append(users.auth.revision))
@@ -529,6 +529,6 @@ def test_a_store_that_never_had_users_has_no_records_of_them() -> None:
     ],
     ids=["no-head", "two-heads", "enabled-without-root"],
 )
-def test_an_auth_store_that_cannot_be_is_refused(records: list[tuple[int, bytes]]) -> None:
+def test_an_inconsistent_auth_store_is_refused_as_corrupt(records: list[tuple[int, bytes]]) -> None:
     with pytest.raises(CorruptStateError):
         load_auth(records)

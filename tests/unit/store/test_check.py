@@ -70,7 +70,7 @@ def txn(*ops: e.RequestOp) -> Command:
         ),
     ],
 )
-def test_refused_with_etcds_code_and_text(command: Command, code: int, message: str) -> None:
+def test_an_invalid_request_is_refused_with_etcds_code_and_message(command: Command, code: int, message: str) -> None:
     with pytest.raises(StatusError) as caught:
         check(command)
     assert (caught.value.code, caught.value.message) == (code, f"etcdserver: {message}")
@@ -88,7 +88,7 @@ def test_refused_with_etcds_code_and_text(command: Command, code: int, message: 
         pytest.param(Command(lease_grant=e.LeaseGrantRequest(ID=1, TTL=LEASE_TTL_S_MAX)), id="ttl-at-the-limit"),
     ],
 )
-def test_accepted(command: Command) -> None:
+def test_a_valid_request_is_accepted(command: Command) -> None:
     check(command)
 
 
@@ -123,7 +123,7 @@ def fan(width: int, *, to: bytes = b"") -> e.TxnRequest:
     return e.TxnRequest(success=[nested(*many[i : i + width]) for i in range(0, len(many), width)])
 
 
-def test_a_big_transaction_of_nested_ones_is_checked_in_time_that_follows_its_size() -> None:
+def test_checking_a_large_nested_transaction_takes_linear_time() -> None:
     """Regression: one transaction of 170 kB blocked a replica's event loop for half a minute."""
     small, big = fan(16), fan(32)
     assert calls_of(lambda: check_txn(big)) < 6 * calls_of(lambda: check_txn(small)) + 1_000
@@ -179,7 +179,7 @@ _OPS = st.recursive(
 
 @given(_OPS)
 @settings(max_examples=300)
-def test_keys_that_meet_are_found_as_by_comparing_all_with_all(ops: list[e.RequestOp]) -> None:
+def test_overlapping_keys_are_detected_as_by_comparing_all_pairs(ops: list[e.RequestOp]) -> None:
     try:
         slowly_refused(ops)
         expected = True

@@ -42,12 +42,12 @@ def fingerprint(driver: Driver) -> str:
     return f"{driver.store.revision} {driver.store.state_hash()} {sha256(driver.snapshot()).hexdigest()}"
 
 
-def test_same_log_same_state() -> None:
+def test_the_same_log_gives_the_same_state() -> None:
     assert fingerprint(busy_store(1)) == fingerprint(busy_store(1))
     assert fingerprint(busy_store(1)) != fingerprint(busy_store(2))
 
 
-def test_batching_changes_no_key_and_in_entries_of_format_1_not_the_hash() -> None:
+def test_batching_changes_no_key_and_in_format_1_also_not_the_hash() -> None:
     proposals = busy_store(3).proposals
     single, batched, newer = Store(), Store(), Store()
     for index, proposal in enumerate(proposals, start=1):

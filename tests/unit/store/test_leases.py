@@ -8,7 +8,7 @@ from controlplane.store.store import Store
 from tests.unit.store.support import Driver, expect_rejection
 
 
-def test_listeners_hear_of_every_change_as_it_is_applied() -> None:
+def test_listeners_are_notified_of_every_change_as_it_is_applied() -> None:
     driver, other = Driver(), Driver()
     heard: list[tuple[LeaseChangeKind, int | None]] = []
 
@@ -82,7 +82,7 @@ def test_a_checkpoint_sets_the_remaining_time_and_skips_unknown_leases() -> None
     assert driver.store.revision == 1
 
 
-def test_a_key_follows_its_newest_lease_and_leaves_with_its_deletion() -> None:
+def test_a_key_belongs_to_its_newest_lease_and_is_detached_when_deleted() -> None:
     driver = Driver()
     driver.grant(7)
     driver.grant(8)

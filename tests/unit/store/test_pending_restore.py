@@ -100,7 +100,7 @@ def refusal(reply: Reply) -> str:
 
 
 @pytest.mark.interpreted
-def test_the_state_is_the_snapshots_at_a_higher_revision_and_older_history_is_compacted() -> None:
+def test_the_restored_state_has_a_higher_revision_and_no_older_history() -> None:
     driver = filled()
     wanted, restore = kvs(driver.store), Restore(driver.store)
     later(driver)
@@ -119,7 +119,7 @@ def test_the_state_is_the_snapshots_at_a_higher_revision_and_older_history_is_co
     assert store.leases.get(8) is None
 
 
-def test_nothing_shows_before_the_commit_and_writes_go_on() -> None:
+def test_a_restore_is_invisible_before_its_commit_and_writes_continue() -> None:
     driver = filled()
     restore = Restore(driver.store)
     later(driver)
@@ -149,7 +149,7 @@ def test_watchers_are_told_of_the_compaction() -> None:
     assert [revision for revision, _ in fresh.poll(10)] == [driver.store.revision]
 
 
-def test_replicas_that_restart_or_are_caught_up_by_a_snapshot_in_the_middle_end_equal() -> None:
+def test_replicas_that_restart_or_get_a_snapshot_during_a_restore_end_in_the_same_state() -> None:
     driver = filled()
     restore = Restore(driver.store)
     later(driver)
@@ -168,7 +168,7 @@ def test_replicas_that_restart_or_are_caught_up_by_a_snapshot_in_the_middle_end_
             assert other.key_count == len(kvs(filled().store))
 
 
-def test_a_snapshot_being_cut_while_the_stage_grows_and_is_swapped_in_shows_it_as_it_was() -> None:
+def test_a_snapshot_in_progress_is_not_affected_by_a_concurrent_restore() -> None:
     driver = filled()
     restore = Restore(driver.store)
     commands = restore.commands()
@@ -187,7 +187,7 @@ def test_a_snapshot_being_cut_while_the_stage_grows_and_is_swapped_in_shows_it_a
 
 
 @pytest.mark.interpreted
-def test_a_piece_that_is_not_next_is_refused_and_one_that_is_there_changes_nothing() -> None:
+def test_a_piece_out_of_order_is_refused_and_a_repeated_piece_changes_nothing() -> None:
     driver = filled()
     restore = Restore(driver.store)
     begin, first, second, *rest = restore.commands()
@@ -229,7 +229,7 @@ def test_damaged_or_missing_pieces_are_refused_and_nothing_changed() -> None:
         assert driver.store.restoring is None, spoil
 
 
-def test_numbers_that_no_store_can_have_are_refused_and_stop_no_replica() -> None:
+def test_impossible_revisions_are_refused_without_stopping_a_replica() -> None:
     """Regression: a revision near 2^63 was accepted into the log. Applying it failed on every replica, and again at
     every start."""
     driver = filled()
@@ -246,7 +246,7 @@ def test_numbers_that_no_store_can_have_are_refused_and_stop_no_replica() -> Non
     assert driver.store.restoring is None
 
 
-def test_one_restore_at_a_time_and_an_aborted_one_leaves_room_for_the_next() -> None:
+def test_only_one_restore_runs_at_a_time_and_an_aborted_one_allows_the_next() -> None:
     driver = filled()
     one, two = Restore(driver.store), Restore(driver.store, b"restore-id-56789")
     ok(driver.apply(one.commands()[0]))
@@ -258,7 +258,7 @@ def test_one_restore_at_a_time_and_an_aborted_one_leaves_room_for_the_next() -> 
         ok(driver.apply(command))
 
 
-def test_what_a_leader_decided_about_leases_before_the_swap_is_void_after_it() -> None:
+def test_lease_decisions_from_before_a_restore_are_ignored_after_it() -> None:
     driver = filled()
     restore = Restore(driver.store)
     changes: list[LeaseChange] = []
@@ -274,7 +274,7 @@ def test_what_a_leader_decided_about_leases_before_the_swap_is_void_after_it() -
     ok(driver.apply(Command(leader_term=driver.term, lease_epoch=epoch, lease_checkpoint=late)))
 
 
-def test_a_write_from_before_is_still_applied_once_after_the_swap() -> None:
+def test_a_write_from_before_a_restore_is_still_deduplicated_after_it() -> None:
     driver = filled()
     restore = Restore(driver.store)
     driver.put(b"counted", b"once")
@@ -285,7 +285,7 @@ def test_a_write_from_before_is_still_applied_once_after_the_swap() -> None:
     assert driver.get(b"counted") is None, "it was applied, answered, and undone: not applied again"
 
 
-def test_tokens_from_before_are_void_and_authentication_is_not_switched_by_accident() -> None:
+def test_a_restore_invalidates_tokens_and_does_not_switch_authentication_by_accident() -> None:
     driver = filled()
     before_users = Restore(driver.store)
     for command in (
@@ -327,7 +327,7 @@ def test_equal_logs_give_equal_hashes_at_every_entry() -> None:
     assert replay.state_hash() == driver.store.state_hash() != ""
 
 
-def test_what_was_replaced_is_freed_a_little_at_a_time() -> None:
+def test_the_replaced_state_is_freed_in_small_steps() -> None:
     driver = filled()
     restore = Restore(driver.store)
     for n in range(2_000):
@@ -342,7 +342,7 @@ def test_what_was_replaced_is_freed_a_little_at_a_time() -> None:
     assert driver.store._replaced == []
 
 
-def test_giving_memory_back_goes_on_when_a_restore_has_replaced_the_state_meanwhile(
+def test_freeing_memory_continues_after_a_restore_has_replaced_the_state(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Defragmentation yields to the event loop between two tables. When it resumes, the restore may already be freeing

@@ -69,7 +69,7 @@ def read(scan: Scan) -> e.RangeResponse:
     ],
     ids=str,
 )
-def test_it_answers_as_a_range_at_once_does(filled: Store, changes: dict[str, object]) -> None:
+def test_a_scan_in_steps_gives_the_same_answer_as_a_single_range(filled: Store, changes: dict[str, object]) -> None:
     request = e.RangeRequest()
     request.CopyFrom(ALL)
     request.MergeFrom(e.RangeRequest(**changes))  # type: ignore[arg-type]
@@ -89,7 +89,7 @@ def test_it_answers_as_a_range_at_once_does(filled: Store, changes: dict[str, ob
     ],
     ids=str,
 )
-def test_what_is_short_is_not_read_in_steps(filled: Store, changes: dict[str, object]) -> None:
+def test_a_short_range_is_not_read_in_steps(filled: Store, changes: dict[str, object]) -> None:
     request = e.RangeRequest()
     request.CopyFrom(ALL)
     request.MergeFrom(e.RangeRequest(**changes))  # type: ignore[arg-type]
@@ -99,7 +99,7 @@ def test_what_is_short_is_not_read_in_steps(filled: Store, changes: dict[str, ob
 @pytest.mark.parametrize(
     "changes", [{}, {"sort_target": e.RangeRequest.MOD}, {"revision": KEYS}, {"revision": KEYS, "limit": 10}], ids=str
 )
-def test_writes_deletes_and_compaction_between_two_steps_do_not_show(changes: dict[str, object]) -> None:
+def test_writes_deletes_and_compaction_between_two_steps_do_not_affect_a_scan(changes: dict[str, object]) -> None:
     driver = Driver()
     for n in range(KEYS):
         driver.put(b"k/%05d" % n, b"old")
@@ -161,7 +161,7 @@ def test_a_transaction_of_reads_shows_one_revision_in_all_its_steps() -> None:
     assert steps > 10
 
 
-def test_a_revision_that_is_made_between_two_steps_of_a_transaction_is_a_future_one_still() -> None:
+def test_a_revision_created_during_a_transaction_still_counts_as_a_future_revision() -> None:
     """Regression: a part of the answer was newer than the revision in its header."""
     driver = Driver()
     for n in range(KEYS):

@@ -13,7 +13,7 @@ _SCRIPTS = sorted((Path(__file__).parent / "data").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", _SCRIPTS, ids=lambda path: path.stem)
-def test_script_shows_what_it_says(path: Path) -> None:
+def test_a_script_produces_its_recorded_output(path: Path) -> None:
     wanted = path.read_text()
     shown = run_script(wanted)
     if os.environ.get("REWRITE"):
@@ -22,5 +22,5 @@ def test_script_shows_what_it_says(path: Path) -> None:
         assert shown == wanted
 
 
-def test_there_are_scripts() -> None:
+def test_at_least_one_script_exists() -> None:
     assert {"mvcc", "txn", "watch"} <= {path.stem for path in _SCRIPTS}

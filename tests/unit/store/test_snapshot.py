@@ -57,7 +57,7 @@ def test_a_restored_store_is_the_same_store() -> None:
     assert driver.snapshot() == b"".join(other.snapshot())
 
 
-def test_a_stream_read_for_the_state_it_ends_in_has_the_same_keys_and_no_past() -> None:
+def test_loading_only_the_final_state_gives_the_same_keys_without_history() -> None:
     driver = filled()
     loaded = load([driver.snapshot()])
     everything = e.RangeRequest(key=b"\0", range_end=b"\0")
@@ -72,7 +72,7 @@ def test_a_stream_read_for_the_state_it_ends_in_has_the_same_keys_and_no_past() 
     assert sorted(lease.keys) == sorted(original.keys)
 
 
-def test_a_restored_store_goes_on_like_the_original() -> None:
+def test_a_restored_store_applies_further_entries_like_the_original() -> None:
     driver = filled()
     other = Driver(restored(driver.snapshot()))
     for each in (driver, other):
@@ -83,7 +83,7 @@ def test_a_restored_store_goes_on_like_the_original() -> None:
     assert driver.store.state_hash() == other.store.state_hash()
 
 
-def test_a_cut_shows_its_moment_while_writes_and_compaction_go_on() -> None:
+def test_a_snapshot_in_progress_is_not_affected_by_writes_and_compaction() -> None:
     driver = filled(600)
     wanted = driver.snapshot()
     cut = driver.store.snapshot()
@@ -100,7 +100,7 @@ def test_a_cut_shows_its_moment_while_writes_and_compaction_go_on() -> None:
     assert bytes(got) == wanted
 
 
-def test_a_dropped_cut_lets_compaction_go_on() -> None:
+def test_an_abandoned_snapshot_no_longer_blocks_compaction() -> None:
     driver = filled(600)
     cut = driver.store.snapshot()
     next(cut)
@@ -112,7 +112,7 @@ def test_a_dropped_cut_lets_compaction_go_on() -> None:
     assert driver.store.size_bytes < size
 
 
-def test_bytes_do_not_depend_on_how_far_memory_was_swept() -> None:
+def test_the_bytes_of_a_snapshot_do_not_depend_on_the_progress_of_the_sweep() -> None:
     driver = filled(400)
     driver.compact(350)
     before = driver.snapshot()
@@ -144,7 +144,7 @@ def test_a_chunk_stays_small_however_much_one_revision_changed() -> None:
     assert b"".join(restored(b"".join(chunks)).snapshot()) == b"".join(chunks)
 
 
-def test_a_record_in_very_many_pieces_is_put_together_once() -> None:
+def test_a_record_in_very_many_pieces_is_joined_only_once() -> None:
     driver = Driver(Store(cluster_id=0xC1))
     driver.put(b"key", b"v" * 1_000_000)
     stream = driver.snapshot()
@@ -153,7 +153,7 @@ def test_a_record_in_very_many_pieces_is_put_together_once() -> None:
     assert b"".join(store.snapshot()) == stream
 
 
-def test_a_request_that_is_remembered_twice_is_damage() -> None:
+def test_a_duplicate_request_id_in_a_snapshot_is_damage() -> None:
     def stream(*request_ids: bytes) -> bytes:
         header = StateHeader(format_version=2, revision=1)
         body = MAGIC + record(b"H", header.SerializeToString())

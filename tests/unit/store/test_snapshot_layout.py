@@ -9,7 +9,7 @@ from controlplane.store.store import Store
 from tests.unit.api.support import Cluster
 
 
-async def test_the_format_tells_releases_apart_that_look_for_objects_elsewhere() -> None:
+async def test_the_format_version_increases_once_objects_move_to_kubernetes_keys() -> None:
     cluster = Cluster()
     assert read_header(b"".join(cluster.store.snapshot())).format_version == 2
     await cluster.kv.put(etcd.PutRequest(key=LAYOUT_KEY, value=b"moving"))

@@ -47,7 +47,7 @@ def _is_forbidden(name: str) -> bool:
 
 
 @pytest.mark.parametrize("path", [path for path in FILES if path.name not in PROTOCOLS], ids=lambda path: path.name)
-def test_no_clock_random_io_or_set_order(path: Path) -> None:
+def test_the_store_uses_no_clock_randomness_io_or_set_order(path: Path) -> None:
     assert problems(path.read_text()) == []
 
 
@@ -55,5 +55,5 @@ def test_no_clock_random_io_or_set_order(path: Path) -> None:
     "source",
     ["import time", "from os import path", "from controlplane.base import clock", "x = {1, 2}", "open('f')", "y = 0.5"],
 )
-def test_the_check_finds_what_it_is_for(source: str) -> None:
+def test_the_check_detects_each_forbidden_use(source: str) -> None:
     assert problems(source)

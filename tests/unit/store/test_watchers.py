@@ -20,7 +20,7 @@ def revisions(watcher: Watcher) -> list[int]:
             return found
 
 
-def test_a_write_wakes_exactly_whom_it_concerns() -> None:
+def test_a_write_wakes_only_the_watchers_of_its_keys() -> None:
     driver = Driver()
     woken: list[str] = []
 
@@ -52,7 +52,7 @@ def test_a_write_wakes_exactly_whom_it_concerns() -> None:
     assert watchers[0].poll(10) == []
 
 
-def test_one_poll_looks_at_a_bounded_stretch_of_history() -> None:
+def test_one_poll_reads_a_bounded_part_of_the_history() -> None:
     driver = filled()
     watcher = driver.store.watches.create(b"k", b"l", 45, wake=lambda: None)
     assert watcher.poll(10) == []
@@ -82,7 +82,7 @@ def filled() -> Driver:
         pytest.param(b"k", b"l", id="many-keys"),
     ],
 )
-def test_thousands_of_watchers_far_behind_do_not_each_look_through_all_history(key: bytes, range_end: bytes) -> None:
+def test_thousands_of_lagging_watchers_do_not_each_scan_the_whole_history(key: bytes, range_end: bytes) -> None:
     """Regression: 5,000 watches that started 20,000 events in the past kept a replica busy for over a minute."""
     driver = filled()
 
@@ -95,7 +95,7 @@ def test_thousands_of_watchers_far_behind_do_not_each_look_through_all_history(k
 
 
 @pytest.mark.parametrize("max_events", [1, 3, 10_000])
-def test_a_watcher_far_behind_is_told_of_every_revision_of_its_keys(max_events: int) -> None:
+def test_a_lagging_watcher_gets_every_revision_of_its_keys(max_events: int) -> None:
     """Regression: for a watcher that reads few events at a time, every poll examined two thousand versions of each key.
     Catching up took minutes."""
     driver = Driver()
@@ -136,7 +136,7 @@ def test_after_an_installed_snapshot_a_watcher_misses_nothing_and_sees_nothing_t
     assert revisions(watcher) == [6]
 
 
-def test_a_watcher_that_a_snapshots_compaction_overtook_is_told() -> None:
+def test_a_watcher_overtaken_by_an_installed_snapshot_is_told_of_the_compaction() -> None:
     leader, follower = Driver(), Driver()
     watcher = follower.store.watches.create(b"a", b"", 0, wake=lambda: None)
     for _ in range(5):

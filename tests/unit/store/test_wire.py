@@ -41,7 +41,7 @@ def _frame(kv: kv_pb2.KeyValue) -> bytes:
     version=NUMBERS,
     lease=st.one_of(st.just(0), st.just(-1), NUMBERS),
 )
-def test_a_version_is_framed_as_the_library_would(
+def test_a_version_is_encoded_as_by_protobuf(
     key: bytes, value: bytes, mod: int, create: int, version: int, lease: int
 ) -> None:
     kv = kv_pb2.KeyValue(key=key, value=value, mod_revision=mod, create_revision=create, version=version, lease=lease)
@@ -51,19 +51,19 @@ def test_a_version_is_framed_as_the_library_would(
     assert without_value(version_frame(key, value, mod, create, version, lease)) == _frame(kv)
 
 
-def test_a_version_of_the_largest_value_is_framed_as_the_library_would() -> None:
+def test_a_version_with_the_largest_value_is_encoded_as_by_protobuf() -> None:
     kv = kv_pb2.KeyValue(key=b"k", value=b"v" * 2_100_000, mod_revision=9, create_revision=9, version=1)
     assert version_frame(b"k", kv.value, 9, 9, 1, 0) == _frame(kv)
 
 
 @pytest.mark.parametrize("revision", EDGES)
-def test_a_tombstone_is_framed_as_the_library_would(revision: int) -> None:
+def test_a_tombstone_is_encoded_as_by_protobuf(revision: int) -> None:
     assert version_frame(b"k", b"", revision, 0, 0, 0) == _frame(kv_pb2.KeyValue(key=b"k", mod_revision=revision))
 
 
 @pytest.mark.parametrize("revision", EDGES)
 @pytest.mark.parametrize("value", [None, b"", b"v" * 200, b"v" * 20_000])
-def test_the_reply_to_a_put_is_the_librarys(revision: int, value: bytes | None) -> None:
+def test_the_reply_to_a_put_is_encoded_as_by_protobuf(revision: int, value: bytes | None) -> None:
     reply = Reply(put=e.PutResponse(header=e.ResponseHeader(revision=revision)))
     if value is None:
         assert put_reply(revision) == reply.SerializeToString()
@@ -75,7 +75,7 @@ def test_the_reply_to_a_put_is_the_librarys(revision: int, value: bytes | None) 
 @pytest.mark.parametrize("keys_only", [False, True])
 @pytest.mark.parametrize("more", [False, True])
 @pytest.mark.parametrize("number", EDGES)
-def test_an_answer_to_a_range_is_the_librarys(number: int, more: bool, keys_only: bool) -> None:
+def test_the_reply_to_a_range_is_encoded_as_by_protobuf(number: int, more: bool, keys_only: bool) -> None:
     frames = [version_frame(b"k%d" % n, b"value", number, number, 1, 0) for n in range(2)]
     answer = range_header(number) + range_kvs(frames, keys_only=keys_only) + range_totals(number, more=more)
     value = b"" if keys_only else b"value"
@@ -87,7 +87,7 @@ def test_an_answer_to_a_range_is_the_librarys(number: int, more: bool, keys_only
     assert answer == wanted.SerializeToString()
 
 
-def test_an_event_is_the_librarys() -> None:
+def test_an_event_is_encoded_as_by_protobuf() -> None:
     before = kv_pb2.KeyValue(key=b"k", value=b"v" * 200, mod_revision=7, create_revision=7, version=1)
     after = kv_pb2.KeyValue(key=b"k", mod_revision=8)
     wanted = kv_pb2.Event(type=kv_pb2.Event.DELETE, kv=after, prev_kv=before)
@@ -112,7 +112,7 @@ def _library_puts(command: bytes) -> tuple[bytes, bytes] | None:
     user=st.sampled_from(["", "ann"]),
     auth_revision=st.sampled_from([0, 1, 300]),
 )
-def test_a_plain_put_is_read_and_any_other_left_to_the_library(
+def test_a_plain_put_is_parsed_directly_and_other_commands_are_left_to_protobuf(
     at_ms: int, key: bytes, value: bytes, more: dict[str, Any], user: str, auth_revision: int
 ) -> None:
     stamp = Command(proposed_at_ms=at_ms, auth_user=user, auth_revision=auth_revision)
@@ -124,7 +124,7 @@ def test_a_plain_put_is_read_and_any_other_left_to_the_library(
 
 @settings(max_examples=1_000, deadline=None)
 @given(data=st.data())
-def test_a_damaged_put_is_read_as_the_library_does_or_left_to_it(data: st.DataObject) -> None:
+def test_a_damaged_put_is_parsed_like_protobuf_or_left_to_protobuf(data: st.DataObject) -> None:
     sound = Command(proposed_at_ms=1 << 40, auth_revision=1, put=e.PutRequest(key=b"key", value=b"value"))
     command = bytearray(sound.SerializeToString())
     for at in data.draw(st.lists(st.integers(0, len(command) - 1), max_size=3)):

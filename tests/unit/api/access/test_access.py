@@ -157,7 +157,7 @@ async def test_a_quota_that_refuses_a_default_role_does_not_stop_the_leader(capl
     assert f"event=default_role_refused name={name}" in caplog.text
 
 
-async def test_on_a_cluster_that_an_earlier_release_leads_roles_do_not_decide(tmp_path: Path) -> None:
+async def test_roles_are_not_enforced_while_an_earlier_release_leads(tmp_path: Path) -> None:
     gate = Gate(tmp_path)
     await gate.ask(ALICE, "List", PODS)
     await gate.cluster.start()
@@ -174,7 +174,7 @@ async def test_administrators_nodes_and_callers_without_tls_need_no_roles(gate: 
     await gate.ask(node("n1"), "List", pb.ListRequest(resource="services"))
 
 
-async def test_a_role_lets_through_what_it_names_at_once(gate: Gate) -> None:
+async def test_a_role_grants_its_permissions_at_once(gate: Gate) -> None:
     await gate.close()
     with pytest.raises(RefusedError):
         await gate.ask(ALICE, "List", PODS)
@@ -201,7 +201,7 @@ async def test_a_role_lets_through_what_it_names_at_once(gate: Gate) -> None:
             await gate.ask(ALICE, method, message)
 
 
-async def test_a_namespace_in_the_request_opens_nothing_that_is_in_none(gate: Gate) -> None:
+async def test_a_namespace_in_the_request_grants_no_access_to_cluster_scoped_resources(gate: Gate) -> None:
     await gate.close()
     await gate.let({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}, "default")
     for resource in ("nodes", "clusterroles"):
@@ -210,7 +210,7 @@ async def test_a_namespace_in_the_request_opens_nothing_that_is_in_none(gate: Ga
     await gate.ask(ALICE, "Get", pb.GetRequest(resource="namespaces", name="default"))
 
 
-async def test_a_revoked_permission_holds_a_second_at_most(gate: Gate) -> None:
+async def test_a_revoked_permission_is_denied_within_a_second(gate: Gate) -> None:
     await gate.close()
     await gate.let(READ_PODS, "default")
     await gate.ask(ALICE, "List", PODS)
@@ -220,7 +220,7 @@ async def test_a_revoked_permission_holds_a_second_at_most(gate: Gate) -> None:
         await gate.ask(ALICE, "List", PODS)
 
 
-async def test_without_a_quorum_stale_reads_go_on_and_others_are_refused(gate: Gate) -> None:
+async def test_without_a_quorum_stale_reads_continue_and_other_requests_are_refused(gate: Gate) -> None:
     await gate.close()
     await gate.let(READ_PODS, "default")
     stale = pb.ListRequest(resource="pods", namespace="default", serializable=True)
@@ -232,7 +232,7 @@ async def test_without_a_quorum_stale_reads_go_on_and_others_are_refused(gate: G
         await gate.ask(ALICE, "List", PODS)
 
 
-async def test_one_name_allows_lists_of_that_name(gate: Gate) -> None:
+async def test_permission_for_one_name_allows_a_list_that_selects_that_name(gate: Gate) -> None:
     await gate.close()
     await gate.let({**READ_PODS, "resourceNames": ["x"]}, "default")
     one = pb.ListRequest(resource="pods", namespace="default", field_selector="metadata.name=x")
@@ -241,7 +241,7 @@ async def test_one_name_allows_lists_of_that_name(gate: Gate) -> None:
         await gate.ask(ALICE, "List", PODS)
 
 
-async def test_an_apply_creates_only_for_who_may_create(gate: Gate) -> None:
+async def test_an_apply_creates_an_object_only_if_the_caller_may_create_it(gate: Gate) -> None:
     await gate.close()
     await gate.let({"verbs": ["patch"], "apiGroups": [""], "resources": ["configmaps"]}, "default")
     manifest = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "x"}, "data": {"a": "1"}}
@@ -258,7 +258,7 @@ async def test_an_apply_creates_only_for_who_may_create(gate: Gate) -> None:
     await gate.ask(ALICE, "Patch", server_side)
 
 
-async def test_nobody_gives_away_more_than_they_have(gate: Gate) -> None:
+async def test_a_caller_cannot_grant_permissions_that_it_lacks(gate: Gate) -> None:
     await gate.close()
     of_roles = ["roles", "rolebindings", "clusterroles", "clusterrolebindings"]
     await gate.let({"verbs": ["*"], "apiGroups": ["rbac.authorization.k8s.io"], "resources": of_roles}, "default", "w")
@@ -298,7 +298,7 @@ async def test_a_role_with_more_than_the_caller_has_can_still_be_deleted(gate: G
     await gate.ask(ALICE, "Delete", pb.DeleteRequest(resource="roles", namespace="default", name="big"))
 
 
-async def test_one_user_asks_as_another_if_roles_allow_it(gate: Gate) -> None:
+async def test_a_user_may_impersonate_another_if_a_role_allows_it(gate: Gate) -> None:
     await gate.let(READ_PODS, "default")
     await gate.close()
     bob, admin = user("bob"), user("root", (ADMINS,))
@@ -315,7 +315,7 @@ async def test_one_user_asks_as_another_if_roles_allow_it(gate: Gate) -> None:
         await gate.ask(admin, "List", PODS, impersonate_group="devs")
 
 
-async def test_a_signing_request_names_who_made_it_whatever_it_says(gate: Gate) -> None:
+async def test_a_signing_request_records_its_real_caller_and_ignores_a_forged_one(gate: Gate) -> None:
     """Regression: anybody could write an administrator's name into a signing request, and an approver would have signed
     it."""
     spec = SIGNING_SPEC
@@ -335,7 +335,7 @@ async def test_a_signing_request_names_who_made_it_whatever_it_says(gate: Gate) 
     assert (changed.fields, dict(changed.metadata.labels)) == (made.fields, {"a": "b"})
 
 
-async def test_a_watch_ends_when_its_permission_has_gone(gate: Gate) -> None:
+async def test_a_watch_ends_when_its_permission_is_revoked(gate: Gate) -> None:
     await gate.close()
     await gate.let(READ_PODS, "default")
     watch = pb.WatchRequest(resource="pods", namespace="default")
@@ -362,7 +362,7 @@ class _Kv(rpc_pb2_grpc.KVServicer):
         return etcd.RangeResponse()
 
 
-async def test_the_etcd_api_is_for_who_may_do_everything(gate: Gate) -> None:
+async def test_the_etcd_api_requires_every_permission(gate: Gate) -> None:
     """The etcd API shows the keys of all objects."""
 
     async def read() -> None:

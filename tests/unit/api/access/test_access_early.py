@@ -21,7 +21,7 @@ async def _token(gate: Gate) -> str:
     return f"Bearer {token}"
 
 
-async def test_a_token_opens_nothing_while_an_earlier_release_leads(tmp_path: Path) -> None:
+async def test_a_token_grants_nothing_while_an_earlier_release_leads(tmp_path: Path) -> None:
     """An earlier release has no roles: its users may do everything, and its tokens may do nothing."""
     gate = Gate(tmp_path)
     await gate.cluster.start()
@@ -32,13 +32,13 @@ async def test_a_token_opens_nothing_while_an_earlier_release_leads(tmp_path: Pa
         await gate.ask(None, "List", SECRETS, authorization=await _token(gate))
 
 
-async def test_a_node_asks_as_nobody_else_while_an_earlier_release_leads(tmp_path: Path) -> None:
+async def test_a_node_cannot_impersonate_while_an_earlier_release_leads(tmp_path: Path) -> None:
     gate = Gate(tmp_path)
     with pytest.raises(RefusedError, match="cannot impersonate"):
         await gate.ask(node("n1"), "List", pb.ListRequest(resource="services"), impersonate_user="alice")
 
 
-async def test_who_is_asked_for_as_a_part_of_the_cluster_is_no_user(tmp_path: Path) -> None:
+async def test_an_impersonated_node_or_anonymous_caller_lacks_the_permissions_of_users(tmp_path: Path) -> None:
     """The rule that allows all users everything does not apply to nodes and anonymous callers."""
     gate = Gate(tmp_path)
     await gate.cluster.start()
@@ -49,7 +49,7 @@ async def test_who_is_asked_for_as_a_part_of_the_cluster_is_no_user(tmp_path: Pa
             await gate.ask(admin, "List", PODS, impersonate_user=name)
 
 
-async def test_a_token_that_is_no_text_is_nobodys(tmp_path: Path) -> None:
+async def test_a_token_that_is_not_text_authenticates_nobody(tmp_path: Path) -> None:
     gate = Gate(tmp_path)
     await gate.cluster.start()
     signed = (await _token(gate)).rpartition(".")[0]

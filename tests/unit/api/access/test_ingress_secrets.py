@@ -35,6 +35,8 @@ async def cluster_with_ingresses() -> Cluster:
         ("kubelet", {}, "the node serves no Ingresses"),
     ],
 )
-async def test_which_secrets_a_node_reads_for_an_ingress(reader: str, changed: dict[str, str], why: str) -> None:
+async def test_a_node_may_read_only_the_secrets_that_its_ingresses_need(
+    reader: str, changed: dict[str, str], why: str
+) -> None:
     request = {"resource": "secrets", "namespace": "default", "name": "tls", "for_ingress": "shop", **changed}
     assert await why_not_for_ingress(reader, GetRequest(**request), (await cluster_with_ingresses()).api) == why

@@ -29,7 +29,7 @@ async def rig() -> AsyncIterator[Rig]:
         yield rig
 
 
-async def test_a_foreign_pod_is_not_ended_by_a_report(rig: Rig) -> None:
+async def test_a_node_cannot_end_the_pod_of_another_node_with_a_report(rig: Rig) -> None:
     """Regression: a node could report any pod as terminated, which deleted that pod. Every EndpointSlice contains pod
     UIDs."""
     for name in ("n1", "n2"):
@@ -47,9 +47,7 @@ async def test_a_foreign_pod_is_not_ended_by_a_report(rig: Rig) -> None:
     assert {p.metadata.name for p in (await rig.client.list(Pod)).items} == {"q"}
 
 
-async def test_labels_that_keep_workloads_apart_are_not_the_agents_to_give(
-    rig: Rig, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_an_agent_cannot_set_labels_that_isolate_workloads(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     await rig.agent("n1").hello(**{RESTRICTED: "yes", f"sub.{RESTRICTED}": "yes", "zone": "a"})
     stored = await rig.client.get(Node, "n1")
     assert dict(stored.metadata.labels) == {"zone": "a"}
@@ -60,7 +58,7 @@ async def test_labels_that_keep_workloads_apart_are_not_the_agents_to_give(
     assert dict((await rig.client.get(Node, "n1")).metadata.labels) == {"zone": "b", RESTRICTED: "no"}
 
 
-async def test_a_pods_address_is_one(rig: Rig) -> None:
+async def test_a_reported_pod_address_must_be_an_ip_address(rig: Rig) -> None:
     """Regression: one pod with an invalid address froze a Service's endpoints, including those on other nodes."""
     await rig.agent("n1").hello()
     mine = await rig.bound_pod("p", "n1")
@@ -72,7 +70,7 @@ async def test_a_pods_address_is_one(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("text", ["lots", "-1", ""])
-async def test_a_nodes_quantities_are_quantities(text: str) -> None:
+async def test_the_reported_quantities_of_a_node_must_be_valid(text: str) -> None:
     """Regression: an invalid quantity in a node ended the scheduler of every replica, even after a restart."""
     cluster = await Cluster().start()
     said = Node()
@@ -108,7 +106,7 @@ async def test_a_node_replaces_its_own_events_only() -> None:
     await check_replaced_event(None, "PUT", request, cluster.api)
 
 
-def test_a_nodes_event_holds_up_nothing_and_configmaps_are_read_one_by_one() -> None:
+def test_a_node_may_not_set_finalizers_on_events_or_list_configmaps() -> None:
     holding = _event("n1")
     holding.metadata.finalizers.append("example.com/never")
     with pytest.raises(StatusError, match="no finalizers"):
@@ -183,7 +181,7 @@ async def test_a_node_gets_configmaps_of_its_pods(gate: Gate, for_pod: str) -> N
     assert found.message().metadata.name == "mine"
 
 
-async def test_a_node_gets_the_claims_of_its_pods_and_what_they_are_bound_to(gate: Gate) -> None:
+async def test_a_node_gets_the_claims_of_its_pods_and_their_volumes(gate: Gate) -> None:
     claim = await gate.ask(node("n1"), "Get", volume("persistentvolumeclaims", "mine"))
     bound = await gate.ask(node("n1"), "Get", volume("persistentvolumes", "pv-mine"))
     assert (claim.message().metadata.name, bound.message().metadata.name) == ("mine", "pv-mine")
@@ -243,7 +241,7 @@ def _mirror(**changes: Any) -> Pod:
     return mirror
 
 
-def test_a_node_makes_no_pods_but_those_that_stand_for_its_static_ones() -> None:
+def test_a_node_may_create_only_mirror_pods() -> None:
     def create(wanted: Pod, method: str = "POST") -> None:
         check_node_request(node("n1"), method, api_pb2.CreateRequest(object=api_pb2.Object(pod=wanted)))
 

@@ -43,7 +43,7 @@ class Restored:
         return {ROLE: {**role, "rules": rules}, BINDING: bound}
 
 
-async def test_they_are_read_anew_though_their_revisions_are_the_same() -> None:
+async def test_permissions_are_reloaded_after_a_restore_even_with_the_same_revisions() -> None:
     store: Any = Restored()
     permissions = Permissions(store, ManualClock())
     attributes = Attributes("get", resource="pods")

@@ -51,7 +51,7 @@ async def refused(call: Awaitable[Any]) -> str:
     return caught.value.message
 
 
-async def test_a_token_speaks_for_its_account_on_every_replica() -> None:
+async def test_a_token_authenticates_its_account_on_every_replica() -> None:
     one = Cluster()
     other = Cluster(join=one, name="r2")
     await one.start()
@@ -66,7 +66,7 @@ async def test_a_token_speaks_for_its_account_on_every_replica() -> None:
     )
 
 
-async def test_its_holder_may_do_what_roles_say_though_users_may_do_everything(
+async def test_the_holder_of_a_token_is_limited_by_roles_even_if_users_may_do_everything(
     gate: Gate, tokens: ServiceAccountTokens
 ) -> None:
     token, _ = await tokens.issue("default", "robot", {})
@@ -82,7 +82,7 @@ async def test_its_holder_may_do_what_roles_say_though_users_may_do_everything(
 
 
 @pytest.mark.parametrize("accepted", [True, False])
-async def test_a_token_does_without_a_certificate_where_it_is_accepted(
+async def test_a_token_needs_no_client_certificate_where_tokens_are_accepted(
     gate: Gate, tokens: ServiceAccountTokens, accepted: bool
 ) -> None:
     server = new_server(interceptors=[AuthorizationInterceptor()])
@@ -104,7 +104,9 @@ async def test_a_token_does_without_a_certificate_where_it_is_accepted(
 
 
 @pytest.mark.parametrize("header", ["Bearer x", "Bearer a.b.c", "Bearer ", "Basic eDp5", "", None])
-async def test_who_shows_neither_certificate_nor_good_token_is_nobody(gate: Gate, header: str | None) -> None:
+async def test_a_caller_without_a_certificate_or_a_valid_token_is_not_authenticated(
+    gate: Gate, header: str | None
+) -> None:
     headers = {} if header is None else {"authorization": header}
     messages: dict[str, Any] = {
         "Exec": pb.ExecInput(),
@@ -122,7 +124,7 @@ async def test_who_shows_neither_certificate_nor_good_token_is_nobody(gate: Gate
             await gate.ask(None, method, message, **headers)
 
 
-async def test_a_token_is_good_for_as_long_as_was_asked(gate: Gate, tokens: ServiceAccountTokens) -> None:
+async def test_a_token_is_valid_for_the_requested_duration(gate: Gate, tokens: ServiceAccountTokens) -> None:
     token, expires_s = await tokens.issue("default", "robot", {"expirationSeconds": 600})
     assert expires_s == gate.cluster.clock.wall_ms() // 1000 + 600
     gate.cluster.clock.advance(599)
@@ -131,7 +133,7 @@ async def test_a_token_is_good_for_as_long_as_was_asked(gate: Gate, tokens: Serv
     assert await refused(tokens.user_of(token)) == "Unauthorized"
 
 
-async def test_a_changed_token_is_none(tokens: ServiceAccountTokens) -> None:
+async def test_a_modified_token_is_invalid(tokens: ServiceAccountTokens) -> None:
     token, _ = await tokens.issue("default", "robot", {})
     head, body, signature = token.split(".")
     claims = json.loads(base64.urlsafe_b64decode(body + "=="))
@@ -156,7 +158,9 @@ Change = Callable[[Gate], Awaitable[Any]]
     ],
     ids=["its pod", "its account", "the keys"],
 )
-async def test_a_token_ends_with_what_it_rests_on(gate: Gate, tokens: ServiceAccountTokens, change: Change) -> None:
+async def test_a_token_becomes_invalid_when_an_object_it_depends_on_is_deleted(
+    gate: Gate, tokens: ServiceAccountTokens, change: Change
+) -> None:
     mine = pod("p")
     mine.spec.serviceAccountName = "robot"
     await gate.cluster.create(mine)
@@ -180,7 +184,7 @@ async def test_a_token_that_is_bound_to_an_object_ends_with_it(
     assert await refused(tokens.user_of(token)) == "Unauthorized"
 
 
-async def test_keys_change_and_old_tokens_stay_good(gate: Gate, tokens: ServiceAccountTokens) -> None:
+async def test_old_tokens_stay_valid_after_a_key_rotation(gate: Gate, tokens: ServiceAccountTokens) -> None:
     async def keys() -> list[bytes]:
         keys = etcd.RangeRequest(key=b"/quarterdeck/token-keys/", range_end=b"/quarterdeck/token-keys0")
         return [one.key for one in (await gate.cluster.kv.range(keys)).kvs]
@@ -196,13 +200,13 @@ async def test_keys_change_and_old_tokens_stay_good(gate: Gate, tokens: ServiceA
     assert first not in await keys()
 
 
-async def test_a_token_for_others_is_none_for_this_api(tokens: ServiceAccountTokens) -> None:
+async def test_a_token_for_another_audience_is_invalid_for_this_api(tokens: ServiceAccountTokens) -> None:
     token, _ = await tokens.issue("default", "robot", {"audiences": ["vault"]})
     assert await refused(tokens.user_of(token)) == "Unauthorized"
     assert (await tokens.user_of(token, ("vault", "x")))[1] == ["vault"]
 
 
-async def test_what_cannot_be_issued_is_refused_with_a_reason(gate: Gate, tokens: ServiceAccountTokens) -> None:
+async def test_an_invalid_token_request_is_refused_with_the_reason(gate: Gate, tokens: ServiceAccountTokens) -> None:
     await gate.cluster.create(pod("p"))
     for spec, why in (
         ({"expirationSeconds": 5}, "must be between 600 and"),

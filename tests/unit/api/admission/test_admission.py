@@ -106,7 +106,7 @@ def no(message: str = "", **status: Any) -> Response:
 # -- requests to webhooks ---------------------------------------------------------------------------------------------
 
 
-async def test_only_operations_and_resources_that_its_rules_name_are_shown(cluster: Cluster, hooks: Hooks) -> None:
+async def test_a_webhook_gets_only_the_operations_and_resources_in_its_rules(cluster: Cluster, hooks: Hooks) -> None:
     hooks.add("a", lambda _: YES, rule("pods", operations="CREATE DELETE", group=""))
     await cluster.create(config_map("x"))
     made = await cluster.create(pod("p"))
@@ -120,7 +120,7 @@ async def test_only_operations_and_resources_that_its_rules_name_are_shown(clust
     assert deleted["oldObject"]["metadata"]["labels"] == {"a": "b"}
 
 
-async def test_a_status_is_shown_to_those_who_ask_for_it(cluster: Cluster, hooks: Hooks) -> None:
+async def test_a_status_update_goes_only_to_webhooks_that_name_the_subresource(cluster: Cluster, hooks: Hooks) -> None:
     hooks.add("all", lambda _: YES, rule("*"))
     hooks.add("status", lambda _: YES, rule("pods/status"))
     made = await cluster.create(pod("p"))
@@ -132,9 +132,7 @@ async def test_a_status_is_shown_to_those_who_ask_for_it(cluster: Cluster, hooks
     assert asked["oldObject"]["status"]["phase"] == "Pending"
 
 
-async def test_what_keeps_the_cluster_going_and_configurations_themselves_are_never_shown(
-    cluster: Cluster, hooks: Hooks
-) -> None:
+async def test_webhooks_get_neither_internal_writes_nor_webhook_configurations(cluster: Cluster, hooks: Hooks) -> None:
     hooks.add("all", lambda _: no(), rule("*/*"))
     broken = {
         "apiVersion": "admissionregistration.k8s.io/v1",
@@ -169,7 +167,9 @@ async def test_selectors_choose_objects_and_namespaces(cluster: Cluster, hooks: 
     assert len(hooks.asked) == 3, "a Namespace is judged by its own labels, as they are to be"
 
 
-async def test_another_version_of_a_custom_kind_is_shown_as_the_rule_names_it(cluster: Cluster, hooks: Hooks) -> None:
+async def test_a_custom_resource_is_converted_to_the_version_that_the_rule_names(
+    cluster: Cluster, hooks: Hooks
+) -> None:
     await cluster.apply(definition(versions=[version(), version("v2", storage=False)]))
     stored = await cluster.get("customresourcedefinitions", "ships.sea.example.com", "")
     cluster.api.served_kinds.set_custom(kinds_of(stored))
@@ -187,7 +187,7 @@ async def test_another_version_of_a_custom_kind_is_shown_as_the_rule_names_it(cl
 # -- answers of webhooks ----------------------------------------------------------------------------------------------
 
 
-async def test_mutating_ones_come_first_and_in_turn_and_the_others_see_what_is_stored(
+async def test_mutating_webhooks_run_first_in_order_and_validating_ones_see_the_final_object(
     cluster: Cluster, hooks: Hooks
 ) -> None:
     hooks.add("check", lambda _: YES)
@@ -211,7 +211,7 @@ async def test_a_webhook_is_called_again_if_another_changed_the_object_after_it(
     assert made.metadata.annotations["seen"] == "late"
 
 
-async def test_a_webhook_completes_what_would_not_be_valid_without_it(cluster: Cluster, hooks: Hooks) -> None:
+async def test_a_webhook_may_complete_an_otherwise_invalid_object(cluster: Cluster, hooks: Hooks) -> None:
     """Operators use such webhooks to fill in required fields of their kinds."""
     hooks.add("image", lambda _: patch(("add", "/spec/containers/0/image", "host")), rule("pods"), mutates=True)
     bare = pod("p")
@@ -225,14 +225,16 @@ async def test_a_webhook_completes_what_would_not_be_valid_without_it(cluster: C
     assert (made.status.phase, made.status.qosClass) == ("Pending", "Burstable")
 
 
-async def test_a_pod_gets_what_the_runtime_class_says_that_a_webhook_names(cluster: Cluster, hooks: Hooks) -> None:
+async def test_a_runtime_class_that_a_webhook_sets_is_applied_to_the_pod(cluster: Cluster, hooks: Hooks) -> None:
     head = {"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": "kata"}}
     await cluster.apply({**head, "handler": "kata", "overhead": {"podFixed": {"memory": "160Mi"}}})
     hooks.add("isolate", lambda _: patch(("add", "/spec/runtimeClassName", "kata")), rule("pods"), mutates=True)
     assert (await cluster.create(pod("p"))).spec.overhead["memory"].string == "160Mi"
 
 
-async def test_what_a_webhook_makes_invalid_or_another_object_is_refused(cluster: Cluster, hooks: Hooks) -> None:
+async def test_a_mutation_that_invalidates_the_object_or_changes_its_identity_is_refused(
+    cluster: Cluster, hooks: Hooks
+) -> None:
     changes: list[tuple[Any, ...]] = []
     hooks.add("bad", lambda _: patch(*changes), mutates=True)
     changes[:] = [("replace", "/metadata/name", "y")]
@@ -273,7 +275,7 @@ async def test_a_deletion_that_is_denied_deletes_nothing(cluster: Cluster, hooks
         await cluster.delete("configmaps", "y")
 
 
-async def test_an_eviction_is_shown_as_what_it_is(cluster: Cluster, hooks: Hooks) -> None:
+async def test_an_eviction_is_reviewed_as_an_eviction_and_not_as_a_deletion(cluster: Cluster, hooks: Hooks) -> None:
     await cluster.create(pod("p"))
     hooks.add("drain", lambda _: YES, rule("pods/eviction", operations="CREATE"))
     hooks.add("delete", lambda _: no(), rule("pods", operations="DELETE"))
@@ -282,9 +284,7 @@ async def test_an_eviction_is_shown_as_what_it_is(cluster: Cluster, hooks: Hooks
     assert (name, asked["kind"]["kind"], asked["name"], asked["subResource"]) == ("drain", "Eviction", "p", "eviction")
 
 
-async def test_whoever_may_not_run_commands_in_a_pod_is_told_before_its_node_is_asked(
-    cluster: Cluster, hooks: Hooks
-) -> None:
+async def test_a_webhook_can_deny_exec_before_the_node_is_contacted(cluster: Cluster, hooks: Hooks) -> None:
     table = HandlerTable()
     add_services(table, cluster.api)  # type: ignore[arg-type]
     hooks.add("shells", lambda _: no("no shells"), rule("pods/exec", operations="CONNECT"))
@@ -303,7 +303,7 @@ async def test_whoever_may_not_run_commands_in_a_pod_is_told_before_its_node_is_
     assert (asked["name"], asked["resource"]["resource"], asked["subResource"]) == ("p", "pods", "exec")
 
 
-async def test_a_webhook_that_cannot_be_reached_stops_writes_unless_it_may_be_ignored(
+async def test_an_unreachable_webhook_blocks_writes_unless_its_failure_policy_is_ignore(
     cluster: Cluster, hooks: Hooks
 ) -> None:
     def gone(_: Request) -> Response:
@@ -332,7 +332,9 @@ async def test_webhooks_have_no_more_time_than_the_request(cluster: Cluster, hoo
 # -- concurrent writers -----------------------------------------------------------------------------------------------
 
 
-async def test_a_write_that_loses_against_another_is_shown_again_as_it_is_then(cluster: Cluster, hooks: Hooks) -> None:
+async def test_a_write_that_loses_a_conflict_is_reviewed_again_with_the_new_object(
+    cluster: Cluster, hooks: Hooks
+) -> None:
     await cluster.create(config_map("x", a="1"))
     hooks.add("slow", lambda _: YES, rule("configmaps", operations="UPDATE"))
     hooks.go_on.clear()
@@ -376,9 +378,7 @@ async def test_large_objects_that_wait_for_a_slow_webhook_are_limited_in_bytes(
     await cluster.create(config_map("y", a="a" * 6_000))
 
 
-async def test_no_webhook_is_passed_over_because_others_took_all_the_time_of_a_request(
-    cluster: Cluster, hooks: Hooks
-) -> None:
+async def test_no_webhook_is_skipped_because_others_used_up_the_deadline(cluster: Cluster, hooks: Hooks) -> None:
     def slow(_: Request) -> Response:
         cluster.clock.advance(20)
         raise WebhookError("context deadline exceeded")
@@ -390,7 +390,7 @@ async def test_no_webhook_is_passed_over_because_others_took_all_the_time_of_a_r
         await cluster.create(config_map("y"))
 
 
-async def test_a_denied_write_is_asked_about_once(cluster: Cluster, hooks: Hooks) -> None:
+async def test_a_denied_write_is_reviewed_only_once(cluster: Cluster, hooks: Hooks) -> None:
     await cluster.create(config_map("x"))
     hooks.add("guard", lambda _: no("never"))
     with pytest.raises(ApiError, match="never"):
@@ -398,14 +398,14 @@ async def test_a_denied_write_is_asked_about_once(cluster: Cluster, hooks: Hooks
     assert len(hooks.asked) == 1
 
 
-async def test_who_applies_through_our_own_api_is_warned_too(cluster: Cluster, hooks: Hooks) -> None:
+async def test_an_apply_through_the_grpc_api_also_gets_the_warnings(cluster: Cluster, hooks: Hooks) -> None:
     hooks.add("a", lambda _: {**YES, "warnings": ["mind the gap"]})
     manifest = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "x"}}
     assert list((await cluster.apply(manifest)).warnings) == ["mind the gap"]
     assert list((await cluster.apply({**manifest, "data": {"a": "b"}})).warnings) == ["mind the gap"]
 
 
-async def test_a_retry_is_answered_as_the_first_try_was_though_the_webhook_says_something_else_now(
+async def test_a_retry_gets_the_first_answer_even_if_the_webhook_now_decides_otherwise(
     cluster: Cluster, hooks: Hooks
 ) -> None:
     answers = iter([patch(("add", "/data", {"by": "first"})), no("too late"), patch(("add", "/data", {"by": "retry"}))])
@@ -430,7 +430,7 @@ async def test_a_retry_is_answered_as_the_first_try_was_though_the_webhook_says_
         await cluster.create(config_map("y"), request_id=b"4" * 16, born_index=1)
 
 
-async def test_no_webhooks_are_looked_up_for_a_subresource_that_there_is_not(
+async def test_no_webhooks_are_looked_up_for_an_unknown_subresource(
     cluster: Cluster, hooks: Hooks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The result of the lookup is cached, so a caller with the right to patch could fill the memory."""
@@ -441,7 +441,7 @@ async def test_no_webhooks_are_looked_up_for_a_subresource_that_there_is_not(
         await cluster.patch("configmaps", "x", {}, subresource="odd")
 
 
-async def test_a_dry_run_says_so(cluster: Cluster, hooks: Hooks) -> None:
+async def test_a_webhook_is_told_of_a_dry_run(cluster: Cluster, hooks: Hooks) -> None:
     hooks.add("a", lambda _: YES)
     await cluster.create(config_map("x"), dry_run=True, field_manager="me")
     asked = hooks.asked[0][1]

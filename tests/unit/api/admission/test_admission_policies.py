@@ -129,14 +129,14 @@ async def test_a_warning_lets_the_write_pass(cluster: Cluster) -> None:
         (policy("false", failurePolicy="Ignore"), binding(), True),
     ],
 )
-async def test_a_policy_is_asked_about_what_it_and_its_binding_name(
+async def test_a_policy_applies_only_to_requests_that_match_both_it_and_its_binding(
     cluster: Cluster, made: Json, binds: Json, is_denied: bool
 ) -> None:
     await bound(cluster, made, binds)
     assert bool(await refused(cluster, config_map(labels={"a": "b"}, x="1"))) == is_denied
 
 
-async def test_expressions_see_the_request_and_the_policy_s_variables(cluster: Cluster) -> None:
+async def test_expressions_see_the_request_and_the_variables_of_the_policy(cluster: Cluster) -> None:
     variables = [
         {"name": "n", "expression": "int(object.data.x)"},
         {"name": "twice", "expression": "variables.n * 2"},
@@ -153,7 +153,7 @@ async def test_expressions_see_the_request_and_the_policy_s_variables(cluster: C
     assert await refused(cluster, config_map(x="2")) == ""
 
 
-async def test_a_binding_brings_parameters(cluster: Cluster) -> None:
+async def test_a_binding_supplies_parameters(cluster: Cluster) -> None:
     kind = {"apiVersion": "v1", "kind": "ConfigMap"}
     by_name = {"name": "limits", "parameterNotFoundAction": "Deny"}
     await cluster.apply(config_map("limits", {"are": "limits"}, most="5"))
@@ -178,14 +178,14 @@ async def test_parameters_of_a_kind_that_is_not_served_deny_the_write(cluster: C
     assert (await refused(cluster, config_map())).endswith(f"ValidatingAdmissionPolicy 'p' denied request: {why}")
 
 
-async def test_a_policy_that_goes_on_for_too_long_denies_the_write_and_no_other(cluster: Cluster) -> None:
+async def test_a_policy_that_runs_too_long_denies_only_its_own_write(cluster: Cluster) -> None:
     endless = "object.data.x.split('').all(a, object.data.x.split('').all(b, a == b))"
     await bound(cluster, policy(endless), binding())
     assert "operation cancelled: actual cost limit exceeded" in await refused(cluster, config_map(x="a" * 5_000))
     assert await refused(cluster, config_map(x="a")) == ""
 
 
-async def test_no_policy_is_asked_about_policies(cluster: Cluster) -> None:
+async def test_policies_do_not_apply_to_policies(cluster: Cluster) -> None:
     everything = {"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["*"], "resources": ["*"]}
     await bound(cluster, policy("false", rules=[everything]), binding())
     assert await refused(cluster, config_map()) != ""
@@ -215,7 +215,7 @@ async def test_no_policy_is_asked_about_policies(cluster: Cluster) -> None:
         (binding(paramRef={"name": "a"}), "spec.paramRef.parameterNotFoundAction: Required value"),
     ],
 )
-async def test_a_wrong_policy_or_binding_is_refused(cluster: Cluster, made: Json, wanted: str) -> None:
+async def test_an_invalid_policy_or_binding_is_refused(cluster: Cluster, made: Json, wanted: str) -> None:
     assert wanted in await refused(cluster, made)
 
 
@@ -255,7 +255,7 @@ async def test_a_webhook_is_asked_only_about_requests_for_which_its_conditions_h
     assert asked == ["a"]
 
 
-async def test_a_webhook_without_a_field_or_with_a_wrong_condition_is_refused(cluster: Cluster) -> None:
+async def test_a_webhook_with_a_missing_field_or_an_invalid_condition_is_refused(cluster: Cluster) -> None:
     for field in ("clientConfig", "admissionReviewVersions"):
         assert f"webhooks[0].{field}: Required value" in await refused(cluster, webhook("true", **{field: None}))
     at = "webhooks[0].matchConditions[0].expression: Invalid value"
@@ -263,7 +263,7 @@ async def test_a_webhook_without_a_field_or_with_a_wrong_condition_is_refused(cl
     assert "undeclared reference to 'zz'" in await refused(cluster, webhook("zz"))
 
 
-async def test_expressions_ask_what_somebody_may_do(cluster: Cluster) -> None:
+async def test_expressions_can_query_the_authorizer(cluster: Cluster) -> None:
     may = "authorizer.requestResource.check('delete').allowed()"
     own = "authorizer.serviceAccount('default', 'builder').group('apps').resource('deployments').check('get').allowed()"
     await bound(cluster, policy({"expression": may, "message": "you may not delete it"}, f"!{own}"), binding())
@@ -274,7 +274,7 @@ async def test_expressions_ask_what_somebody_may_do(cluster: Cluster) -> None:
     assert await refused(cluster, config_map()) == ""
 
 
-async def test_a_policy_cannot_ask_for_ever_what_somebody_may_do(cluster: Cluster) -> None:
+async def test_the_number_of_authorizer_queries_of_a_policy_is_limited(cluster: Cluster) -> None:
     many = "object.data.x.split('').all(a, !authorizer.group(a).resource(a).check('get').allowed())"
     await bound(cluster, policy(many), binding())
     letters = "".join(chr(number) for number in range(ord("A"), ord("A") + 51))
@@ -282,7 +282,7 @@ async def test_a_policy_cannot_ask_for_ever_what_somebody_may_do(cluster: Cluste
     assert "more than 50 authorization checks" in await refused(cluster, config_map(x=letters))
 
 
-async def test_what_a_policy_may_cost_does_not_grow_with_its_questions(cluster: Cluster) -> None:
+async def test_authorizer_queries_do_not_increase_the_cost_limit_of_a_policy(cluster: Cluster) -> None:
     """Each answer of the authorizer evaluates the expression again."""
     nine = "[1, 2, 3, 4, 5, 6, 7, 8, 9]"
     costly = f"{nine}.all(a, {nine}.all(b, {nine}.all(c, [1, 2, 3].all(d, a + b + c + d > 0))))"
@@ -293,7 +293,7 @@ async def test_what_a_policy_may_cost_does_not_grow_with_its_questions(cluster: 
     assert await refused(cluster, config_map()) == ""
 
 
-def test_expressions_that_an_older_release_took_unseen_are_read_once_though_they_are_wrong() -> None:
+def test_invalid_expressions_stored_by_an_older_release_are_compiled_only_once() -> None:
     with pytest.raises(CelError) as first:
         conditions_of(("zz",))
     with pytest.raises(CelError) as again:
@@ -301,7 +301,7 @@ def test_expressions_that_an_older_release_took_unseen_are_read_once_though_they
     assert again.value is first.value
 
 
-async def test_a_policy_that_came_past_the_api_and_is_none_denies_what_it_is_for(cluster: Cluster) -> None:
+async def test_a_malformed_policy_written_past_the_api_denies_the_requests_it_matches(cluster: Cluster) -> None:
     odd = policy("true", auditAnnotations=[{"key": "a"}])
     await cluster.put_raw(b"/registry/validatingadmissionpolicies/p", json.dumps(odd).encode())
     await bound(cluster, binding())

@@ -24,7 +24,7 @@ def manifest(api_version, kind, name="one", **fields):
     return {"apiVersion": api_version, "kind": kind, "metadata": {"name": name}, **fields}
 
 
-def test_the_steps_have_the_names_and_the_order_of_the_flag():
+def test_the_steps_have_the_names_and_the_order_of_the_admission_flag():
     reviewers = [name for name in PLUGINS if "Admission" in name]
     named = [step.plugin for step in Cluster().api.chain.steps if step.plugin]
     assert named == [name for name in PLUGINS if name not in reviewers]

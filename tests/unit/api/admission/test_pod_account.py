@@ -33,7 +33,7 @@ def places(made: Pod) -> list[list[str]]:
     return [[mount.mountPath for mount in container.volumeMounts] for container in made.spec.containers]
 
 
-async def test_every_container_has_the_token_of_the_pods_account() -> None:
+async def test_every_container_gets_the_token_of_the_service_account() -> None:
     cluster = await Cluster().start()
     wanted = pod("a")
     wanted.spec.volumes.add(name="own")
@@ -53,7 +53,9 @@ async def test_every_container_has_the_token_of_the_pods_account() -> None:
 @pytest.mark.parametrize(
     ("account", "own", "mounted"), [(None, None, True), (False, None, False), (False, True, True), (True, False, False)]
 )
-async def test_account_or_pod_may_do_without(account: bool | None, own: bool | None, mounted: bool) -> None:
+async def test_the_account_or_the_pod_may_disable_the_token_mount(
+    account: bool | None, own: bool | None, mounted: bool
+) -> None:
     cluster = await cluster_with("robot", **({} if account is None else {"automountServiceAccountToken": account}))
     wanted = pod("a")
     wanted.spec.serviceAccountName = "robot"
@@ -112,7 +114,7 @@ async def test_a_pod_without_pull_secrets_gets_those_of_its_account() -> None:
     assert [one.name for one in (await cluster.create(wanted)).spec.imagePullSecrets] == ["own"]
 
 
-async def test_a_manifest_is_applied_again_without_what_creation_added() -> None:
+async def test_a_manifest_can_be_applied_again_without_the_fields_that_admission_added() -> None:
     cluster = await Cluster().start()
     manifest = {
         "apiVersion": "v1",

@@ -147,20 +147,20 @@ ALLOWED = [
 
 
 @pytest.mark.parametrize(("values", "text"), BASELINE)
-def test_the_baseline_forbids(values: Json, text: str) -> None:
+def test_the_baseline_level_forbids_each_violation(values: Json, text: str) -> None:
     assert found("baseline", LATEST, values) == [text]
     assert found("privileged", LATEST, values) == []
     assert found("restricted", LATEST, values), "the restricted level includes the baseline"
 
 
 @pytest.mark.parametrize(("values", "text"), RESTRICTED)
-def test_the_restricted_level_forbids(values: Json, text: str) -> None:
+def test_the_restricted_level_forbids_each_violation(values: Json, text: str) -> None:
     assert found("restricted", LATEST, values) == [text]
     assert found("baseline", LATEST, values) == []
 
 
 @pytest.mark.parametrize("values", ALLOWED)
-def test_both_levels_allow(values: Json) -> None:
+def test_both_levels_allow_compliant_pods(values: Json) -> None:
     assert found("restricted", LATEST, values) == []
     assert found("baseline", LATEST, values) == []
 
@@ -183,11 +183,13 @@ def test_both_levels_allow(values: Json) -> None:
         ("restricted", 25, context(capabilities={}) | {"os": {"name": "windows"}}, True),
     ],
 )
-def test_the_standards_of_a_release_are_those_it_had(level: str, version: int, values: Json, allowed: bool) -> None:
+def test_a_pinned_version_uses_the_standards_of_that_release(
+    level: str, version: int, values: Json, allowed: bool
+) -> None:
     assert (found(level, version, values) == []) is allowed
 
 
-def test_annotations_that_choose_profiles_count_where_fields_did_not_exist() -> None:
+def test_profile_annotations_count_in_versions_without_the_corresponding_fields() -> None:
     assert found("baseline", LATEST, spec(), {APP_ARMOR: "runtime/default", SECCOMP: "unconfined"}) == []
     (text,) = found("baseline", LATEST, spec(), {APP_ARMOR: "unconfined"})
     assert text.startswith("forbidden AppArmor profile (annotation must not set AppArmor profile type to")
@@ -196,7 +198,7 @@ def test_annotations_that_choose_profiles_count_where_fields_did_not_exist() -> 
     ]
 
 
-def test_all_kinds_of_containers_count() -> None:
+def test_all_kinds_of_containers_are_checked() -> None:
     values = context(privileged=True)
     bad = values["containers"][0]
     values["initContainers"] = [{**bad, "name": "b"}]
@@ -272,7 +274,9 @@ async def test_a_namespace_refuses_pods_that_violate_its_level(cluster: Cluster)
         await cluster.update(made)
 
 
-async def test_what_makes_pods_is_warned_of_and_not_refused(cluster: Cluster, remarks: RequestWarnings) -> None:
+async def test_workloads_that_violate_the_level_get_a_warning_but_are_accepted(
+    cluster: Cluster, remarks: RequestWarnings
+) -> None:
     await cluster.create(namespace(enforce="baseline"))
     said = (await cluster.apply(DEPLOYMENT)).warnings
     assert f'would violate PodSecurity "baseline:latest": {TEXT}' in said
@@ -300,7 +304,7 @@ async def test_warn_and_audit_let_pods_pass(cluster: Cluster, remarks: RequestWa
     }
 
 
-async def test_a_stricter_level_warns_of_the_pods_that_are_there(cluster: Cluster, remarks: RequestWarnings) -> None:
+async def test_a_stricter_level_warns_about_existing_pods(cluster: Cluster, remarks: RequestWarnings) -> None:
     made = await cluster.create(namespace())
     for name in ("b", "a", "c"):
         await cluster.create(privileged(name))
@@ -317,7 +321,7 @@ async def test_a_stricter_level_warns_of_the_pods_that_are_there(cluster: Cluste
     assert remarks.warnings == []
 
 
-async def test_labels_that_mean_nothing_are_refused_when_they_are_set(cluster: Cluster) -> None:
+async def test_invalid_pod_security_labels_are_refused(cluster: Cluster) -> None:
     with pytest.raises(InvalidError) as caught:
         await cluster.create(namespace(enforce="strict", warn_version="1.30"))
     assert caught.value.message == (

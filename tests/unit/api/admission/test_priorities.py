@@ -34,7 +34,7 @@ async def cluster() -> Cluster:
     return await Cluster().start()
 
 
-async def test_a_pod_gets_the_number_of_its_class(cluster: Cluster) -> None:
+async def test_a_pod_gets_the_priority_of_its_class(cluster: Cluster) -> None:
     await cluster.apply(priority_class("high", 1000))
     assert (await cluster.create(pod("a", "high"))).spec.priority == 1000
     assert (await cluster.create(pod("b", "system-node-critical"))).spec.priority == 2_000_001_000
@@ -52,14 +52,14 @@ async def test_pods_without_a_class_get_the_default_one(cluster: Cluster) -> Non
     assert (updated.spec.priorityClassName, updated.spec.priority) == ("usual", 7)
 
 
-async def test_a_class_that_is_not_there_is_refused_whatever_owner_the_pod_names(cluster: Cluster) -> None:
+async def test_a_missing_class_is_refused_whatever_owner_the_pod_names(cluster: Cluster) -> None:
     with pytest.raises(ApiError, match='pods "one" is forbidden: no PriorityClass with name high was found'):
         await cluster.create(pod("one", "high"))
     with pytest.raises(ApiError, match="no PriorityClass with name high"):
         await cluster.create(pod("one", "high", owned=True))
 
 
-async def test_a_pod_cannot_choose_another_number_than_its_class_has(cluster: Cluster) -> None:
+async def test_a_pod_cannot_set_a_priority_that_differs_from_its_class(cluster: Cluster) -> None:
     await cluster.apply(priority_class("high", 1000))
     with pytest.raises(ApiError, match=r"the integer value of priority \(5\) must not be provided in pod spec"):
         await cluster.create(pod("one", "high", priority=5))
@@ -83,7 +83,7 @@ async def test_only_one_class_can_be_the_default(cluster: Cluster) -> None:
     ],
     ids=["name", "value", "policy"],
 )
-async def test_a_class_that_makes_no_sense_is_refused(cluster: Cluster, manifest: dict[str, Any], why: str) -> None:
+async def test_an_invalid_class_is_refused(cluster: Cluster, manifest: dict[str, Any], why: str) -> None:
     with pytest.raises(InvalidError, match=why):
         await cluster.apply(manifest)
 
@@ -103,7 +103,7 @@ async def test_a_pod_gets_the_preemption_policy_of_its_class(cluster: Cluster) -
         await cluster.create(pod("c", preemptionPolicy="Never"))
 
 
-async def test_the_value_of_a_class_stays(cluster: Cluster) -> None:
+async def test_the_value_of_a_class_is_immutable(cluster: Cluster) -> None:
     assert not (await cluster.apply(priority_class("high", 1))).warnings
     with pytest.raises(InvalidError, match="may not be changed in an update"):
         await cluster.apply(priority_class("high", 2))

@@ -44,7 +44,7 @@ async def cluster() -> Cluster:
     return await Cluster().start()
 
 
-async def test_a_pod_gets_overhead_and_places_of_its_class(cluster: Cluster) -> None:
+async def test_a_pod_gets_the_overhead_and_scheduling_rules_of_its_class(cluster: Cluster) -> None:
     assert not (await cluster.apply(runtime_class(**KATA, **PLACES))).warnings
     wanted = of_class()
     wanted.spec.nodeSelector["zone"] = "a"
@@ -55,7 +55,7 @@ async def test_a_pod_gets_overhead_and_places_of_its_class(cluster: Cluster) -> 
     assert {"mine", "kata"} <= {one.key for one in made.tolerations}
 
 
-async def test_a_class_and_a_pod_with_thousands_of_tolerations_do_not_hold_a_replica(cluster: Cluster) -> None:
+async def test_a_class_and_a_pod_with_thousands_of_tolerations_do_not_block_a_replica(cluster: Cluster) -> None:
     await cluster.apply(runtime_class(scheduling={"tolerations": [{"key": f"a{number}"} for number in range(4000)]}))
     wanted = of_class()
     for number in range(4000):
@@ -72,14 +72,14 @@ async def test_a_class_that_only_names_a_handler_changes_nothing(cluster: Cluste
 
 
 @pytest.mark.parametrize("by", [lambda made: made, owned], ids=["user", "controller"])
-async def test_a_class_that_is_not_there_is_refused(cluster: Cluster, by: Any) -> None:
+async def test_a_missing_class_is_refused(cluster: Cluster, by: Any) -> None:
     said = '^pods "p" is forbidden: pod rejected: RuntimeClass "kata" not found$'
     with pytest.raises(ApiError, match=said) as caught:
         await cluster.create(by(of_class()))
     assert (caught.value.code, caught.value.reason) == (Code.PERMISSION_DENIED, "Forbidden")
 
 
-async def test_a_pod_that_says_something_else_than_its_class_is_refused(cluster: Cluster) -> None:
+async def test_a_pod_that_contradicts_its_class_is_refused(cluster: Cluster) -> None:
     await cluster.apply(runtime_class(**KATA, **PLACES))
     await cluster.apply(runtime_class("plain"))
     elsewhere = of_class()
@@ -110,12 +110,12 @@ async def test_a_pod_without_a_class_may_not_state_an_overhead(cluster: Cluster)
         ({"scheduling": {"tolerations": [{"operator": "Often"}]}}, r"scheduling.tolerations.tolerations\[0\].operator"),
     ],
 )
-async def test_a_class_that_makes_no_sense_is_refused(cluster: Cluster, fields: dict[str, Any], why: str) -> None:
+async def test_an_invalid_class_is_refused(cluster: Cluster, fields: dict[str, Any], why: str) -> None:
     with pytest.raises(InvalidError, match=why):
         await cluster.apply({**runtime_class(), **fields})
 
 
-async def test_the_handler_of_a_class_stays(cluster: Cluster) -> None:
+async def test_the_handler_of_a_class_is_immutable(cluster: Cluster) -> None:
     await cluster.apply(runtime_class())
     with pytest.raises(InvalidError, match='handler: Invalid value: "runc": field is immutable'):
         await cluster.apply(runtime_class(handler="runc"))

@@ -34,7 +34,7 @@ async def test_every_service_gets_an_address_of_its_own(cluster: Cluster) -> Non
     assert all(list(s.spec.clusterIPs) == [s.spec.clusterIP] for s in made)
 
 
-async def test_two_replicas_never_give_the_same(cluster: Cluster) -> None:
+async def test_two_replicas_never_allocate_the_same_address(cluster: Cluster) -> None:
     other = Cluster(join=cluster, service_cidr="127.96.0.0/29", name="r2", seed=2)
     other.store.restore(cluster.store.snapshot())
     made = await asyncio.gather(
@@ -52,7 +52,7 @@ async def test_a_full_range_is_an_error_and_a_deleted_services_address_is_free_a
     assert (await cluster.create(service("more"))).spec.clusterIP == gone.spec.clusterIP
 
 
-async def test_an_address_asked_for_is_given_once(cluster: Cluster) -> None:
+async def test_a_requested_address_is_allocated_only_once(cluster: Cluster) -> None:
     assert (await cluster.create(service("a", cluster_ip="127.96.0.5"))).spec.clusterIP == "127.96.0.5"
     with pytest.raises(InvalidError, match=r"spec.clusterIPs: .*provided IP is already allocated"):
         await cluster.create(service("b", cluster_ip="127.96.0.5"))
@@ -62,7 +62,7 @@ async def test_an_address_asked_for_is_given_once(cluster: Cluster) -> None:
         await cluster.create(service("b", cluster_ip="localhost"))
 
 
-async def test_headless_and_external_services_have_none(cluster: Cluster) -> None:
+async def test_headless_and_external_name_services_have_no_address(cluster: Cluster) -> None:
     assert (await cluster.create(service("a", cluster_ip="None"))).spec.clusterIP == "None"
     external = service("b")
     external.spec.type, external.spec.externalName = "ExternalName", "example.com"
@@ -82,7 +82,7 @@ async def test_an_update_keeps_the_address_and_cannot_change_it(cluster: Cluster
         await cluster.update(made)
 
 
-async def test_the_address_goes_and_comes_with_the_type(cluster: Cluster) -> None:
+async def test_a_change_of_type_allocates_or_frees_the_address(cluster: Cluster) -> None:
     made = await cluster.create(service("a"))
     first = made.spec.clusterIP
     made.spec.type, made.spec.externalName = "ExternalName", "example.com"
@@ -97,7 +97,7 @@ async def test_the_address_goes_and_comes_with_the_type(cluster: Cluster) -> Non
 
 
 @pytest.mark.parametrize("cidr", ["nonsense", "127.96.0.1/16", "::/64", "10.0.0.0/31"])
-def test_a_range_that_is_none_is_a_config_error(cidr: str) -> None:
+def test_an_invalid_range_is_a_config_error(cidr: str) -> None:
     with pytest.raises(ConfigError, match="service_cidr: "):
         Cluster(service_cidr=cidr)
 
@@ -128,7 +128,7 @@ async def test_each_port_gets_a_node_port_of_its_own_and_gives_it_back(cluster: 
     assert await claimed(cluster) == set()
 
 
-async def test_a_load_balancer_may_do_without_node_ports(cluster: Cluster) -> None:
+async def test_a_load_balancer_may_disable_node_ports(cluster: Cluster) -> None:
     asked = exposed("a", 0, 30_081, kind="LoadBalancer")
     asked.spec.allocateLoadBalancerNodePorts = False
     assert [port.nodePort for port in (await cluster.create(asked)).spec.ports] == [0, 30_081]
@@ -152,7 +152,7 @@ async def test_a_load_balancer_of_the_policy_local_has_a_port_for_health_checks(
     assert await claimed(cluster) == {made.spec.ports[0].nodePort}
 
 
-async def test_what_only_its_old_type_has_leaves_a_service_with_that_type(cluster: Cluster) -> None:
+async def test_a_change_of_type_clears_the_fields_of_the_old_type(cluster: Cluster) -> None:
     """`kubectl patch` that changes only the type sends back the fields of the old type."""
     made = await cluster.create(exposed("a", kind="LoadBalancer"))
     assert (made.spec.externalTrafficPolicy, made.spec.allocateLoadBalancerNodePorts) == ("Cluster", True)
@@ -164,7 +164,7 @@ async def test_what_only_its_old_type_has_leaves_a_service_with_that_type(cluste
 
 @pytest.mark.parametrize("before", ["NodePort", "LoadBalancer"])
 @pytest.mark.parametrize("after", ["ClusterIP", "ExternalName"])
-async def test_node_ports_go_with_the_type_that_has_them(cluster: Cluster, before: str, after: str) -> None:
+async def test_a_change_to_a_type_without_node_ports_frees_them(cluster: Cluster, before: str, after: str) -> None:
     """Regression: `kubectl apply` with another type was refused because of the node port that the server itself had
     allocated."""
     manifest = {
@@ -188,7 +188,7 @@ async def test_a_service_without_node_ports_cannot_ask_for_one(cluster: Cluster)
         await cluster.update(made)
 
 
-async def test_a_node_port_asked_for_is_given_once_and_within_the_range(cluster: Cluster) -> None:
+async def test_a_requested_node_port_must_be_free_and_within_the_range(cluster: Cluster) -> None:
     assert (await cluster.create(exposed("a", 30_080))).spec.ports[0].nodePort == 30_080
     with pytest.raises(InvalidError, match=r"spec.ports\[0\].nodePort: .*30080.*provided port is already allocated"):
         await cluster.create(exposed("b", 30_080))
@@ -196,7 +196,7 @@ async def test_a_node_port_asked_for_is_given_once_and_within_the_range(cluster:
         await cluster.create(exposed("b", 8_080))
 
 
-async def test_an_update_that_names_no_node_port_keeps_it_and_one_to_another_type_frees_it(cluster: Cluster) -> None:
+async def test_an_update_without_a_node_port_keeps_it_and_a_change_of_type_frees_it(cluster: Cluster) -> None:
     made = await cluster.create(exposed("a"))
     changed = exposed("a")
     changed.metadata.resourceVersion = made.metadata.resourceVersion

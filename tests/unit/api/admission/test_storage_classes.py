@@ -42,7 +42,7 @@ async def delete(cluster: Cluster, name: str) -> None:
     await cluster.api.delete(api_pb2.DeleteRequest(resource="storageclasses", name=name))
 
 
-async def test_a_cluster_is_given_a_class_once() -> None:
+async def test_the_default_class_is_created_only_once() -> None:
     cluster = await Cluster().start()
     assert await classes(cluster) == ["local"]
     await delete(cluster, "local")
@@ -50,7 +50,7 @@ async def test_a_cluster_is_given_a_class_once() -> None:
     assert await classes(cluster) == []
 
 
-async def test_an_unreadable_class_ends_no_leader() -> None:
+async def test_an_unreadable_class_does_not_stop_the_leader() -> None:
     cluster = Cluster()
     await cluster.kv.put(PutRequest(key=b"/registry/storageclasses/local", value=b"rubbish"))
     await cluster.start()

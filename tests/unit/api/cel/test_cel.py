@@ -76,7 +76,7 @@ def value_of(text: str, self: Any = VALUES, kind: Type = THING) -> Any:
         "format.dns1123Label().validate('A_b').hasValue() && format.named('nope').hasValue() == false",
     ],
 )
-def test_an_expression_is_worth_what_kubernetes_says(text: str) -> None:
+def test_an_expression_has_the_same_value_as_in_kubernetes(text: str) -> None:
     assert value_of(text) is True
 
 
@@ -93,7 +93,7 @@ def test_an_expression_is_worth_what_kubernetes_says(text: str) -> None:
         ("optional.none().value()", "optional.none() dereference"),
     ],
 )
-def test_an_expression_without_a_value_says_why(text: str, why: str) -> None:
+def test_an_expression_that_fails_gives_the_reason(text: str, why: str) -> None:
     with pytest.raises(EvaluationError) as error:
         value_of(text)
     assert str(error.value) == why
@@ -120,7 +120,7 @@ def test_an_expression_without_a_value_says_why(text: str, why: str) -> None:
         ("self.i == 1 2", 13, "Syntax error: extraneous input '2' expecting <EOF>"),
     ],
 )
-def test_an_expression_that_is_wrong_is_refused_before_it_runs(text: str, column: int, message: str) -> None:
+def test_an_invalid_expression_is_refused_before_it_runs(text: str, column: int, message: str) -> None:
     with pytest.raises(CelError) as error:
         compile_expression(text, {"self": THING}, BOOL)
     dots = "." * (column - 1)
@@ -148,12 +148,12 @@ MANY = [str(number) for number in range(100_000)]
         ("self.transformMapEntry(i, v, dyn(self) == 1 ? {v: i} : {}).size() > 0", MANY * 3),
     ],
 )  # fmt: skip
-def test_an_expression_that_would_go_on_is_stopped_soon(text: str, values: Any) -> None:
+def test_a_long_running_expression_is_stopped_quickly(text: str, values: Any) -> None:
     with within(3), pytest.raises(TooManyStepsError):  # without the limit it would take minutes
         value_of(text, values, DYN)
 
 
-def test_the_last_place_of_a_text_is_found_in_one_go() -> None:
+def test_last_index_of_searches_the_text_in_one_pass() -> None:
     """Regression: Python searches backwards in quadratic time, which blocked a replica for minutes."""
     part = "b" + "a" * 200_000
     with within(3):
@@ -161,7 +161,7 @@ def test_the_last_place_of_a_text_is_found_in_one_go() -> None:
     assert value_of("'abcab'.lastIndexOf('ab') == 3 && 'abcab'.lastIndexOf('ab', 2) == 0 && 'ab'.lastIndexOf('') == 2")
 
 
-def test_what_is_wrong_many_times_over_is_said_in_short() -> None:
+def test_an_error_that_repeats_many_times_gives_a_short_message() -> None:
     """Regression: the answer to a rule of 40 kB had a gigabyte."""
     with pytest.raises(CelError) as error:
         compile_expression("[" + "a," * 9_000 + "a]", {})

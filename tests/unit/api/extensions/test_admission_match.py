@@ -50,7 +50,7 @@ def test_group_version_operation_and_scope_must_fit() -> None:
     assert covers("namespaces", scope="Cluster")
 
 
-def test_the_former_version_of_the_message_needs_neither_uid_nor_patch_type() -> None:
+def test_a_v1beta1_response_needs_neither_uid_nor_patch_type() -> None:
     patch = base64.b64encode(b'[{"op": "remove", "path": "/data"}]').decode()
     body = json.dumps({"response": {"allowed": True, "patch": patch}}).encode()
     assert read_answer(body, "1", "v1beta1", mutating=True).patch == [{"op": "remove", "path": "/data"}]
@@ -70,14 +70,14 @@ def test_the_former_version_of_the_message_needs_neither_uid_nor_patch_type() ->
         ({"status": "no"}, "must be an object"),
     ],
 )
-def test_a_patch_that_cannot_be_read_is_no_answer(response: dict[str, Any], why: str) -> None:
+def test_a_response_with_an_unreadable_patch_is_invalid(response: dict[str, Any], why: str) -> None:
     review = {"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview"}
     body = json.dumps({**review, "response": {"uid": "1", "allowed": True, **response}}).encode()
     with pytest.raises(ValueError, match=why):
         read_answer(body, "1", "v1", mutating=True)
 
 
-def test_a_denial_keeps_what_the_webhook_says_of_single_fields() -> None:
+def test_a_denial_keeps_the_field_causes_of_the_webhook() -> None:
     cause = {"field": "spec.a", "message": "no", "reason": "FieldValueInvalid"}
     error = denial("a", {"reason": "Invalid", "code": 422, "details": {"causes": [cause, 7]}})
     assert error.message == 'admission webhook "a" denied the request: Invalid'

@@ -156,7 +156,7 @@ async def things() -> Things:
 # -- reads ----------------------------------------------------------------------------------------------------------
 
 
-async def test_only_another_version_is_read_through_the_webhook(things: Things) -> None:
+async def test_the_webhook_is_called_only_for_another_version(things: Things) -> None:
     first = await things.read(V1)
     assert things.calls == []
     second = await things.read(V2)

@@ -80,7 +80,7 @@ async def created(manifest: dict[str, Any]) -> api_pb2.Unstructured:
         (".spec.nothing.here", []),
     ],
 )
-def test_a_path_finds_what_kubectl_would_print(path: str, found: list[Any]):
+def test_a_json_path_finds_the_value_that_kubectl_prints(path: str, found: list[Any]):
     ship = {
         "metadata": {"labels": {"sea.example.com/flag": "blue"}},
         "spec": {"crew": 3},
@@ -90,12 +90,12 @@ def test_a_path_finds_what_kubectl_would_print(path: str, found: list[Any]):
 
 
 @pytest.mark.parametrize("path", ["spec", ".spec[", ".a[?(@.b>1)]", "{.spec}", ".x" * 600])
-def test_what_is_no_path_is_refused(path: str):
+def test_an_invalid_json_path_is_refused(path: str):
     with pytest.raises(JsonPathError):
         parse_path(path)
 
 
-async def test_a_definition_is_established_at_once_and_makes_its_kind():
+async def test_a_definition_is_established_at_once_and_its_kind_is_served():
     made = await created(definition())
     (kind,) = kinds_of(made)
     assert (kind.api_version, kind.kind, kind.resource, kind.request_name, kind.prefix) == (

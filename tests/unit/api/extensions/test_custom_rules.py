@@ -129,7 +129,7 @@ OBJECT = 'Invalid value: "object": '
         (ship(none={}), [f"spec.none: {OBJECT}no such key: x evaluating rule: self.x == 1"]),
     ],
 )  # fmt: skip
-def test_rules_are_asked_of_new_objects(new: Unstructured, wanted: list[str]) -> None:
+def test_rules_are_checked_for_new_objects(new: Unstructured, wanted: list[str]) -> None:
     assert faults(new) == wanted
 
 
@@ -151,11 +151,11 @@ def steps(**values: int) -> list[Json]:
         ({}, {"low": 7, "high": 8}, []),
     ],
 )
-def test_rules_with_old_self_are_asked_of_changes(old: Json, new: Json, wanted: list[str]) -> None:
+def test_rules_with_old_self_are_checked_for_updates(old: Json, new: Json, wanted: list[str]) -> None:
     assert faults(ship(**new), ship(**old)) == wanted
 
 
-def test_what_was_wrong_before_and_is_left_as_it_was_is_only_warned_of() -> None:
+def test_an_unchanged_value_that_was_already_invalid_gives_only_a_warning() -> None:
     warnings: list[str] = []
     old = ship(even=3, lucky=[13, 1])
     assert faults(ship(even=3, lucky=[13, 1], needed="y"), old, warnings=warnings) == []
@@ -166,19 +166,19 @@ def test_what_was_wrong_before_and_is_left_as_it_was_is_only_warned_of() -> None
     assert len(faults(ship(even=5, lucky=[13, 2]), old)) == 2
 
 
-def test_rules_are_not_asked_of_an_object_that_does_not_fit_its_schema() -> None:
+def test_rules_are_skipped_for_an_object_that_violates_its_schema() -> None:
     found = faults(ship(low="x"))
     assert found[0].startswith("spec.low: Invalid value")
     assert found[1].startswith("<nil>: Invalid value: null: some validation rules were not checked")
 
 
-def test_rules_are_asked_of_a_status() -> None:
+def test_rules_are_checked_for_a_status() -> None:
     old, new = ship(), ship(status={"n": -1})
     with pytest.raises(InvalidError, match="n counts"):
         KIND.check_status(new, old)
 
 
-async def test_a_cluster_refuses_what_rules_forbid() -> None:
+async def test_a_cluster_refuses_objects_that_violate_a_rule() -> None:
     cluster = await Cluster().start()
     made = definition(versions=[version(schema={"openAPIV3Schema": SCHEMA})])
     await cluster.apply(made)
@@ -191,7 +191,7 @@ async def test_a_cluster_refuses_what_rules_forbid() -> None:
         await cluster.apply({**anna, "spec": {**spec, "fixed": "2"}})
 
 
-def test_rules_over_a_huge_list_are_stopped_soon_and_say_so() -> None:
+def test_rules_over_a_huge_list_are_stopped_quickly_with_an_error() -> None:
     many = ruled({"type": "array", "items": NUMBER}, "self.all(a, self.exists_one(b, a == b))")
     kind = ships({"type": "object", "properties": {"spec": {"type": "object", "properties": {"many": many}}}})
     obj = read_object(kind, {"metadata": {"name": "a"}, "spec": {"many": list(range(5_000))}})
@@ -251,7 +251,7 @@ REST = '"Message":"","MessageExpression":"","Reason":null,"FieldPath":"","Option
         ),
     ],
 )
-def test_a_wrong_rule_is_refused_with_its_definition(one: Json, wanted: str) -> None:
+def test_a_definition_with_an_invalid_rule_is_refused(one: Json, wanted: str) -> None:
     assert said(one) == [wanted]
 
 
@@ -259,13 +259,13 @@ def test_a_message_expression_must_give_text() -> None:
     assert said(rule("true", messageExpression="1"))[0].endswith("messageExpression must evaluate to a string")
 
 
-def test_old_self_is_refused_where_items_cannot_be_told_from_each_other() -> None:
+def test_old_self_is_refused_in_lists_whose_items_cannot_be_correlated() -> None:
     found = said(rule("self == oldSelf"), at="properties l items")[0]  # it is too expensive as well
     why = "oldSelf cannot be used on the uncorrelatable portion of the schema within S.properties[spec].properties[l]"
     assert found.endswith(f'items.x-kubernetes-validations[0].rule: Invalid value: "self == oldSelf": {why}')
 
 
-def test_rules_of_alternatives_are_refused() -> None:
+def test_rules_inside_schema_alternatives_are_refused() -> None:
     node = {"type": "object", "properties": {"i": {**NUMBER, "allOf": [{"x-kubernetes-validations": [rule("true")]}]}}}
     found = check_custom_schema(node, "S").causes
     assert [(one.field, one.message) for one in found] == [
@@ -281,24 +281,24 @@ def test_rules_of_alternatives_are_refused() -> None:
         {"type": "object", "additionalProperties": {"type": "string", "format": {}}},
     ],
 )
-def test_a_rule_above_what_is_no_schema_does_not_hide_what_is_wrong_with_that(below: Any) -> None:
+def test_a_rule_does_not_hide_the_error_of_a_malformed_schema_below_it(below: Any) -> None:
     node = {"type": "object", "properties": {"a": below}, "x-kubernetes-validations": [rule("has(self.a)")]}
     with pytest.raises(ApiError, match=r"cannot be read: .*properties\.a"):
         defaulted_definition(node)
 
 
-def test_rules_that_take_long_to_read_are_refused_soon() -> None:
+def test_rules_that_are_slow_to_compile_are_refused_quickly() -> None:
     with within(3):
         assert "takes too long to check" in said(*[rule("self.i + " * 190 + "1 == 1")] * 100)[0]
 
 
-def test_a_stored_rule_that_is_not_known_here_says_so_at_each_write() -> None:
+def test_a_stored_rule_that_this_release_cannot_compile_is_reported_at_each_write() -> None:
     kind = ships(ruled({"type": "object", "properties": {}}, "self.metadata.name.soundsNice()"))
     obj = read_object(kind, {"metadata": {"name": "a"}})
     assert "undeclared reference to 'soundsNice'" in faults(obj, kind=kind)[0]
 
 
-def test_rules_of_many_items_are_told_apart_in_time() -> None:
+def test_rules_for_thousands_of_items_are_checked_quickly() -> None:
     items = ruled({"type": "object", "properties": {"v": NUMBER}}, "self.v != 13")
     many = {"type": "object", "properties": {"many": {"type": "array", "items": items}}}
     kind = ships({"type": "object", "properties": {"spec": many}})
@@ -314,7 +314,7 @@ def test_rules_of_many_items_are_told_apart_in_time() -> None:
         assert faults(made(13), made(13), kind=kind) == []
 
 
-def test_a_definition_that_an_older_release_took_unseen_costs_no_more_to_read_than_a_new_one() -> None:
+def test_the_compile_limit_also_applies_to_a_definition_stored_by_an_older_release() -> None:
     rule = {"rule": " && ".join(["self.a == 1"] * 800)}
     schema = {"type": "object", "properties": {"a": {"type": "integer"}}, "x-kubernetes-validations": [rule] * 9}
     read = [isinstance(one.program, Program) for one in rules_of(schema).own]

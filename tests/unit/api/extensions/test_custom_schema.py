@@ -69,7 +69,7 @@ def test_a_structural_schema_has_no_faults(schema: Json) -> None:
         ),
     ],
 )
-def test_what_is_wrong_at_the_top_is_named(schema: Any, place: str, fault: str) -> None:
+def test_an_invalid_schema_root_is_named(schema: Any, place: str, fault: str) -> None:
     (found,) = faults(schema)
     assert found.startswith(f"S{place}: ")
     assert fault in found
@@ -98,7 +98,7 @@ def test_a_field_that_is_not_structural_is_named(field: Json, place: str, fault:
     assert fault in found
 
 
-def test_a_schema_of_patterns_that_are_too_large_is_refused_soon() -> None:
+def test_a_schema_with_oversized_patterns_is_refused_quickly() -> None:
     found = faults(of(**{f"f{number}": {**TEXT, "pattern": f"((a{{90}}){{90}}){number}"} for number in range(1_000)}))
     assert found == ["S: Forbidden: it takes too long to check: it is too deep, or has too large patterns or rules"]
 
@@ -127,7 +127,7 @@ def resolved(schema: Any, depth: int = 0) -> Json:
     return node
 
 
-def test_operators_schemas_with_whole_pods_in_them_are_taken() -> None:
+def test_operator_schemas_that_embed_whole_pods_are_accepted() -> None:
     pod = published("v1", "Pod")
     assert pod is not None
     spec = pod.field("spec")
@@ -138,7 +138,7 @@ def test_operators_schemas_with_whole_pods_in_them_are_taken() -> None:
     assert check(Schema(schema), values).unknown == ("spec.template.spec.containers[0].imge",)
 
 
-def test_a_schema_may_require_what_every_object_has() -> None:
+def test_a_schema_may_require_the_standard_fields_of_an_object() -> None:
     one = version()
     one["schema"]["openAPIV3Schema"]["required"] = ["apiVersion", "kind", "metadata"]
     obj = Unstructured()

@@ -21,7 +21,7 @@ from tests.unit.api.support import Cluster
     ("change", "path"),
     [({"scope": "Cluster"}, "spec.scope"), ({"names": {"plural": "ships", "kind": "Boat"}}, "spec.names.kind")],
 )
-async def test_scope_and_kind_stay(change: dict[str, Any], path: str) -> None:
+async def test_scope_and_kind_are_immutable(change: dict[str, Any], path: str) -> None:
     """After a change of the scope or kind, the stored objects could neither be read nor deleted."""
     cluster = await Cluster().start()
     client = InProcessClient(cluster.api, clock=cluster.clock, rand=SeededRand(1))

@@ -55,13 +55,13 @@ def test_the_defaults_are_valid_and_complete(default):
     assert obj.fields.text == written
 
 
-def test_a_users_schema_takes_only_its_subject_and_leaves_its_leases():
+def test_a_users_schema_matches_only_its_subject_and_not_its_lease_renewals():
     configuration = slowed_down(nominalConcurrencyShares=1)
     names = [configuration.schema_for(*one).metadata.name for one in ((NOISY, LIST), (POLITE, LIST), (NOISY, RENEW))]
     assert names == ["noisy", "service-accounts", "lease-renewals"]
 
 
-def test_a_schema_without_its_level_is_passed_over():
+def test_a_schema_without_its_level_is_skipped():
     configuration = Configuration([schema("mine", "missing", EVERYBODY)])
     assert configuration.schema_for(NOISY, LIST).metadata.name == "service-accounts"
 

@@ -31,7 +31,7 @@ def test_names_of_kinds_are_unique_in_their_version() -> None:
         assert len(names) == len(set(names))
 
 
-def test_an_update_carries_over_what_the_declaration_says() -> None:
+def test_an_update_runs_the_carry_over_function_of_its_kind() -> None:
     def carry_over(new: PriorityClass, old: PriorityClass) -> None:
         new.description = new.description or old.description
 

@@ -33,18 +33,18 @@ def started(*pods: Pod, revision: int = 100) -> AssignmentLog:
     return log
 
 
-def test_the_full_list_is_told_as_read() -> None:
+def test_the_full_list_is_sent_as_it_was_read() -> None:
     message = AssignmentLog().start([pod("a", 5)], 100)
     assert (message.full, message.revision, told(message)) == (True, 100, (["a@5"], []))
 
 
-def test_nothing_is_told_before_the_full_list() -> None:
+def test_nothing_is_sent_before_the_full_list() -> None:
     log = AssignmentLog()
     assert not log.changed(None, pod("a", 5))
     assert log.take() is None
 
 
-def test_a_cache_behind_the_list_takes_nothing_back() -> None:
+def test_changes_older_than_the_full_list_are_ignored() -> None:
     log = started(pod("a", 50))
     assert not log.changed(None, pod("a", 40))
     assert not log.changed(pod("a", 40), pod("a", 45, image="older"))
@@ -52,7 +52,7 @@ def test_a_cache_behind_the_list_takes_nothing_back() -> None:
     assert log.take() is None
 
 
-def test_changes_after_the_list_are_told_newest_state_only() -> None:
+def test_only_the_newest_state_of_a_changed_pod_is_sent() -> None:
     log = started(pod("a", 50))
     assert log.changed(pod("a", 50), pod("a", 110, image="x"))
     assert log.changed(pod("a", 110, image="x"), pod("a", 111, image="y"))
@@ -64,7 +64,7 @@ def test_changes_after_the_list_are_told_newest_state_only() -> None:
     assert log.take() is None
 
 
-def test_pods_added_out_of_order_by_a_list_of_the_cache_are_all_told() -> None:
+def test_pods_that_a_relist_adds_out_of_order_are_all_sent() -> None:
     log = started()
     log.changed(None, pod("b", 120))
     assert told(log.take()) == (["b@120"], [])
@@ -72,7 +72,7 @@ def test_pods_added_out_of_order_by_a_list_of_the_cache_are_all_told() -> None:
     assert told(log.take()) == (["a@110"], [])
 
 
-def test_a_status_is_no_news_but_a_deletion_stamp_a_label_or_the_spec_is() -> None:
+def test_a_change_of_deletion_timestamp_labels_or_spec_is_sent_but_a_status_is_not() -> None:
     log = started(pod("a", 50))
     assert not log.changed(pod("a", 50), pod("a", 110, phase="Running"))
     assert log.take() is None
@@ -83,7 +83,7 @@ def test_a_status_is_no_news_but_a_deletion_stamp_a_label_or_the_spec_is() -> No
     assert told(log.take()) == (["a@112"], [])
 
 
-def test_a_status_on_top_of_untold_news_is_told_with_it() -> None:
+def test_an_unsent_change_is_sent_with_the_newest_status() -> None:
     log = started(pod("a", 50))
     log.changed(pod("a", 50), pod("a", 110, deleting=True))
     log.changed(pod("a", 110, deleting=True), pod("a", 111, deleting=True, phase="Running"))
@@ -97,7 +97,7 @@ def test_a_pod_that_is_gone_is_removed_once() -> None:
     assert told(log.take()) == ([], ["uid-a"])
 
 
-def test_a_pod_that_came_and_went_untold_is_removed_all_the_same() -> None:
+def test_a_pod_that_is_added_and_deleted_between_two_messages_is_still_removed() -> None:
     """The agent may have received the pod from another replica."""
     log = started()
     log.changed(None, pod("a", 110))
@@ -105,7 +105,7 @@ def test_a_pod_that_came_and_went_untold_is_removed_all_the_same() -> None:
     assert told(log.take()) == ([], ["uid-a"])
 
 
-def test_what_happened_between_read_and_start_is_not_lost() -> None:
+def test_changes_between_the_list_and_the_start_are_not_lost() -> None:
     log = AssignmentLog()
     log.changed(None, pod("new", 105))
     log.changed(pod("gone", 60), None)

@@ -17,13 +17,13 @@ async def ended(cluster: Cluster, finalizer: str) -> None:
     await PodStatusWriter(cluster.api, cluster.api.flow, cluster.clock).store("n1", [report])
 
 
-async def test_it_goes() -> None:
+async def test_a_terminated_pod_without_finalizers_is_deleted() -> None:
     cluster = await Cluster().start()
     await ended(cluster, "")
     assert not await cluster.exists("pods", "one")
 
 
-async def test_one_that_somebody_holds_says_how_it_ended() -> None:
+async def test_a_terminated_pod_with_a_finalizer_keeps_its_final_status() -> None:
     cluster = await Cluster().start()
     await ended(cluster, "batch.kubernetes.io/job-tracking")
     held = await cluster.get("pods", "one")

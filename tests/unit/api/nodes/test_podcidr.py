@@ -35,7 +35,7 @@ async def test_a_claim_outlives_the_node_object() -> None:
     assert await pool.claim("n1", nobody) == "127.128.1.0/24"
 
 
-async def test_when_all_are_claimed_those_of_nodes_that_are_gone_are_taken_over() -> None:
+async def test_ranges_of_deleted_nodes_are_reused_when_all_ranges_are_claimed() -> None:
     pool = cidrs("127.128.0.0/22")
     for name in ("n1", "n2", "n3"):
         await pool.claim(name, everybody)
@@ -86,5 +86,5 @@ async def test_more_nodes_than_ranges_that_join_together_use_up_all_ranges() -> 
     assert all(isinstance(result, ApiError) and result.reason == "NoPodCIDR" for result in results[3:])
 
 
-async def test_a_cluster_range_of_one_node_is_that_nodes() -> None:
+async def test_a_cluster_range_with_room_for_one_node_is_given_to_that_node() -> None:
     assert await cidrs("127.128.7.0/24").claim("n1", everybody) == "127.128.7.0/24"

@@ -49,13 +49,13 @@ def reports() -> Reports:
     return Reports()
 
 
-def test_last_seen_is_the_reports_time_less_the_silence_before_it(reports: Reports) -> None:
+def test_last_seen_is_the_time_of_the_report_minus_the_reported_silence(reports: Reports) -> None:
     reports.send("r1", 10.0, ("n1", "b", 300))
     assert reports.contact().last_seen_s == pytest.approx(9.7)
     assert reports.contact().open
 
 
-def test_no_silence_is_counted_from_before_this_table_listened(reports: Reports) -> None:
+def test_silence_before_the_table_was_armed_does_not_count(reports: Reports) -> None:
     reports.table.arm(100.0)
     reports.send("r1", 101.0, ("n1", "b", 60_000))
     assert reports.contact().last_seen_s == 100.0
@@ -83,7 +83,7 @@ def test_a_session_opened_again_is_not_broken_any_more(reports: Reports) -> None
     assert (reports.contact().open, reports.contact().broken_since_s) == (True, None)
 
 
-def test_a_dead_replicas_claim_does_not_hide_that_the_newer_session_broke(reports: Reports) -> None:
+def test_a_stale_report_of_a_dead_replica_does_not_hide_a_broken_newer_session(reports: Reports) -> None:
     reports.send("r1", 10.0, ("n1", "b", 0))  # r1 dies after this report
     reports.send("r2", 11.0, ("n1", "b", 0))
     reports.send("r2", 12.0)
@@ -98,7 +98,7 @@ def test_a_half_open_session_does_not_make_the_node_look_silent(reports: Reports
     assert reports.contact().source_heard_s == 12.0
 
 
-def test_sessions_of_a_replica_that_started_again_are_not_broken_by_it(reports: Reports) -> None:
+def test_the_restart_of_a_replica_does_not_mark_its_sessions_as_broken(reports: Reports) -> None:
     reports.send("r1", 10.0, ("n1", "b", 0))
     reports.send("r1", 12.0, boot="another", sequence=1)
     assert (reports.contact().open, reports.contact().broken_since_s) == (False, None)
@@ -110,14 +110,14 @@ def test_an_overtaken_report_is_ignored(reports: Reports) -> None:
     assert reports.contact().open
 
 
-def test_a_goodbye_is_kept_apart_from_a_break(reports: Reports) -> None:
+def test_a_goodbye_does_not_count_as_a_broken_session(reports: Reports) -> None:
     reports.send("r1", 10.0, ("n1", "b", 0))
     reports.send("r1", 10.5, departed=("n1", "b", True))
     contact = reports.contact()
     assert (contact.broken_since_s, contact.departed, contact.drained) == (10.5, True, True)
 
 
-def test_a_repeated_goodbye_of_a_former_start_does_not_excuse_a_later_break(reports: Reports) -> None:
+def test_a_repeated_goodbye_of_an_earlier_agent_run_does_not_hide_a_later_break(reports: Reports) -> None:
     reports.send("r1", 10.0, ("n1", "b", 0))
     reports.send("r1", 10.5, departed=("n1", "b", False))
     reports.send("r2", 11.0, ("n1", "b2", 0))
@@ -126,7 +126,7 @@ def test_a_repeated_goodbye_of_a_former_start_does_not_excuse_a_later_break(repo
     assert (reports.contact().departed, reports.contact().broken_since_s) == (False, 11.5)
 
 
-def test_arming_forgets_everything(reports: Reports) -> None:
+def test_arming_the_table_clears_all_contacts(reports: Reports) -> None:
     reports.send("r1", 10.0, ("n1", "b", 0))
     reports.table.arm(20.0)
     assert reports.table.contact("n1") is None
@@ -134,7 +134,7 @@ def test_arming_forgets_everything(reports: Reports) -> None:
     assert reports.contact() == NodeContact(known_since_s=20.5)
 
 
-def test_expecting_a_node_changes_nothing_that_is_known(reports: Reports) -> None:
+def test_expecting_a_known_node_changes_nothing(reports: Reports) -> None:
     reports.send("r1", 10.0, ("n1", "b", 0))
     before = reports.contact()
     reports.table.expect("n1", 30.0)

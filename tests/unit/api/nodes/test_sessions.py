@@ -62,7 +62,7 @@ def conditions(node: Node) -> dict[str, str]:
     return {condition.type: condition.status for condition in node.status.conditions}
 
 
-async def test_what_a_node_is_short_of_is_a_condition_and_a_taint_until_it_is_not(trio: Rig) -> None:
+async def test_resource_pressure_sets_a_condition_and_a_taint_until_it_ends(trio: Rig) -> None:
     agent = trio.agent("n1")
     await agent.hello()
     memory = ("node.kubernetes.io/memory-pressure", "NoSchedule")
@@ -108,7 +108,7 @@ async def test_a_node_that_is_deleted_under_an_open_session_registers_again(rig:
     assert [len(agent.all("welcome")) for agent in agents] == [2, 1]
 
 
-async def test_a_label_of_the_agents_that_somebody_removes_comes_back(rig: Rig) -> None:
+async def test_an_agent_label_that_a_client_removes_is_restored(rig: Rig) -> None:
     agent = rig.agent("n1")
     await agent.hello(**{"zone": "a", "node-restriction.kubernetes.io/x": "y"})
     node = await rig.client.get(Node, "n1")
@@ -125,7 +125,7 @@ async def test_a_label_of_the_agents_that_somebody_removes_comes_back(rig: Rig) 
     assert len(agent.all("welcome")) == 2
 
 
-async def test_a_second_hello_changes_what_is_the_agents_and_nothing_else(rig: Rig) -> None:
+async def test_a_second_hello_changes_only_the_fields_that_the_agent_owns(rig: Rig) -> None:
     await rig.agent("n1").hello(zone="a")
     node = await rig.client.get(Node, "n1")
     node.spec.unschedulable = True
@@ -142,7 +142,7 @@ async def test_a_second_hello_changes_what_is_the_agents_and_nothing_else(rig: R
     assert node.status.conditions[0].status == "Unknown"
 
 
-async def test_an_agents_taints_count_when_its_node_is_created_and_not_after(rig: Rig) -> None:
+async def test_the_taints_of_an_agent_apply_only_when_its_node_is_created(rig: Rig) -> None:
     await rig.agent("n1").hello(taints=["gpu"])
     node = await rig.client.get(Node, "n1")
     assert [taint.key for taint in node.spec.taints] == ["gpu"]
@@ -162,7 +162,7 @@ async def test_a_hello_that_changes_nothing_writes_nothing(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "UPPER", "a/b", "-a", "x" * 254])
-async def test_a_name_that_is_no_nodes_is_refused_with_what_is_allowed(rig: Rig, name: str) -> None:
+async def test_an_invalid_node_name_is_refused_with_the_allowed_form(rig: Rig, name: str) -> None:
     agent = rig.agent(name)
     await agent.hello()
     error = await agent.error()
@@ -197,7 +197,7 @@ async def test_a_newer_session_of_the_same_node_ends_the_older(rig: Rig) -> None
 # -- assignments ---------------------------------------------------------------------------------------------------
 
 
-async def test_the_first_assignments_are_full_and_the_rest_differences(rig: Rig) -> None:
+async def test_the_first_assignments_are_a_full_list_and_later_ones_are_differences(rig: Rig) -> None:
     await rig.agent("n1").hello()
     await rig.bound_pod("a", "n1")
     agent = rig.agent("n1", boot_id="b2")
@@ -209,13 +209,13 @@ async def test_the_first_assignments_are_full_and_the_rest_differences(rig: Rig)
     assert revisions == sorted(set(revisions))
 
 
-async def test_a_node_without_pods_is_told_so(rig: Rig) -> None:
+async def test_a_node_without_pods_gets_an_empty_list(rig: Rig) -> None:
     agent = rig.agent("n1")
     await agent.hello()
     assert [(m.full, len(m.upserts)) for m in agent.all("assignments")] == [(True, 0)]
 
 
-async def test_an_agent_hears_only_of_its_own_pods(rig: Rig) -> None:
+async def test_an_agent_gets_only_its_own_pods(rig: Rig) -> None:
     one, two = rig.agent("n1"), rig.agent("n2")
     await one.hello()
     await two.hello()
@@ -224,7 +224,7 @@ async def test_an_agent_hears_only_of_its_own_pods(rig: Rig) -> None:
     assert (one.pods, two.pods) == ({"a"}, {"b"})
 
 
-async def test_a_pod_asked_to_stop_is_an_upsert_and_one_that_is_gone_a_removal(rig: Rig) -> None:
+async def test_a_terminating_pod_is_sent_as_an_upsert_and_a_deleted_pod_as_a_removal(rig: Rig) -> None:
     agent = rig.agent("n1")
     await agent.hello()
     pod = await rig.bound_pod("a", "n1")
@@ -237,7 +237,7 @@ async def test_a_pod_asked_to_stop_is_an_upsert_and_one_that_is_gone_a_removal(r
     assert agent.all("assignments")[-1].removed_uids == [pod.metadata.uid]
 
 
-async def test_an_agents_own_statuses_do_not_come_back(rig: Rig) -> None:
+async def test_the_statuses_of_an_agent_are_not_sent_back_to_it(rig: Rig) -> None:
     agent = rig.agent("n1")
     await agent.hello()
     pod = await rig.bound_pod("a", "n1")
@@ -275,7 +275,7 @@ async def test_statuses_are_acknowledged_when_stored(rig: Rig) -> None:
     assert [pod.status.phase for pod in stored.items] == ["Running"] * 3
 
 
-async def test_a_status_keeps_what_the_agent_does_not_speak_of(rig: Rig) -> None:
+async def test_a_status_keeps_the_fields_that_the_agent_does_not_report(rig: Rig) -> None:
     agent = rig.agent("n1")
     await agent.hello()
     pod = await rig.bound_pod("a", "n1")
@@ -307,7 +307,7 @@ async def test_a_status_of_another_nodes_pod_does_not_count(rig: Rig) -> None:
     assert (await rig.client.get(Pod, "a", namespace="default")).status.phase == "Pending"
 
 
-async def test_a_terminated_pods_object_is_deleted_but_never_its_successors(rig: Rig) -> None:
+async def test_a_terminated_pod_is_deleted_but_not_a_newer_pod_of_the_same_name(rig: Rig) -> None:
     agent = rig.agent("n1")
     await agent.hello()
     pod = await rig.bound_pod("a", "n1")
@@ -441,7 +441,7 @@ async def test_a_new_leader_learns_all_sessions_from_the_next_reports(trio: Rig)
     assert contact.open
 
 
-async def test_a_leader_that_leads_again_starts_without_its_old_evidence(trio: Rig) -> None:
+async def test_a_reelected_leader_starts_with_an_empty_session_table(trio: Rig) -> None:
     agent = trio.agent("n1", replica=2)
     await agent.hello()
     await trio.pass_time(0.5, 0.1, agent)
@@ -451,7 +451,7 @@ async def test_a_leader_that_leads_again_starts_without_its_old_evidence(trio: R
     assert trio.table.contact("n1") is None
 
 
-async def test_sessions_a_replica_ended_itself_do_not_count_as_broken_when_it_is_back(trio: Rig) -> None:
+async def test_sessions_that_a_replica_closed_itself_are_not_reported_as_broken(trio: Rig) -> None:
     agent = trio.agent("n1", replica=2)
     await agent.hello()
     await trio.pass_time(0.5, 0.1, agent)
@@ -464,7 +464,7 @@ async def test_sessions_a_replica_ended_itself_do_not_count_as_broken_when_it_is
     await agent.error()
 
 
-async def test_a_replica_cut_off_from_the_leader_sends_its_agents_away(trio: Rig) -> None:
+async def test_a_replica_cut_off_from_the_leader_closes_its_sessions(trio: Rig) -> None:
     agent = trio.agent("n1", replica=2)
     await agent.hello()
     await trio.pass_time(0.5, 0.1, agent)
@@ -475,7 +475,7 @@ async def test_a_replica_cut_off_from_the_leader_sends_its_agents_away(trio: Rig
     assert "try another" in error.message
 
 
-async def test_an_election_sends_nobody_away(trio: Rig) -> None:
+async def test_an_election_closes_no_session(trio: Rig) -> None:
     agent = trio.agent("n1", replica=2)
     await agent.hello()
     trio.replicas[0].raft.set_leader(None)
@@ -498,7 +498,7 @@ async def test_a_stopping_replicas_sessions_are_not_reported_as_broken(trio: Rig
     assert (await refused.error()).code is Code.UNAVAILABLE
 
 
-async def test_a_replica_that_did_not_run_counts_nobodys_silence(trio: Rig) -> None:
+async def test_the_time_that_a_replica_was_paused_does_not_count_as_silence_of_its_nodes(trio: Rig) -> None:
     agent = trio.agent("n1", replica=1)
     await agent.hello()
     await trio.pass_time(1.0, 0.1, agent)
@@ -532,7 +532,7 @@ async def test_a_session_silent_for_very_long_is_closed(trio: Rig) -> None:
     assert (await agent.error()).code is Code.DEADLINE_EXCEEDED
 
 
-async def test_an_agent_that_refuses_projected_volumes_is_told_of_none(rig: Rig) -> None:
+async def test_an_agent_without_support_for_projected_volumes_gets_pods_without_them(rig: Rig) -> None:
     """In this release every pod has a projected volume. While agents are upgraded, pods start on the old agents too."""
     await rig.agent("n1").hello()
     await rig.bound_pod("p", "n1")

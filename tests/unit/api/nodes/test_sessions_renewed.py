@@ -45,7 +45,7 @@ async def rig() -> AsyncIterator[Rig]:
         yield rig
 
 
-async def test_agents_are_told_the_restored_pods_and_asked_for_all_they_know(rig: Rig) -> None:
+async def test_after_a_restore_agents_get_the_restored_pods_and_are_asked_for_all_statuses(rig: Rig) -> None:
     agent = rig.agent("n1")
     await agent.hello()
     kept = await rig.bound_pod("kept", "n1")

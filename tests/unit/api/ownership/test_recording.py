@@ -59,7 +59,7 @@ async def test_pods_that_differ_only_in_a_key_or_an_empty_value_get_their_own_fi
     assert found[3] - found[2] == {".metadata.labels.y"}
 
 
-async def test_our_components_write_under_the_names_of_kubernetes(site):
+async def test_our_components_write_under_the_manager_names_of_kubernetes(site):
     assert (await owners_of(site, "namespaces", "default", "")).keys() == {"kube-apiserver"}
     made = await site.cluster.create(pod("a", node="n1"))
     report = node_pb2.PodStatusReport(namespace="default", name="a", uid=made.metadata.uid)
@@ -170,7 +170,7 @@ async def test_a_patch_with_resource_version_0_is_unconditional(site):
     assert (await site.ask("PATCH", f"{MAPS}/x", patch, MERGE))[1]["data"] == {"a": "2"}
 
 
-async def test_the_error_for_a_taken_name_tells_that_the_object_is_being_deleted(site):
+async def test_the_error_for_an_existing_name_says_if_the_object_is_being_deleted(site):
     held = {"metadata": {"name": "x", "finalizers": ["example.com/hold"]}}
     await site.ask("POST", MAPS, held)
     assert (await site.ask("POST", MAPS, held))[1]["message"] == 'configmaps "x" already exists'

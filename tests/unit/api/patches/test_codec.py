@@ -33,7 +33,7 @@ def test_ordinary_manifests_are_read_defaulted_and_valid(manifest: dict[str, Any
 
 
 @pytest.mark.parametrize("manifest", MANIFESTS)
-def test_a_message_survives_the_way_through_yaml(manifest: dict[str, Any]) -> None:
+def test_a_message_survives_a_round_trip_through_yaml(manifest: dict[str, Any]) -> None:
     decoded = decode(manifest)
     decoded.kind.default(decoded.message)
     text = dump_yaml(to_dict(decoded.message))
@@ -50,7 +50,7 @@ def full_pod() -> dict[str, Any]:
     return load_manifests((DATA / "full-pod.yaml").read_text())[0]
 
 
-def test_irregular_fields_have_kubernetes_json() -> None:
+def test_irregular_fields_have_the_json_form_of_kubernetes() -> None:
     values = to_dict(from_dict(full_pod()))
     container = values["spec"]["containers"][0]
     assert container["livenessProbe"]["httpGet"]["port"] == "http"
@@ -101,7 +101,7 @@ def test_empty_and_unset_fields_are_left_out_but_explicit_zeros_stay() -> None:
     assert values["spec"] == {"replicas": 0, "paused": False, "template": {"spec": {}}}
 
 
-def test_a_limit_without_a_value_is_none() -> None:
+def test_a_null_limit_is_read_as_zero() -> None:
     read: Pod = from_dict(_pod(containers=[{"name": "a", "resources": {"limits": {"cpu": None, "memory": "64Mi"}}}]))
     assert {name: one.string for name, one in read.spec.containers[0].resources.limits.items()} == {
         "cpu": "0", "memory": "64Mi"
@@ -109,7 +109,7 @@ def test_a_limit_without_a_value_is_none() -> None:
 
 
 @pytest.mark.parametrize("text", ["1e3", "0o17", "1_000", "no", "~", "1.5", "2024-01-01", "<<", "0x1F", "a: b"])
-def test_text_that_looks_like_something_else_is_quoted(text: str) -> None:
+def test_text_that_looks_like_another_type_is_quoted(text: str) -> None:
     written = dump_yaml({"a": text})
     assert load_yaml_documents(written) == [{"a": text}]
     assert yaml.safe_load(written) == {"a": text}
@@ -156,7 +156,7 @@ def _pod(**spec: Any) -> dict[str, Any]:
         ),
     ],
 )
-def test_a_wrong_field_is_named_with_what_is_allowed(manifest: dict[str, Any], said: str) -> None:
+def test_an_invalid_field_is_named_with_the_allowed_values(manifest: dict[str, Any], said: str) -> None:
     with pytest.raises(InvalidError) as caught:
         from_dict(manifest)
     assert said in caught.value.message
@@ -183,7 +183,7 @@ def test_all_faults_are_reported_together_up_to_a_bound() -> None:
         ({"apiVersion": "batch/v1", "kind": "CronJob"}, "kinds served here: Namespace, Node, Pod"),
     ],
 )
-def test_an_unknown_kind_is_named_with_the_nearest(manifest: Any, said: str) -> None:
+def test_an_unknown_kind_is_refused_with_a_suggestion(manifest: Any, said: str) -> None:
     with pytest.raises(ApiError) as caught:
         decode(manifest)
     assert said in caught.value.message
@@ -212,7 +212,7 @@ def test_yaml_scalars_are_read_as_kubernetes_tools_read_them() -> None:
         ("x" * (5 << 20), "the document has 5242880 bytes; at most 4194304"),
     ],
 )
-def test_text_that_is_not_yaml_is_refused_with_its_place(text: str | bytes, said: str) -> None:
+def test_invalid_yaml_is_refused_with_its_position(text: str | bytes, said: str) -> None:
     with pytest.raises(DocumentError) as caught:
         load_yaml_documents(text)
     assert said in caught.value.message
@@ -241,7 +241,7 @@ def test_an_alias_bomb_costs_little() -> None:
         load_yaml_documents("\n".join(lines))
 
 
-def test_values_that_are_shared_like_a_bomb_cost_little() -> None:
+def test_heavily_shared_values_are_cheap_to_read() -> None:
     shared: object = {"k": "v"}
     for _ in range(11):
         shared = [shared] * 10
@@ -249,7 +249,7 @@ def test_values_that_are_shared_like_a_bomb_cost_little() -> None:
         from_dict({"apiVersion": "v1", "kind": "Pod", "spec": {"tolerations": shared}})
 
 
-def test_a_list_of_one_kind_is_its_items() -> None:
+def test_a_list_of_one_kind_is_read_as_its_items() -> None:
     text = "apiVersion: v1\nkind: PodList\nitems: [{metadata: {name: a}}, {apiVersion: v1, kind: Pod}]"
     head = {"apiVersion": "v1", "kind": "Pod"}
     assert load_manifests(text) == [{**head, "metadata": {"name": "a"}}, head]
@@ -264,7 +264,7 @@ def test_documents_that_are_not_mappings_are_refused() -> None:
         load_manifests("kind: List")
 
 
-def test_lists_of_one_kind_and_files_put_together_are_read() -> None:
+def test_typed_lists_and_concatenated_files_are_read() -> None:
     text = """
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBindingList

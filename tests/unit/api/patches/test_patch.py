@@ -75,7 +75,7 @@ async def cluster() -> Cluster:
         ({}, {"a": {"bb": {"ccc": None}}}, {"a": {"bb": {}}}),
     ],
 )
-def test_a_merge_patch_is_rfc_7386s(target: Any, patch: Any, result: Any) -> None:
+def test_a_merge_patch_follows_rfc_7386(target: Any, patch: Any, result: Any) -> None:
     before = copy.deepcopy(target)
     assert merge_patch(target, patch) == result
     assert target == before
@@ -124,7 +124,7 @@ def test_a_json_patch_cannot_nest_values_without_limit() -> None:
         json_patch({"a": 1}, deeper * 3_000)
 
 
-def test_apply_removes_what_the_manifest_says_no_more_and_leaves_the_rest() -> None:
+def test_apply_removes_only_the_fields_that_the_manifest_has_dropped() -> None:
     original = {"data": {"mine": "1", "gone": "1"}, "old": {"a": 1}}
     modified = {"data": {"mine": "2"}}
     live = {"data": {"mine": "1", "gone": "1", "others": "1"}, "old": {"a": 1}, "status": {"x": 1}}
@@ -202,7 +202,7 @@ async def test_ordinary_manifests_apply_unchanged_and_twice(cluster: Cluster, na
             assert response.outcome == expected, manifest["metadata"]["name"]
 
 
-async def test_apply_creates_then_changes_what_the_manifest_says(cluster: Cluster) -> None:
+async def test_apply_creates_an_object_and_then_updates_the_fields_of_the_manifest(cluster: Cluster) -> None:
     manifest = manifests_of("nginx-deployment")[0]
     made = await cluster.apply(manifest)
     assert made.outcome == CREATED
@@ -228,7 +228,7 @@ def config_map_manifest(bytes_count: int, **more: str) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "big"}, "data": data}
 
 
-async def test_a_manifest_too_long_to_be_remembered_applies_and_says_what_that_means(cluster: Cluster) -> None:
+async def test_a_manifest_too_long_for_the_annotation_is_applied_with_a_warning(cluster: Cluster) -> None:
     made = await cluster.apply(config_map_manifest(300_000, other="1"))
     assert made.outcome == CREATED
     assert LAST_APPLIED not in made.object.config_map.metadata.annotations
@@ -251,7 +251,7 @@ async def test_an_object_over_the_size_limit_is_refused_with_its_size_and_the_li
     await cluster.apply(manifest)
 
 
-async def test_what_was_read_can_be_applied_again(cluster: Cluster) -> None:
+async def test_an_object_that_was_read_can_be_applied_again(cluster: Cluster) -> None:
     manifest = manifests_of("nginx-deployment")[0]
     made = await cluster.apply(manifest)
     read = to_dict(made.object.deployment)
@@ -342,7 +342,7 @@ WORKLOADS = ("Deployment", "ReplicaSet", "StatefulSet", "DaemonSet")
 
 
 @pytest.mark.parametrize("kind", WORKLOADS)
-async def test_a_json_patch_may_name_what_was_never_set(cluster: Cluster, kind: str) -> None:
+async def test_a_json_patch_may_refer_to_unset_fields(cluster: Cluster, kind: str) -> None:
     """Regression: such patches were invalid here. Kubernetes always sets `resources: {}` and `securityContext: {}`."""
     await cluster.apply(workload(kind))
     resource, pods = f"{kind.lower()}s", "/spec/template/spec"
@@ -356,7 +356,7 @@ async def test_a_json_patch_may_name_what_was_never_set(cluster: Cluster, kind: 
 
 
 @pytest.mark.parametrize("kind", WORKLOADS)
-async def test_an_answer_that_is_sent_back_changes_nothing(cluster: Cluster, kind: str) -> None:
+async def test_sending_back_an_answer_changes_nothing(cluster: Cluster, kind: str) -> None:
     """If the defaults of an answer were not ignored, the template would differ and start a rollout."""
     await cluster.apply(workload(kind))
     stored = await cluster.get(f"{kind.lower()}s", "web")
@@ -368,7 +368,7 @@ async def test_an_answer_that_is_sent_back_changes_nothing(cluster: Cluster, kin
     assert await cluster.update(again) == stored
 
 
-async def test_a_patch_that_names_a_version_is_guarded_by_it(cluster: Cluster) -> None:
+async def test_a_patch_with_a_resource_version_uses_it_as_a_precondition(cluster: Cluster) -> None:
     made = await cluster.create(config_map("c"))
     version = made.metadata.resourceVersion
     await cluster.patch("configmaps", "c", {"metadata": {"resourceVersion": version}, "data": {"k": "1"}})
@@ -392,7 +392,7 @@ async def test_a_patch_is_validated_like_an_update(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("labels", [{}, {"labels": {}}, {"labels": None}])
-async def test_a_manifest_without_labels_takes_its_own_back_and_no_other(cluster: Cluster, labels: Any) -> None:
+async def test_a_manifest_without_labels_removes_only_its_own_labels(cluster: Cluster, labels: Any) -> None:
     """Regression: a Node lost all its labels, including those of its agent, and thus anti-affinity by hostname
     failed."""
     await cluster.create(node("n1", **{"kubernetes.io/hostname": "n1"}))

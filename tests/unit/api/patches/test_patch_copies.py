@@ -15,7 +15,7 @@ def test_copies_that_double_a_document_are_refused() -> None:
         json_patch({"x": {"k": "v" * 1000}}, copies)
 
 
-def test_a_patch_copies_what_is_there_by_then() -> None:
+def test_a_copy_sees_the_earlier_operations_of_its_patch() -> None:
     before = {"a": {"k": 1}}
     copies = [
         {"op": "copy", "from": "/a", "path": "/b"},

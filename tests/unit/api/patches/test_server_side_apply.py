@@ -42,7 +42,7 @@ def deployment(*, containers=(), **spec):
     return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": spec}
 
 
-def test_what_is_not_there_is_created_and_belongs_to_the_applier():
+def test_a_missing_object_is_created_and_belongs_to_the_applier():
     it = Applied()
     assert it.apply("a", deployment(replicas=3)) == deployment(replicas=3)
     assert it.of("a") == [".spec.replicas"]
@@ -54,7 +54,7 @@ def test_a_field_left_out_is_removed():
     assert it.apply("a", deployment(paused=True)) == deployment(paused=True)
 
 
-def test_a_field_left_out_stays_if_somebody_else_owns_it_too():
+def test_a_field_left_out_stays_if_another_manager_owns_it_too():
     it = Applied()
     it.apply("a", deployment(replicas=3, paused=True))
     it.apply("b", deployment(replicas=3))
@@ -70,7 +70,7 @@ def test_a_field_that_an_update_took_is_not_removed_by_its_first_owner():
     assert it.apply("a", deployment(paused=True))["spec"] == {"replicas": 5, "paused": True}
 
 
-def test_another_value_for_a_field_of_somebody_else_is_a_conflict():
+def test_changing_a_field_of_another_manager_is_a_conflict():
     it = Applied()
     it.apply("kubectl", deployment(replicas=3))
     with pytest.raises(ConflictError) as raised:
@@ -82,7 +82,7 @@ def test_another_value_for_a_field_of_somebody_else_is_a_conflict():
     ]
 
 
-def test_several_conflicts_are_told_by_owner():
+def test_several_conflicts_are_grouped_by_manager():
     it = Applied()
     it.apply("a", deployment(replicas=3, paused=True))
     it.update("z", {**it.live, "spec": {**it.live["spec"], "minReadySeconds": 7}})
@@ -101,7 +101,7 @@ def test_force_takes_the_field_over():
     assert (it.of("a"), it.of("b")) == ([".spec.paused"], [".spec.replicas"])
 
 
-def test_items_of_a_named_list_belong_to_who_applied_them():
+def test_items_of_a_keyed_list_belong_to_their_applier():
     main, helper = {"name": "main", "image": "m"}, {"name": "helper", "image": "h"}
     it = Applied()
     it.apply("a", deployment(containers=[main]))
@@ -112,7 +112,7 @@ def test_items_of_a_named_list_belong_to_who_applied_them():
     assert it.apply("b", deployment()) == deployment(containers=[newer])
 
 
-def test_an_item_left_out_goes_whole_though_an_update_changed_a_field_of_it():
+def test_an_item_left_out_is_removed_even_if_an_update_changed_one_of_its_fields():
     main, helper = {"name": "main", "image": "m"}, {"name": "helper", "image": "h"}
     it = Applied()
     it.apply("a", deployment(containers=[main, helper]))
@@ -121,7 +121,7 @@ def test_an_item_left_out_goes_whole_though_an_update_changed_a_field_of_it():
     assert it.of("z") == []
 
 
-def test_the_order_of_a_list_is_the_appliers():
+def test_the_applier_decides_the_order_of_a_list():
     one, two, others = ({"name": name} for name in ("one", "two", "others"))
     it = Applied(deployment(containers=[one, others, two]))
     new = {"name": "new"}
@@ -130,7 +130,7 @@ def test_the_order_of_a_list_is_the_appliers():
     assert it.apply("a", deployment(containers=[two, new, one])) == deployment(containers=[others, two, new, one])
 
 
-def test_an_empty_mapping_belongs_to_who_applied_it_until_somebody_fills_it():
+def test_an_empty_mapping_belongs_to_its_applier_until_another_manager_fills_it():
     it = Applied()
     it.apply("a", {"metadata": {"name": "web", "labels": {}}, "spec": {"replicas": 1}})
     del it.live["metadata"]["labels"]  # protobuf messages drop empty mappings
@@ -141,7 +141,7 @@ def test_an_empty_mapping_belongs_to_who_applied_it_until_somebody_fills_it():
     assert it.of("a") == [".spec.replicas"]
 
 
-def test_a_whole_mapping_or_list_has_one_owner():
+def test_an_atomic_mapping_or_list_has_one_owner():
     def selecting(**labels):
         return deployment(selector={"matchLabels": labels})
 
@@ -178,7 +178,7 @@ def test_a_configuration_that_does_not_fit_the_schema_has_an_error(config, error
     assert error in found
 
 
-def test_items_of_one_name_that_are_stored_already_are_kept_until_somebody_applies_that_name():
+def test_stored_items_with_duplicate_keys_are_kept_until_that_key_is_applied():
     env = [{"name": "A", "value": "1"}, {"name": "A", "value": "2"}, {"name": "B", "value": "3"}]
     it = Applied(deployment(containers=[{"name": "x", "env": env}]))
     it.apply("a", deployment(containers=[{"name": "x", "image": "i"}]))
@@ -188,7 +188,7 @@ def test_items_of_one_name_that_are_stored_already_are_kept_until_somebody_appli
     assert it.live["spec"]["template"]["spec"]["containers"][0]["env"] == [*once, env[2]]
 
 
-def test_a_mapping_goes_with_the_last_field_that_anybody_owns_in_it():
+def test_a_mapping_is_removed_with_its_last_owned_field():
     it = Applied()
     it.apply("a", deployment(replicas=1, strategy={"type": "RollingUpdate"}))
     it.live["spec"]["strategy"]["rollingUpdate"] = {"maxSurge": 1}  # a default value, which has no owner

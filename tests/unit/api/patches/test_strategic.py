@@ -56,7 +56,7 @@ def test_finalizers_are_a_set() -> None:
         {"containers": [{"name": "b"}, {"name": "a"}], "$setElementOrder/containers": [{"name": "a"}, {"name": "b"}]},
     ],
 )
-def test_what_is_no_strategic_patch_is_refused(patch: object) -> None:
+def test_an_invalid_strategic_patch_is_refused(patch: object) -> None:
     with pytest.raises(ApiError):
         strategic_merge(LIVE, patch, PODS)
 

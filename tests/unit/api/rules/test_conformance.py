@@ -6,7 +6,7 @@ from tests.conformance.fields import field_tables
 from tests.conformance.page import PAGE, page
 
 
-def test_the_page_is_what_the_code_says() -> None:
+def test_the_documented_table_matches_the_code() -> None:
     """After a change of the served fields, run ``python -m tests.conformance.page``."""
     assert PAGE.read_text(encoding="utf-8") == page()
 

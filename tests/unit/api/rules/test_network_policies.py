@@ -30,7 +30,9 @@ def selecting(operator: str) -> dict[str, Any]:
         ({"podSelector": selecting("in")}, "spec.podSelector.matchExpressions[0].operator"),
     ],
 )
-def test_a_wrong_direction_or_selector_is_refused_unless_it_is_stored_already(spec: dict[str, Any], field: str) -> None:
+def test_an_invalid_direction_or_selector_is_refused_unless_it_is_already_stored(
+    spec: dict[str, Any], field: str
+) -> None:
     with pytest.raises(InvalidError, match=re.escape(field)):
         POLICIES.check(policy(**spec))
     POLICIES.check_update(policy(**spec, ingress=[{}]), policy(**spec))

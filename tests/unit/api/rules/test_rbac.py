@@ -47,7 +47,7 @@ def test_without_a_binding_nobody_may_do_anything() -> None:
     assert not policy_of(role("reader", READ_PODS)).why(ALICE, Attributes("get", resource="pods"))
 
 
-def test_a_cluster_role_bound_in_a_namespace_holds_there_alone() -> None:
+def test_a_cluster_role_bound_in_a_namespace_applies_only_there() -> None:
     policy = policy_of(role("reader", READ_PODS), bound("reader", namespace="a"))
     why = policy.why(ALICE, Attributes("get", resource="pods", namespace="a", name="x"))
     assert why == 'RBAC: allowed by RoleBinding "to-reader/a" of ClusterRole "reader" to User "alice"'
@@ -56,7 +56,7 @@ def test_a_cluster_role_bound_in_a_namespace_holds_there_alone() -> None:
     assert not policy.why(UserInfo("bob"), Attributes("get", resource="pods", namespace="a"))
 
 
-def test_a_role_is_of_its_namespace() -> None:
+def test_a_role_applies_only_in_its_namespace() -> None:
     """A ClusterRoleBinding that names a Role must not resolve to the ClusterRole of the same name."""
     everything = role("r", {"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]})
     policy = policy_of(everything, role("r", READ_PODS, namespace="a"), bound("r", namespace="a", kind="Role"))
@@ -112,7 +112,7 @@ def test_an_aggregated_role_has_the_rules_of_those_it_selects() -> None:
     assert not policy.why(ALICE, Attributes("delete", resource="pods"))
 
 
-def test_what_cannot_be_read_grants_nothing() -> None:
+def test_malformed_rules_and_subjects_grant_nothing() -> None:
     odd: list[Any] = [None, 5, [], {"verbs": "get"}, {"verbs": [7], "apiGroups": [""], "resources": ["pods"]}]
     assert not any(rule.allows(Attributes("get", resource="pods")) for rule in parse_rules(odd))
     assert parse_rules({"verbs": ["*"]}) == ()
@@ -124,14 +124,14 @@ def test_what_cannot_be_read_grants_nothing() -> None:
     )
 
 
-def test_who_has_everything_may_do_all_at_once() -> None:
+def test_a_user_with_every_permission_is_recognized_by_a_single_check() -> None:
     policy = policy_of(*DEFAULTS, OPEN_BINDING)
     assert policy.may_everything(UserInfo("x", ("quarterdeck:users",)))
     assert policy.why(UserInfo("x", ("quarterdeck:users",)), Attributes("get", url="/metrics"))
     assert not policy.may_everything(UserInfo("system:serviceaccount:a:robot", ("system:authenticated",)))
 
 
-def test_the_default_roles_have_what_kubernetes_says_of_them() -> None:
+def test_the_default_roles_have_the_permissions_that_kubernetes_documents() -> None:
     def may(name: str, verb: str, resource: str, group: str = "", part: str = "") -> bool:
         policy = policy_of(*DEFAULTS, bound(name, namespace="a"))
         return bool(policy.why(ALICE, Attributes(verb, group, resource, part, "a")))
@@ -150,7 +150,7 @@ def test_the_default_roles_have_what_kubernetes_says_of_them() -> None:
     assert not may("admin", "update", "namespaces")
 
 
-def test_nobody_grants_what_they_do_not_have() -> None:
+def test_a_user_cannot_grant_permissions_that_they_lack() -> None:
     policy = policy_of(role("r", READ_PODS, {"verbs": ["get"], "nonResourceURLs": ["/a/*"]}), bound("r"))
 
     def lacking(**rule: Any) -> list[dict[str, Any]]:
@@ -180,7 +180,7 @@ def test_a_role_too_long_to_compare_is_refused_at_once() -> None:
         policy_of().lacking(ALICE, "", parse_rules([{"verbs": many, "apiGroups": many, "resources": many}]))
 
 
-def test_an_aggregated_role_is_put_together_once_for_all_its_bindings() -> None:
+def test_an_aggregated_role_is_computed_once_for_all_its_bindings() -> None:
     """Regression: a thousand bindings to ``admin`` blocked the event loop for two seconds, and the leader lost its
     term."""
     selector = {"clusterRoleSelectors": [{"matchLabels": {"to": "all"}}]}
@@ -191,7 +191,7 @@ def test_an_aggregated_role_is_put_together_once_for_all_its_bindings() -> None:
 
 
 @pytest.mark.parametrize("kind", ["RoleBinding", "ClusterRoleBinding"])
-async def test_a_binding_keeps_its_role(kind: str) -> None:
+async def test_the_role_of_a_binding_is_immutable(kind: str) -> None:
     """Otherwise a caller who may only change the subjects of a binding could give them another role."""
     cluster = await Cluster().start()
     ref = {"apiGroup": GROUP, "kind": "ClusterRole", "name": "view"}

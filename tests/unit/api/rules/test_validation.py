@@ -230,7 +230,9 @@ WRONG = [
 
 
 @pytest.mark.parametrize(("manifest", "field", "said"), WRONG, ids=[f"{m['kind']}-{f}" for m, f, _ in WRONG])
-def test_what_breaks_a_rule_is_refused_by_field(manifest: dict[str, Any], field: str, said: str) -> None:
+def test_an_invalid_object_is_refused_with_the_name_of_the_field(
+    manifest: dict[str, Any], field: str, said: str
+) -> None:
     decoded = decode(manifest)
     decoded.kind.default(decoded.message)
     with pytest.raises(InvalidError) as caught:
@@ -257,7 +259,7 @@ def test_what_breaks_a_rule_is_refused_by_field(manifest: dict[str, Any], field:
         meta(labels={"example.com/a": ""}, annotations={"Example.com/A": "anything at all"}),
     ],
 )
-def test_what_kubernetes_allows_is_allowed(manifest: dict[str, Any]) -> None:
+def test_objects_that_kubernetes_accepts_are_accepted(manifest: dict[str, Any]) -> None:
     decoded = decode(manifest)
     decoded.kind.default(decoded.message)
     decoded.kind.check(decoded.message)
@@ -280,7 +282,7 @@ def update(kind: str, old: dict[str, Any], new: dict[str, Any]) -> None:
     ],
     ids=lambda change: next(iter(change)),
 )
-def test_what_may_change_of_a_pod_may(change: dict[str, Any]) -> None:
+def test_mutable_fields_of_a_pod_may_change(change: dict[str, Any]) -> None:
     update("Pod", container(imagePullPolicy="Never"), pod(**_never(change)))
 
 
@@ -298,7 +300,7 @@ def _never(change: dict[str, Any]) -> dict[str, Any]:
         ({"nodeSelector": {"a": "b"}}, "spec.nodeSelector"),
     ],
 )
-def test_what_may_not_change_of_a_pod_is_named(change: dict[str, Any], changed: str) -> None:
+def test_a_change_to_an_immutable_field_of_a_pod_is_refused_by_name(change: dict[str, Any], changed: str) -> None:
     with pytest.raises(InvalidError, match=f"changed: {changed}"):
         update("Pod", pod(), pod(**change))
 
@@ -312,7 +314,7 @@ def test_a_service_stored_with_a_loopback_address_keeps_it_and_gets_no_other() -
         update("Service", stored, service(externalIPs=["127.0.0.1", "127.0.0.2"]))
 
 
-def test_a_toleration_cannot_be_taken_away() -> None:
+def test_a_toleration_cannot_be_removed() -> None:
     with pytest.raises(InvalidError, match="existing toleration can not be modified"):
         update("Pod", pod(tolerations=[{"key": "a", "operator": "Exists"}]), pod())
 
@@ -333,7 +335,7 @@ def test_an_immutable_config_map_stays_as_it_is() -> None:
             update("ConfigMap", old, new)
 
 
-def test_an_endpoint_slices_family_stays() -> None:
+def test_the_address_type_of_an_endpoint_slice_is_immutable() -> None:
     with pytest.raises(InvalidError, match=r"addressType: .*field is immutable"):
         update("EndpointSlice", endpoints(), endpoints(addressType="FQDN"))
 
@@ -347,7 +349,7 @@ def test_an_endpoint_slices_family_stays() -> None:
         ({"replicas": -1}, "status.replicas"),
     ],
 )
-async def test_no_more_pods_are_available_than_ready(kind: str, status: dict[str, int], field: str) -> None:
+async def test_available_replicas_cannot_exceed_ready_replicas(kind: str, status: dict[str, int], field: str) -> None:
     cluster = await Cluster().start()
     stored = (await cluster.apply({**deployment(), "kind": kind, "metadata": {"name": "x"}})).object
     resource = f"{kind.lower()}s"

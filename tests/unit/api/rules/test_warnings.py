@@ -40,7 +40,7 @@ PODS = {"spec": {"containers": [CONTAINER], "restartPolicy": "Never"}}
     ],
     ids=["pod", "template"],
 )
-async def test_the_writer_is_warned(manifest: dict[str, Any], path: str, warnings: list[str]) -> None:
+async def test_a_questionable_object_gets_a_warning(manifest: dict[str, Any], path: str, warnings: list[str]) -> None:
     cluster = await Cluster().start()
     answer = await cluster.apply({**manifest, "metadata": {"name": "x"}})
     assert list(answer.warnings) == [warning.replace("{}", path) for warning in warnings]

@@ -63,7 +63,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("key", GOLDEN)
-def test_what_kubernetes_encrypted_is_read(key: str, folder: Path) -> None:
+def test_values_that_kubernetes_encrypted_are_decrypted(key: str, folder: Path) -> None:
     opened = encryption(folder, *KUBERNETES).open(key.encode(), base64.b64decode(GOLDEN[key]))
     kind = ServedKinds().of_resource(key.split("/")[2])
     if kind.is_typed:
@@ -76,7 +76,7 @@ def test_what_kubernetes_encrypted_is_read(key: str, folder: Path) -> None:
 
 @given(value=st.binary(max_size=100), damage=st.data())
 @pytest.mark.parametrize("name", ["aesgcm", "aescbc", "secretbox"])
-def test_a_value_comes_back_as_it_was_and_a_damaged_one_never_raises_another_error(
+def test_a_value_round_trips_and_damage_raises_only_the_expected_error(
     name: str, value: bytes, damage: st.DataObject, folder: Path
 ) -> None:
     ours = encryption(folder, rule("secrets", provider(name, key1=KEY)))
@@ -99,7 +99,7 @@ def test_a_value_moved_to_another_key_is_not_read(folder: Path) -> None:
         ours.open(PLACE + b"b", ours.seal(PLACE, b"x"))
 
 
-def test_the_first_key_writes_and_all_read(folder: Path) -> None:
+def test_the_first_key_encrypts_and_all_keys_decrypt(folder: Path) -> None:
     before = encryption(folder, rule("secrets", provider("aescbc", old=OTHER))).seal(PLACE, b"x")
     now = encryption(folder, rule("secrets", provider("aesgcm", new=KEY), provider("aescbc", old=OTHER), IDENTITY))
     assert now.seal(PLACE, b"x").startswith(b"k8s:enc:aesgcm:v1:new:")
@@ -162,7 +162,7 @@ def test_resources_are_named_as_in_kubernetes(resources: str, encrypted: str, fo
         ("resources: 3\n", "line 3: resources: Invalid value: must be a list"),
     ],
 )
-def test_a_wrong_file_is_refused_with_line_and_reason(text: str, said: str, tmp_path: Path) -> None:
+def test_an_invalid_file_is_refused_with_line_and_reason(text: str, said: str, tmp_path: Path) -> None:
     file = tmp_path / "e.yaml"
     head = "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\n" if "kind: Pod" not in text else ""
     file.write_text(head + text)
@@ -170,7 +170,7 @@ def test_a_wrong_file_is_refused_with_line_and_reason(text: str, said: str, tmp_
         Encryption.read(file)
 
 
-def test_a_secret_of_the_file_is_never_repeated(tmp_path: Path) -> None:
+def test_an_error_never_quotes_a_secret_of_the_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
         encryption(tmp_path, rule("secrets", provider("aesgcm", key1="hush!")))
     assert "must be base64" in str(caught.value)
@@ -182,7 +182,7 @@ def test_a_secret_of_the_file_is_never_repeated(tmp_path: Path) -> None:
         assert "hush" not in str(caught.value)
 
 
-def test_no_half_of_a_file_makes_another_key(tmp_path: Path) -> None:
+def test_a_truncated_file_never_yields_a_different_key(tmp_path: Path) -> None:
     """32 bytes in base64 that are cut after two thirds are a valid key of 24 bytes."""
     whole = (
         "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\nresources:\n- resources: [secrets]\n"
@@ -219,7 +219,7 @@ async def stored(cluster: Cluster, key: bytes) -> bytes:
 SECRET = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "a"}, "data": {"p": "b3Blbg=="}}
 
 
-async def test_objects_are_written_listed_watched_and_changed_as_ever(folder: Path) -> None:
+async def test_encrypted_objects_can_be_written_listed_watched_and_changed(folder: Path) -> None:
     cluster = await Cluster().start()
     restarted(cluster, encryption(folder, rule("*.*", provider("aesgcm", key1=KEY), IDENTITY)))
     start = str(cluster.kv.revision)
@@ -235,7 +235,7 @@ async def test_objects_are_written_listed_watched_and_changed_as_ever(folder: Pa
     assert seen == ["1", "2"]
 
 
-async def test_every_watch_is_told_of_an_encrypted_object(folder: Path) -> None:
+async def test_every_watch_gets_an_encrypted_object(folder: Path) -> None:
     """All watches share one event of the store, so the first watch must not decrypt that event in place."""
     cluster = await Cluster().start()
     restarted(cluster, encryption(folder, rule("configmaps", provider("aesgcm", key1=KEY))))
@@ -247,7 +247,7 @@ async def test_every_watch_is_told_of_an_encrypted_object(folder: Path) -> None:
     assert seen == ["1", "1"]
 
 
-async def test_others_run_while_a_long_list_is_opened(folder: Path) -> None:
+async def test_other_tasks_run_while_a_long_list_is_decrypted(folder: Path) -> None:
     cluster = await Cluster().start()
     store = EncryptedStore(cluster.kv, encryption(folder, rule("secrets", provider("aesgcm", key1=KEY))))
     for number in range(8):
@@ -274,7 +274,7 @@ async def test_replacing_an_object_by_itself_writes_it_with_the_new_key(folder: 
 
 
 @pytest.mark.parametrize("configured", [True, False])
-async def test_a_value_that_no_key_opens_fails_for_itself_alone(configured: bool, folder: Path) -> None:
+async def test_a_value_that_no_key_decrypts_does_not_affect_other_values(configured: bool, folder: Path) -> None:
     cluster = await Cluster().start()
     lost = encryption(folder, rule("secrets", provider("aesgcm", lost=OTHER)))
     await cluster.put_raw(PLACE, lost.seal(PLACE, b"x"))
@@ -290,7 +290,7 @@ async def test_a_value_that_no_key_opens_fails_for_itself_alone(configured: bool
 
 
 @pytest.mark.parametrize("configured", [True, False])
-async def test_a_replica_without_the_key_of_a_pod_does_not_take_it_for_deleted(configured: bool, folder: Path) -> None:
+async def test_a_replica_without_the_key_of_a_pod_does_not_treat_it_as_deleted(configured: bool, folder: Path) -> None:
     """Otherwise the replica's agents would end the pod, and its controllers would create another one."""
     cluster = Cluster()
     with_key = Cluster(join=cluster, name="r2", seed=2)
@@ -311,7 +311,7 @@ async def test_a_replica_without_the_key_of_a_pod_does_not_take_it_for_deleted(c
     assert await cluster.names("pods") == []
 
 
-async def test_a_value_that_was_not_opened_is_not_written_in_place_of_itself(folder: Path) -> None:
+async def test_the_placeholder_of_an_undecrypted_value_cannot_be_written_back(folder: Path) -> None:
     """A client that copies values from one key to another would lose the value."""
     cluster = await Cluster().start()
     await cluster.put_raw(PLACE, encryption(folder, rule("secrets", provider("aesgcm", lost=OTHER))).seal(PLACE, b"x"))

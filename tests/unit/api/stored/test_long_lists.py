@@ -18,7 +18,7 @@ def finalizers(begin: int, end: int) -> list[str]:
     return [f"example.com/{number}" for number in range(begin, end)]
 
 
-async def test_an_update_of_many_finalizers() -> None:
+async def test_an_update_of_many_finalizers_is_fast() -> None:
     """Regression: one object with thirty thousand finalizers blocked a replica for minutes, and then the next replica
     that got the request."""
     cluster = await Cluster().start()
@@ -31,7 +31,7 @@ async def test_an_update_of_many_finalizers() -> None:
 
 
 @pytest.mark.parametrize("field", ["tolerations", "schedulingGates"])
-async def test_an_update_of_a_pod_with_many_items(field: str) -> None:
+async def test_an_update_of_a_pod_with_many_items_is_fast(field: str) -> None:
     cluster = await Cluster().start()
     made = pod("long")
     for number in range(3_000):
@@ -46,21 +46,21 @@ async def test_an_update_of_a_pod_with_many_items(field: str) -> None:
 
 
 @pytest.mark.parametrize("directive", ["finalizers", "$deleteFromPrimitiveList/finalizers"])
-def test_a_strategic_merge_of_many_texts(directive: str) -> None:
+def test_a_strategic_merge_of_many_strings_is_fast(directive: str) -> None:
     live = {"metadata": {"finalizers": finalizers(0, 12_000)}}
     with within(1):
         merged = strategic_merge(live, {"metadata": {directive: finalizers(11_999, 24_000)}}, MAP)
     assert len(merged["metadata"]["finalizers"]) == (24_000 if directive == "finalizers" else 11_999)
 
 
-def test_a_strategic_merge_that_retains_many_keys() -> None:
+def test_a_strategic_merge_that_retains_many_keys_is_fast() -> None:
     names = [f"k{number}" for number in range(12_000)]
     with within(0.5):
         merged = strategic_merge({"data": dict.fromkeys(names, "v")}, {"data": {"$retainKeys": names[::-1]}}, MAP)
     assert len(merged["data"]) == 12_000
 
 
-def test_an_apply_of_many_texts() -> None:
+def test_an_apply_of_many_strings_is_fast() -> None:
     def having(*texts: Any) -> dict[str, Any]:
         return {"metadata": {"finalizers": list(texts)}}
 
@@ -70,7 +70,7 @@ def test_an_apply_of_many_texts() -> None:
     assert merged == having(*mine[1:], *others)
 
 
-def test_items_that_are_no_texts_are_compared_too() -> None:
+def test_items_that_are_not_strings_are_compared_too() -> None:
     live = {"metadata": {"finalizers": ["a", {"b": 1}, [2]]}}
     merged = strategic_merge(live, {"metadata": {"finalizers": [{"b": 1}, {"b": 2}]}}, MAP)
     assert merged["metadata"]["finalizers"] == ["a", {"b": 1}, {"b": 2}, [2]]

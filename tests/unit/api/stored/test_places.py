@@ -6,7 +6,7 @@ from controlplane.api.kinds import BUILT_IN
 from controlplane.api.stored import storage
 
 
-def test_no_kind_is_stored_among_the_objects_of_another() -> None:
+def test_no_kind_is_stored_under_the_prefix_of_another() -> None:
     """Otherwise a list of the other kind would read these objects, and a delete by name could treat them as damaged
     values."""
     places = {kind.kind: storage.prefix_of(kind) for kind in BUILT_IN}

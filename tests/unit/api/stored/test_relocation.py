@@ -133,7 +133,7 @@ async def watched(cluster: Cluster, resource: str, **request: Any) -> AsyncItera
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_everything_moves_to_kubernetes_places() -> None:
+async def test_all_objects_move_to_the_keys_of_kubernetes() -> None:
     cluster = await filled()
     assert await keys(cluster) == OLD_KEYS
     assert await everything(cluster) == ALL
@@ -171,7 +171,7 @@ async def test_a_watch_of_a_namespace_sees_its_own_services_only() -> None:
     assert lines == ["MODIFIED web", "ADDED new", "DELETED web"]
 
 
-async def test_a_watch_goes_on_at_one_place_when_all_have_moved(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_watch_continues_on_the_new_prefix_when_all_objects_have_moved(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controlplane.api.stored.watching._WIDE_EVENTS", 5)
     cluster = await filled()
     async with watched(cluster, "nodes") as lines:
@@ -188,7 +188,7 @@ async def test_a_watch_goes_on_at_one_place_when_all_have_moved(monkeypatch: pyt
     assert lines == [*(f"MODIFIED {name}" for name in NODES), "ADDED n4"]
 
 
-async def test_lists_in_pages_go_over_both_places_at_one_revision() -> None:
+async def test_paged_lists_cover_both_prefixes_at_one_revision() -> None:
     cluster = await filled()
     first = await cluster.api.list(api_pb2.ListRequest(resource="nodes", limit=1))
     await relocate(cluster)
@@ -200,7 +200,7 @@ async def test_lists_in_pages_go_over_both_places_at_one_revision() -> None:
     assert names == NODES
 
 
-async def test_a_page_whose_revision_is_compacted_is_refused_as_of_any_kind() -> None:
+async def test_a_page_at_a_compacted_revision_is_refused_as_for_other_kinds() -> None:
     cluster = await filled()
     first = await cluster.api.list(api_pb2.ListRequest(resource="nodes", limit=1))
     await relocate(cluster)
@@ -209,7 +209,7 @@ async def test_a_page_whose_revision_is_compacted_is_refused_as_of_any_kind() ->
         await cluster.api.list(api_pb2.ListRequest(resource="nodes", limit=1, continue_token=first.continue_token))
 
 
-async def test_an_object_is_created_once_wherever_the_other_is() -> None:
+async def test_a_name_is_unique_across_the_old_and_the_new_prefix() -> None:
     cluster = await filled()
     with pytest.raises(AlreadyExistsError):
         await cluster.create(node("n1"))
@@ -250,7 +250,7 @@ class Dying:
 
 
 @pytest.mark.parametrize("applied", [False, True])
-async def test_a_move_that_ends_anywhere_is_finished_by_the_next_leader(
+async def test_a_move_interrupted_at_any_step_is_finished_by_the_next_leader(
     monkeypatch: pytest.MonkeyPatch, applied: bool
 ) -> None:
     monkeypatch.setattr(relocation, "_OBJECTS_AT_ONCE", 2)
@@ -331,7 +331,7 @@ async def test_a_new_cluster_moves_without_a_snapshot() -> None:
     assert await keys(cluster) == ["services/specs/default/kubernetes"]
 
 
-async def test_where_restarts_go_unseen_all_must_have_answered_for_a_while() -> None:
+async def test_the_move_waits_for_a_settling_time_if_restarts_cannot_be_detected() -> None:
     cluster = await filled()
     work = Relocation(cluster.kv, cluster.raft, cluster.clock, settling_s=3.0)
     task = asyncio.create_task(work.run(await begin_term(cluster)))
@@ -344,7 +344,7 @@ async def test_where_restarts_go_unseen_all_must_have_answered_for_a_while() -> 
     task.cancel()
 
 
-async def test_what_comes_to_an_old_place_afterwards_is_moved_or_left_and_never_shown_twice() -> None:
+async def test_a_later_write_to_an_old_key_is_moved_or_left_but_never_listed_twice() -> None:
     """``etcdctl make-mirror`` from an old cluster writes such keys, for instance."""
     cluster = await filled()
     (n1,) = (await cluster.kv.range(etcd.RangeRequest(key=b"/registry/nodes/n1"))).kvs
@@ -372,7 +372,7 @@ async def test_what_comes_to_an_old_place_afterwards_is_moved_or_left_and_never_
     assert "nodes/n1" in await keys(cluster)
 
 
-async def test_what_cannot_be_moved_holds_up_no_other() -> None:
+async def test_an_object_that_cannot_be_moved_does_not_block_others() -> None:
     cluster = await filled()
     odd = {b"/registry/nodes/\xff": b"x", b"/registry/nodes/n1/more": b"x"}
     odd[b"/registry/nodes/large"] = bytes(OBJECT_BYTES_MAX + 1)
@@ -387,7 +387,7 @@ async def test_what_cannot_be_moved_holds_up_no_other() -> None:
     assert "minions/junk" not in await keys(cluster)
 
 
-async def test_encrypted_objects_are_encrypted_anew_and_wait_for_their_keys(tmp_path: Path) -> None:
+async def test_encrypted_objects_are_encrypted_again_and_wait_for_their_keys(tmp_path: Path) -> None:
     """Encryption binds a value to its etcd key."""
     cluster = await filled()
     nodes = rule("nodes", provider("aesgcm", k=KEY))
@@ -412,7 +412,7 @@ async def test_encrypted_objects_are_encrypted_anew_and_wait_for_their_keys(tmp_
 @given(
     st.lists(st.tuples(st.sampled_from(["create", "update", "delete", "move"]), st.sampled_from("abc")), max_size=12)
 )
-def test_a_watch_tells_every_change_as_what_it_is(steps: list[tuple[str, str]]) -> None:
+def test_a_watch_reports_the_right_event_type_for_every_change_during_the_move(steps: list[tuple[str, str]]) -> None:
     async def play() -> None:
         cluster = await Cluster().start()
         old, expected = set[str](), []
@@ -445,7 +445,7 @@ def test_a_watch_tells_every_change_as_what_it_is(steps: list[tuple[str, str]]) 
     asyncio.run(play())
 
 
-async def test_the_end_of_the_move_is_told_apart_from_a_restored_beginning() -> None:
+async def test_a_restore_to_a_state_before_the_move_is_detected() -> None:
     """A restore can bring back a state from before the move, so a replica must not rely on having seen the end of the
     move."""
     cluster = await filled()
@@ -486,14 +486,14 @@ async def restored() -> tuple[Cluster, KVStore]:
     return cluster, cast(KVStore, lagging)
 
 
-async def test_a_replica_that_has_not_seen_a_restore_creates_nothing_in_place_of_what_it_brought() -> None:
+async def test_a_replica_that_missed_a_restore_cannot_overwrite_a_restored_object() -> None:
     _, kv = await restored()
     store, kind = ObjectStore(kv), kind_of_resource("nodes")
     key, layout = await store.new_key(kind, "", "n1", serializable=True)
     assert isinstance(await store.commit({key: 0}, [put_op(key, b"x")], unless_changed=layout), Stale)
 
 
-async def test_a_replica_that_has_not_seen_a_restore_misses_no_deletion_after_it() -> None:
+async def test_a_replica_that_missed_a_restore_sees_every_deletion_after_it() -> None:
     cluster, kv = await restored()
     since = str(cluster.kv.revision)
     await cluster.delete("nodes", "n1")

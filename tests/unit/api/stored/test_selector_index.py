@@ -90,7 +90,7 @@ async def test_the_index_agrees_with_a_list_of_all_pods_after_any_changes(seed: 
 
 
 @pytest.mark.parametrize("resource", ["configmaps", "services", "serviceaccounts"])
-async def test_a_list_by_label_reads_nothing_else_once_the_index_pays(resource: str, monkeypatch) -> None:
+async def test_a_list_by_label_reads_only_matching_objects_once_the_index_is_built(resource: str, monkeypatch) -> None:
     monkeypatch.setattr(selector_index, "_OBJECTS_MIN", 10)
     cluster = await Cluster().start()
     kind = cluster.api.served_kinds.of_resource(resource)

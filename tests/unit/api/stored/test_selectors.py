@@ -27,6 +27,6 @@ def test_a_label_is_compared_as_a_number(selector: str, value: str, matches: boo
 
 
 @pytest.mark.parametrize("selector", ["x>", "x>a", "x>1>2", ">1", "x>=1"])
-def test_a_comparison_with_no_number_is_refused(selector: str) -> None:
+def test_a_comparison_without_a_number_is_refused(selector: str) -> None:
     with pytest.raises(ApiError, match="unable to parse label selector"):
         parse_label_selector(selector)

@@ -25,7 +25,7 @@ def test_keys_are_where_kubernetes_keeps_objects() -> None:
     assert storage.name_in_key(kind_of_resource("nodes"), b"/registry/nodes/n") == ("", "n")
 
 
-def test_the_envelope_is_kubernetes_own() -> None:
+def test_the_envelope_is_that_of_kubernetes() -> None:
     made = pod("a")
     made.metadata.resourceVersion = "7"
     value, raw = storage.encode(PODS, made)

@@ -20,14 +20,14 @@ def secret(name: str, **data: str) -> bytes:
     return json.dumps({"apiVersion": "v1", "kind": "Secret", "metadata": meta, "data": data}).encode()
 
 
-async def test_half_a_surrogate_in_one_object_hides_no_others(cluster: Cluster) -> None:
+async def test_a_lone_surrogate_in_one_object_does_not_hide_other_objects(cluster: Cluster) -> None:
     """Regression: ``etcdctl put`` can store such text, and then no Secret could be listed and no role could be read."""
     await cluster.put_raw(b"/registry/secrets/default/odd", secret("odd", k="\ud800"))
     await cluster.put_raw(b"/registry/secrets/default/even", secret("even", k="v"))
     assert await cluster.names("secrets") == ["even"]
 
 
-async def test_a_list_of_large_objects_lets_others_run(cluster: Cluster) -> None:
+async def test_a_list_of_large_objects_yields_to_other_tasks(cluster: Cluster) -> None:
     """Helm keeps its releases in Secrets of some hundred kilobytes. Regression: listing a page of them took longer than
     an election timeout."""
     for number in range(20):

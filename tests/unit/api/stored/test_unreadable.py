@@ -46,7 +46,9 @@ async def cluster() -> Cluster:
 
 
 @pytest.mark.parametrize("value", VALUES.values(), ids=VALUES)
-async def test_a_list_passes_over_it(cluster: Cluster, value: bytes, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_list_skips_an_unreadable_value(
+    cluster: Cluster, value: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
     """Regression: ``get -A`` failed as a whole while one key had the value ``hello``."""
     _log_unreadable.cache_clear()
     for name in ("a", "z"):
@@ -62,7 +64,7 @@ async def test_a_list_passes_over_it(cluster: Cluster, value: bytes, caplog: pyt
     assert len([r for r in caplog.records if "event=unreadable_value" in r.getMessage()]) == 1
 
 
-async def test_a_key_that_is_no_text_does_not_end_a_page(cluster: Cluster) -> None:
+async def test_a_key_that_is_not_text_does_not_end_a_page(cluster: Cluster) -> None:
     """Regression: a page that ended at such a key could not name the start of the next page."""
     await cluster.put_raw(b"/registry/configmaps/default/\xff", b"hello")
     await cluster.create(config_map("b", namespace="kube-system"))
@@ -73,7 +75,7 @@ async def test_a_key_that_is_no_text_does_not_end_a_page(cluster: Cluster) -> No
 
 @pytest.mark.parametrize("selector", ["", "!x"])
 @pytest.mark.parametrize("value", VALUES.values(), ids=VALUES)
-async def test_a_watch_sees_it_as_no_object(cluster: Cluster, value: bytes, selector: str) -> None:
+async def test_a_watch_treats_an_unreadable_value_as_absent(cluster: Cluster, value: bytes, selector: str) -> None:
     """Regression: a watch ended at such an event, and at every attempt to resume there, so caches were stale for
     ever."""
     start = str(cluster.kv.revision)
@@ -88,7 +90,7 @@ async def test_a_watch_sees_it_as_no_object(cluster: Cluster, value: bytes, sele
         assert await events.take(4) == ["ADDED odd", "DELETED odd", "ADDED odd", "DELETED odd"]
 
 
-async def test_get_says_what_is_wrong_and_delete_removes_it(cluster: Cluster) -> None:
+async def test_get_reports_an_unreadable_value_and_delete_removes_it(cluster: Cluster) -> None:
     revision = await cluster.put_raw(ODD, b"hello")
     with pytest.raises(UnreadableError, match=r"stored at /registry/configmaps/default/odd is no ConfigMap.*delete"):
         await cluster.get("configmaps", "odd")
@@ -103,7 +105,7 @@ async def test_get_says_what_is_wrong_and_delete_removes_it(cluster: Cluster) ->
         await cluster.get("configmaps", "odd")
 
 
-async def test_other_pods_are_bound_beside_it(cluster: Cluster) -> None:
+async def test_an_unreadable_pod_does_not_prevent_binding_other_pods(cluster: Cluster) -> None:
     """Regression: one such pod made the whole request of the scheduler fail."""
     await cluster.create(pod("a"))
     await cluster.put_raw(b"/registry/pods/default/odd", b"hello")
@@ -112,7 +114,7 @@ async def test_other_pods_are_bound_beside_it(cluster: Cluster) -> None:
     assert [(r.bound, r.reason) for r in results] == [(False, "NotFound"), (True, "")]
 
 
-async def test_a_nodes_session_lives_on_and_is_right_again_when_the_value_is() -> None:
+async def test_a_node_session_survives_an_unreadable_pod_and_recovers_when_it_is_repaired() -> None:
     """Regression: new pods stayed Pending and deleted pods stayed Terminating until every process was restarted."""
     async with running() as rig:
         agent = rig.agent("n1")
@@ -147,7 +149,7 @@ async def test_a_node_whose_object_is_overwritten_registers_again() -> None:
         assert not agent.task.done()
 
 
-async def test_a_node_gets_its_range_though_a_claim_is_nonsense() -> None:
+async def test_a_node_gets_its_range_even_if_another_claim_is_unreadable() -> None:
     async with running() as rig:
         await rig.replicas[0].kv.put(etcd.PutRequest(key=b"/quarterdeck/podcidrs/127.128.1.0/24", value=b"\xff"))
         await rig.replicas[0].kv.put(etcd.PutRequest(key=b"/quarterdeck/podcidrs/\xff", value=b"n1"))
@@ -179,7 +181,7 @@ async def test_text_that_is_not_utf_8_is_refused_by_name(cluster: Cluster, chang
         await cluster.api.create(api_pb2.CreateRequest(object=api_pb2.Object(pod=odd)), client)
 
 
-async def test_stored_text_that_is_not_utf_8_is_kept_where_the_api_once_let_it_in(cluster: Cluster) -> None:
+async def test_stored_invalid_utf_8_is_kept_only_in_fields_where_the_api_once_accepted_it(cluster: Cluster) -> None:
     for name, change in (("env", {"env": "caf3"}), ("label", {"label": "caf3"}), ("uid", {"uid": "caf3"})):
         odd = pod(name, labels={"a": change.get("label", "")})
         odd.metadata.uid = change.get("uid", "u")

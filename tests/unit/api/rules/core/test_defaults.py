@@ -44,7 +44,7 @@ async def test_requests_are_filled_from_limits_in_pods() -> None:
 FAILED = [("node.kubernetes.io/not-ready", 300), ("node.kubernetes.io/unreachable", 0)]
 
 
-async def test_a_new_pod_says_what_kubelets_ask_for() -> None:
+async def test_a_new_pod_gets_the_defaults_that_kubelets_need() -> None:
     cluster = await Cluster().start()
     spec = (await cluster.create(pod("a"))).spec
     assert (spec.enableServiceLinks, spec.priority, spec.preemptionPolicy) == (True, 0, "PreemptLowerPriority")
@@ -52,7 +52,7 @@ async def test_a_new_pod_says_what_kubelets_ask_for() -> None:
     assert {(t.operator, t.effect) for t in spec.tolerations} == {("Exists", "NoExecute")}
 
 
-async def test_a_pod_that_tolerates_failed_nodes_stays_as_long_as_it_says() -> None:
+async def test_a_pod_keeps_its_own_toleration_for_failed_nodes() -> None:
     cluster = await Cluster().start()
     everywhere, patient = pod("a"), pod("b")
     everywhere.spec.tolerations.add(operator="Exists")
@@ -70,7 +70,7 @@ async def test_an_update_gets_the_default_tolerations_and_the_priority_again() -
     assert (await cluster.update(made)).spec == stored.spec
 
 
-async def test_a_pod_of_an_earlier_release_can_be_sent_back_as_it_is_answered() -> None:
+async def test_a_pod_of_an_earlier_release_can_be_read_and_written_back_unchanged() -> None:
     """The stored spec has fewer defaults than the answer, and a pod's spec may not change."""
     cluster = await Cluster().start()
     stored = await cluster.create(pod("a"))
@@ -94,7 +94,7 @@ async def test_a_pod_of_an_earlier_release_can_be_sent_back_as_it_is_answered() 
         ({}, {}, {}, "BestEffort"),
     ],
 )
-async def test_a_pod_as_a_whole_has_requests_and_a_class(
+async def test_pod_level_resources_get_default_requests_and_set_the_qos_class(
     limits: dict[str, str], own: dict[str, str], requests: dict[str, str], quality: str
 ) -> None:
     cluster = await Cluster().start()
@@ -113,7 +113,7 @@ async def test_a_pod_as_a_whole_has_requests_and_a_class(
 
 
 @pytest.mark.parametrize("stored_port", [0, 80])
-async def test_the_ports_of_a_pod_on_its_nodes_network_are_the_nodes(stored_port: int) -> None:
+async def test_container_ports_become_host_ports_on_the_host_network(stored_port: int) -> None:
     """Earlier releases did not store the host ports. Both forms can be applied again."""
     cluster = await Cluster().start()
     made = pod("a")
@@ -174,7 +174,7 @@ async def stored_by_an_earlier_release(cluster: Cluster, resource: str) -> Any:
 
 
 @pytest.mark.parametrize(("kind", "resource"), [("Deployment", "deployments"), ("ReplicaSet", "replicasets")])
-async def test_a_request_that_an_earlier_release_filled_in_goes_when_its_limit_changes(
+async def test_a_request_defaulted_by_an_earlier_release_is_removed_when_its_limit_changes(
     kind: str, resource: str
 ) -> None:
     cluster = await Cluster().start()
@@ -185,7 +185,7 @@ async def test_a_request_that_an_earlier_release_filled_in_goes_when_its_limit_c
         assert await resources(cluster, resource) == ({"memory": "1Gi"}, {"cpu": cpu, "memory": "1Gi"})
 
 
-async def test_a_request_that_an_earlier_release_filled_in_stays_when_the_manifest_is_put_again() -> None:
+async def test_a_request_defaulted_by_an_earlier_release_stays_when_the_manifest_is_put_again() -> None:
     """Without this request the template would differ, and all pods would be replaced."""
     cluster = await Cluster().start()
     await cluster.apply(workload("Deployment", limits={"cpu": "500m"}))
@@ -202,7 +202,7 @@ async def test_the_same_manifest_again_changes_nothing() -> None:
     assert again.object.deployment.metadata.resourceVersion == first.object.deployment.metadata.resourceVersion
 
 
-async def test_a_request_that_was_written_stays_whatever_its_limit_does() -> None:
+async def test_an_explicit_request_stays_when_its_limit_changes() -> None:
     cluster = await Cluster().start()
     await cluster.apply(workload("Deployment", limits={"cpu": "500m"}, requests={"cpu": "500m"}))
     await cluster.apply(workload("Deployment", limits={"cpu": "1"}, requests={"cpu": "500m"}))
@@ -211,7 +211,7 @@ async def test_a_request_that_was_written_stays_whatever_its_limit_does() -> Non
         await cluster.apply(workload("Deployment", limits={"cpu": "200m"}, requests={"cpu": "500m"}))
 
 
-async def test_a_limit_that_is_taken_away_takes_the_request_it_had_filled_in() -> None:
+async def test_removing_a_limit_also_removes_the_request_defaulted_from_it() -> None:
     cluster = await Cluster().start()
     await cluster.apply(workload("Deployment", limits={"cpu": "500m"}))
     await stored_by_an_earlier_release(cluster, "deployments")

@@ -53,7 +53,7 @@ def test_the_credentials_of_volumes_count_as_secrets_of_the_pod() -> None:
     assert set(names_in(made, "secrets")) - {""} == {"chap", "driver", "share", "plain"}
 
 
-async def test_an_owner_reference_switches_no_rule_off(cluster: Cluster) -> None:
+async def test_an_owner_reference_disables_no_rule(cluster: Cluster) -> None:
     made = manifest(hostname="Not_A_Label", securityContext={"runAsUser": -1})
     made.metadata.ownerReferences.add(apiVersion="apps/v1", kind="ReplicaSet", name="r", uid="1", controller=True)
     assert await refused_fields(cluster.create(made)) == {"spec.hostname", "spec.securityContext.runAsUser"}
