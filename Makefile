@@ -16,7 +16,7 @@ NATIVE ?= $(if $(CI),off,auto)
 SEEDS ?= 200
 VENV := .venv
 BIN := $(VENV)/bin
-# The packages with compiled modules (deploy/native.py): local clusters run them, and whoever has this in PYTHONPATH.
+# The packages with compiled modules (tools/native.py): local clusters run them, and whoever has this in PYTHONPATH.
 COMPILED := $(VENV)/native
 # Only what was said, in the environment or after make: the rest is that of the cluster that is there.
 said = $(if $(filter file,$(origin $(1))),,$(2))
@@ -28,7 +28,7 @@ ADDED_LINKS = $(shell grep -qs '"hosts": "loopback"' $(CLUSTER_FILE) && ! grep -
 CHAOS_UP = $(LOCAL_UP) $(if $(filter file,$(origin HOSTS)),$(addprefix --hosts ,$(if $(wildcard $(CLUSTER_FILE)),$(ADDED_LINKS),$(NEW_LINKS))))
 # The locks are whole: --no-deps, or pip, asked for a package with an extra, looks past its pin at what is newest.
 PIP = $(BIN)/python -m pip --disable-pip-version-check --quiet
-SOURCES := controlplane node chaos quarterdeck tests deploy
+SOURCES := controlplane node chaos quarterdeck tests tools deploy
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -59,7 +59,7 @@ $(VENV)/.dev: requirements/dev.txt $(VENV)/.runtime
 setup: $(VENV)/.runtime ## Make .venv with the locked dependencies
 setup-dev: $(VENV)/.dev ## The same, with the tools for tests and checks
 native: $(VENV)/.runtime ## Compile what every write passes, if these sources are not yet (needs a C compiler)
-	@$(BIN)/python deploy/native.py
+	@$(BIN)/python tools/native.py
 
 ifeq ($(NATIVE),on)
 cluster demo chaos soak scale dr-drill: native
@@ -73,7 +73,7 @@ cluster status down clean demo chaos soak scale: export QD_RUN_BY_MAKE := 1
 cluster: setup ## Start a local cluster, run examples/web.yaml on it, leave it running
 	@$(BIN)/qd local up $(LOCAL_UP) $(call said,RUNTIME,--runtime $(RUNTIME)) --apply examples/$(if $(filter cri,$(RUNTIME)),images.yaml,web.yaml)
 ifeq ($(NATIVE),auto)
-	@$(BIN)/python deploy/native.py --beside $(or $(QD_FOLDER),.quarterdeck)
+	@$(BIN)/python tools/native.py --beside $(or $(QD_FOLDER),.quarterdeck)
 endif
 
 status: setup ## Show replicas, nodes and pods of the running cluster
@@ -152,22 +152,22 @@ conformance: setup-dev ## Kubernetes' published behaviours, on a cluster with co
 	@$(BIN)/python -m tests.conformance $(call said,RUNTIME,--runtime $(RUNTIME)) $(ONLY)
 
 kubernetes: setup ## Serve the API of another Kubernetes release, and list what is new: make kubernetes VERSION=1.38
-	@$(BIN)/python deploy/kubernetes_schemas.py $(VERSION)
+	@$(BIN)/python tools/kubernetes_schemas.py $(VERSION)
 
 transcripts: setup-dev ## Every sub-command of etcdctl, and the Python clients, against us; writes reports/transcripts.md
 	@$(BIN)/python -m tests.clients.transcripts --port-base $(PORT_BASE)
 
 bench: setup-dev ## What make cluster runs beside a real etcd on this machine, over an hour; writes docs/reference/benchmarks.md
 ifneq ($(QD_NATIVE),off)
-	@$(BIN)/python deploy/native.py --if-possible
+	@$(BIN)/python tools/native.py --if-possible
 endif
-	@$(BIN)/python -m chaos.bench --out docs/reference/benchmarks.md $(BENCH)
+	@$(BIN)/python -m tools.bench --out docs/reference/benchmarks.md $(BENCH)
 
 scale: setup ## Grow a cluster of NODES simulated nodes and PODS pods, kill its leader, with a verdict
-	@$(BIN)/python -m chaos.bench.scale $(call said,NODES,--nodes $(NODES)) $(if $(PODS),--pods $(PODS)) $(call said,PORT_BASE,--port-base $(PORT_BASE)) $(SCALE)
+	@$(BIN)/python -m tools.bench.scale $(call said,NODES,--nodes $(NODES)) $(if $(PODS),--pods $(PODS)) $(call said,PORT_BASE,--port-base $(PORT_BASE)) $(SCALE)
 
 dr-drill: setup-dev ## Lose everything on purpose and bring it back, beside a real etcd; a few minutes
-	@$(BIN)/python -m chaos.drill $(DRILL)
+	@$(BIN)/python -m tools.drill $(DRILL)
 
 picture: setup-dev ## Make docs/console.png and docs/report.png anew: a cluster whose leader is killed (needs chromium-driver)
 	@$(BIN)/python -m tests.e2e.console docs
@@ -214,18 +214,18 @@ dist: setup ## Build dist/: the source archive, the wheel for any machine, and a
 	@rm -rf dist
 	@QD_NATIVE=off $(BIN)/python -m hatchling build
 ifneq ($(QD_NATIVE),off)
-	@$(BIN)/python deploy/native.py --if-possible
+	@$(BIN)/python tools/native.py --if-possible
 	@QD_NATIVE=on $(BIN)/python -m hatchling build --target wheel
 endif
 
 image: setup ## Build dist/quarterdeck-VERSION-image.tar, a container image; needs apt, but no root and no Docker
-	@$(BIN)/python -m deploy.image
+	@$(BIN)/python -m tools.image
 
 lowest: setup ## Try the wheel on the oldest libraries that pyproject.toml allows
-	@$(BIN)/python deploy/pythons.py --lowest
+	@$(BIN)/python tools/pythons.py --lowest
 
 pythons: setup ## Try the wheel on Python 3.11 to 3.14, as far as they are here or micromamba brings them
-	@$(BIN)/python deploy/pythons.py
+	@$(BIN)/python tools/pythons.py
 
 lock: setup-dev ## Resolve requirements/*.txt anew (needs the uv command)
 	@uv pip compile pyproject.toml --group build --universal --python-version 3.11 --generate-hashes -q -o requirements/runtime.txt

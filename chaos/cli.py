@@ -39,6 +39,7 @@ from chaos.workload.load import Rates
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.cli.bring_up import bring_up
+from controlplane.cli.candidates import SuggestedText
 from controlplane.cli.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.cli.examples import ExampleFile
 from controlplane.cli.options import output_option
@@ -50,6 +51,8 @@ from controlplane.local.spec import HOSTS, STORES
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 
 __all__ = ["chaos", "reached", "running"]
+
+_EXPERIMENT = SuggestedText(lambda _: experiments.names(), files=True)
 
 _EXAMPLE: Final = Path("examples/web.yaml")
 _DEMO: Final = ("leader-kill", "node-kill", "scaling", "noisy-program", "disaster")
@@ -228,7 +231,7 @@ def _of_the_set(only: Sequence[str]) -> list[Experiment]:
 
 
 @chaos.command()
-@click.argument("names", nargs=-1, metavar="NAME|FILE...")
+@click.argument("names", nargs=-1, metavar="NAME|FILE...", type=_EXPERIMENT)
 @click.option("--all", "every", is_flag=True, help="Run every experiment that this cluster supports.")
 @_agents
 @click.option(
@@ -326,7 +329,7 @@ async def list_experiments(context: click.Context, faults: bool, agents: str, ou
 
 
 @chaos.command()
-@click.argument("name", metavar="NAME|FILE")
+@click.argument("name", metavar="NAME|FILE", type=_EXPERIMENT)
 @coroutine
 async def describe(name: str) -> None:
     """Show the steps of an experiment, and how it is judged."""
@@ -334,7 +337,7 @@ async def describe(name: str) -> None:
 
 
 @chaos.command("dry-run")
-@click.argument("names", nargs=-1, required=True, metavar="NAME|FILE...")
+@click.argument("names", nargs=-1, required=True, metavar="NAME|FILE...", type=_EXPERIMENT)
 @_agents
 @_seed
 @click.pass_context

@@ -1,0 +1,15 @@
+"""The node agent, which runs the pods of one machine. Start reading at ``agent``, which creates and connects all parts.
+
+* ``link``: the session with the control plane
+* ``kubelet``: the life of pods and containers
+* ``rules``: decisions about pods that the kubelet and the runtimes share
+* ``runtime``, ``images``: containers and their images
+* ``storage``, ``backup``: volumes and their backups
+* ``network``, ``dns``, ``proxy``, ``policy``, ``ingress``: addresses, names, Services, NetworkPolicies and Ingresses.
+  ``agent_network`` connects them.
+* ``serving``: the agent's own port, for logs, commands and metrics
+
+``edge``, ``kubelet_network`` and ``cleanup`` are small programs of their own.
+"""
+
+import controlplane  # noqa: F401 - makes the old names of moved modules importable

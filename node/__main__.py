@@ -21,9 +21,9 @@ from controlplane.network.kernel import CNI_FOLDER
 from controlplane.transport.tls import TlsFiles
 from node.agent import Agent
 from node.config import PROXY_MODES, RUNTIMES, AgentConfig, parse_capacity, parse_labels, parse_taint
-from node.pressure import parse_soft_thresholds, parse_thresholds
+from node.rules.pressure import parse_soft_thresholds, parse_thresholds
+from node.rules.shutdown import parse_periods
 from node.runtime import procs
-from node.shutdown import parse_periods
 
 log = logging.getLogger("quarterdeck.agent")
 

@@ -36,35 +36,35 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, Goodbye, Hello,
 from controlplane.transport.tls import Reloader
 from node import metrics
 from node.agent_network import AgentNetwork
-from node.api_variables import ApiVariables
 from node.backup.jobs import VolumeJobs
 from node.backup.pause import PatientProber, PausedContainers
 from node.config import AgentConfig
-from node.container_config import ContainerConfigs
-from node.eviction import Evictions
-from node.host_ports import HostPorts
-from node.image_server import ImageServer
+from node.dns.pod_names import PodNames
 from node.images.peers import PeersOfCluster
 from node.images.store import ImageStore
+from node.kubelet.api_variables import ApiVariables
+from node.kubelet.container_config import ContainerConfigs
+from node.kubelet.eviction import Evictions
+from node.kubelet.pod_scope import WorkerDeps
+from node.kubelet.pods import NodePods
+from node.kubelet.service_links import ServiceLinks
+from node.kubelet.usage import UsageMeter
 from node.layout import Layout
-from node.memory_volumes import can_mount_memory
-from node.node_object import node_object, resources_of, why_not_ready
-from node.persistent_volumes import PersistentVolumes
-from node.pod_certificates import PodCertificates
-from node.pod_names import PodNames
-from node.pod_scope import WorkerDeps
-from node.pod_sources import ApiSources
-from node.podips import PodIPs, RuntimeIPs
-from node.pods import NodePods
+from node.link.node_object import node_object, resources_of, why_not_ready
+from node.link.session import AgentSession
+from node.network.host_ports import HostPorts
+from node.network.podips import PodIPs, RuntimeIPs
+from node.rules.static_pods import StaticPods, mirror_of
 from node.runtime.base import Runtime
 from node.runtime.cri.runtime import CriRuntime
 from node.runtime.process import ProcessRuntime
 from node.runtime_start import standing_by
-from node.server import AgentServer
-from node.service_links import ServiceLinks
-from node.session import AgentSession
-from node.static_pods import StaticPods, mirror_of
-from node.usage import UsageMeter
+from node.serving.image_server import ImageServer
+from node.serving.server import AgentServer
+from node.storage.memory_volumes import can_mount_memory
+from node.storage.persistent_volumes import PersistentVolumes
+from node.storage.pod_certificates import PodCertificates
+from node.storage.pod_sources import ApiSources
 
 __all__ = ["Agent"]
 

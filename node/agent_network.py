@@ -22,21 +22,21 @@ from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkErr
 from controlplane.network.plan import policy_table, proxy_table
 from controlplane.network.stand_in import ProxyStandIn
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
-from node.cluster_names import ClusterNames
 from node.config import AgentConfig
-from node.dns_server import PORT, DnsServer, address_for
+from node.dns.cluster_names import ClusterNames
+from node.dns.dns_server import PORT, DnsServer, address_for
+from node.dns.pod_names import host_resolver
 from node.ingress.process import IngressProcess, server_argv
 from node.layout import Layout
-from node.pod_names import host_resolver
-from node.pod_routes import make_local, pod_network_of
-from node.podips import PodIPs
+from node.network.pod_routes import make_local, pod_network_of
+from node.network.podips import PodIPs
 from node.policy.enforcer import PolicyEnforcer, limitation
 from node.proxy import nftables
 from node.proxy.follower import ServiceProxy
 from node.proxy.table import ZONE_LABEL, ProxyLocation
 from node.proxy.userspace import UserspaceProxy
+from node.rules.static_pods import is_static
 from node.runtime.routed_networks import Routing
-from node.static_pods import is_static
 
 __all__ = ["AgentNetwork"]
 

@@ -14,7 +14,7 @@ from controlplane.kube.names import check_label_key, check_label_value, check_na
 from controlplane.kube.quantity import to_nano
 from controlplane.network.kernel import CNI_FOLDER
 from controlplane.transport.tls import TlsFiles
-from node.pressure import Threshold
+from node.rules.pressure import Threshold
 from node.runtime.cri.client import has_socket_form
 
 __all__ = ["PROXY_MODES", "RUNTIMES", "AgentConfig", "TaintConfig", "parse_capacity", "parse_labels", "parse_taint"]
@@ -73,10 +73,10 @@ class AgentConfig:
         discover: also use replicas that other replicas announce, not only ``endpoints``.
         shutdown_grace_s: the longest grace period of a pod when the agent stops its pods.
         shutdown_periods: grace periods by the lowest priority that they apply to. With them, pods end in the order of
-            their priority; see ``node.shutdown``.
+            their priority; see ``node.rules.shutdown``.
         manifests: a directory of manifests of static pods; None: there are none.
         eviction: pods are evicted when the machine's available resources are below these thresholds. There are none by
-            default; see ``node.eviction``.
+            default; see ``node.kubelet.eviction``.
         eviction_pod_grace_s_max: the longest grace period of a pod that is evicted for a soft threshold; below 0: the
             pod's own grace period.
         eviction_transition_s: the node's condition stays true for this long after its threshold was last met.

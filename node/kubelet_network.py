@@ -43,9 +43,9 @@ from controlplane.network.kernel import CNI_FOLDER, STATE_FOLDER, MachineNetwork
 from controlplane.network.plan import dns_address
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.transport.tls import Reloader, TlsFiles
-from node.cluster_names import ClusterNames
-from node.dns_server import PORT, DnsServer
-from node.pod_names import host_resolver
+from node.dns.cluster_names import ClusterNames
+from node.dns.dns_server import PORT, DnsServer
+from node.dns.pod_names import host_resolver
 from node.policy.enforcer import PolicyEnforcer, limitation
 from node.proxy import nftables
 from node.proxy.table import ProxyLocation

@@ -14,8 +14,8 @@ from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.pb.quarterdeck.v1.node_pb2 import Goodbye
+from node.link.session import AgentSession
 from node.runtime.base import Runtime
-from node.session import AgentSession
 
 __all__ = ["standing_by"]
 

@@ -9,9 +9,9 @@ from typing import Final
 
 from controlplane.base.low_ports import on_host
 from controlplane.local.cluster import LocalCluster
-from node import dns_message
-from node.cluster_names import DOMAIN
-from node.dns_server import PORT, address_for
+from node.dns import dns_message
+from node.dns.cluster_names import DOMAIN
+from node.dns.dns_server import PORT, address_for
 
 __all__ = ["ANSWER_BYTES_MAX", "has_address", "query", "server_of", "socket_on"]
 

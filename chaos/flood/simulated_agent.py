@@ -1,7 +1,7 @@
 """A node agent that only sends heartbeats and reports its pods as ready at once.
 
-A real :class:`node.session.AgentSession` costs too much processor time for thousands of them. Unlike a real agent, a
-simulated one leaves a replica only if the session breaks, and not if the replica is slow.
+A real :class:`node.link.session.AgentSession` costs too much processor time for thousands of them. Unlike a real agent,
+a simulated one leaves a replica only if the session breaks, and not if the replica is slow.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Final
 from chaos.flood.h2client import connect
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, Heartbeat, Hello, PodStatusReport, ReplicaMessage
-from node.outbox import StatusOutbox
+from node.link.outbox import StatusOutbox
 
 __all__ = ["CAPACITY", "SimulatedAgent", "hold_session"]
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from chaos.report.markup import element
+from controlplane.base.markup import element
 
 __all__ = ["AxisScale", "Chart", "Point"]
 

@@ -24,8 +24,8 @@ from chaos.judge.targets import measured, measured_of_each, word_of
 from chaos.judge.verdict import Report, TrialReport
 from chaos.report import plots
 from chaos.report.logs import LogExcerpt, logged
-from chaos.report.markup import document, element
 from chaos.report.text import lost_writes, name_of, pods_restarted, repeats
+from controlplane.base.markup import document, element
 
 __all__ = ["numbers", "page"]
 

@@ -60,7 +60,7 @@ class Port(Protocol):
 
 class PacedTransport:
     """An accepted connection. Its protocol is created after the handshake. It has the methods of asyncio.Transport
-    but does not inherit from it, so that it can be compiled (``deploy/native.py``).
+    but does not inherit from it, so that it can be compiled (``tools/native.py``).
 
     Attributes:
         context: the TLS context, or None without TLS. The port may change it when it sees the first bytes.

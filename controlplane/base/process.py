@@ -119,7 +119,7 @@ def version() -> str:
 
 def compiled() -> bool:
     """Return whether this process runs the compiled version of the modules that can be compiled
-    (``deploy/native.py``).
+    (``tools/native.py``).
     """
     from controlplane.base import encoding  # one of the compiled modules; not every process needs it
 

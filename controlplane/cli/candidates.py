@@ -18,7 +18,7 @@ from controlplane.cli.common import CliSettings
 from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node
 
-__all__ = ["add_completion", "namespaces", "object_names"]
+__all__ = ["SuggestedText", "add_completion", "namespaces", "object_names"]
 
 _WAIT_S = 2.0
 _NAMES_MAX = 500
@@ -77,12 +77,6 @@ def _processes(context: click.Context) -> Iterable[str]:
     return _quickly(ask())
 
 
-def _experiments(_: click.Context) -> Iterable[str]:
-    from chaos.experiment.file import names
-
-    return names()
-
-
 def _quickly(work: Coroutine[Any, Any, list[str]]) -> list[str]:
     async def ask() -> list[str]:
         async with asyncio.timeout(_WAIT_S):
@@ -96,7 +90,6 @@ def _quickly(work: Coroutine[Any, Any, list[str]]) -> list[str]:
 
 #: The suggestions for an argument, by its name in the help text. None suggests files.
 _OFFERS: dict[str, _Finder | None] = {
-    "NAME|FILE": _experiments,
     "NAME|ID": _replicas,
     "REPLICA": _replicas,
     "NODE": _nodes,
@@ -114,13 +107,15 @@ def add_completion(command: click.Command) -> None:
         if isinstance(param, click.Argument) and param.type is click.STRING:
             called = (param.metavar or param.name or "").upper().strip("[].")
             if called in _OFFERS:
-                param.type = _Offer(_OFFERS[called], files=_OFFERS[called] is None or "FILE" in called)
+                param.type = SuggestedText(_OFFERS[called], files=_OFFERS[called] is None)
     if isinstance(command, click.Group):
         for inner in command.commands.values():
             add_completion(inner)
 
 
-class _Offer(click.ParamType[str]):
+class SuggestedText(click.ParamType[str]):
+    """The type of an argument that accepts any text, and for which the shell suggests names, files or both."""
+
     name = "text"
 
     def __init__(self, finder: _Finder | None, *, files: bool) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final
 
 import click
@@ -14,8 +15,9 @@ from rich.text import Text
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.text import printable
 from controlplane.cli.common import CliSettings
-from controlplane.cli.console import opened
+from controlplane.cli.live_view import live_view, local_cluster_at
 from controlplane.cli.tables import table
+from controlplane.console.machine import state_of
 
 __all__ = ["follow", "line", "screen"]
 
@@ -43,7 +45,8 @@ async def follow(settings: CliSettings) -> None:
                 display.update(Text(screen(live.sections())), refresh=True)
                 await clock.sleep(_PERIOD_S)
 
-    async with opened(settings) as (live, _):
+    local = local_cluster_at(settings, settings.resolve_endpoints())
+    async with live_view(settings, None if local is None else partial(state_of, local.root)) as live:
         with live.watched():
             await run_until_first(live.run(), show())
 

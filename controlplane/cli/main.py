@@ -43,7 +43,7 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "drain": ("controlplane.cli.nodes", "drain", "Cordon a node and evict its pods"),
     "images": ("controlplane.cli.images", "images", "List, pull and remove images of this machine's nodes"),
     "status": ("controlplane.cli.status", "status", "Show replicas, nodes and pods of the cluster"),
-    "console": ("controlplane.cli.console", "console", "Show the cluster live in a browser"),
+    "console": ("chaos.console", "console", "Show the cluster live in a browser"),
     "failpoints": ("controlplane.cli.failpoints", "failpoints", "List the failpoints that tests can arm"),
     "recover": (
         "controlplane.cli.recover",

@@ -7,7 +7,7 @@ when one fails. All requests use the credentials of the user who started the con
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
@@ -16,7 +16,6 @@ from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient
 from controlplane.console.history import WINDOW_S, ConsoleHistory
-from controlplane.console.machine import FolderCluster
 from controlplane.console.objects import ReadableObjects
 from controlplane.console.problems import WorkloadProblems, problems_view
 from controlplane.console.replicas import ReplicaMonitor
@@ -63,7 +62,8 @@ class LiveSections:
     """The sections of the page, by name, as JSON values.
 
     Args:
-        machine: the local cluster, or None if the cluster is not local.
+        machine: returns the state of the local cluster, with the keys of ``machine.state_of``. None if the cluster is
+            not local.
 
     Attributes:
         lookers: the number of visible pages.
@@ -75,7 +75,7 @@ class LiveSections:
         replicas: ReplicaMonitor,
         history: ConsoleHistory,
         *,
-        machine: FolderCluster | None,
+        machine: Callable[[], dict[str, Any]] | None,
         namespace: str,
         clock: Clock,
         rand: Rand,
@@ -138,7 +138,7 @@ class LiveSections:
             if not self._history.look(now_s, self._clock.wall_ms() / 1000):
                 before = {}
             if self._machine is not None:
-                self._processes = self._machine.view()
+                self._processes = self._machine()
                 for name, state in self._processes["processes"].items():
                     if before.get(name, state) != state:
                         self._history.mark(now_s, f"{name} {_BECAME[state]}")

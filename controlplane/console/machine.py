@@ -19,7 +19,7 @@ from controlplane.local.cluster import LocalCluster
 from controlplane.local.facts import facts_of
 from controlplane.local.unhealed import broken, refuse_broken
 
-__all__ = ["ChaosRunView", "FolderCluster", "LinkSwitch"]
+__all__ = ["ChaosRunView", "FolderCluster", "LinkSwitch", "state_of"]
 
 #: A process with wrong settings or a port in use ends within this time.
 _START_LOOK_S: Final = 0.3
@@ -58,6 +58,13 @@ class ChaosRunView(Protocol):
         ...
 
 
+def state_of(root: Path) -> dict[str, Any]:
+    """Return the state of a local cluster. ``processes`` maps names to runs, frozen or stopped, and ``broken``
+    describes each fault that chaos has caused."""
+    facts = facts_of(LocalCluster.open(root))
+    return {"processes": facts.processes, "broken": facts.faults}
+
+
 class FolderCluster:
     """The local cluster in a folder. Actions run one at a time in a separate thread, because stopping a process or
     renewing a certificate takes a moment."""
@@ -71,16 +78,15 @@ class FolderCluster:
         self._uncuttable = cuts.missing()
 
     def view(self) -> dict[str, Any]:
-        """The state of the cluster. ``processes`` maps names to runs, frozen or stopped. ``broken`` describes each
-        fault that chaos has caused. ``links`` has the links that are cut (``cut``) and the reason if links cannot be
-        cut (``missing``). ``run`` is the chaos run."""
-        facts = facts_of(self._open())
+        """Return :func:`state_of` with two more keys. ``links`` has the links that are cut (``cut``) and the reason if
+        links cannot be cut (``missing``). ``run`` is the chaos run."""
+        state = state_of(self._root)
         try:
             cut = [[one, other] for one, other, _ in self._cuts.now()]
         except ConfigError:  # the list of faults cannot be read, which the facts say
             cut = []
         links = {"missing": self._uncuttable, "cut": cut}
-        return {"processes": facts.processes, "broken": facts.faults, "links": links, "run": self._run.view()}
+        return {**state, "links": links, "run": self._run.view()}
 
     async def kill(self, name: str) -> str:
         """Kill a process without warning. If it is a node, its pods are killed too, as when a machine fails. Returns a

@@ -1,0 +1,13 @@
+"""The controllers, which make the cluster match what users have declared. Start reading at ``base``, then at
+``workloads.replicaset``.
+
+``bundle`` lists the controllers that a manager runs, and ``manager`` runs them while the process may write. A module
+``X`` does the I/O of a controller, and ``X_decide`` makes its decisions with pure functions.
+
+* ``workloads``: Deployments, StatefulSets, DaemonSets, Jobs and their autoscalers
+* ``network``: the endpoints and addresses of Services
+* ``storage``, ``backups``: claims and volumes, and their backups
+* ``nodes``: the health of nodes, and what happens to the pods of a dead one
+* ``access``: service accounts, roles and certificates
+* ``cluster``: what concerns objects of all kinds, such as garbage collection and quotas
+"""

@@ -2,29 +2,29 @@
 
 from __future__ import annotations
 
-from controlplane.controllers.attribute_classes import AttributesClassProtection
-from controlplane.controllers.cleanup import CertificateRequestSweeper, EventSweeper, PodSweeper
-from controlplane.controllers.clusterroles import ClusterRoleAggregation
-from controlplane.controllers.cronjob import CronJobController
-from controlplane.controllers.custom_resources import CustomResourceCleanup
-from controlplane.controllers.daemonset import DaemonSetController
-from controlplane.controllers.deployment import DeploymentController
-from controlplane.controllers.disruption import DisruptionController
-from controlplane.controllers.endpoints import EndpointsController
-from controlplane.controllers.endpointslice import EndpointSliceController
-from controlplane.controllers.endpointslice_mirroring import EndpointSliceMirroring
-from controlplane.controllers.ephemeral_volumes import EphemeralVolumes
-from controlplane.controllers.gc import GarbageCollector
-from controlplane.controllers.job import JobController
+from controlplane.controllers.access.clusterroles import ClusterRoleAggregation
+from controlplane.controllers.access.serviceaccounts import DefaultServiceAccounts, TokenSecretController
+from controlplane.controllers.cluster.cleanup import CertificateRequestSweeper, EventSweeper, PodSweeper
+from controlplane.controllers.cluster.custom_resources import CustomResourceCleanup
+from controlplane.controllers.cluster.gc import GarbageCollector
+from controlplane.controllers.cluster.namespace import NamespaceController
+from controlplane.controllers.cluster.resourcequota import ResourceQuotaController
+from controlplane.controllers.cluster.storage_migration import StorageMigrator
 from controlplane.controllers.manager import ControllerFactory
-from controlplane.controllers.namespace import NamespaceController
-from controlplane.controllers.replicaset import ReplicaSetController
-from controlplane.controllers.replication_controller import ReplicationControllers
-from controlplane.controllers.resourcequota import ResourceQuotaController
-from controlplane.controllers.serviceaccounts import DefaultServiceAccounts, TokenSecretController
-from controlplane.controllers.statefulset import StatefulSetController
-from controlplane.controllers.storage_migration import StorageMigrator
-from controlplane.controllers.tainteviction import TaintEviction
+from controlplane.controllers.network.endpoints import EndpointsController
+from controlplane.controllers.network.endpointslice import EndpointSliceController
+from controlplane.controllers.network.endpointslice_mirroring import EndpointSliceMirroring
+from controlplane.controllers.nodes.tainteviction import TaintEviction
+from controlplane.controllers.storage.attribute_classes import AttributesClassProtection
+from controlplane.controllers.storage.ephemeral_volumes import EphemeralVolumes
+from controlplane.controllers.workloads.cronjob import CronJobController
+from controlplane.controllers.workloads.daemonset import DaemonSetController
+from controlplane.controllers.workloads.deployment import DeploymentController
+from controlplane.controllers.workloads.disruption import DisruptionController
+from controlplane.controllers.workloads.job import JobController
+from controlplane.controllers.workloads.replicaset import ReplicaSetController
+from controlplane.controllers.workloads.replication_controller import ReplicationControllers
+from controlplane.controllers.workloads.statefulset import StatefulSetController
 
 __all__ = ["all_controllers"]
 

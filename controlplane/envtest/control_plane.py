@@ -22,7 +22,7 @@ from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logg
 from controlplane.base.rand import SystemRand
 from controlplane.base.signals import on_signals
 from controlplane.config import ReplicaConfig
-from controlplane.controllers.custom_resources import CustomResourceCleanup
+from controlplane.controllers.cluster.custom_resources import CustomResourceCleanup
 from controlplane.controllers.manager import ControllerManager
 from controlplane.envtest.first_objects import create_first_objects
 from controlplane.envtest.flags import ServerFlags, read_flags

@@ -2,7 +2,7 @@
 
 The API stores every field of Kubernetes, because a kubelet can run the pod. The scheduler, the DaemonSet controller and
 the node groups use this module to keep such a pod away from our agents. An agent uses it to refuse the pod, because the
-pod would not behave as its author expects. Fields that a pod can do without are in ``node.ignored_fields``.
+pod would not behave as its author expects. Fields that a pod can do without are in ``node.kubelet.ignored_fields``.
 
 Each function returns the first unsupported field, in words that can follow "does not support", or an empty string.
 """

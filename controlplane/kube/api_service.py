@@ -1,8 +1,8 @@
 """The Service ``kubernetes`` in the namespace ``default``. It provides one address for all replicas, and every agent
 serves that address.
 
-The leader maintains the Service (``controllers.api_service``). Pods get its address in their environment, and kubectl
-shows it.
+The leader maintains the Service (``controllers.network.api_service``). Pods get its address in their environment, and
+kubectl shows it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The compiled copy of the packages, which ``make native`` creates in the virtual environment (``deploy/native.py``).
+"""The compiled copy of the packages, which ``make native`` creates in the virtual environment (``tools/native.py``).
 
 Replicas and agents that this program starts use the copy if it was compiled from exactly the current sources. After a
 change of any file they run the sources again. ``QD_NATIVE=off`` disables the copy. A wheel for one platform includes

@@ -21,15 +21,15 @@ from controlplane.client.fenced import FencedClient
 from controlplane.client.typed import TypedClient
 from controlplane.cloud.leader import CloudOfLeader
 from controlplane.cloud.provider import load_provider
+from controlplane.controllers.access.root_certificates import RootCertificates
 from controlplane.controllers.backups.controller import BackupController
 from controlplane.controllers.bundle import all_controllers
-from controlplane.controllers.load_balancer import NodeLoadBalancer
+from controlplane.controllers.cluster.state_metrics import ObjectMetrics
 from controlplane.controllers.manager import ControllerManager
-from controlplane.controllers.podautoscaler import PodAutoscaler, Usage
-from controlplane.controllers.podautoscaler_metrics import ReadExtension
-from controlplane.controllers.root_certificates import RootCertificates
-from controlplane.controllers.state_metrics import ObjectMetrics
-from controlplane.controllers.volumes import NodeCalls, VolumeController
+from controlplane.controllers.network.load_balancer import NodeLoadBalancer
+from controlplane.controllers.storage.volumes import NodeCalls, VolumeController
+from controlplane.controllers.workloads.podautoscaler import PodAutoscaler, Usage
+from controlplane.controllers.workloads.podautoscaler_metrics import ReadExtension
 from controlplane.manager.leases import CONTROLLERS, SCHEDULER, work_while_held
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.scheduler.scheduler import Scheduler

@@ -17,7 +17,7 @@ from typing import Final
 from controlplane.api.replica_group import ReplicaGroup
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.options import split_address
-from controlplane.controllers.api_service import ApiReplica
+from controlplane.controllers.network.api_service import ApiReplica
 
 __all__ = ["ApiReplicas", "service_ports"]
 

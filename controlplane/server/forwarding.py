@@ -13,13 +13,13 @@ from controlplane.api.server import ApiServer
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
 from controlplane.client.caches import Caches
-from controlplane.controllers.aggregation import (
+from controlplane.controllers.access.certificate_approver import CertificateApprover
+from controlplane.controllers.cluster.aggregation import (
     API_SERVICE,
     ApiServiceAvailability,
     ExtensionAuthentication,
     LocalApiServices,
 )
-from controlplane.controllers.certificate_approver import CertificateApprover
 from controlplane.controllers.manager import ControllerFactory
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.rest import discovery, usage

@@ -27,17 +27,17 @@ from controlplane.base.pki import Authority
 from controlplane.base.rand import Rand
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.interface import ApiClient
-from controlplane.controllers.agent_status import AgentStatus
-from controlplane.controllers.api_service import ApiServiceController
-from controlplane.controllers.certificate_signer import CertificateSigner
-from controlplane.controllers.flow_schemas import FlowSchemas
+from controlplane.controllers.access.certificate_signer import CertificateSigner
+from controlplane.controllers.cluster.flow_schemas import FlowSchemas
 from controlplane.controllers.indexes import add_leader_indexes
-from controlplane.controllers.kubelet_lifecycle import KubeletLifecycle
 from controlplane.controllers.manager import ControllerFactory, ControllerManager
-from controlplane.controllers.node_ipam import NodeIpam
-from controlplane.controllers.node_leases import LeaseRenewal
-from controlplane.controllers.nodelifecycle import NodeLifecycle
-from controlplane.controllers.nodelifecycle_decide import LifecycleConfig
+from controlplane.controllers.network.api_service import ApiServiceController
+from controlplane.controllers.nodes.agent_status import AgentStatus
+from controlplane.controllers.nodes.kubelet_lifecycle import KubeletLifecycle
+from controlplane.controllers.nodes.node_ipam import NodeIpam
+from controlplane.controllers.nodes.node_leases import LeaseRenewal
+from controlplane.controllers.nodes.nodelifecycle import NodeLifecycle
+from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig
 from controlplane.etcd import database, gateway
 from controlplane.rest.proxy import is_proxied
 from controlplane.rest.server import KubernetesApi

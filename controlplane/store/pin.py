@@ -1,7 +1,7 @@
 """The object that keeps old versions in memory while a reader needs them.
 
 It has its own module because the keyspace refers to it by weak references, which compiled classes do not support
-(``deploy/native.py``).
+(``tools/native.py``).
 """
 
 from __future__ import annotations

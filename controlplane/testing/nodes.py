@@ -39,14 +39,14 @@ from controlplane.testing.played import (
     as_played,
 )
 from controlplane.testing.replicas import InProcessReplicas
-from node.container_config import ContainerConfigs
+from node.kubelet.container_config import ContainerConfigs
+from node.kubelet.pod_scope import WorkerDeps
+from node.kubelet.pods import NodePods
 from node.layout import Layout
-from node.outbox import StatusOutbox
-from node.persistent_volumes import PersistentVolumes
-from node.pod_scope import WorkerDeps
-from node.podips import PodIPs
-from node.pods import NodePods
-from node.server import AgentServer
+from node.link.outbox import StatusOutbox
+from node.network.podips import PodIPs
+from node.serving.server import AgentServer
+from node.storage.persistent_volumes import PersistentVolumes
 
 __all__ = ["SimulatedAgentCalls", "SimulatedNode"]
 

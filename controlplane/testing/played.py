@@ -15,10 +15,10 @@ from typing import Final, NoReturn
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.pb.k8s.core_v1_pb2 import Container, HTTPGetAction, Pod, Probe
+from node.kubelet.probes import ProbeResult, ProbeTarget
 from node.layout import Layout
-from node.probes import ProbeResult, ProbeTarget
-from node.resize import ContainerSize
-from node.restart import is_sidecar
+from node.rules.resize import ContainerSize
+from node.rules.restart import is_sidecar
 from node.runtime.base import (
     STDERR,
     STDOUT,
@@ -290,7 +290,8 @@ def _no_process() -> NoReturn:
 
 
 class SimulatedContainerConfigs:
-    """Replaces ``node.container_config.ContainerConfigs``. Objects to which a container refers need not exist."""
+    """Replaces ``node.kubelet.container_config.ContainerConfigs``. Objects to which a container refers need not
+    exist."""
 
     async def make(self, pod: Pod, container: Container, ip: str, attempt: int) -> ContainerConfig:
         return ContainerConfig(container.name, attempt, container.image, argv=(), env={})

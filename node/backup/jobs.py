@@ -27,8 +27,8 @@ from node.backup.fence import VolumeFence
 from node.backup.pause import PausedContainers
 from node.backup.saving import VolumeJobError, VolumeSaver, VolumeUsers
 from node.layout import Layout
-from node.persistent_volumes import PersistentVolumes
 from node.runtime.base import Runtime
+from node.storage.persistent_volumes import PersistentVolumes
 
 __all__ = ["VolumeJobs"]
 

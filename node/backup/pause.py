@@ -17,7 +17,7 @@ from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.pb.k8s.core_v1_pb2 import Probe
-from node.probes import ProbeResult, ProbeTarget, RealProber
+from node.kubelet.probes import ProbeResult, ProbeTarget, RealProber
 from node.runtime.base import ContainerInfo, Runtime
 from node.runtime.procs import MARKER
 

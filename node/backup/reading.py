@@ -20,7 +20,7 @@ from controlplane.kube.backups import size_text
 from controlplane.pb.quarterdeck.v1.backup_pb2 import ReadBackups, RestoreVolume, SavedVolume
 from node.backup import files
 from node.backup.saving import VolumeJobError
-from node.persistent_volumes import PersistentVolumes
+from node.storage.persistent_volumes import PersistentVolumes
 
 __all__ = ["read_samples", "restore"]
 

@@ -31,9 +31,9 @@ from node.proxy import conntrack, metrics, nft_rules
 from node.proxy.balancer import Balancer
 from node.proxy.follower import Reporter, ServiceProxy
 from node.proxy.table import Frontend, ProxyLocation, ServicePort
+from node.proxy.taken_ports import is_taken
 from node.proxy.tcp import TcpFrontend
 from node.proxy.userspace import DRAIN_S
-from node.taken_ports import is_taken
 
 __all__ = ["NftablesProxy", "missing"]
 

@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 from controlplane.base.errors import QuarterdeckError
 from controlplane.pb.k8s.core_v1_pb2 import Container, ImageVolumeSource, Pod
-from node.resize import ContainerSize
+from node.rules.resize import ContainerSize
 
 __all__ = [
     "HOST_IMAGE",

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.pb.k8s.core_v1_pb2 import Container
-from node import logs
+from node.runtime import logs
 from node.runtime.base import Mount
 
 __all__ = ["falls_back_to_logs", "make_last_words", "why_ended"]

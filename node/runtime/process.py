@@ -33,11 +33,10 @@ from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.process import version
 from controlplane.base.rand import Rand
 from controlplane.pb.k8s.core_v1_pb2 import Container
-from node import logs
 from node.images.store import ImageStore
 from node.layout import Layout, read_json, write_json
-from node.resize import ContainerSize
-from node.runtime import control_groups, host_files, kernel, memory, procs
+from node.rules.resize import ContainerSize
+from node.runtime import control_groups, host_files, kernel, logs, memory, procs
 from node.runtime.base import (
     HOST_IMAGE,
     MESSAGE_MAX,

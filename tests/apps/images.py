@@ -8,7 +8,7 @@ A manifest with ``image: redis:7`` then runs unchanged on ``make cluster RUNTIME
     import_images([REDIS], archive, cluster=Path(".quarterdeck"))
 
 Images that are built together share one layer, so each of them contains the packages of all. That takes a third of the
-time. No maintainer scripts run (``deploy.debian``), so the image definition must list what such a script would create:
+time. No maintainer scripts run (``tools.debian``), so the image definition must list what such a script would create:
 users, links and directories.
 """
 
@@ -26,8 +26,8 @@ from typing import Final
 
 from controlplane.local.containerd_image import write_images
 from controlplane.local.spec import CONTAINERD
-from deploy import debian
-from deploy.debian import DebianPackages, account_files, add_files, run_step
+from tools import debian
+from tools.debian import DebianPackages, account_files, add_files, run_step
 
 __all__ = ["Image", "build_images", "import_images"]
 

@@ -15,7 +15,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from controlplane.kube.agent_support import unsupported_in_pod
 from controlplane.kube.encoding.presence import is_inlined
 from controlplane.pb.k8s.core_v1_pb2 import PodSpec
-from node.ignored_fields import IGNORED_FIELDS
+from node.kubelet.ignored_fields import IGNORED_FIELDS
 
 FieldPath = tuple[FieldDescriptor, ...]
 

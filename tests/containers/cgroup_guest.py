@@ -20,7 +20,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Container, ResourceRequirements
 from controlplane.pb.k8s.resource_pb2 import Quantity
 from node.images.store import ImageStore
 from node.layout import Layout
-from node.resize import ContainerSize
+from node.rules.resize import ContainerSize
 from node.runtime.base import ContainerConfig, SandboxConfig
 from node.runtime.control_groups import ControlGroups
 from node.runtime.helper import linux

@@ -21,7 +21,7 @@ pytestmark = [
 ]
 
 PORT_BASE = 30700
-BENCH = [sys.executable, "-m", "chaos.bench", "--port-base", str(PORT_BASE), "--rounds", "1", "--seconds", "1"]
+BENCH = [sys.executable, "-m", "tools.bench", "--port-base", str(PORT_BASE), "--rounds", "1", "--seconds", "1"]
 
 
 def nothing_runs() -> None:
@@ -66,7 +66,7 @@ def test_ctrl_c_writes_what_there_is_and_leaves_nothing_running(tmp_path: Path) 
 
 
 def test_every_front_answers_calls_and_streams() -> None:
-    command = [sys.executable, "-m", "chaos.bench.fronts", "--clients", "4", "--seconds", "0.2"]
+    command = [sys.executable, "-m", "tools.bench.fronts", "--clients", "4", "--seconds", "0.2"]
     done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     rows = [line.split() for line in done.stdout.splitlines()[1:]]

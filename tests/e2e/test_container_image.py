@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 from controlplane.local.hosts import Hosts
-from deploy.debian import run_step
-from deploy.image import NAME, build_image
 from tests.e2e.support import wait_until
+from tools.debian import run_step
+from tools.image import NAME, build_image
 
 pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.needs("ctr", "containerd"), pytest.mark.timeout(1500)]
 

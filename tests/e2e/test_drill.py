@@ -13,12 +13,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from chaos.drill.data_drills import DATA_DRILLS
 from tests.e2e.support import PATIENCE_S
+from tools.drill.data_drills import DATA_DRILLS
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
-_DRILL = [sys.executable, "-m", "chaos.drill", "--fleet-keys", "300", "--without-etcd", "--without-data"]
+_DRILL = [sys.executable, "-m", "tools.drill", "--fleet-keys", "300", "--without-etcd", "--without-data"]
 
 
 def _started(tmp_path: Path, *argv: str) -> subprocess.Popen[str]:
@@ -62,7 +62,7 @@ def test_a_fleet_comes_back_from_every_disaster(tmp_path: Path) -> None:
 @pytest.mark.timeout(1500)
 def test_a_database_comes_back_from_every_disaster(tmp_path: Path) -> None:
     chosen = [f"--only={name}" for name in DATA_DRILLS]
-    command = [sys.executable, "-m", "chaos.drill", "--port-base", "28200", *chosen]
+    command = [sys.executable, "-m", "tools.drill", "--port-base", "28200", *chosen]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=1400, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stderr.count("rows from before the recovery point are there") == len(DATA_DRILLS)

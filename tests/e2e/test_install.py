@@ -74,7 +74,7 @@ def test_the_examples_can_be_written_out(run: Run, tmp_path: Path) -> None:
 
 
 def test_development_tools_say_that_they_need_a_clone(installed: Path, tmp_path: Path) -> None:
-    assert not (installed / "deploy").exists()
+    assert not (installed / "tools").exists()
     for module, target in (
         ("chaos.bench", "make bench"),
         ("chaos.bench.cost", "make bench"),

@@ -15,7 +15,7 @@ from tests.e2e.support import PATIENCE_S, REPOSITORY
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-SCALE = [sys.executable, "-m", "chaos.bench.scale", "--port-base", "30600", "--nodes", "5", "--stall", "60"]
+SCALE = [sys.executable, "-m", "tools.bench.scale", "--port-base", "30600", "--nodes", "5", "--stall", "60"]
 
 
 def nothing_is_left(folder: Path) -> bool:

@@ -10,8 +10,8 @@ import psutil
 import pytest
 import yaml
 
-from chaos.bench.envtest import EnvtestPrograms, our_programs, started_like_envtest
 from tests.integration.envtest_rig import CONFIG_MAPS, PODS, EnvtestUser, admin_of, wait_for
+from tools.bench.envtest import EnvtestPrograms, our_programs, started_like_envtest
 
 QD = (sys.executable, "-c", "from controlplane.cli.main import main; main()", "envtest")
 SETS = "/apis/apps/v1/namespaces/team/statefulsets"
@@ -29,7 +29,7 @@ STATEFUL_SET = {
 KILLED_SUITE = """
 import os, sys
 from pathlib import Path
-from chaos.bench.envtest import our_programs, started_like_envtest
+from tools.bench.envtest import our_programs, started_like_envtest
 with started_like_envtest(our_programs(Path(sys.argv[1], "bin")), Path(sys.argv[1])) as run:
     print(*(one.pid for one in run.processes))
     os.kill(os.getpid(), 9)

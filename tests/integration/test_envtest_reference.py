@@ -5,10 +5,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from chaos.bench.envtest import EnvtestPrograms, our_programs, started_like_envtest
 from tests.api_diff.launch import HOW_TO_INSTALL, find_apiserver
 from tests.conftest import not_run
 from tests.integration.envtest_rig import CONFIG_MAPS, PODS, RBAC, EnvtestUser, admin_of, grant, pod_named, wait_for
+from tools.bench.envtest import EnvtestPrograms, our_programs, started_like_envtest
 
 pytestmark = pytest.mark.needs("etcd", "etcd-server")
 

@@ -10,10 +10,10 @@ import pytest
 
 from controlplane.api.nodes.agents import Agents
 from controlplane.base.clock import SystemClock
-from node.server import AgentServer
+from node.serving.server import AgentServer
 from tests.ports import free_port
 from tests.unit.api.support import Cluster, node, pod
-from tests.unit.node.test_forward import listening
+from tests.unit.node.serving.test_forward import listening
 from tests.unit.rest.test_forward import Kubectl, connected
 from tests.unit.rest.test_server import Site
 

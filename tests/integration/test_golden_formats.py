@@ -30,7 +30,7 @@ from controlplane.recovery import lost_quorum, snapshot_file
 from controlplane.store import snapshot
 from controlplane.transport.channel import new_channel
 from node.layout import Layout, read_json
-from node.podips import PodIPs
+from node.network.podips import PodIPs
 from node.runtime.record import ContainerRecord
 from tests.integration.etcd_rig import free_port
 

@@ -33,7 +33,7 @@ SPINS = """
 import sys
 
 if "controlplane.manager" in sys.orig_argv:
-    from controlplane.controllers.deployment import DeploymentController
+    from controlplane.controllers.workloads.deployment import DeploymentController
 
     reconcile = DeploymentController.reconcile
 

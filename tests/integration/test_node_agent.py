@@ -21,9 +21,9 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, Hello, Welcome
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentStub
 from node.agent import Agent
 from node.config import AgentConfig
+from node.link.session import AgentSession, SessionEndedError
 from node.runtime import procs
 from node.runtime.base import ContainerState
-from node.session import AgentSession, SessionEndedError
 from tests.ports import free_port
 from tests.unit.node.support import FakeReplica, eventually, make_pod, python
 
@@ -354,7 +354,7 @@ async def test_a_port_in_use_is_named(tmp_path: Path, replica: FakeReplica) -> N
 
 
 async def test_a_dead_endpoint_costs_no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.session.CONNECT_MAX_S", 60.0)  # the machine may stall for the usual second
+    monkeypatch.setattr("node.link.session.CONNECT_MAX_S", 60.0)  # the machine may stall for the usual second
     gone = f"127.0.0.1:{free_port()}"
     session = AgentSession([gone], _Silent(), clock=SystemClock(), rand=SystemRand())
     with pytest.raises(SessionEndedError, match="refused"):

@@ -21,7 +21,7 @@ def committed() -> tuple[Path, ...]:
         cwd=ROOT, capture_output=True, text=True, check=False,
     )  # fmt: skip
     if listing.returncode:
-        folders = ("controlplane", "node", "chaos", "tests", "docs", "examples", "deploy", "proto")
+        folders = ("controlplane", "node", "chaos", "tests", "docs", "examples", "deploy", "tools", "proto")
         return tuple(p for folder in folders for p in sorted((ROOT / folder).rglob("*")) if p.is_file())
     return tuple(ROOT / line for line in listing.stdout.splitlines() if (ROOT / line).is_file())
 

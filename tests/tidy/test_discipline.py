@@ -100,5 +100,5 @@ def imports_of(tree: ast.Module) -> set[str]:
 
 def test_nothing_is_pickled() -> None:
     picklers = {"pickle", "cPickle", "marshal", "shelve", "dill", "cloudpickle"}
-    found = {n: imports_of(parsed(n)) & picklers for n in modules("controlplane", "node", "chaos", "examples")}
+    found = {n: imports_of(parsed(n)) & picklers for n in modules("controlplane", "node", "chaos", "tools", "examples")}
     assert {name: names for name, names in found.items() if names} == {}

@@ -53,7 +53,7 @@ def test_no_path_of_a_machine_is_named() -> None:
 
 def test_every_module_says_what_it_is() -> None:
     # An empty __init__.py only makes a folder a package, and needs no docstring.
-    found = {name: (ROOT / name).read_text() for name in modules(*PRODUCT, "tests", "examples")}
+    found = {name: (ROOT / name).read_text() for name in modules(*PRODUCT, "tools", "tests", "examples")}
     bare = [name for name, text in found.items() if not DOCSTRING.match(text) and (text or "__init__" not in name)]
     assert bare == []
 

@@ -25,8 +25,8 @@ from controlplane.rest import forward as rest_forward
 from controlplane.store import txn
 from controlplane.testing import cluster
 from controlplane.testing.cluster import Cluster, Pods
-from node import exec as node_exec
-from node import forward as node_forward
+from node.serving import exec as node_exec
+from node.serving import forward as node_forward
 from tests.tidy.sources import ROOT, modules
 
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from controlplane.moved import MOVED
+from controlplane.moved import MOVED, RENAMED_MODULES
 
 
 @pytest.mark.parametrize("name", MOVED)
@@ -16,6 +16,18 @@ def test_a_moved_module_has_the_public_names_of_its_new_places(name):
     names = [name for name in vars(new) if not name.startswith("_")]
     assert names
     assert all(getattr(old, public) is getattr(new, public) for public in names)
+
+
+def test_a_renamed_module_is_the_same_object_under_both_names():
+    for old, new in {**RENAMED_MODULES, "chaos.bench.scale": "tools.bench.scale"}.items():
+        assert importlib.import_module(old) is importlib.import_module(new)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["chaos.drill", "chaos.bench.scale", "deploy.image"])
+def test_a_renamed_program_starts_under_its_old_name(name):
+    done = subprocess.run([sys.executable, "-m", name, "--help"], capture_output=True, text=True, check=True)
+    assert done.stdout.lower().startswith("usage:")
 
 
 def test_a_renamed_function_keeps_its_old_name():

@@ -1,7 +1,7 @@
 """Adds service account tokens to Secrets of the type ``kubernetes.io/service-account-token``.
 
 An annotation of the Secret names the service account. The write that stores the Secret also adds the token. If the
-account is created later, ``controllers.serviceaccounts`` writes the Secret again.
+account is created later, ``controllers.access.serviceaccounts`` writes the Secret again.
 """
 
 from __future__ import annotations

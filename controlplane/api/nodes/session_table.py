@@ -1,5 +1,5 @@
-"""The leader's table of the last contact with every node. ``controllers.nodelifecycle_decide`` decides what to do about
-silent nodes.
+"""The leader's table of the last contact with every node. ``controllers.nodes.nodelifecycle_decide`` decides what to do
+about silent nodes.
 
 The times of the last contact come from the replicas' session reports, and are measured on this process's monotonic
 clock. Timestamps of other machines are never compared; reports contain only durations. This module reads no clock

@@ -1,8 +1,8 @@
 """Node sessions: the replica's side of ``quarterdeck.v1.Nodes.Session``. Each node agent has one stream.
 
 Each replica reports its sessions to the leader, which keeps them in a
-:class:`~controlplane.api.nodes.session_table.SessionTable`. ``controllers.nodelifecycle`` decides what to do about
-silent nodes.
+:class:`~controlplane.api.nodes.session_table.SessionTable`. ``controllers.nodes.nodelifecycle`` decides what to do
+about silent nodes.
 
 * Heartbeats change only memory. Each replica sends the leader one report for all its sessions, at regular intervals and
   whenever a session opens or closes. So the leader learns of a broken session within milliseconds.

@@ -9,7 +9,7 @@ from typing import Final
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.client.interface import ApiError
-from controlplane.controllers.volumes import NodeCalls
+from controlplane.controllers.storage.volumes import NodeCalls
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.backup_pb2 import ResticRepository, VolumeJob, VolumeJobsRequest, VolumeJobStatus
 from controlplane.pb.quarterdeck.v1.node_pb2 import VolumeRequest

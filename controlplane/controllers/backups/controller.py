@@ -23,7 +23,7 @@ from controlplane.controllers.backups.backups_decide import expired, groups
 from controlplane.controllers.backups.inventory import VolumeInventory, saved_volume
 from controlplane.controllers.backups.restores import ORDER_JOB, VolumeRestores
 from controlplane.controllers.base import Controller, Environment
-from controlplane.controllers.volumes import NodeCalls
+from controlplane.controllers.storage.volumes import NodeCalls
 from controlplane.kube.backups import (
     DIRECTORY_MISSING,
     NAME,

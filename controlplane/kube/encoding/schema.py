@@ -2,7 +2,7 @@
 
 All code that needs the fields of such an object uses this tree.
 
-The schemas of Kubernetes' own kinds are in ``kubernetes.zip``, which ``deploy/kubernetes_schemas.py`` creates. The
+The schemas of Kubernetes' own kinds are in ``kubernetes.zip``, which ``tools/kubernetes_schemas.py`` creates. The
 archive has one file for each package of definitions, and a file is read when a field refers to it. The schema of a
 custom kind comes from its CustomResourceDefinition.
 """

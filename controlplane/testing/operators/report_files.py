@@ -6,7 +6,7 @@ import re
 from typing import Final
 from xml.etree.ElementTree import Element, tostring
 
-from chaos.report.markup import document, element
+from controlplane.base.markup import document, element
 from controlplane.base.text import printable
 from controlplane.testing.operators.report import (
     Replay,

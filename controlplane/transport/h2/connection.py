@@ -179,7 +179,7 @@ class ConnectionServer(Protocol):
 
 class Connection(StreamConnection):
     """The connection of a client. It has all methods of asyncio.Protocol but does not inherit from it, so that it can
-    be compiled (``deploy/native.py``). Attributes without underscore are for its streams and its server."""
+    be compiled (``tools/native.py``). Attributes without underscore are for its streams and its server."""
 
     def __init__(self, server: ConnectionServer) -> None:
         options = server.options

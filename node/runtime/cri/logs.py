@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from controlplane.base.clock import Clock
-from node import logs
-from node.log_times import time_text
+from node.runtime import logs
+from node.runtime.log_times import time_text
 
 __all__ = ["finish_rotation", "follow", "move_aside", "read"]
 

@@ -13,10 +13,10 @@ from typing import Final, Literal
 from controlplane.kube.pod_amounts import Amounts, amounts, of_pod
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, ResourceRequirements, SeccompProfile
-from node.pod_names import hostname_of
-from node.reconcile import grace_s_of
-from node.resize import ContainerSize
-from node.restart import ephemeral_containers
+from node.dns.pod_names import hostname_of
+from node.rules.reconcile import grace_s_of
+from node.rules.resize import ContainerSize
+from node.rules.restart import ephemeral_containers
 from node.runtime.base import ContainerConfig, ContainerRuntimeError, Mount
 from node.runtime.last_words import falls_back_to_logs
 

@@ -31,10 +31,9 @@ from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import ImageVolumeSource, Pod
-from node import logs
 from node.layout import Layout, read_json, write_json
-from node.resize import ContainerSize
-from node.runtime import memory
+from node.rules.resize import ContainerSize
+from node.runtime import logs, memory
 from node.runtime.base import (
     NO_SANDBOX,
     Command,

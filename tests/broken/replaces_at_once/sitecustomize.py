@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from controlplane.controllers import nodelifecycle, nodelifecycle_decide
+from controlplane.controllers.nodes import nodelifecycle, nodelifecycle_decide
 
 
 def waits_for_its_node(pod: Any) -> bool:

@@ -111,7 +111,13 @@ class Rig:
         self.loop = asyncio.get_running_loop()
         self.api, self.replicas, self.machine = ApiWithLogs(), FakeReplicas(), machine
         self.live = LiveSections(
-            self.api, self.replicas, ConsoleHistory(), machine=machine, namespace="default", clock=clock, rand=rand
+            self.api,
+            self.replicas,
+            ConsoleHistory(),
+            machine=machine and machine.view,
+            namespace="default",
+            clock=clock,
+            rand=rand,
         )
         self.server = ConsoleServer(self.live, machine, clock=clock, rand=rand, client=self.api)
 

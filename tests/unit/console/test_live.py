@@ -32,7 +32,8 @@ class Cluster:
         self.api = FakeApi(self.clock)
         self.replicas, self.machine = FakeReplicas(), FakeMachine()
         self.live = LiveSections(
-            self.api, self.replicas, ConsoleHistory(), machine=self.machine, namespace="default", clock=self.clock,
+            self.api, self.replicas, ConsoleHistory(), machine=self.machine and self.machine.view, namespace="default",
+            clock=self.clock,
             rand=SeededRand(1),
         )  # fmt: skip
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TypeVar
 
 from controlplane.base.cooperative import Parts
-from controlplane.controllers.deployment_decide import DESIRED_REPLICAS, REVISION, new_replica_set
+from controlplane.controllers.workloads.deployment_decide import DESIRED_REPLICAS, REVISION, new_replica_set
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 

@@ -12,7 +12,8 @@ from controlplane.api.rules.apps import default_daemon_set
 from controlplane.base import cooperative
 from controlplane.base.clock import ManualClock
 from controlplane.base.cooperative import Parts, call_cooperatively, let_others_run, run_cooperatively
-from controlplane.controllers import daemonset_decide, endpointslice_decide, replicaset_decide
+from controlplane.controllers.network import endpointslice_decide
+from controlplane.controllers.workloads import daemonset_decide, replicaset_decide
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
 from tests.unit.controllers.objects import node, pod, replica_set, service
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from controlplane.base.clock import ManualClock
-from controlplane.controllers.endpointslice import EndpointSliceController
 from controlplane.controllers.gathering import Gathering
-from controlplane.controllers.replicaset import ReplicaSetController
+from controlplane.controllers.network.endpointslice import EndpointSliceController
+from controlplane.controllers.workloads.replicaset import ReplicaSetController
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice

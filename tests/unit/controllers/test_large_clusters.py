@@ -9,15 +9,15 @@ import pytest
 
 from controlplane.base.rand import SeededRand
 from controlplane.client.informer import Informer
-from controlplane.controllers import kubelet_lifecycle, nodelifecycle, nodelifecycle_decide, nodelifecycle_metrics
-from controlplane.controllers.gc import GarbageCollector
-from controlplane.controllers.replicaset import ReplicaSetController
+from controlplane.controllers.cluster.gc import GarbageCollector
+from controlplane.controllers.nodes import kubelet_lifecycle, nodelifecycle, nodelifecycle_decide, nodelifecycle_metrics
+from controlplane.controllers.workloads.replicaset import ReplicaSetController
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from tests.fakes.socket_pair import socket_client
 from tests.fakes.world import world
 from tests.unit.api.support import Cluster, config_map
+from tests.unit.controllers.nodes.test_node_leases import leader
 from tests.unit.controllers.objects import replica_set
-from tests.unit.controllers.test_node_leases import leader
 
 
 async def test_the_node_lifecycle_reads_neither_pods_nor_conditions_while_nothing_changes(

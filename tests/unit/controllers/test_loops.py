@@ -6,10 +6,10 @@ import pytest
 
 from controlplane.base.errors import Code
 from controlplane.client.interface import ConflictError, InvalidError, UnavailableError
-from controlplane.controllers.deployment_decide import REVISION
-from controlplane.controllers.endpointslice import EndpointSliceController
-from controlplane.controllers.namespace import NamespaceController
-from controlplane.controllers.replicaset import ReplicaSetController
+from controlplane.controllers.cluster.namespace import NamespaceController
+from controlplane.controllers.network.endpointslice import EndpointSliceController
+from controlplane.controllers.workloads.deployment_decide import REVISION
+from controlplane.controllers.workloads.replicaset import ReplicaSetController
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace, Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice

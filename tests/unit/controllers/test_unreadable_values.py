@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.controllers.deployment_status_decide import condition_of
+from controlplane.controllers.workloads.deployment_status_decide import condition_of
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Pod

@@ -23,8 +23,8 @@ from controlplane.api.stored.objects import put_op
 from controlplane.base.errors import Code
 from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import UnavailableError
-from controlplane.controllers.nodelifecycle import NodeLifecycle
-from controlplane.controllers.volumes import VolumeController
+from controlplane.controllers.nodes.nodelifecycle import NodeLifecycle
+from controlplane.controllers.storage.volumes import VolumeController
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.errors import InvalidError
 from controlplane.kube.kinds import info_of

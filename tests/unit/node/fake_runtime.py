@@ -7,7 +7,7 @@ import dataclasses
 from collections.abc import Callable, Sequence
 
 from controlplane.base.clock import Clock
-from node.resize import ContainerSize
+from node.rules.resize import ContainerSize
 from node.runtime.base import (
     ContainerConfig,
     ContainerInfo,

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from controlplane.pb.k8s.core_v1_pb2 import HTTPGetAction, Pod, Probe
-from node.container_config import ContainerConfigs
+from node.kubelet.container_config import ContainerConfigs
+from node.kubelet.pod_scope import WorkerDeps
+from node.kubelet.pod_worker import PodWorker
+from node.kubelet.probes import ProbeResult, ProbeTarget
 from node.layout import Layout
-from node.pod_scope import WorkerDeps
-from node.pod_worker import PodWorker
-from node.probes import ProbeResult, ProbeTarget
 from tests.unit.node.fake_runtime import FakeRuntime
 from tests.unit.node.support import NoSources, RecordedEvents
 from tests.unit.node.virtual import VirtualClock

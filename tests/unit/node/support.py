@@ -30,8 +30,8 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import (
     Welcome,
 )
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import NodesServicer, add_NodesServicer_to_server
-from node.pod_sources import BoundVolume, Credential, NotNowError, TrustBundle
-from node.probes import ProbeResult, ProbeTarget
+from node.kubelet.probes import ProbeResult, ProbeTarget
+from node.storage.pod_sources import BoundVolume, Credential, NotNowError, TrustBundle
 
 __all__ = ["AlwaysHealthy", "FakeReplica", "NoSources", "RecordedEvents", "eventually", "make_pod"]
 

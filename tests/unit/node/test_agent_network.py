@@ -15,7 +15,7 @@ from controlplane.client.events import EventRecorder
 from controlplane.network.kernel import MachineNetwork
 from node.agent_network import AgentNetwork
 from node.config import AgentConfig
-from node.podips import PodIPs
+from node.network.podips import PodIPs
 from tests.fakes.api import FakeApi
 from tests.unit.node.support import eventually
 

@@ -16,7 +16,7 @@ from controlplane.base.rand import SeededRand
 from controlplane.client.endpoints import EndpointPool
 from controlplane.client.replicas import follow_replicas
 from controlplane.network.plan import filter_rules
-from node.dns_server import DnsServer
+from node.dns.dns_server import DnsServer
 from node.kubelet_network import KubeletNetwork, KubeletNetworkSettings, follow_kubelet, main
 from tests.fakes.api import FakeApi
 from tests.unit.network.test_follower import FakeMachine

@@ -12,8 +12,8 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
 from node.agent import Agent
 from node.config import AgentConfig
+from node.link.session import AgentSession
 from node.runtime_start import standing_by
-from node.session import AgentSession
 from tests.unit.node.runtime.cri.fake_cri import FakeCri
 from tests.unit.node.support import FakeReplica, eventually, make_pod
 from tests.unit.node.virtual import VirtualClock

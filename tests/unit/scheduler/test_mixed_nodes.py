@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.controllers.daemonset_decide import fits
-from controlplane.controllers.volumes_decide import new_volume
+from controlplane.controllers.storage.volumes_decide import new_volume
+from controlplane.controllers.workloads.daemonset_decide import fits
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolumeClaim, Pod
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 from tests.unit.scheduler.objects import node, pod, table

@@ -11,7 +11,7 @@ from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import ApiError
-from controlplane.controllers.nodelifecycle_decide import SUSPECT_TAINT
+from controlplane.controllers.nodes.nodelifecycle_decide import SUSPECT_TAINT
 from controlplane.kube.objects import SUSPECT_CONDITION
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from controlplane.controllers.api_service import ApiReplica
+from controlplane.controllers.network.api_service import ApiReplica
 from controlplane.server.api_replicas import ApiReplicas, service_ports
 from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft

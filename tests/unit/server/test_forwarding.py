@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from controlplane.controllers.aggregation import API_SERVICE
 from controlplane.controllers.base import Controller, Environment
+from controlplane.controllers.cluster.aggregation import API_SERVICE
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.server.forwarding import Forwarding
 from tests.unit.api.support import Cluster

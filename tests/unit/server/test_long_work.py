@@ -11,8 +11,6 @@ from typing import Any
 
 import pytest
 
-from chaos.bench.definitions import GROUP, definition
-from chaos.bench.steps import StepTimer
 from controlplane.api.rules import apiextensions
 from controlplane.api.stored.watching import open_watch
 from controlplane.base import cooperative
@@ -26,6 +24,8 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.server.custom_kinds import CustomKinds
 from tests.unit.api.support import Cluster
 from tests.unit.controllers.test_on_real_api import replica
+from tools.bench.definitions import GROUP, definition
+from tools.bench.steps import StepTimer
 
 Json = dict[str, Any]
 

@@ -14,11 +14,11 @@ from typing import cast
 import pytest
 from hpack import Encoder
 
-from chaos.bench import load
-from chaos.bench.peers import PUT, RANGE
 from chaos.flood.h2client import CallFailedError, connect
 from controlplane.pb.etcd import rpc_pb2 as e
 from tests.integration.etcd_rig import Ours, ours
+from tools.bench import load
+from tools.bench.peers import PUT, RANGE
 
 
 @dataclass

@@ -22,8 +22,8 @@ from node.backup import hooks, pause, reading
 from node.backup.fence import VolumeFence
 from node.backup.saving import VolumeJobError, VolumeSaver, VolumeUsers
 from node.layout import Layout
-from node.persistent_volumes import PersistentVolumes
 from node.runtime.base import ContainerInfo, ContainerState, ExecResult
+from node.storage.persistent_volumes import PersistentVolumes
 
 pytestmark = pytest.mark.slow
 needs_restic = pytest.mark.needs("restic", "restic")

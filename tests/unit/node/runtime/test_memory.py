@@ -16,7 +16,7 @@ from controlplane.base.rand import SystemRand
 from controlplane.pb.k8s.core_v1_pb2 import ResourceRequirements
 from controlplane.pb.k8s.resource_pb2 import Quantity
 from node.layout import Layout
-from node.resize import ContainerSize
+from node.rules.resize import ContainerSize
 from node.runtime import memory
 from node.runtime.base import ContainerConfig, ContainerInfo, ContainerRuntimeError, SandboxConfig
 from node.runtime.control_groups import ControlGroups, was_out_of_memory

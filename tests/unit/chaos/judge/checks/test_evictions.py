@@ -9,7 +9,7 @@ from chaos.judge.checks.pods import EVICTED_AFTER_S, LATE_S, SILENT_S, TimeSpan,
 from chaos.judge.findings import Finding, Verdict
 from chaos.run.observers import UNREACHABLE
 from controlplane.api.nodes.sessions import SessionConfig
-from controlplane.controllers.nodelifecycle_decide import UNREACHABLE_TAINT, LifecycleConfig
+from controlplane.controllers.nodes.nodelifecycle_decide import UNREACHABLE_TAINT, LifecycleConfig
 
 S = 1_000_000_000
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
-from node.node_object import why_not_ready
+from node.link.node_object import why_not_ready
 from node.runtime.cri.health import SILENT_S, RuntimeHealth
 
 WELL = cri.RuntimeStatus(

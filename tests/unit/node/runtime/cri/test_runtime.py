@@ -18,7 +18,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import Container, ImageVolumeSource, Pod
 from node.layout import Layout, read_json, write_json
-from node.resize import ContainerSize
+from node.rules.resize import ContainerSize
 from node.runtime.base import (
     ContainerConfig,
     ContainerInfo,

@@ -1,0 +1,55 @@
+"""Opens the live view of a cluster, which ``qd console`` and ``qd status --watch`` show."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+
+from controlplane.base.clock import SystemClock
+from controlplane.base.errors import ConfigError
+from controlplane.base.rand import SystemRand
+from controlplane.cli.common import CliSettings
+from controlplane.cli.reach import is_about_tls
+from controlplane.client import GrpcClient
+from controlplane.console.history import ConsoleHistory
+from controlplane.console.live import LiveSections
+from controlplane.console.replicas import ReplicaMonitor
+from controlplane.local.cluster import LocalCluster
+
+__all__ = ["console_client", "live_view", "local_cluster_at"]
+
+
+@asynccontextmanager
+async def live_view(settings: CliSettings, machine: Callable[[], dict[str, Any]] | None) -> AsyncIterator[LiveSections]:
+    """Yield the live view of the cluster in the settings. For ``machine``, see :class:`LiveSections`."""
+    clock, history = SystemClock(), ConsoleHistory()
+
+    async def explain() -> tuple[str, str]:
+        why = await settings.obstacle(passing=True) or ""
+        return "certificate" if is_about_tls(why) else "unreachable", why
+
+    async with console_client(settings) as client:
+        yield LiveSections(
+            client,
+            ReplicaMonitor(settings.resolve_endpoints(), settings.credentials(), history, clock, explain),
+            history,
+            machine=machine,
+            namespace=settings.namespace or "default",
+            clock=clock,
+            rand=SystemRand(),
+        )
+
+
+def console_client(settings: CliSettings) -> GrpcClient:
+    """Create a client whose changes are recorded as those of the console."""
+    return GrpcClient(settings.resolve_endpoints(), credentials=settings.credentials(), field_manager="qd-console")
+
+
+def local_cluster_at(settings: CliSettings, endpoints: Sequence[str]) -> LocalCluster | None:
+    """Return the local cluster of the settings, if the endpoints belong to it."""
+    try:
+        cluster = settings.local()
+    except ConfigError:
+        return None
+    return cluster if set(endpoints) <= set(cluster.spec.endpoints) else None

@@ -1,0 +1,133 @@
+"""The taint eviction controller. It deletes pods from a node with a ``NoExecute`` taint when they do not tolerate the
+taint, or no longer do.
+
+The node lifecycle controller deletes the pods of silent agents, because no agent there can stop them.
+``tolerationSeconds`` is measured with the monotonic clock of this process, from the moment when it first saw the pod
+together with the taint. A new leader starts counting again.
+
+Pods stay for 300 s on a node that is not ready but whose agent is heard, because new pods get a toleration for that
+time. Pods from earlier releases have no such toleration, but are treated in the same way.
+
+Pods also stay for 300 s on a node whose kubelet is unreachable, as in Kubernetes. The default toleration of 0 s for
+that taint is meant for agents.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Iterable
+from itertools import pairwise
+from typing import Final
+
+from controlplane.client.interface import ConflictError, NotFoundError
+from controlplane.controllers.base import Controller, Environment
+from controlplane.controllers.indexes import BY_NODE
+from controlplane.controllers.nodes.kubelet_lifecycle_decide import ready_condition
+from controlplane.controllers.nodes.nodelifecycle_decide import NOT_READY_TAINT, UNREACHABLE_TAINT
+from controlplane.kube.objects import node_is_suspect, pod_is_finished
+from controlplane.kube.tolerations import TaintKey, tolerated_s, tolerates
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.pb.quarterdeck.v1.api_pb2 import Disruption
+
+__all__ = ["TaintEviction"]
+
+log = logging.getLogger("quarterdeck.tainteviction")
+
+_DISRUPTION: Final = Disruption(
+    reason="DeletionByTaintManager", message="Taint manager: deleting due to NoExecute taint"
+)
+#: How long a pod without its own toleration stays on a node that is not ready or unreachable.
+_NOT_READY_S: Final = 300
+
+
+class TaintEviction(Controller):
+    """Evict pods from tainted nodes. The keys are node names."""
+
+    name = "tainteviction"
+
+    def __init__(self, env: Environment) -> None:
+        super().__init__(env)
+        self._nodes = env.caches.of(Node)
+        self._pods = env.caches.of(Pod)
+        #: Node -> (pod uid, taint) -> the time when this process first saw them together.
+        self._since: dict[str, dict[tuple[str, TaintKey], float]] = {}
+        self._nodes.on_change(self._node_changed)
+        self._pods.on_change(self._pod_changed)
+
+    def keys(self) -> Iterable[str]:
+        return [node.metadata.name for node in self._nodes.list() if _driving(node)]
+
+    def on_lead(self) -> None:
+        self._since.clear()
+
+    def _node_changed(self, old: Node | None, new: Node | None) -> None:
+        node = old if new is None else new
+        if node is not None and _driving(old) != _driving(new):
+            self.enqueue(node.metadata.name)
+
+    def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
+        if new is None or not new.spec.nodeName or (old is not None and old.spec == new.spec):
+            return
+        if _driving(self._nodes.get(new.spec.nodeName)):
+            self.enqueue(new.spec.nodeName)
+
+    async def reconcile(self, key: str) -> float | None:
+        now_s = self.env.clock.monotonic()
+        before = self._since.pop(key, {})
+        taints = _driving(self._nodes.get(key))
+        if not taints:
+            return None
+        since = self._since[key] = {}
+        doomed: list[Pod] = []
+        next_s = math.inf
+        for pod in self._pods.by_index(BY_NODE, key):
+            if pod_is_finished(pod) or pod.metadata.HasField("deletionTimestamp"):
+                continue
+            left_s = math.inf
+            for taint in taints:
+                together = (pod.metadata.uid, taint)
+                since[together] = before.get(together, now_s)
+                left_s = min(left_s, since[together] + _stays_s(pod, taint) - now_s)
+            if left_s <= 0:
+                doomed.append(pod)
+            else:
+                next_s = min(next_s, left_s)
+        await asyncio.gather(*(self._evict(pod) for pod in doomed))
+        return None if next_s == math.inf else next_s
+
+    async def _evict(self, pod: Pod) -> None:
+        meta = pod.metadata
+        try:
+            await self.env.client.delete(Pod, meta.name, namespace=meta.namespace, uid=meta.uid, disruption=_DISRUPTION)
+        except (NotFoundError, ConflictError):
+            return  # it is gone, or another pod has its name now
+        log.info("event=pod_evicted pod=%s/%s node=%s reason=taint", meta.namespace, meta.name, pod.spec.nodeName)
+        why = f"node {pod.spec.nodeName} has a NoExecute taint that the pod does not tolerate, or no longer tolerates"
+        self.env.events.event(pod, "Normal", "TaintManagerEviction", f"Deleted pod {meta.name}: {why}")
+
+
+def _stays_s(pod: Pod, taint: TaintKey) -> float:
+    if (taint[0], taint[2]) in (NOT_READY_TAINT, UNREACHABLE_TAINT) and not tolerates(pod.spec.tolerations, taint):
+        return _NOT_READY_S
+    if (taint[0], taint[2]) == UNREACHABLE_TAINT and _has_default_tolerations(pod):
+        return _NOT_READY_S
+    return tolerated_s(pod.spec.tolerations, taint)
+
+
+def _has_default_tolerations(pod: Pod) -> bool:
+    """Whether the pod has the pair of tolerations that the API adds if a pod has no own ones for failed nodes."""
+    limits = [(t.key, t.tolerationSeconds if t.HasField("tolerationSeconds") else None) for t in pod.spec.tolerations]
+    default = (NOT_READY_TAINT[0], _NOT_READY_S), (UNREACHABLE_TAINT[0], 0)
+    return any(pair == default for pair in pairwise(limits))
+
+
+def _driving(node: Node | None) -> list[TaintKey]:
+    """The taints that evict pods. The taint ``unreachable`` counts only while a kubelet is silent. The node lifecycle
+    controller handles silent agents, and a node that has returned keeps the taint until the next write."""
+    if node is None:
+        return []
+    taints = [(taint.key, taint.value, taint.effect) for taint in node.spec.taints]
+    is_silent_kubelet = ready_condition(node).status == "Unknown" and not node_is_suspect(node)
+    return [t for t in taints if t[2] == "NoExecute" and (is_silent_kubelet or (t[0], t[2]) != UNREACHABLE_TAINT)]

@@ -1,0 +1,186 @@
+"""Create, delete, adopt and release the pods of a controller, and track writes that its cache does not show yet.
+
+Pod names are chosen before the pods are created. So an expectation can be registered before the write is sent, and an
+event that arrives before the reply can fulfil it. If the outcome of a write is unknown, the write may still happen. Its
+expectation then stays until the pod appears or the expectation times out, so there are never two attempts at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from controlplane.base.cooperative import run_cooperatively
+from controlplane.client.caches import Cache
+from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError
+from controlplane.controllers.base import Environment
+from controlplane.controllers.expectations import Expectations
+from controlplane.controllers.indexes import BY_CONTROLLER, ORPHANS
+from controlplane.controllers.ownership import controller_reference
+from controlplane.controllers.workloads.replicaset_decide import claim_pods, slow_start_batches
+from controlplane.kube.kinds import info_of
+from controlplane.kube.objects import queue_key
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+
+__all__ = ["PodControl", "may_adopt", "random_suffix"]
+
+log = logging.getLogger("quarterdeck.controllers")
+
+#: Characters for generated names, as in Kubernetes: no vowels, and no characters that look alike.
+_ALPHABET = "bcdfghjklmnpqrstvwxz2456789"
+#: Number of writes for one owner that may be in flight. The writes of other owners wait behind them in the replica.
+_IN_FLIGHT_MAX = 32
+
+T = TypeVar("T")
+
+
+def random_suffix(token: bytes) -> str:
+    """A name suffix with one character for each byte of ``token``."""
+    return "".join(_ALPHABET[b % len(_ALPHABET)] for b in token)
+
+
+def _limited(write: Callable[[Pod], Awaitable[T]], pods: Iterable[Pod]) -> list[Awaitable[T]]:
+    """An awaitable for the write of each pod. Only a limited number of them run at the same time."""
+    slots = asyncio.Semaphore(_IN_FLIGHT_MAX)
+
+    async def one(pod: Pod) -> T:
+        async with slots:
+            return await write(pod)
+
+    return [one(pod) for pod in pods]
+
+
+async def may_adopt(env: Environment, owner: Any) -> bool:
+    """Check in the store that a cached owner still exists and is not being deleted. Otherwise it would adopt the
+    objects that its deletion has just orphaned, and the garbage collector would delete them."""
+    kind: Any = info_of(type(owner)).as_type
+    fresh = await env.client.get(kind, owner.metadata.name, namespace=owner.metadata.namespace)
+    return bool(fresh.metadata.uid == owner.metadata.uid and not fresh.metadata.HasField("deletionTimestamp"))
+
+
+class PodControl:
+    """Manage the pods of a controller's objects. In all methods, ``key`` is the queue key of the controlling object.
+    ``owner`` is that object; Events are recorded for it."""
+
+    def __init__(self, env: Environment) -> None:
+        self._env = env
+        self.expectations = Expectations(env.clock)
+
+    def note(self, key: str, name: str, now: Pod | None) -> None:
+        """Update the expectations after the cache changed. ``now`` is the current pod of that name, or None if it is
+        gone."""
+        self.expectations.creation_observed(key, name)
+        if now is None or now.metadata.HasField("deletionTimestamp"):
+            self.expectations.deletion_observed(key, name)
+
+    async def claim(
+        self,
+        owner: Any,
+        cache: Cache[Pod],
+        may_be: Callable[[Pod], bool] = lambda pod: True,
+        finalizer: str = "",
+        *,
+        adopts_finished: bool = False,
+    ) -> list[Pod]:
+        """Adopt orphans that the owner's selector matches, and release pods that it no longer matches.
+
+        Args:
+            owner: the controlling object.
+            cache: all pods.
+            may_be: whether the owner could have created a pod.
+            finalizer: the finalizer that pods have while the owner controls them, or an empty string.
+            adopts_finished: whether to adopt pods that have succeeded or failed.
+
+        Returns:
+            The pods that ``owner`` controls now.
+        """
+        meta = owner.metadata
+        pods = [*cache.by_index(BY_CONTROLLER, meta.uid), *cache.by_index(ORPHANS, meta.namespace)]
+        claim = await run_cooperatively(claim_pods(owner, pods, adopts_finished=adopts_finished), self._env.clock)
+        owned = [*claim.owned, *await self._adopt(owner, [pod for pod in claim.adopt if may_be(pod)], finalizer)]
+        for pod in claim.release:
+            await self._release(owner, pod, finalizer)
+        return owned
+
+    async def _adopt(self, owner: Any, pods: Sequence[Pod], finalizer: str) -> Sequence[Pod]:
+        if not pods or not await may_adopt(self._env, owner):
+            return ()
+        for pod in pods:
+            changed = Pod()
+            changed.CopyFrom(pod)
+            changed.metadata.ownerReferences.append(controller_reference(owner))
+            if finalizer and finalizer not in changed.metadata.finalizers:
+                changed.metadata.finalizers.append(finalizer)
+            await self._update(changed)
+        return pods
+
+    async def _release(self, owner: Any, pod: Pod, finalizer: str) -> None:
+        changed = Pod()
+        changed.CopyFrom(pod)
+        kept = [ref for ref in pod.metadata.ownerReferences if ref.uid != owner.metadata.uid]
+        del changed.metadata.ownerReferences[:]
+        changed.metadata.ownerReferences.extend(kept)
+        if finalizer in changed.metadata.finalizers:
+            changed.metadata.finalizers.remove(finalizer)
+        await self._update(changed)
+
+    async def _update(self, pod: Pod) -> None:
+        try:
+            await self._env.client.update(pod)
+        except NotFoundError:
+            log.debug("pod was deleted before its owner could be changed key=%s", queue_key(pod))
+
+    async def create(self, key: str, owner: Any, pods: Sequence[Pod]) -> ApiError | None:
+        """Create pods in batches of growing size. Stops at the first batch with an error, and returns that error."""
+        begun = 0
+        for size in slow_start_batches(len(pods)):
+            batch = pods[begun : begun + size]
+            begun += size
+            for pod in batch:
+                self.expectations.expect_creation(key, pod.metadata.name)
+            failures = [f for f in await asyncio.gather(*_limited(partial(self._create_one, key, owner), batch)) if f]
+            if failures:
+                if not any(cause.reason == "NamespaceTerminating" for cause in failures[0].causes):
+                    self._env.events.event(owner, "Warning", "FailedCreate", f"Error creating: {failures[0]}")
+                return failures[0]
+        return None
+
+    async def _create_one(self, key: str, owner: Any, pod: Pod) -> ApiError | None:
+        name = pod.metadata.name
+        try:
+            await self._env.client.create(pod)
+        except FencedError:
+            raise
+        except ApiError as error:
+            if not error.unknown_outcome:
+                self.expectations.creation_observed(key, name)
+            return error
+        self._env.events.event(owner, "Normal", "SuccessfulCreate", f"Created pod: {name}")
+        return None
+
+    async def delete(self, key: str, owner: Any, pods: Sequence[Pod]) -> None:
+        """Delete pods. If some deletions fail, raise the first error after all were tried."""
+        for pod in pods:
+            self.expectations.expect_deletion(key, pod.metadata.name)
+        outcomes = await asyncio.gather(*_limited(partial(self._delete_one, key, owner), pods), return_exceptions=True)
+        for outcome in outcomes:
+            if isinstance(outcome, BaseException):
+                raise outcome
+
+    async def _delete_one(self, key: str, owner: Any, pod: Pod) -> None:
+        name = pod.metadata.name
+        try:
+            await self._env.client.delete(Pod, name, namespace=pod.metadata.namespace, uid=pod.metadata.uid)
+        except (NotFoundError, ConflictError):
+            self.expectations.deletion_observed(key, name)  # already gone, or another pod has the name
+        except ApiError as error:
+            if not error.unknown_outcome:
+                self.expectations.deletion_observed(key, name)
+            if not isinstance(error, FencedError):
+                self._env.events.event(owner, "Warning", "FailedDelete", f"Error deleting: {error}")
+            raise
+        else:
+            self._env.events.event(owner, "Normal", "SuccessfulDelete", f"Deleted pod: {name}")

@@ -1,0 +1,176 @@
+"""The ReplicaSet controller. It keeps the number of pods that each ReplicaSet wants; ``replicaset_decide`` makes the
+decisions."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from controlplane.base.cooperative import run_cooperatively
+from controlplane.client.interface import ApiError, FencedError, NotFoundError
+from controlplane.controllers.base import Controller, Environment
+from controlplane.controllers.gathering import Gathering, keeps_spec
+from controlplane.controllers.indexes import BY_NAMESPACE
+from controlplane.controllers.ownership import controller_of, is_a
+from controlplane.controllers.workloads.pod_control import PodControl, random_suffix
+from controlplane.controllers.workloads.readiness import ReadyTimes
+from controlplane.controllers.workloads.replicaset_decide import (
+    Replicated,
+    decide_scale,
+    decide_status,
+    is_active,
+    new_pod,
+)
+from controlplane.kube.encoding.presence import same
+from controlplane.kube.kinds import info_of
+from controlplane.kube.labels import compile_selector
+from controlplane.kube.objects import node_serves, queue_key, split_key
+from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+
+__all__ = ["ReplicaSetController"]
+
+log = logging.getLogger("quarterdeck.replicaset")
+
+#: A pod name must be a DNS label of at most 63 characters, and the suffix needs 6 of them.
+_BASE_NAME_MAX = 57
+
+
+class ReplicaSetController(Controller):
+    name = "replicaset"
+    workers = 16
+    #: The kind of object that this controller manages.
+    kind: type[Any] = ReplicaSet
+
+    def __init__(self, env: Environment) -> None:
+        super().__init__(env)
+        self._sets: Any = env.caches.of(info_of(self.kind).as_type)
+        self._pods = env.caches.of(Pod)
+        self._nodes = env.caches.of(Node)
+        self._control = PodControl(env)
+        self._expectations = self._control.expectations
+        self._ready = ReadyTimes(env.clock)
+        self._gathering = Gathering(env.clock)
+        self._sets.on_change(self._set_changed)
+        self._pods.on_change(self._pod_changed)
+
+    def keys(self) -> Iterable[str]:
+        return [queue_key(rs) for rs in self._sets.list()]
+
+    def on_lead(self) -> None:
+        self._expectations.clear()
+        self._gathering.clear()
+
+    # -- event handlers ----------------------------------------------------------------------------------------------
+
+    def _set_changed(self, old: Any, new: Any) -> None:
+        if new is None and old is not None:
+            self._expectations.forget(queue_key(old))
+        if new is None:
+            return
+        if keeps_spec(old, new):
+            self._gather(queue_key(new))
+        else:
+            self.enqueue(queue_key(new))
+
+    def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
+        self._ready.note(old, new)
+        for pod in (old, new):
+            if pod is None:
+                continue
+            owner = controller_of(pod.metadata)
+            if owner is None:
+                self._wake_adopters(pod)
+            elif is_a(owner, self.kind):
+                key = f"{pod.metadata.namespace}/{owner.name}"
+                waited = self._expectations.pending(key)
+                self._control.note(key, pod.metadata.name, new)
+                lost = old is not None and is_active(old) and (new is None or not is_active(new))
+                # Reconcile at once if pods may have to be created or deleted. If only the status
+                # changes, wait for more changes.
+                acts = (waited or lost) and not self._expectations.pending(key)
+                if acts:
+                    self.enqueue(key)
+                else:
+                    self._gather(key)
+
+    def _gather(self, key: str) -> None:
+        if not self._gathering.is_waiting(key):
+            self.enqueue(key, self._gathering.plan(key, self._size(key)))
+
+    def _size(self, key: str) -> int:
+        """The approximate number of pods of a set."""
+        rs = self._find(key)
+        return max(rs.spec.replicas, rs.status.replicas) if rs is not None else 0
+
+    def _wake_adopters(self, pod: Pod) -> None:
+        for rs in self._sets.by_index(BY_NAMESPACE, pod.metadata.namespace):
+            if compile_selector(rs.spec.selector)(pod.metadata.labels):
+                self.enqueue(queue_key(rs))
+
+    def _node_serves(self, name: str) -> bool:
+        node = self._nodes.get(name)
+        return node is not None and node_serves(node)
+
+    # -- reconciliation ----------------------------------------------------------------------------------------------
+
+    def _find(self, key: str) -> Replicated | None:
+        """The cached object, which must not be modified."""
+        namespace, name = split_key(key)
+        found: ReplicaSet | None = self._sets.get(name, namespace)
+        return found
+
+    async def reconcile(self, key: str) -> float | None:
+        self._gathering.begin(key)
+        rs = self._find(key)
+        if rs is None:
+            self._expectations.forget(key)
+            return None
+        seen = self._expectations.wait_s(key) is None
+        owned = await self._control.claim(rs, self._pods)
+        failure: ApiError | None = None
+        acted = False
+        if seen and not rs.metadata.HasField("deletionTimestamp"):
+            scale = await run_cooperatively(
+                decide_scale(rs, owned, self._node_serves, self._ready.for_s), self.env.clock
+            )
+            acted = bool(scale.create or scale.delete)
+            if scale.create:
+                pods = [new_pod(rs, self._new_name(rs)) for _ in range(scale.create)]
+                failure = await self._control.create(key, rs, pods)
+            elif scale.delete:
+                failure = await self._delete(key, rs, scale.delete)
+        why = "" if failure is None else str(failure)
+        counting = decide_status(rs, owned, self._ready.for_s, why, self.env.clock.wall_ms() // 1000)
+        plan = await run_cooperatively(counting, self.env.clock)
+        # After creating or deleting pods, the cache is behind. The events of those pods will update the status.
+        stale = acted and failure is None and rs.status.observedGeneration == rs.metadata.generation
+        if not stale and not same(plan.status, rs.status):
+            await self._write_status(rs, plan.status)
+        if failure is not None:
+            raise failure  # retried with back-off
+        waits = [s for s in (plan.recheck_s, self._expectations.wait_s(key)) if s is not None]
+        return min(waits) if waits else None
+
+    async def _delete(self, key: str, rs: Replicated, pods: Sequence[Pod]) -> ApiError | None:
+        """Delete pods, and return the first error for the condition ReplicaFailure."""
+        try:
+            await self._control.delete(key, rs, pods)
+        except FencedError:
+            raise
+        except ApiError as error:
+            return error
+        return None
+
+    async def _write_status(self, rs: Any, status: Any) -> None:
+        changed = ReplicaSet()
+        changed.CopyFrom(rs)
+        changed.status.CopyFrom(status)
+        try:
+            await self.env.client.update_status(changed)
+        except NotFoundError:
+            log.debug("ReplicaSet was deleted before its status was written key=%s", queue_key(rs))
+
+    def _new_name(self, rs: Replicated) -> str:
+        return f"{rs.metadata.name[:_BASE_NAME_MAX]}-{random_suffix(self.env.rand.token(5))}"

@@ -1,0 +1,6 @@
+"""The life of pods on this node. Start reading at ``pods``, which has one ``pod_worker`` for each pod.
+
+A pod worker has one ``container_worker`` for each container. ``container_config`` prepares a run, ``supervision``
+watches it with ``probes`` and ``hooks``, and ``container_end`` stops it. ``pod_status`` reports the result.
+``admission`` decides whether a pod may start, and ``eviction`` whether it may stay.
+"""

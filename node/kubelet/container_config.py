@@ -1,0 +1,220 @@
+"""Creates the runtime's configuration of a container from its pod: the environment, volumes, user and limits.
+
+The ``process`` runtime treats limits as follows. A memory limit applies to the memory in use. A CPU limit applies only
+on machines with control groups. A container without a CPU request runs at a lower priority (nice) than containers with
+a request. The pod's annotation ``quarterdeck.dev/open-files-max`` sets RLIMIT_NOFILE.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from typing import Final, Literal
+
+from controlplane.base.clock import Clock
+from controlplane.kube.agent_support import unsupported_in_pod
+from controlplane.kube.quantity import to_nano
+from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
+from node.dns.pod_names import PodNames, hostname_of
+from node.kubelet.api_variables import ApiVariables
+from node.kubelet.ignored_fields import PodEnvironment, ignored_fields
+from node.kubelet.service_links import ServiceLinks
+from node.layout import Layout
+from node.rules.environment import ContainerConfigError, LocalPodInfo, build_env, config_maps_of, expand, secrets_of
+from node.rules.resize import ContainerSize
+from node.runtime.base import HOST_IMAGE, NO_SANDBOX, ContainerConfig, ContainerRuntimeError, CreateError
+from node.storage.pod_sources import NotNowError, PodSources, SharedSources
+from node.storage.volumes import PodVolumes, VolumeError, mounts_of
+
+__all__ = ["OPEN_FILES_ANNOTATION", "ContainerConfigs", "user_of"]
+
+OPEN_FILES_ANNOTATION: Final = "quarterdeck.dev/open-files-max"
+_NICE_WITHOUT_REQUEST: Final = 5
+
+
+class ContainerConfigs:
+    """Creates a :class:`ContainerConfig` for each container of this node's pods."""
+
+    def __init__(
+        self,
+        layout: Layout,
+        sources: PodSources,
+        *,
+        clock: Clock,
+        node_name: str,
+        host_ip: str,
+        allocatable: Callable[[], Mapping[str, str]] = dict,
+        api: ApiVariables | None = None,
+        links: ServiceLinks | None = None,
+        names: PodNames | None = None,
+        images: bool = False,
+        in_memory: bool = False,
+    ) -> None:
+        """
+        Args:
+            allocatable: returns the node's allocatable resources by name.
+            api, links: provide the variables of the API and of other Services; None: pods do not get these variables.
+            names: creates the files by which pods resolve names; None: pods do not get these files.
+            images: all containers use the files and users of their images, not those of this machine.
+            in_memory: volumes with the medium ``Memory`` are in memory. Otherwise they are on the disk.
+        """
+        self._allocatable = allocatable
+        self._api = api
+        self._links = links
+        self._names = names
+        self._layout = layout
+        self._sources = sources
+        self._volumes = PodVolumes(layout, sources, clock, in_memory=in_memory)
+        self._images = images
+        self._in_memory = in_memory
+        self._node_name = node_name
+        self._host_ip = host_ip
+
+    async def make(self, pod: Pod, container: Container, ip: str, attempt: int) -> ContainerConfig:
+        """Create the configuration of one run of a container, and the pod's volumes.
+
+        Raises:
+            ContainerConfigError: agents do not support a field of the pod, or an object that the pod refers to does not
+                exist or cannot be read now.
+            CreateError: a disk operation failed, or a quantity or annotation is invalid.
+        """
+        if unsupported := unsupported_in_pod(pod.spec):
+            refusal = VolumeError if unsupported.startswith("spec.volumes") else ContainerConfigError
+            raise refusal(f"this node's agent does not support {unsupported}; the pod needs a kubelet")
+        config_maps = {name: await self._sources.config_map(pod, name) for name in sorted(config_maps_of(container))}
+        secrets = {name: await self._sources.secret(pod, name) for name in sorted(secrets_of(container))}
+        api = await self._api.get() if self._api is not None else {}
+        links = await self._links.get(pod) if self._links is not None else {}
+        has_image = self._images or container.image != HOST_IMAGE
+        facts = self._facts(pod, ip, {**api, **links}, has_image=has_image)
+        run_as = () if has_image else user_of(pod, container, os.geteuid(), os.getegid())
+        env = build_env(pod, container, facts, config_maps, secrets)
+        if container.tty:
+            env = {"TERM": "xterm", **env}
+        try:
+            await self._volumes.make(pod, facts)
+            mounts = mounts_of(self._layout, pod, container, env)
+            files = self._names.make(pod, ip, mounts, has_image=has_image) if self._names is not None else []
+        except OSError as error:
+            raise CreateError("CreateContainerError", f"volumes: {error}") from error
+        argv = tuple(expand(part, env) for part in (*container.command, *container.args))
+        if any("\0" in part for part in argv):
+            raise ContainerConfigError("command and args cannot contain a NUL character")
+        try:
+            requests = container.resources.requests
+            asks_cpu = "cpu" in requests and to_nano(requests["cpu"].string) > 0
+            open_files = int(pod.metadata.annotations.get(OPEN_FILES_ANNOTATION, "0"))
+        except ValueError as error:
+            raise CreateError("CreateContainerError", f"resources: {error}") from error
+        pulls = has_image or any(mount.image is not None for mount in mounts)
+        size = ContainerSize.of(pod, container)
+        return ContainerConfig(
+            name=container.name,
+            attempt=attempt,
+            image=container.image,
+            argv=argv,
+            env=env,
+            working_dir=container.workingDir,
+            links={mount.path.lstrip("/"): mount.source / mount.inside for mount in mounts if mount.image is None},
+            mounts=[*mounts, *files],
+            run_as=run_as,
+            stdin=container.stdin,
+            stdin_once=container.stdinOnce,
+            tty=container.tty,
+            hostname=hostname_of(pod),
+            memory_bytes_max=size.limit("memory"),
+            cpu_millis_max=size.limit("cpu"),
+            open_files_max=open_files,
+            nice=0 if asks_cpu else _NICE_WITHOUT_REQUEST,
+            stop_signal=container.lifecycle.stopSignal or "SIGTERM",
+            pod=pod,
+            container=container,
+            pull_credentials=await self._pull_credentials(pod) if pulls else (),
+        )
+
+    def ignored_fields(self, pod: Pod) -> list[str]:
+        """Return the fields of a pod that have no effect on this node. The pod must have its sandbox."""
+        if unsupported_in_pod(pod.spec):
+            return []  # the pod does not run at all
+        own_network = self._images or self._layout.pod_network(pod.metadata.uid).exists()
+        environment = PodEnvironment(cri=self._images, own_network=own_network, memory_volumes=self._in_memory)
+        return ignored_fields(pod.spec, environment)
+
+    async def find_handler(self, pod: Pod) -> str:
+        """Return the runtime handler of the pod's RuntimeClass. Empty if the pod names no RuntimeClass.
+
+        Raises:
+            ContainerRuntimeError: the RuntimeClass does not exist any more, or cannot be read now.
+        """
+        name = pod.spec.runtimeClassName
+        if not name:
+            return ""
+        try:
+            handler = await self._sources.runtime_handler(pod, name)
+        except NotNowError as error:
+            raise ContainerRuntimeError(NO_SANDBOX, str(error)) from error
+        if not handler:  # classes of earlier releases may have no handler
+            why = "not found" if handler is None else "has no handler"
+            raise ContainerRuntimeError(NO_SANDBOX, f'runtimeclass.node.k8s.io "{name}" {why}')
+        return handler
+
+    async def _pull_credentials(self, pod: Pod) -> list[bytes]:
+        """Return the credentials from the pod's pull secrets. Skip missing Secrets, because a failed pull reports the
+        problem."""
+        secrets = [await self._sources.secret(pod, one.name) for one in pod.spec.imagePullSecrets]
+        keys = (".dockerconfigjson", ".dockercfg")
+        return [secret.data[key] for secret in secrets if secret is not None for key in keys if key in secret.data]
+
+    def new_round(self) -> SharedSources:
+        """Return cached sources for :meth:`refresh`, for use with many pods in quick succession."""
+        return SharedSources(self._sources)
+
+    async def refresh(self, pod: Pod, ip: str, sources: PodSources) -> None:
+        """Update the volumes of a running pod. Raises OSError."""
+        await self._volumes.refresh(pod, self._facts(pod, ip, {}), sources)
+
+    def _facts(self, pod: Pod, ip: str, api: Mapping[str, str], *, has_image: bool = False) -> LocalPodInfo:
+        return LocalPodInfo(
+            node_name=self._node_name,
+            host_ip=self._host_ip,
+            pod_ip=ip,
+            volumes_dir=self._layout.volumes(pod.metadata.uid),
+            path="" if has_image else os.environ.get("PATH", os.defpath),
+            allocatable=self._allocatable(),
+            api=api,
+            hostname=hostname_of(pod),
+        )
+
+
+def user_of(pod: Pod, container: Container, agent_uid: int, agent_gid: int) -> tuple[int, ...]:
+    """Return the container's user, group and supplementary groups. Empty if the container runs as the agent's user.
+
+    Raises:
+        ContainerConfigError: the container would run as root despite ``runAsNonRoot``, or the agent cannot switch to
+            the user.
+    """
+    of_pod, own = pod.spec.securityContext, container.securityContext
+
+    def asked(name: Literal["runAsUser", "runAsGroup", "runAsNonRoot"]) -> int | None:
+        if own.HasField(name):
+            return int(getattr(own, name))
+        return int(getattr(of_pod, name)) if of_pod.HasField(name) else None
+
+    uid, gid = asked("runAsUser"), asked("runAsGroup")
+    if asked("runAsNonRoot") and (agent_uid if uid is None else uid) == 0:
+        why = "container has runAsNonRoot and image will run as root"
+        if uid is not None:
+            why = "container's runAsUser breaks non-root policy"
+        meta = pod.metadata
+        raise ContainerConfigError(
+            f'{why} (pod: "{meta.name}_{meta.namespace}({meta.uid})", container: {container.name})'
+        )
+    if uid in (None, agent_uid) and gid in (None, agent_gid):
+        return ()
+    if agent_uid != 0:
+        raise ContainerConfigError(
+            f"runAsUser {agent_uid if uid is None else uid}, runAsGroup {agent_gid if gid is None else gid}: the "
+            f"agent of this node runs as {agent_uid}:{agent_gid}, and only an agent that runs as root can switch users"
+        )
+    further = [*of_pod.supplementalGroups, *([of_pod.fsGroup] if of_pod.HasField("fsGroup") else [])]
+    return (uid or 0, gid or 0, *further)

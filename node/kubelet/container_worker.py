@@ -1,0 +1,255 @@
+"""Runs one container of a pod, and restarts it according to its restart policy.
+
+- The worker starts a container only after a replica has confirmed that the pod belongs to this node. But it adopts a
+  container that is already running.
+- If the image in the pod's object changes, the worker restarts the container, whatever its restart policy.
+- If the container's resources change, the worker resizes or restarts it, according to its resize policy.
+- The worker keeps the last two runs, so that the logs of the previous run can be read.
+
+The pod's worker cancels this worker when the pod ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from controlplane.base.clock import run_until_first
+from controlplane.pb.k8s.core_v1_pb2 import Container
+from node import metrics
+from node.kubelet.container_end import end_container
+from node.kubelet.pod_scope import PodScope
+from node.kubelet.pod_status import ContainerView
+from node.kubelet.supervision import supervise
+from node.rules.reconcile import grace_s_of
+from node.rules.resize import ContainerSize
+from node.rules.restart import RestartBackoff, policy_of, restarts
+from node.runtime.base import ContainerInfo, ContainerRuntimeError, ContainerState
+from node.runtime.log_times import times_file
+
+__all__ = ["ContainerWorker"]
+
+log = logging.getLogger("quarterdeck.pods")
+
+#: The number of runs kept for each container, for ``logs --previous``.
+_RUNS_KEPT: Final = 2
+#: The pause before another attempt to resize a container.
+_RESIZE_RETRY_S: Final = 5.0
+
+
+class ContainerWorker:
+    """Runs one container. ``view`` is the container's current state."""
+
+    def __init__(self, container: Container, scope: PodScope) -> None:
+        self.container = container
+        self.view = ContainerView()
+        self._scope = scope
+        self._redefined = asyncio.Event()
+        self._is_replaced = False
+
+    def define(self, container: Container) -> None:
+        """Set the container to its current definition in the pod's object."""
+        self.container = container
+        self._redefined.set()
+
+    def adopt(self, infos: Sequence[ContainerInfo]) -> bool:
+        """Adopt the container's runs from the runtime. Return whether the newest run is running and was reported
+        before."""
+        runs = sorted(infos, key=lambda info: info.attempt)
+        view = self.view
+        view.current = runs[-1]
+        view.last = runs[-2] if len(runs) > 1 else None
+        view.restart_count = runs[-1].attempt
+        # A container that was ready stays ready until its probes have new results. Otherwise a restart of the agent
+        # would interrupt its traffic.
+        status = self._scope.pod.status
+        statuses = (*status.initContainerStatuses, *status.containerStatuses)
+        before = next((s for s in statuses if s.name == self.container.name), None)
+        view.size = self._allocated
+        if runs[-1].state is not ContainerState.RUNNING or before is None:
+            return False
+        if before.HasField("resources") and before.containerID.endswith(f"://{runs[-1].id}"):
+            view.size = ContainerSize(before.resources, status.resources)  # a resize may have been interrupted
+        view.ready, view.started = before.ready, before.started
+        return True
+
+    async def run_to_success(self) -> bool:
+        """Run the container as an init container. Return False if it failed and may not be restarted."""
+        policy = "Never" if policy_of(self._scope.pod, self.container) == "Never" else "OnFailure"
+        backoff = RestartBackoff()
+        while True:
+            ended = await self._one_run()
+            if ended.exit_code == 0:
+                return True
+            if not restarts(policy, ended.exit_code):
+                self._scope.changed()
+                return False
+            await self._back_off(backoff, ended)
+
+    async def keep_running(self) -> None:
+        """Run the container, and restart it according to its restart policy. Return when it may not be restarted."""
+        policy = policy_of(self._scope.pod, self.container)
+        backoff = RestartBackoff()
+        while True:
+            self._is_replaced = False
+            ended = await self._one_run(may_be_replaced=True)
+            if self._is_replaced:
+                self.view.last = self.view.current = ended
+                continue
+            if not restarts(policy, ended.exit_code) and not self._restarts_for_probe:
+                self._scope.changed()
+                return
+            await self._back_off(backoff, ended)
+            if self._restarts_for_probe:
+                self.view.waiting_reason = "ContainerCreating"
+
+    @property
+    def _restarts_for_probe(self) -> bool:
+        """Whether only a failed probe is the reason for a restart: the container has then ended with exit code 0."""
+        ended, policy = self.view.current, policy_of(self._scope.pod, self.container)
+        return self.view.is_unhealthy and policy == "OnFailure" and ended is not None and ended.exit_code == 0
+
+    @property
+    def _allocated(self) -> ContainerSize:
+        return ContainerSize.of(self._scope.pod, self.container)
+
+    async def _until_outdated(self, run: ContainerInfo) -> None:
+        """Return when the container's image differs from that of a run. Runs of earlier releases may have no recorded
+        image. Such a run counts as up to date."""
+        while run.image in ("", self.container.image):
+            self._redefined.clear()
+            await self._redefined.wait()
+
+    async def _follow_changes(self, run: ContainerInfo, *, may_be_replaced: bool) -> None:
+        """Apply changes of the container's definition to a run. If a change needs a restart, end the run."""
+        scope, view = self._scope, self.view
+        await scope.confirmed.wait()
+        while True:
+            self._redefined.clear()
+            if may_be_replaced and (why := self._why_restart(run)):
+                self._is_replaced = True
+                scope.event("Normal", "Killing", f"Container {self.container.name} {why}")
+                await end_container(scope, self.container, run, grace_s_of(scope.pod))
+                return
+            if view.size == self._allocated:
+                view.resize_error = ""
+                await self._redefined.wait()
+            elif not await self._resize(run):
+                await run_until_first(scope.deps.clock.sleep(_RESIZE_RETRY_S), self._until_redefined())
+
+    async def _until_redefined(self) -> None:
+        await self._redefined.wait()
+
+    def _why_restart(self, run: ContainerInfo) -> str:
+        """Return why a run must be replaced by a new one. Empty if it can continue."""
+        if run.image not in ("", self.container.image):
+            return "definition changed, will be restarted"
+        if self.view.size is not None and self.view.size.needs_restart(self.container, self._allocated):
+            return "resize requires restart"
+        return ""
+
+    async def _resize(self, run: ContainerInfo) -> bool:
+        """Give a run the allocated size. Return False if the runtime cannot do that now."""
+        scope, view, size = self._scope, self.view, self._allocated
+        try:
+            await scope.call("update_container", scope.deps.runtime.update_resources(run.id, size))
+        except ContainerRuntimeError as error:
+            message = f"cannot resize container {self.container.name}: {error}"
+            if not view.resize_error:
+                scope.event("Warning", "ResizeError", message)
+                view.resize_error = message
+                scope.changed()
+            return False
+        view.size, view.resize_error = size, ""
+        scope.event("Normal", "ResizeCompleted", f"Resized container {self.container.name}")
+        scope.changed()
+        return True
+
+    async def _back_off(self, backoff: RestartBackoff, ended: ContainerInfo) -> None:
+        scope, view, name = self._scope, self.view, self.container.name
+        began_ms = ended.started_at_ms or ended.created_at_ms
+        pause_s = backoff.after_run((ended.finished_at_ms - began_ms) / 1000)
+        if pause_s > 0:
+            view.waiting_reason = "CrashLoopBackOff"
+            view.waiting_message = f"back-off {pause_s:g}s restarting failed container={name}"
+            message = f"Back-off restarting failed container {name} in pod {scope.pod.metadata.name}"
+            scope.event("Warning", "BackOff", message)
+            scope.changed()
+            await run_until_first(scope.deps.clock.sleep(pause_s), self._until_outdated(ended))
+            view.waiting_reason = view.waiting_message = ""
+        view.last, view.current = ended, ended
+
+    async def _one_run(self, *, may_be_replaced: bool = False) -> ContainerInfo:
+        """Wait for the end of the adopted run, or else of a new run. Return the ended run."""
+        scope, view = self._scope, self.view
+        new = view.current is None or view.current is view.last
+        if new:
+            await self._start()
+        elif view.current is not None and view.current.state is ContainerState.CREATED:
+            # An agent ended after it had created this container, but before it started the container.
+            await scope.call("stop_container", scope.deps.runtime.stop_container(view.current.id, 0))
+            view.current = scope.deps.runtime.status(view.current.id)
+            return view.current
+        current = view.current
+        assert current is not None
+        if current.state is not ContainerState.RUNNING:
+            return current
+        scope.changed()
+        following = asyncio.create_task(self._follow_changes(current, may_be_replaced=may_be_replaced))
+        try:
+            view.current = await supervise(scope, self.container, view, current, new=new)
+        finally:
+            following.cancel()
+            (failed,) = await asyncio.gather(following, return_exceptions=True)
+            if isinstance(failed, Exception):
+                log.error("container not updated pod=%s name=%s", scope.uid, self.container.name, exc_info=failed)
+        view.ready = view.started = False
+        # The API lets a terminated container run again only if its restart policy says so.
+        if self._is_replaced or self._restarts_for_probe:
+            view.waiting_reason = "ContainerCreating"
+        scope.changed()
+        return view.current
+
+    async def _start(self) -> None:
+        scope, view = self._scope, self.view
+        deps = scope.deps
+        await scope.confirmed.wait()
+        started_s = deps.clock.monotonic()
+        attempt = view.restart_count + 1 if view.current is not None else 0
+
+        async def create() -> None:
+            pod, container = scope.pod, self.container
+            deps.runtime.check_image(container.image)
+            await scope.make_sandbox()
+            config = replace(await deps.configs.make(pod, container, scope.ip, attempt), tell=scope.tell)
+            created = await scope.call("create_container", deps.runtime.create_container(scope.uid, config))
+            info = await scope.call("start_container", deps.runtime.start_container(created))
+            view.current, view.restart_count = info, attempt
+            view.size, view.resize_error = ContainerSize.of(pod, container), ""
+            view.ready = view.started = view.is_unhealthy = False
+
+        await scope.until_done(create, [view], lambda: self.container.image)
+        current = view.current
+        assert current is not None
+        if current.reason == "StartError":
+            scope.event("Warning", "Failed", f"Error: {current.message}")
+        else:
+            scope.event("Normal", "Started", f"Started container {self.container.name}")
+        await self._drop_old_runs()
+        metrics.POD_WORKER_SECONDS.labels("create").observe(deps.clock.monotonic() - started_s)
+
+    async def _drop_old_runs(self) -> None:
+        scope, name = self._scope, self.container.name
+        runtime = scope.deps.runtime
+        runs = [info for info in runtime.list_containers() if info.pod_uid == scope.uid and info.name == name]
+        runs.sort(key=lambda info: info.attempt)
+        for info in runs[:-_RUNS_KEPT]:
+            try:
+                await scope.call("remove_container", runtime.remove_container(info.id))
+                if info.log_path.name:
+                    times_file(info.log_path).unlink(missing_ok=True)
+            except (ContainerRuntimeError, OSError) as error:
+                log.warning("old run not removed pod=%s container=%s why=%s", scope.uid, name, error)

@@ -1,0 +1,151 @@
+"""The state and the services that the containers of one pod share.
+
+This module also measures the calls of the container runtime, and repeats steps that fail.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Protocol, TypeVar
+
+from controlplane.base.clock import Clock
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from node import metrics
+from node.kubelet.container_config import ContainerConfigs
+from node.kubelet.hooks import HttpGetter
+from node.kubelet.pod_status import ContainerView, usual_waiting_reason
+from node.kubelet.probes import Prober
+from node.rules.environment import ContainerConfigError
+from node.runtime.base import NO_SANDBOX, ContainerRuntimeError, ImageError, Runtime
+from node.runtime.log_watcher import LogWatcher
+from node.storage.volumes import VolumeError
+
+__all__ = ["Events", "PodScope", "WorkerDeps"]
+
+#: The pause before another attempt if the configuration or the image of a container is not available.
+_CONFIG_RETRY_S: Final = 5.0
+_NO_VOLUME: Final = "FailedMount"
+
+T = TypeVar("T")
+
+
+class Events(Protocol):
+    """Records events of pods for users."""
+
+    def event(self, regarding: Pod, event_type: str, reason: str, message: str) -> None: ...
+
+
+class HookProber(Prober, HttpGetter, Protocol):
+    """Probes containers and calls their hooks."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerDeps:
+    """The services that all workers of a node share. ``ignored_fields`` returns the fields of a pod that have no effect
+    on this node; the pod must have its sandbox."""
+
+    runtime: Runtime
+    configs: ContainerConfigs
+    prober: HookProber
+    clock: Clock
+    events: Events
+    host_ip: str
+    ignored_fields: Callable[[Pod], Sequence[str]] = lambda _pod: ()
+    log_watcher: LogWatcher = field(default_factory=LogWatcher)
+
+
+@dataclass(slots=True)
+class PodScope:
+    """The state and the services that the workers of one pod's containers share.
+
+    Attributes:
+        pod: the current object of the pod, with the allocated size.
+        ip: the address of the pod.
+        changed: is called when the status of the pod may have changed.
+        make_sandbox: creates the pod's sandbox if it does not exist. It may have ended since the last container
+            started.
+        confirmed: is set after a replica has confirmed that the pod still belongs to this node. Containers may start
+            only after that.
+        pulled_s: the seconds from the start of the first image pull to the end of the last one.
+    """
+
+    pod: Pod
+    ip: str
+    deps: WorkerDeps
+    changed: Callable[[], None]
+    make_sandbox: Callable[[], Awaitable[None]]
+    confirmed: asyncio.Event = field(default_factory=asyncio.Event)
+    pulled_s: float = 0.0
+    _pull_began_s: float | None = None
+
+    @property
+    def uid(self) -> str:
+        return self.pod.metadata.uid
+
+    def event(self, event_type: str, reason: str, message: str) -> None:
+        """Add an event to the pod."""
+        self.deps.events.event(self.pod, event_type, reason, message)
+
+    def tell(self, event_type: str, reason: str, message: str) -> None:
+        """Add an event of the container runtime to the pod, and measure the duration of image pulls."""
+        now_s = self.deps.clock.monotonic()
+        if reason == "Pulling" and self._pull_began_s is None:
+            self._pull_began_s = now_s
+        elif reason == "Pulled" and self._pull_began_s is not None:
+            self.pulled_s = now_s - self._pull_began_s
+        self.event(event_type, reason, message)
+
+    async def call(self, operation: str, work: Awaitable[T]) -> T:
+        """Wait for a call of the container runtime, and measure it."""
+        metrics.RUNTIME_OPERATIONS.labels(operation).inc()
+        began_s = self.deps.clock.monotonic()
+        try:
+            return await work
+        except ContainerRuntimeError:
+            metrics.RUNTIME_ERRORS.labels(operation).inc()
+            raise
+        finally:
+            metrics.RUNTIME_SECONDS.labels(operation).observe(self.deps.clock.monotonic() - began_s)
+
+    async def until_done(
+        self, step: Callable[[], Awaitable[None]], views: Sequence[ContainerView], image: Callable[[], str] = str
+    ) -> None:
+        """Repeat a step until it succeeds. Meanwhile the status of the containers is waiting, with the reason.
+
+        ``image`` returns the image of the container that is being started.
+        """
+        said = ""
+        while True:
+            pulled = ""
+            try:
+                await step()
+            except VolumeError as error:
+                reason, message = _NO_VOLUME, str(error)
+            except ContainerConfigError as error:
+                reason, message = "CreateContainerConfigError", str(error)
+            except ContainerRuntimeError as error:
+                reason, message = error.reason, str(error)
+                pulled = error.image if isinstance(error, ImageError) else ""
+            else:
+                for view in views:
+                    view.waiting_reason = view.waiting_message = ""
+                return
+            shown = usual_waiting_reason(self.pod) if reason == _NO_VOLUME else reason
+            for view in views:
+                view.waiting_reason, view.waiting_message = shown, message
+            if message != said:
+                said = message
+                if reason == NO_SANDBOX:
+                    self.event("Warning", reason, f"Failed to create pod sandbox: {message}")
+                elif reason == _NO_VOLUME:
+                    self.event("Warning", reason, message)
+                elif reason in ("ErrImagePull", "ImagePullBackOff"):
+                    if reason == "ErrImagePull":
+                        self.event("Warning", "Failed", f'Failed to pull image "{pulled or image()}": {message}')
+                    self.event("Warning", "Failed", f"Error: {reason}")
+                else:
+                    self.event("Warning", "Failed", f"Error: {reason}: {message}")
+                self.changed()
+            await self.deps.clock.sleep(_CONFIG_RETRY_S)

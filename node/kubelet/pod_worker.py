@@ -1,0 +1,472 @@
+"""Runs one pod on this node: starts its containers, restarts them according to the restart policy, and stops the pod.
+
+Each container has its own worker (``container_worker``, ``container_end``). The pod's worker receives four events: the
+start (:meth:`begin`), the confirmation by a replica that the pod belongs to this node (:meth:`confirm`), changes of the
+pod's object (:meth:`update`), and the stop (:meth:`stop`). It calls ``on_change`` when :meth:`status` may have changed.
+
+The worker creates the sandbox, runs the init containers one after the other, and then runs all containers at once. Each
+container is restarted independently. At the stop, each container gets its preStop hook, SIGTERM, the grace period and
+SIGKILL, all containers at once.
+
+For an init container that is a sidecar, the worker only waits until it has started. Sidecars end after the other
+containers, in reverse order. Containers that already run when the worker begins are adopted, so that nothing is started
+twice.
+
+A new size in the pod's object takes effect only after the node has allocated it (:meth:`allocate`, and ``resize``).
+
+Ephemeral containers, which ``kubectl debug`` adds to a running pod, run once beside the others. They do not affect the
+pod's status.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from functools import partial
+
+from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodStatus
+from node import metrics
+from node.dns.pod_names import hostname_of, why_hostname_invalid
+from node.kubelet.container_end import end_container
+from node.kubelet.container_worker import ContainerWorker
+from node.kubelet.pod_scope import PodScope, WorkerDeps
+from node.kubelet.pod_status import RESIZE_PENDING, ContainerView, PodState, build_status, usual_waiting_reason
+from node.kubelet.supervision import watching_the_end
+from node.rules.reconcile import LocalPod, grace_s_of
+from node.rules.resize import Shortage, has_same_size, with_size_of
+from node.rules.restart import ephemeral_containers, is_sidecar
+from node.runtime.base import NO_SANDBOX, ContainerInfo, ContainerRuntimeError, ContainerState, SandboxConfig
+
+__all__ = ["PodWorker"]
+
+log = logging.getLogger("quarterdeck.pods")
+
+#: The minimum time for the end of a sidecar, if the other containers have used up the grace period.
+_SIDECAR_GRACE_S_MIN = 2.0
+#: The minimum time for the end of a StatefulSet's pod, unless its deletion is forced. ``kubectl delete`` reads the pod,
+#: and then begins to watch its name. If the pod has been replaced between the two, kubectl waits forever.
+_TERMINATING_S = 0.2
+#: Controllers whose pods must run permanently.
+_REPLICATED = ("DaemonSet", "ReplicaSet", "StatefulSet")
+
+
+class PodWorker:
+    """Runs one pod.
+
+    Args:
+        pod: the pod's object as assigned.
+        ip: the pod's address.
+        accepted_at_ms: the wall-clock time when this node first saw the pod.
+        on_change: is called when :meth:`status` or :meth:`observed` may have changed.
+    """
+
+    def __init__(
+        self, pod: Pod, *, ip: str, accepted_at_ms: int, deps: WorkerDeps, on_change: Callable[[str], None]
+    ) -> None:
+        self.uid = pod.metadata.uid
+        #: The pod's object as last assigned, with the desired size.
+        self.assigned = pod
+        pending = ((one.reason, one.message) for one in pod.status.conditions if one.type == RESIZE_PENDING)
+        self._resize_pending = next(pending, None)
+        self._accepted_at_ms = accepted_at_ms
+        self._deps = deps
+        self._on_change = on_change
+        self._scope = PodScope(pod, ip, deps, self._changed, self._make_sandbox)
+        self._init = {c.name: ContainerWorker(c, self._scope) for c in pod.spec.initContainers}
+        self._main = {c.name: ContainerWorker(c, self._scope) for c in pod.spec.containers}
+        self._sidecars = [self._init[c.name] for c in pod.spec.initContainers if is_sidecar(c)]
+        self._beside: dict[str, asyncio.Task[None]] = {}
+        self._ephemeral: dict[str, ContainerWorker] = {}
+        self._debugging: dict[str, asyncio.Task[None]] = {}
+        self._has_sandbox = False
+        self._news = asyncio.Event()
+        self._deadline: asyncio.Task[None] | None = None
+        self._stop = asyncio.Event()
+        self._grace_s = 0.0
+        self._hurry: asyncio.Task[None] | None = None
+        self._stopped = asyncio.Event()
+        self._failed: tuple[str, str] = ("", "")
+        self._disrupted = False
+        self._status: PodStatus | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._reported_running = False
+
+    # -- events ---------------------------------------------------------------------------------------------------
+
+    def confirm(self) -> None:
+        """Allow new containers to start, because a replica has confirmed that the pod still belongs to this node.
+        Before that, containers are only adopted. After a crash of the machine, the pod may already run on another
+        node."""
+        self._scope.confirmed.set()
+
+    def begin(self) -> None:
+        """Start to work. Adopt the containers that the runtime already has."""
+        self._adopt()
+        status = self.pod.status
+        if status.phase == "Failed" and status.reason:
+            # An earlier agent of this node has ended the pod for good.
+            self.stop(0, failed_reason=status.reason, failed_message=status.message)
+        if not any(owner.controller and owner.kind in _REPLICATED for owner in self.pod.metadata.ownerReferences):
+            # Pod templates with a deadline are refused today. Earlier releases accepted them, and ignored the deadline.
+            # If this agent applied the deadline, each replacement would be ended, too.
+            self._watch_deadline()
+        self._task = asyncio.get_running_loop().create_task(self._run())
+
+    def update(self, pod: Pod) -> None:
+        """Handle a change of the pod's object. The images of containers, labels, the deletion time and conditions can
+        change, and ephemeral containers can be added. The pod keeps its allocated size."""
+        deadline_s = self.pod.spec.activeDeadlineSeconds
+        self.assigned = pod
+        self._define(with_size_of(pod, self.pod))
+        self._run_ephemeral()
+        if pod.spec.activeDeadlineSeconds != deadline_s:
+            self._watch_deadline()
+        self._changed()
+
+    def allocate(self) -> None:
+        """Make the desired size the allocated size, because the node has room for it."""
+        if not has_same_size(self.assigned, self.pod):
+            self._scope.event("Normal", "ResizeStarted", "Pod resize started")
+        self._resize_pending = None
+        self._define(self.assigned)
+        self._changed()
+
+    def defer_resize(self, shortage: Shortage) -> bool:
+        """Report that the node has no room for the desired size. Return False if this was reported before."""
+        reason = "Infeasible" if shortage.is_permanent else "Deferred"
+        if self._resize_pending == (reason, shortage.message):
+            return False
+        self._resize_pending = (reason, shortage.message)
+        self._scope.event("Warning", f"Resize{reason}", shortage.message)
+        self._changed()
+        return True
+
+    def _define(self, pod: Pod) -> None:
+        self._scope.pod = pod
+        for container in (*pod.spec.initContainers, *pod.spec.containers):
+            if (worker := self._worker(container.name)) is not None:
+                worker.define(container)
+
+    def stop(
+        self, grace_s: float, *, failed_reason: str = "", failed_message: str = "", disrupted: bool = False
+    ) -> None:
+        """End the pod within ``grace_s`` seconds. A later call can shorten this time.
+
+        Args:
+            failed_reason: the node ends the pod, not its owner. The pod's phase becomes Failed with this reason when it
+                has ended.
+            disrupted: the pod did not cause its end.
+        """
+        if self._stop.is_set():
+            if grace_s < self._grace_s and not self._stopped.is_set():
+                self._grace_s = grace_s
+                # This runs beside the current stop, which returns when its containers have ended.
+                self._hurry = asyncio.get_running_loop().create_task(self._stop_all(grace_s))
+            return
+        self._grace_s = grace_s
+        if self.phase not in ("Succeeded", "Failed"):
+            self._failed, self._disrupted = (failed_reason, failed_message), disrupted
+        self._stop.set()
+        self._changed()
+
+    async def wait_stopped(self) -> None:
+        """Return when all containers of the pod have ended."""
+        await self._stopped.wait()
+
+    async def abandon(self) -> None:
+        """Stop this worker, but leave the containers running, so that another agent can adopt them."""
+        for task in (self._deadline, self._task, *self._debugging.values()):
+            if task is not None:
+                task.cancel()
+                await asyncio.gather(task, return_exceptions=True)
+
+    # -- state ----------------------------------------------------------------------------------------------------
+
+    @property
+    def pod(self) -> Pod:
+        """The current object of the pod, with the allocated size."""
+        return self._scope.pod
+
+    @property
+    def awaits_allocation(self) -> bool:
+        """Whether the node must still decide about the desired size."""
+        return self._resize_pending is not None or self.assigned is not self.pod
+
+    @property
+    def ip(self) -> str:
+        return self._scope.ip
+
+    @property
+    def observed(self) -> LocalPod:
+        return LocalPod(self.assigned, self._stop.is_set(), self._grace_s, self._stopped.is_set())
+
+    @property
+    def phase(self) -> str:
+        return self._status.phase if self._status is not None else ""
+
+    @property
+    def running(self) -> bool:
+        """Whether a container of the pod is running."""
+        return any(worker.view.running for worker in self._workers())
+
+    def status(self) -> PodStatus:
+        """Return the current status of the pod."""
+        view = PodState(
+            init={name: worker.view for name, worker in self._init.items()},
+            main={name: worker.view for name, worker in self._main.items()},
+            ephemeral={name: worker.view for name, worker in self._ephemeral.items()},
+            ip=self.ip,
+            host_ip=self._deps.host_ip,
+            accepted_at_ms=self._accepted_at_ms,
+            has_sandbox=self._has_sandbox,
+            stopping=self._stop.is_set(),
+            stopped=self._stopped.is_set(),
+            failed_reason=self._failed[0],
+            failed_message=self._failed[1],
+            disrupted=self._disrupted,
+            resize_pending=self._resize_pending,
+        )
+        self._status = build_status(self.pod, view, self._status, self._deps.clock.wall_ms())
+        return self._status
+
+    def container_id(self, name: str, *, previous: bool = False) -> str | None:
+        """Return the ID of the newest run of a container, or of the run before it."""
+        worker = self._worker(name)
+        if worker is None:
+            return None
+        view = worker.view
+        # While a container waits for its restart, the run that has just ended counts as the previous one, too.
+        info = view.last if previous and not view.waiting_reason else view.current
+        return info.id if info is not None else None
+
+    def waits_for(self, name: str) -> str:
+        """Return the reason why a container has not started yet, as a single word."""
+        worker = self._worker(name)
+        return (worker.view.waiting_reason if worker is not None else "") or usual_waiting_reason(self.pod)
+
+    def _worker(self, name: str) -> ContainerWorker | None:
+        return self._main.get(name) or self._init.get(name) or self._ephemeral.get(name)
+
+    def _changed(self) -> None:
+        self._news.set()
+        if not self._reported_running and self.status().phase == "Running":
+            self._reported_running = True
+            now_ms = self._deps.clock.wall_ms()
+            metrics.POD_START_SECONDS.observe(max(0, now_ms - self._accepted_at_ms) / 1000)
+            created_ms = self.pod.metadata.creationTimestamp.seconds * 1000
+            if created_ms and not self._init:
+                without_pulls_s = (now_ms - created_ms) / 1000 - self._scope.pulled_s
+                metrics.POD_START_SLI_SECONDS.observe(max(0.0, without_pulls_s))
+        self._on_change(self.uid)
+
+    # -- running --------------------------------------------------------------------------------------------------
+
+    def _adopt(self) -> None:
+        self._add_ephemeral()
+        runs: dict[str, list[ContainerInfo]] = {}
+        for info in self._deps.runtime.list_containers():
+            if info.pod_uid == self.uid:
+                runs.setdefault(info.name, []).append(info)
+        for name, infos in runs.items():
+            worker = self._worker(name)
+            if worker is not None and worker.adopt(infos) and name not in self._ephemeral:
+                self._reported_running = True
+
+    def _watch_deadline(self) -> None:
+        if self._deadline is not None:
+            self._deadline.cancel()
+            self._deadline = None
+        if self.pod.spec.activeDeadlineSeconds:
+            self._deadline = asyncio.get_running_loop().create_task(self._end_at_deadline())
+
+    async def _end_at_deadline(self) -> None:
+        active_s = (self._deps.clock.wall_ms() - self._accepted_at_ms) / 1000
+        await self._deps.clock.sleep(max(0.0, self.pod.spec.activeDeadlineSeconds - active_s))
+        if self.phase in ("Succeeded", "Failed"):
+            return
+        message = "Pod was active on the node longer than the specified deadline"
+        self._scope.event("Normal", "DeadlineExceeded", message)
+        self.stop(grace_s_of(self.pod), failed_reason="DeadlineExceeded", failed_message=message)
+
+    async def _run(self) -> None:
+        life = asyncio.get_running_loop().create_task(self._run_until_ended())
+        try:
+            # Wait for the stop even if all containers have ended, because the pod keeps its status until then.
+            await self._stop.wait()
+        finally:
+            life.cancel()
+            await asyncio.gather(life, return_exceptions=True)
+            await self._start_no_more_ephemeral()
+        if self._deadline is not None:
+            self._deadline.cancel()
+        began_s = self._deps.clock.monotonic()
+        await self._take_down()
+        if self._grace_s and any(owner.kind == "StatefulSet" for owner in self.pod.metadata.ownerReferences):
+            await self._deps.clock.sleep(began_s + _TERMINATING_S - self._deps.clock.monotonic())
+        metrics.POD_WORKER_SECONDS.labels("terminate").observe(self._deps.clock.monotonic() - began_s)
+        self._stopped.set()
+        self._changed()
+
+    async def _run_until_ended(self) -> None:
+        try:
+            await self._run_containers()
+            await self._end_ephemeral()
+        except Exception:
+            # A bug in this code must not affect the node's other pods.
+            log.exception("pod worker failed pod=%s/%s", self.pod.metadata.namespace, self.pod.metadata.name)
+            raise
+
+    async def _run_containers(self) -> None:
+        unfinished = [worker.view for worker in self._workers() if worker.view.ended is None]
+        await self._scope.until_done(self._make_sandbox, unfinished)
+        self._has_sandbox = True
+        if not self._has_run and (ignored := self._deps.ignored_fields(self.pod)):
+            self._scope.event("Warning", "FieldsIgnored", f"This node runs the pod without {', '.join(ignored)}")
+        self._run_ephemeral()
+        async with asyncio.TaskGroup() as beside:
+            if not await self._initialise(beside):
+                return
+            async with asyncio.TaskGroup() as group:
+                for worker in self._main.values():
+                    group.create_task(worker.keep_running())
+            await self._end_sidecars()
+        self._changed()
+
+    async def _make_sandbox(self) -> None:
+        meta = self.pod.metadata
+        if (why := why_hostname_invalid(self.pod)) and not self._has_run:  # earlier releases started such pods
+            raise ContainerRuntimeError(NO_SANDBOX, why)
+        ip = await self._scope.call(
+            "run_podsandbox",
+            self._deps.runtime.run_pod_sandbox(
+                SandboxConfig(
+                    uid=self.uid,
+                    namespace=meta.namespace,
+                    name=meta.name,
+                    hostname=hostname_of(self.pod),
+                    ip=self.ip,
+                    pod=self.pod,
+                    find_handler=partial(self._deps.configs.find_handler, self.pod),
+                )
+            ),
+        )
+        if ip != self.ip:  # the container runtime has assigned another address
+            self._scope.ip = ip
+            self._changed()
+
+    @property
+    def _has_run(self) -> bool:
+        return any(worker.view.current is not None for worker in self._workers())
+
+    def _workers(self) -> list[ContainerWorker]:
+        return [*self._init.values(), *self._main.values()]
+
+    async def _initialise(self, beside: asyncio.TaskGroup) -> bool:
+        """Run the init containers one after the other, with the sidecars beside them. Return False if one has failed
+        for good."""
+        others = [worker.view for worker in self._main.values()]
+        past = any(view.current is not None for view in others)  # the pod was adopted after its initialisation
+        for worker in self._init.values():
+            if worker in self._sidecars:
+                self._beside[worker.container.name] = beside.create_task(worker.keep_running())
+                while not worker.view.started and not past:
+                    self._news.clear()
+                    await self._news.wait()
+            elif not past and not await worker.run_to_success():
+                await self._end_sidecars()
+                return False
+        return True
+
+    def _add_ephemeral(self) -> None:
+        for container in ephemeral_containers(self.pod):
+            if container.name not in self._ephemeral:
+                self._ephemeral[container.name] = ContainerWorker(container, self._scope)
+
+    def _run_ephemeral(self) -> None:
+        """Run the new ephemeral containers in the pod's object, if the pod has a sandbox."""
+        self._add_ephemeral()
+        for name, worker in self._ephemeral.items():
+            if self._has_sandbox and name not in self._debugging:
+                self._debugging[name] = asyncio.get_running_loop().create_task(self._run_once(worker))
+
+    async def _run_once(self, worker: ContainerWorker) -> None:
+        try:
+            await worker.keep_running()
+        except Exception:
+            meta = self.pod.metadata
+            log.exception("container failed pod=%s/%s container=%s", meta.namespace, meta.name, worker.container.name)
+
+    # -- stopping -------------------------------------------------------------------------------------------------
+
+    def _alive(self) -> list[ContainerInfo]:
+        return [
+            info
+            for info in self._deps.runtime.list_containers()
+            if info.pod_uid == self.uid and info.state is not ContainerState.EXITED
+        ]
+
+    async def _take_down(self) -> None:
+        clock, sidecars = self._deps.clock, [worker.container.name for worker in self._sidecars]
+        deadline_s = clock.monotonic() + self._grace_s
+        async with asyncio.TaskGroup() as group:
+            for info in self._alive():
+                if info.name not in sidecars:
+                    group.create_task(self._end(info, self._grace_s))
+        for worker in reversed(self._sidecars):
+            remaining_s = max(deadline_s - clock.monotonic(), min(self._grace_s, _SIDECAR_GRACE_S_MIN))
+            await self._end_sidecar(worker, remaining_s)
+        if self._hurry is not None:
+            await self._hurry
+        for worker in (*self._workers(), *self._ephemeral.values()):
+            self._show_ended(worker)
+
+    async def _end_sidecars(self) -> None:
+        """End the sidecars, after the other containers have ended for good."""
+        for worker in reversed(self._sidecars):
+            if worker.container.name in self._beside:
+                task = self._beside.pop(worker.container.name)
+                task.cancel()
+                await asyncio.gather(task, return_exceptions=True)
+            await self._end_sidecar(worker, grace_s_of(self.pod))
+            self._show_ended(worker)
+
+    async def _end_ephemeral(self) -> None:
+        """End the ephemeral containers, because the pod has ended."""
+        await self._start_no_more_ephemeral()
+        for info in self._alive():
+            if info.name in self._ephemeral:
+                await self._end(info, grace_s_of(self.pod))
+        for worker in self._ephemeral.values():
+            self._show_ended(worker)
+
+    async def _start_no_more_ephemeral(self) -> None:
+        self._has_sandbox = False
+        for task in self._debugging.values():
+            task.cancel()
+        await asyncio.gather(*self._debugging.values(), return_exceptions=True)
+
+    async def _end_sidecar(self, worker: ContainerWorker, grace_s: float) -> None:
+        for info in self._alive():
+            if info.name == worker.container.name:
+                await self._end(info, grace_s)
+
+    async def _end(self, info: ContainerInfo, grace_s: float) -> None:
+        worker = self._worker(info.name)
+        container = worker.container if worker is not None else Container(name=info.name)
+        self._scope.event("Normal", "Killing", f"Stopping container {container.name}")
+        async with watching_the_end(self._scope, container, worker.view if worker else ContainerView(), info):
+            await end_container(self._scope, container, info, grace_s)
+
+    def _show_ended(self, worker: ContainerWorker) -> None:
+        """Update the state of a container that has ended for good."""
+        view = worker.view
+        view.waiting_reason = view.waiting_message = ""
+        view.ready = view.started = False
+        if view.current is not None:
+            view.current = self._deps.runtime.status(view.current.id)
+
+    async def _stop_all(self, grace_s: float) -> None:
+        async with asyncio.TaskGroup() as group:
+            for info in self._alive():
+                group.create_task(self._deps.runtime.stop_container(info.id, grace_s))

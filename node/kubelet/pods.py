@@ -1,0 +1,434 @@
+"""Manages all pods of the node: receives assignments, controls the pods' workers, and reports statuses.
+
+After each change of the assigned or observed pods, :func:`~node.rules.reconcile.reconcile` returns the necessary
+actions, and this module carries them out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from controlplane.base.clock import run_until_first
+from controlplane.base.errors import StatusError
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, PodStatusReport
+from node import metrics
+from node.kubelet.admission import needs_node_object, rejection_of
+from node.kubelet.pod_scope import WorkerDeps
+from node.kubelet.pod_worker import PodWorker
+from node.layout import Layout, UnsafeNameError, read_json, write_atomic, write_json
+from node.network.podips import NoAddressError, PodIPs
+from node.rules.pressure import why_refused
+from node.rules.reconcile import DesiredPods, Forget, Start, Stop, Update, grace_s_of, reconcile
+from node.rules.resize import find_shortage
+from node.rules.shutdown import shutdown_order
+from node.rules.static_pods import StaticPods, is_static
+from node.runtime.base import ContainerRuntimeError, ContainerState
+from node.storage.memory_volumes import release_memory
+from node.storage.nfs_volumes import release_nfs
+from node.storage.volumes import oversized
+
+__all__ = ["NodePods"]
+
+log = logging.getLogger("quarterdeck.pods")
+
+_RETRY_S: Final = 1.0
+#: The pause between two updates of all pods' volumes, and the pause between two pods of one update.
+_REFRESH_S: Final = 5.0
+_REFRESH_NEXT_S: Final = 0.05
+_EVICTION_GRACE_S: Final = 1.0
+#: The time in which a working container runtime ends containers after their grace period.
+_END_S: Final = 5.0
+#: The reason and message of pods that end at a node shutdown, as in Kubernetes.
+_NODE_SHUTDOWN: Final = "Terminated"
+_OVER: Final = ("Succeeded", "Failed")
+_NODE_SHUTDOWN_MESSAGE: Final = "Pod was terminated in response to imminent node shutdown."
+
+
+class NodePods:
+    """The pods of this node.
+
+    Args:
+        deps: the services that workers use.
+        report: receives the pods' statuses.
+        drop: is called when a pod was removed and has no further reports.
+        allocatable: returns the node's allocatable resources by name.
+        read_node: reads the node's object, for pods that no scheduler has checked. Raises StatusError. None: the
+            labels and extended resources in that object are not checked.
+    """
+
+    def __init__(
+        self,
+        layout: Layout,
+        deps: WorkerDeps,
+        ips: PodIPs,
+        *,
+        report: Callable[[PodStatusReport], None],
+        drop: Callable[[str], None],
+        allocatable: Callable[[], Mapping[str, str]] = dict,
+        read_node: Callable[[], Awaitable[Node]] | None = None,
+    ) -> None:
+        self._layout = layout
+        self._deps = deps
+        self._ips = ips
+        self._report = report
+        self._drop = drop
+        self._allocatable = allocatable
+        self._read_node = read_node
+        #: The new pods that wait for the node's object, by UID. None: the object has not been read for this pod yet.
+        self._node_for: dict[str, Node | None] = {}
+        self._node_wanted = asyncio.Event()
+        self.desired = DesiredPods()
+        self.workers: dict[str, PodWorker] = {}
+        self._forgetting: dict[str, asyncio.Task[None]] = {}
+        self._wake = asyncio.Event()
+        self._shutting_down = False
+        #: The types of the node's conditions that are true, such as ``MemoryPressure``. Because of them, new pods may
+        #: be refused.
+        self.pressures: Sequence[str] = ()
+
+    async def adopt(self) -> None:
+        """Adopt the pods of an earlier agent. Call this after the start of the runtime, and before the first
+        session."""
+        for uid in self._layout.pod_uids():
+            facts = read_json(self._layout.pod_facts(uid))
+            pod = Pod()
+            try:
+                pod.ParseFromString(self._layout.pod_manifest(uid).read_bytes())
+            except (FileNotFoundError, DecodeError):
+                pod.Clear()
+            if facts is None or pod.metadata.uid != uid:
+                log.warning("pod directory without a readable pod was removed uid=%s", uid)
+                await self._remove_all(uid)
+                continue
+            ip = str(facts.get("ip", ""))
+            self._ips.hold(uid, ip)
+            self._begin(pod, ip, int(facts.get("accepted_at_ms", 0)))
+        if self.workers:
+            log.info("pods of the previous agent continue pods=%d", len(self.workers))
+
+    def running_uids(self) -> list[str]:
+        """Return the UIDs of the pods with a running container."""
+        return sorted(uid for uid, worker in self.workers.items() if worker.running)
+
+    def assigned(self, assignments: Assignments) -> None:
+        """Apply the assignments of a replica."""
+        self.desired.apply(assignments.upserts, assignments.removed_uids, full=assignments.full)
+        self.reconcile()
+        self._tell_mirrors()
+
+    def set_static(self, static: StaticPods) -> None:
+        """Apply the current static pods of the node's files."""
+        self.desired.static, self.desired.static_complete = static.pods, static.complete
+        self.reconcile()
+        self._tell_mirrors()
+
+    def unmirrored(self) -> list[Pod]:
+        """Return the static pods that need an object in the control plane, but do not have one."""
+        desired = self.desired
+        if not desired.complete or self._shutting_down:
+            return []
+        names = {(one.metadata.namespace, one.metadata.name) for one in desired.mirrors.values()}
+        static = [worker.pod for uid, worker in self.workers.items() if uid in desired.static]
+        return [pod for pod in static if (pod.metadata.namespace, pod.metadata.name) not in names]
+
+    def find(self, namespace: str, name: str) -> PodWorker | None:
+        """Return the pod with this name. If there are several, prefer a pod that is not stopping."""
+        found = [
+            w for w in self.workers.values() if (w.pod.metadata.namespace, w.pod.metadata.name) == (namespace, name)
+        ]
+        return min(found, key=lambda w: w.observed.stopping, default=None)
+
+    def reconcile(self) -> None:
+        """Start, update, stop and remove pods until they match the assignments."""
+        if self._shutting_down:
+            return
+        if self.desired.complete:
+            for uid in self.desired.pods.keys() & self.workers.keys():
+                self.workers[uid].confirm()
+        for uid in self.desired.static.keys() & self.workers.keys():
+            self.workers[uid].confirm()
+        # A second pass is necessary, because a newly assigned pod may already have to stop.
+        for _ in range(2):
+            for action in reconcile(self.desired, {uid: w.observed for uid, w in self.workers.items()}):
+                match action:
+                    case Start(pod):
+                        self._start(pod)
+                    case Update(pod):
+                        self._update(pod)
+                    case Stop(uid, grace_s, removed):
+                        log.info("stopping pod pod=%s grace_s=%g removed=%s", uid, grace_s, removed)
+                        self.workers[uid].stop(grace_s)
+                    case Forget(uid):
+                        self._forget(uid)
+        self._allocate()
+
+    async def run(self) -> None:
+        """Repeat failed actions, and read the node's object for new pods, until this call is cancelled."""
+        await run_until_first(self._repeat_failed(), self._read_node_for_pods())
+
+    async def _read_node_for_pods(self) -> None:
+        """Read the object after the pods have arrived, because it may have been changed just before their creation."""
+        while True:
+            await self._node_wanted.wait()
+            self._node_wanted.clear()
+            uids = list(self._node_for)
+            assert self._read_node is not None, "otherwise no pod waits"
+            try:
+                self._node_for |= dict.fromkeys(uids, await self._read_node())
+            except StatusError as error:
+                log.info("event=node_not_read pods=%d reason=%s", len(uids), error)
+                await self._deps.clock.sleep(_RETRY_S)
+            self.reconcile()
+            for uid in uids:
+                if self._node_for[uid] is not None or uid not in self.desired.pods:
+                    del self._node_for[uid]
+
+    async def _repeat_failed(self) -> None:
+        while True:
+            await self._wake.wait()
+            await self._deps.clock.sleep(_RETRY_S)
+            self._wake.clear()
+            self.reconcile()
+
+    async def shut_down(self, grace_s_max: float, periods: dict[int, float] | None = None) -> bool:
+        """Stop and remove all pods, because the node stops.
+
+        Each pod is reported as Failed. But if a controller replaces it, it is reported as terminated. ``shutdown``
+        describes the order and ``periods``. Return False if some pods keep running because the container runtime does
+        not work.
+        """
+        self._shutting_down, all_ended = True, True
+        pods = [worker.pod for worker in self.workers.values()]
+        for group_s_max, group in shutdown_order(pods, grace_s_max, periods or {}):
+            for pod in group:
+                self._end_for_shutdown(self.workers[pod.metadata.uid], min(grace_s_of(pod), group_s_max))
+            for pod in group:
+                worker = self.workers[pod.metadata.uid]
+                await run_until_first(worker.wait_stopped(), self._runtime_fails(group_s_max))
+                if worker.observed.stopped:
+                    # Otherwise the next agent would run these pods again.
+                    await self._remove_all(pod.metadata.uid)
+                else:
+                    all_ended = False
+                    log.warning("pod keeps running uid=%s why=%s", pod.metadata.uid, self._deps.runtime.trouble)
+                    await worker.abandon()
+        return all_ended
+
+    def hurry(self) -> None:
+        """Kill all pods at once, both those that are stopping and those that would be stopped later."""
+        for worker in self.workers.values():
+            self._end_for_shutdown(worker, 0)
+
+    async def abandon(self) -> None:
+        """Leave the pods running, so that the next agent can adopt them."""
+        self._shutting_down = True
+        for worker in self.workers.values():
+            await worker.abandon()
+
+    async def housekeep(self) -> None:
+        """Check all containers. End containers that belong to no pod, and count the others. Evict pods whose volumes
+        are too large, and release the memory of volumes of ended pods."""
+        states = dict.fromkeys(ContainerState, 0)
+        for info in self._deps.runtime.list_containers():
+            states[info.state] += 1
+            if info.pod_uid not in self.workers and info.pod_uid not in self._forgetting:
+                log.warning("container without a pod was stopped pod=%s container=%s", info.pod_uid, info.name)
+                await self._remove_all(info.pod_uid)
+        for state, count in states.items():
+            metrics.RUNNING_CONTAINERS.labels(state.value).set(count)
+        metrics.RUNNING_PODS.set(len(self.running_uids()))
+        for worker in list(self.workers.values()):
+            if worker.phase in _OVER and not worker.running:
+                try:
+                    release_memory(self._layout, worker.pod)
+                except OSError as error:
+                    log.warning("event=memory-not-released pod=%s why=%s", worker.uid, error)
+            if any(volume.volumeSource.emptyDir.HasField("sizeLimit") for volume in worker.pod.spec.volumes):
+                await self._evict_if_oversized(worker)
+
+    def evict(self, worker: PodWorker, message: str, *, disrupted: bool = False, grace_s: float = 0.0) -> bool:
+        """Evict a pod. Return False if the pod is already ending or has ended. ``disrupted``: the pod has respected its
+        limits."""
+        if worker.observed.stopping or worker.phase in _OVER:
+            return False
+        self._deps.events.event(worker.pod, "Warning", "Evicted", message)
+        grace_s = max(grace_s, _EVICTION_GRACE_S)
+        worker.stop(grace_s, failed_reason="Evicted", failed_message=message, disrupted=disrupted)
+        return True
+
+    async def refresh_volumes(self) -> None:
+        """Update ConfigMaps, Secrets and tokens in the volumes of running pods, until this call is cancelled."""
+        while True:
+            await self._deps.clock.sleep(_REFRESH_S)
+            sources = self._deps.configs.new_round()
+            for worker in list(self.workers.values()):
+                if worker.running and not worker.observed.stopping:
+                    try:
+                        await self._deps.configs.refresh(worker.pod, worker.ip, sources)
+                    except OSError as error:
+                        log.warning("volumes of the pod not updated pod=%s why=%s", worker.uid, error)
+                    await self._deps.clock.sleep(_REFRESH_NEXT_S)
+
+    # -- inside --------------------------------------------------------------------------------------------------
+
+    async def _runtime_fails(self, grace_s: float) -> None:
+        """Return when the pods should have ended, but the container runtime reports a problem."""
+        await self._deps.clock.sleep(grace_s + _END_S)
+        while not self._deps.runtime.trouble:
+            await self._deps.clock.sleep(_RETRY_S)
+
+    def _end_for_shutdown(self, worker: PodWorker, grace_s: float) -> None:
+        worker.stop(grace_s, failed_reason=_NODE_SHUTDOWN, failed_message=_NODE_SHUTDOWN_MESSAGE, disrupted=True)
+
+    async def _evict_if_oversized(self, worker: PodWorker) -> None:
+        message = await asyncio.to_thread(oversized, self._layout, worker.pod)
+        if message:
+            self.evict(worker, message)
+
+    def _start(self, pod: Pod) -> None:
+        uid = pod.metadata.uid
+        if uid in self._forgetting:
+            return  # its directory is being removed; _forget starts the pod afterwards
+        if self._read_node is not None and needs_node_object(pod) and self._node_for.setdefault(uid, None) is None:
+            self._node_wanted.set()
+            return
+        now_ms = self._deps.clock.wall_ms()
+        try:
+            self._layout.make_pod(uid)
+            ip = self._deps.host_ip if pod.spec.hostNetwork else self._ips.allocate(uid)
+            self._save(pod)
+            write_json(self._layout.pod_facts(uid), {"ip": ip, "accepted_at_ms": now_ms})
+        except UnsafeNameError as error:
+            log.error("pod refused pod=%s/%s why=%s", pod.metadata.namespace, pod.metadata.name, error)
+            return
+        except (NoAddressError, OSError) as error:
+            message = f"Failed to create pod sandbox: {error}"
+            log.warning("pod cannot start yet pod=%s/%s why=%s", pod.metadata.namespace, pod.metadata.name, error)
+            self._deps.events.event(pod, "Warning", "FailedCreatePodSandBox", message)
+            self._wake.set()
+            return
+        running = [one.pod for one in self.workers.values() if one.phase not in _OVER and not one.observed.stopping]
+        rejection = rejection_of(pod, running, self._allocatable(), self._node_for.get(uid))
+        self._begin(pod, ip, now_ms)
+        if rejection is not None:
+            reason, message = rejection.reason, f"Pod was rejected: {rejection.message}"
+            self._deps.events.event(pod, "Warning", reason, message)
+            self.workers[uid].stop(0, failed_reason=reason, failed_message=message)
+        elif why := why_refused(pod, self.pressures):
+            self.evict(self.workers[uid], why)  # the pod has not run yet
+        self.workers[uid].confirm()
+
+    def _allocate(self) -> None:
+        """Allocate the desired sizes for which the node has room. Pods with a high priority come first."""
+        waiting = [one for one in self.workers.values() if one.awaits_allocation and one.uid in self.desired.pods]
+        for worker in sorted(waiting, key=lambda one: -one.pod.spec.priority):
+            others = (one.pod for one in self.workers.values() if one is not worker and one.phase not in _OVER)
+            shortage = find_shortage(worker.assigned, others, self._allocatable(), worker.pod)
+            if shortage is None:
+                worker.allocate()
+                self._keep(worker, with_status=True)
+                asyncio.get_running_loop().call_soon(self._allocate)  # the pod may have made room for others
+            elif worker.defer_resize(shortage):
+                self._keep(worker, with_status=True)
+
+    def _begin(self, pod: Pod, ip: str, accepted_at_ms: int) -> None:
+        worker = PodWorker(pod, ip=ip, accepted_at_ms=accepted_at_ms, deps=self._deps, on_change=self._on_change)
+        self.workers[pod.metadata.uid] = worker
+        worker.begin()
+        self._on_change(pod.metadata.uid)
+
+    def _update(self, pod: Pod) -> None:
+        worker = self.workers[pod.metadata.uid]
+        worker.update(pod)
+        self._keep(worker)
+
+    def _keep(self, worker: PodWorker, *, with_status: bool = False) -> None:
+        """Save the object of a pod with its allocated size.
+
+        With ``with_status``, also save the current status, so that the next agent can finish a resize. The status is
+        always saved if the node has ended the pod, so that no agent runs the pod again.
+        """
+        pod, status = worker.pod, worker.status()
+        if with_status or (status.phase == "Failed" and status.reason and not is_static(pod)):
+            pod = Pod(metadata=pod.metadata, spec=pod.spec, status=status)
+        try:
+            self._save(pod)
+        except OSError as error:
+            log.warning("manifest of the pod not written pod=%s why=%s", worker.uid, error)
+
+    def _save(self, pod: Pod) -> None:
+        write_atomic(self._layout.pod_manifest(pod.metadata.uid), pod.SerializeToString())
+
+    def _on_change(self, uid: str) -> None:
+        worker = self.workers.get(uid)
+        if worker is None:
+            return
+        meta = worker.pod.metadata
+        observed = worker.observed
+        status = worker.status()
+        if observed.stopped and status.reason:
+            self._keep(worker)  # save this before it is reported
+        # After a node shutdown, a pod usually keeps its object, so that users can see the reason. But if a controller
+        # replaces the pod, the object is no longer useful.
+        unwanted = meta.HasField("deletionTimestamp") or (
+            status.reason == _NODE_SHUTDOWN
+            and (any(owner.controller for owner in meta.ownerReferences) or is_static(worker.pod))
+        )
+        mirror = self.desired.mirror(worker.pod) if is_static(worker.pod) else None
+        unwanted = unwanted or (mirror is not None and uid not in self.desired.static)
+        self._report(
+            PodStatusReport(
+                namespace=meta.namespace,
+                name=meta.name,
+                uid=mirror.metadata.uid if mirror is not None else uid,
+                status=status,
+                terminated=observed.stopped and unwanted,
+            )
+        )
+        if observed.stopped:
+            asyncio.get_running_loop().call_soon(self.reconcile)
+        elif status.phase in _OVER:
+            asyncio.get_running_loop().call_soon(self._allocate)
+
+    def _tell_mirrors(self) -> None:
+        """Update the objects that represent static pods, and remove those without a static pod."""
+        for uid in self.desired.static.keys() & self.workers.keys():
+            self._on_change(uid)
+        for mirror in self.desired.stale_mirrors([worker.pod for worker in self.workers.values()]):
+            meta = mirror.metadata
+            self._report(
+                PodStatusReport(
+                    namespace=meta.namespace, name=meta.name, uid=meta.uid, status=mirror.status, terminated=True
+                )
+            )
+
+    def _forget(self, uid: str) -> None:
+        """Remove a pod whose worker has ended, and which is no longer assigned."""
+        del self.workers[uid]
+        self._drop(uid)
+        task = asyncio.get_running_loop().create_task(self._remove_all(uid))
+        self._forgetting[uid] = task
+
+        def done(_: asyncio.Task[None]) -> None:
+            self._forgetting.pop(uid, None)
+            self.reconcile()
+
+        task.add_done_callback(done)
+
+    async def _remove_all(self, uid: str) -> None:
+        runtime = self._deps.runtime
+        try:
+            for info in runtime.list_containers():
+                if info.pod_uid == uid and info.state is not ContainerState.EXITED:
+                    await runtime.stop_container(info.id, 0)
+            await runtime.remove_pod_sandbox(uid)
+            release_nfs(self._layout, uid)
+        except (ContainerRuntimeError, OSError) as error:
+            log.warning("pod not removed uid=%s why=%s", uid, error)
+        self._ips.release(uid)

@@ -1,0 +1,143 @@
+"""Measures the resource usage of this node's containers: their current memory, as in ``runtime.memory``, and their
+recent processor time.
+
+The usage of a container is that of its first process and all descendants. When a process has ended and its parent has
+waited for it, the kernel adds its processor time to the parent. So the sum never decreases.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from controlplane.base.clock import Clock
+from controlplane.pb.quarterdeck.v1.api_pb2 import NodeUsage
+from node.kubelet.pods import NodePods
+from node.runtime.base import ContainerInfo, ContainerState, Runtime
+from node.runtime.memory import used_bytes
+
+__all__ = ["ContainerTotals", "UsageMeter"]
+
+#: The interval at which processor time is recorded. The reported usage covers the last one or two intervals.
+_PERIOD_S: Final = 15.0
+_TICK_NS: Final = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
+
+
+@dataclass(frozen=True, slots=True)
+class _Look:
+    """A measurement of processor time. ``at_s`` is its time on the monotonic clock. ``used_ns`` is the processor time
+    of each container by ID, in nanoseconds."""
+
+    at_s: float
+    used_ns: Mapping[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class ContainerTotals:
+    """The processor time that a container has used since its start, and its current memory."""
+
+    namespace: str
+    pod: str
+    container: str
+    started_at_ms: int
+    cpu_ns: int
+    memory_bytes: int
+
+
+class UsageMeter:
+    """Measures the containers of one node.
+
+    Args:
+        proc: the directory in which the kernel lists processes.
+    """
+
+    def __init__(self, pods: NodePods, runtime: Runtime, clock: Clock, proc: Path = Path("/proc")) -> None:
+        self._pods = pods
+        self._runtime = runtime
+        self._clock = clock
+        self._proc = proc
+        self._looks = deque([_Look(clock.monotonic(), {})], maxlen=2)
+
+    async def run(self) -> None:
+        """Record processor times regularly, until this call is cancelled."""
+        while True:
+            await self._clock.sleep(_PERIOD_S)
+            families = await asyncio.to_thread(_families, self._proc, self._running())
+            self._looks.append(_Look(self._clock.monotonic(), {key: ns for key, (ns, _) in families.items()}))
+
+    async def usage(self, node: str) -> NodeUsage:
+        """The resources that each pod uses now, and all pods together. ``node`` is this node's name."""
+        running = self._running()
+        families, memory = await asyncio.to_thread(_measure, self._proc, running)
+        now_s, now_ms = self._clock.monotonic(), self._clock.wall_ms()
+        since = self._looks[0]
+        told = NodeUsage(node=node, at_ms=now_ms, window_ms=round((now_s - since.at_s) * 1000))
+        for info in running:
+            worker = self._pods.workers.get(info.pod_uid)
+            if worker is None:
+                continue
+            used_ns, passed_s = families[info.id][0], now_s - since.at_s
+            if info.id in since.used_ns:
+                used_ns = max(used_ns - since.used_ns[info.id], 0)
+            else:  # the container, or this agent, has started after the last measurement
+                passed_s = (now_ms - info.started_at_ms) / 1000
+            cpu_nanocores = round(used_ns / max(passed_s, 1.0))
+            told.containers.add(
+                namespace=worker.pod.metadata.namespace,
+                pod=worker.pod.metadata.name,
+                container=info.name,
+                cpu_nanocores=cpu_nanocores,
+                memory_bytes=memory[info.id],
+            )
+            told.cpu_nanocores += cpu_nanocores
+            told.memory_bytes += memory[info.id]
+        return told
+
+    async def totals(self) -> list[ContainerTotals]:
+        """Measure all running containers, for callers that compute rates themselves."""
+        running = self._running()
+        families, memory = await asyncio.to_thread(_measure, self._proc, running)
+        pods = {uid: worker.pod.metadata for uid, worker in self._pods.workers.items()}
+        return [
+            ContainerTotals(pod.namespace, pod.name, one.name, one.started_at_ms, families[one.id][0], memory[one.id])
+            for one in running
+            if (pod := pods.get(one.pod_uid)) is not None
+        ]
+
+    def _running(self) -> list[ContainerInfo]:
+        return [one for one in self._runtime.list_containers() if one.state is ContainerState.RUNNING and one.pid]
+
+
+def _measure(proc: Path, running: Sequence[ContainerInfo]) -> tuple[dict[str, tuple[int, list[int]]], dict[str, int]]:
+    families = _families(proc, running)
+    return families, {key: sum(used_bytes(pid, proc) for pid in pids) for key, (_, pids) in families.items()}
+
+
+def _families(proc: Path, running: Sequence[ContainerInfo]) -> dict[str, tuple[int, list[int]]]:
+    """Return the processor time in nanoseconds and the processes of each container, by its ID. Call this in a
+    thread."""
+    if not running:
+        return {}
+    ticks: dict[int, int] = {}
+    children: dict[int, list[int]] = {}
+    for pid in filter(str.isdigit, os.listdir(proc)):
+        with suppress(OSError):  # the process has ended
+            # The name of the command is in brackets, and can contain any character. The state, the parent and other
+            # fields follow. Fields 11 to 14 are the times in user and kernel mode, of the process itself and of its
+            # ended children.
+            fields = (proc / pid / "stat").read_bytes().rpartition(b")")[2].split()
+            ticks[int(pid)] = sum(map(int, fields[11:15]))
+            children.setdefault(int(fields[1]), []).append(int(pid))
+    found = {}
+    for info in running:
+        family = [info.pid]
+        for member in family:
+            family += children.get(member, ())
+        found[info.id] = sum(ticks.get(pid, 0) for pid in family) * _TICK_NS, family
+    return found

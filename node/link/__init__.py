@@ -1,0 +1,4 @@
+"""The agent's connection to the control plane. Start reading at ``session``.
+
+``outbox`` keeps statuses until they are acknowledged, and ``patience`` decides when to try another replica.
+"""

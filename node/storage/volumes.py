@@ -1,0 +1,538 @@
+"""Creates the volumes of a pod before a container starts, and updates them while the container runs.
+
+emptyDir and hostPath volumes are directories. For a claim, the pod has a link to the directory of the bound volume,
+which is created once. The container runtime provides the files of image volumes.
+
+Other volumes contain files from objects: ConfigMaps, Secrets, fields of the pod, tokens, and certificates. These
+files are replaced atomically, in the same way as in Kubernetes. ``NAME`` is a link to ``..data/NAME``, and
+``..data`` is a link to the directory of the current version. An update changes only the link ``..data``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import re
+import tempfile
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from controlplane.base import subordinate_ids
+from controlplane.base.clock import Clock
+from controlplane.base.directories import disk_bytes, files_below, is_mounted, make_directory, remove_tree
+from controlplane.kube.labels import compile_selector
+from controlplane.kube.quantity import to_whole
+from controlplane.kube.volumes import claim_name
+from controlplane.pb.k8s.core_v1_pb2 import (
+    ClusterTrustBundleProjection,
+    ConfigMapProjection,
+    Container,
+    DownwardAPIProjection,
+    HostPathVolumeSource,
+    KeyToPath,
+    Pod,
+    SecretProjection,
+    Volume,
+    VolumeProjection,
+)
+from node.layout import Layout, UnsafeNameError
+from node.rules.environment import ContainerConfigError, LocalPodInfo, expand, field_value, references, resource_value
+from node.runtime.base import Mount
+from node.storage.memory_volumes import is_in_memory, make_in_memory
+from node.storage.nfs_volumes import NfsExport, is_nfs_mount_point, mount_nfs
+from node.storage.persistent_volumes import give_to_group
+from node.storage.pod_sources import BoundVolume, NotNowError, PodSources
+
+__all__ = ["PodVolumes", "VolumeError", "mounts_of", "oversized"]
+
+#: The prefix of the volumes that each pod gets at admission. A pod can start even if some of their objects do not
+#: exist.
+_GIVEN: Final = "kube-api-access-"
+#: The number and the interval of attempts to read these objects. A new namespace gets its service account and
+#: certificate shortly after its creation.
+_GIVEN_TRIES: Final = 15
+_GIVEN_TRY_S: Final = 0.2
+#: The time limit for updating an existing volume when a container starts again. The control plane may be unavailable.
+_ASK_S: Final = 1.0
+_DATA: Final = "..data"
+_MADE_OF_OBJECTS: Final = frozenset({"configMap", "secret", "projected", "downwardAPI"})
+_WHOLE_MAPS: Final = ("metadata.labels", "metadata.annotations")
+_CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
+
+
+@dataclass(frozen=True, slots=True)
+class _File:
+    data: bytes
+    mode: int
+
+
+class VolumeError(ContainerConfigError):
+    """A volume of the pod cannot be created now. The pod gets the event FailedMount."""
+
+
+class _MissingError(ContainerConfigError):
+    """An object or a key does not exist."""
+
+
+class PodVolumes:
+    """Creates the volumes of this node's pods. ``in_memory``: volumes with the medium ``Memory`` are in memory.
+    Otherwise they are on the disk."""
+
+    def __init__(self, layout: Layout, sources: PodSources, clock: Clock, *, in_memory: bool = False) -> None:
+        self._in_memory = in_memory
+        self._layout = layout
+        self._sources = sources
+        self._clock = clock
+
+    async def make(self, pod: Pod, facts: LocalPodInfo) -> None:
+        """Create the pod's volumes with their content.
+
+        Raises:
+            VolumeError: a type of volume is not supported, or an object or key does not exist.
+            OSError: a disk operation failed.
+        """
+        for volume in pod.spec.volumes:
+            try:
+                await self._make(pod, volume, facts)
+            except ContainerConfigError as error:
+                raise VolumeError(f'MountVolume.SetUp failed for volume "{volume.name}": {error}') from error
+
+    async def _make(self, pod: Pod, volume: Volume, facts: LocalPodInfo) -> None:
+        source = volume.volumeSource
+        directory = self._layout.volume(pod.metadata.uid, volume.name)
+        if source.HasField("emptyDir"):
+            if not directory.exists():
+                directory.mkdir(parents=True)
+                directory.chmod(0o777)  # as in Kubernetes, containers of any user can write to it
+            if self._in_memory and is_in_memory(volume):
+                make_in_memory(directory, pod, volume)
+            if (gid := _group_of(pod)) is not None and not any(directory.iterdir()):
+                give_to_group(directory, gid)
+        elif source.HasField("hostPath"):
+            _check_host_path(source.hostPath)
+        elif source.HasField("nfs"):
+            export = NfsExport(source.nfs.server, source.nfs.path, source.nfs.readOnly)
+            _put_link(directory, await mount_nfs(self._layout, pod.metadata.uid, volume.name, export))
+        elif claim := claim_name(pod, volume):
+            await self._bring(pod, claim, directory)
+        elif _is_made_of_objects(volume):
+            directory.mkdir(parents=True, exist_ok=True)
+            written = (directory / _DATA).is_symlink()
+            try:
+                async with asyncio.timeout(_ASK_S if written else None):
+                    files = await self._files(pod, volume, facts, self._sources, patient=not written)
+            except (NotNowError, TimeoutError, _MissingError) as error:
+                if not written or (isinstance(error, _MissingError) and not volume.name.startswith(_GIVEN)):
+                    raise
+            else:
+                _replace(directory, files, _group_of(pod))
+        elif not source.HasField("image"):  # the runtime mounts images
+            kinds = "emptyDir, configMap, secret, projected, downwardAPI, hostPath, nfs and image volumes, and claims"
+            raise ContainerConfigError(f"this node supports only {kinds}")
+
+    async def _bring(self, pod: Pod, claim: str, link: Path) -> None:
+        """Create a link to the volume that a claim is bound to. If the link exists, the control plane is not needed, so
+        the pod can start again during an outage."""
+        if _leads_to_volume(self._layout, link):
+            return
+        found = await self._sources.volume(pod, claim)
+        if found is None:
+            raise ContainerConfigError(f'persistentvolumeclaim "{claim}" not found or not bound')
+        if found.nfs is not None:  # as in Kubernetes, fsGroup does not apply
+            _put_link(link, await mount_nfs(self._layout, pod.metadata.uid, link.name, found.nfs))
+            return
+        place = _place_of(self._layout, found)
+        gid = _group_of(pod)
+        if gid is not None and not found.is_host_path:
+            await asyncio.to_thread(give_to_group, place, gid)
+        _put_link(link, place)
+
+    async def refresh(self, pod: Pod, facts: LocalPodInfo, sources: PodSources) -> None:
+        """Update the existing volumes of a pod. Content that cannot be read now stays unchanged. Raises OSError."""
+        for volume in pod.spec.volumes:
+            directory = self._layout.volume(pod.metadata.uid, volume.name)
+            if _is_made_of_objects(volume) and (directory / _DATA).is_symlink():
+                with contextlib.suppress(ContainerConfigError):
+                    files = await self._files(pod, volume, facts, sources, patient=False)
+                    if directory.exists():  # the pod may have been removed meanwhile
+                        _replace(directory, files, _group_of(pod))
+
+    async def _files(
+        self, pod: Pod, volume: Volume, facts: LocalPodInfo, objects: PodSources, *, patient: bool
+    ) -> dict[str, _File]:
+        """Return the files of a volume by path. If ``patient`` is true, wait for objects that do not exist yet, but
+        only for volumes that each pod gets at admission.
+
+        Raises:
+            ContainerConfigError: see :meth:`make`.
+        """
+        may_lack = volume.name.startswith(_GIVEN) and patient  # content that existed before must not disappear
+        default_mode, sources = _projections(volume)
+        found: dict[str, _File] = {}
+        for index, source in enumerate(sources):
+            for left in reversed(range(_GIVEN_TRIES if may_lack else 1)):
+                try:
+                    found |= await _projected(pod, f"{volume.name}/{index}", source, default_mode, facts, objects)
+                    break
+                except _MissingError:
+                    if left:
+                        await self._clock.sleep(_GIVEN_TRY_S)
+                    elif not may_lack:
+                        raise
+                except NotNowError:
+                    # Replicas of earlier releases do not issue tokens. Then the pod starts without a token, as it did
+                    # with these releases.
+                    if not may_lack:
+                        raise
+                    break
+        return found
+
+
+async def _projected(
+    pod: Pod, source_id: str, source: VolumeProjection, default_mode: int, facts: LocalPodInfo, objects: PodSources
+) -> dict[str, _File]:
+    if source.HasField("serviceAccountToken"):
+        token = await objects.token(pod, source.serviceAccountToken)
+        if token is None:
+            account = pod.spec.serviceAccountName or "default"
+            raise _MissingError(f'serviceaccount "{account}" not found')
+        path = _inside(source.serviceAccountToken.path, "serviceAccountToken.path")
+        return {path: _File(token.encode(), _for_its_readers(pod, default_mode))}
+    if source.HasField("downwardAPI"):
+        return dict(_fields(pod, source.downwardAPI, default_mode, facts))
+    if source.HasField("secret"):
+        name = source.secret.localObjectReference.name
+        secret = await objects.secret(pod, name)
+        content = None if secret is None else dict(secret.data)
+        files = _keys("Secret", name, source.secret, content, default_mode)
+        return {path: _File(file.data, _for_its_readers(pod, file.mode)) for path, file in files}
+    if source.HasField("configMap"):
+        name = source.configMap.localObjectReference.name
+        found = await objects.config_map(pod, name)
+        text = {} if found is None else {key: value.encode() for key, value in found.data.items()}
+        content = None if found is None else {**text, **found.binaryData}
+        return dict(_keys("ConfigMap", name, source.configMap, content, default_mode))
+    if source.HasField("clusterTrustBundle"):
+        path = _inside(source.clusterTrustBundle.path, "clusterTrustBundle.path")
+        return {path: _File(await _trust_anchors(pod, source.clusterTrustBundle, objects), default_mode)}
+    if source.HasField("podCertificate"):
+        wanted = source.podCertificate
+        issued = await objects.certificate(pod, source_id, wanted)
+        private = _for_its_readers(pod, default_mode)
+        parts = (
+            (wanted.credentialBundlePath, _File(issued.key + issued.chain, private)),
+            (wanted.keyPath, _File(issued.key, private)),
+            (wanted.certificateChainPath, _File(issued.chain, default_mode)),
+        )
+        return {_inside(path, "podCertificate"): file for path, file in parts if path}
+    if source.ByteSize():  # a later release of Kubernetes may add sources
+        raise ContainerConfigError("this node does not know the type of a projected source")
+    return {}
+
+
+async def _trust_anchors(pod: Pod, source: ClusterTrustBundleProjection, objects: PodSources) -> bytes:
+    """Return the certificates of the selected ClusterTrustBundles in PEM, without duplicates and comments."""
+    if source.name:
+        bundles = await objects.trust_bundles(pod, name=source.name)
+        missing = f'clustertrustbundle "{source.name}" not found'
+    else:  # an absent selector selects nothing, and an empty one everything
+        of_signer = (
+            await objects.trust_bundles(pod, signer=source.signerName) if source.HasField("labelSelector") else []
+        )
+        matches = compile_selector(source.labelSelector)
+        bundles = [one for one in of_signer if matches(one.labels)]
+        missing = f"no ClusterTrustBundle of signer {source.signerName} matches the label selector"
+    if not bundles and not source.optional:
+        raise _MissingError(missing)
+    anchors = {anchor for bundle in bundles for anchor in _CERTIFICATE.findall(bundle.pem)}
+    return "".join(f"{anchor}\n" for anchor in sorted(anchors)).encode()
+
+
+def _is_made_of_objects(volume: Volume) -> bool:
+    kinds = [field.name for field, _ in volume.volumeSource.ListFields()]
+    return not _MADE_OF_OBJECTS.isdisjoint(kinds)
+
+
+def _projections(volume: Volume) -> tuple[int, Iterable[VolumeProjection]]:
+    """Return the default file mode of a volume, and its sources. All volumes with files from objects are treated as
+    projected volumes."""
+    source = volume.volumeSource
+    if source.HasField("projected"):
+        of: object = source.projected
+        sources: Iterable[VolumeProjection] = source.projected.sources
+    elif source.HasField("secret"):
+        of = source.secret
+        secret = SecretProjection(items=source.secret.items, optional=source.secret.optional)
+        secret.localObjectReference.name = source.secret.secretName
+        sources = [VolumeProjection(secret=secret)]
+    elif source.HasField("configMap"):
+        of = source.configMap
+        config_map = ConfigMapProjection(
+            localObjectReference=source.configMap.localObjectReference,
+            items=source.configMap.items,
+            optional=source.configMap.optional,
+        )
+        sources = [VolumeProjection(configMap=config_map)]
+    else:
+        of = source.downwardAPI
+        sources = [VolumeProjection(downwardAPI=DownwardAPIProjection(items=source.downwardAPI.items))]
+    return (of.defaultMode if of.HasField("defaultMode") else 0o644), sources  # type: ignore[attr-defined]
+
+
+def _keys(
+    kind: str,
+    name: str,
+    source: ConfigMapProjection | SecretProjection,
+    content: Mapping[str, bytes] | None,
+    default_mode: int,
+) -> Iterator[tuple[str, _File]]:
+    """Yield the files for the keys of an object."""
+    if content is None:
+        if not source.optional:
+            raise _MissingError(f'{kind.lower()} "{name}" not found')
+        return
+    for item in source.items or [KeyToPath(key=key, path=key) for key in content]:
+        if item.key in content:
+            mode = item.mode if item.HasField("mode") else default_mode
+            yield _inside(item.path, "items.path"), _File(content[item.key], mode)
+        elif not source.optional:
+            raise _MissingError(f"{kind} {name} has no key {item.key!r}")
+
+
+def _fields(
+    pod: Pod, source: DownwardAPIProjection, default_mode: int, facts: LocalPodInfo
+) -> Iterator[tuple[str, _File]]:
+    for item in source.items:
+        path = item.fieldRef.fieldPath
+        if item.HasField("resourceFieldRef"):
+            text = resource_value(item.resourceFieldRef, pod, "", facts)
+        elif path in _WHOLE_MAPS:
+            values = pod.metadata.labels if path == "metadata.labels" else pod.metadata.annotations
+            text = "\n".join(f"{key}={json.dumps(values[key], ensure_ascii=False)}" for key in sorted(values))
+        else:
+            text = field_value(item.fieldRef, pod, facts)
+        mode = item.mode if item.HasField("mode") else default_mode
+        yield _inside(item.path, "items.path"), _File(text.encode(), mode)
+
+
+def _for_its_readers(pod: Pod, mode: int) -> int:
+    """Return the mode of a Secret's file. If all containers run as the agent's user, who owns the file, other users
+    cannot read it."""
+    contexts = (
+        pod.spec.securityContext,
+        *(c.securityContext for c in (*pod.spec.initContainers, *pod.spec.containers)),
+    )
+    others = any(context.HasField("runAsUser") or context.HasField("runAsGroup") for context in contexts)
+    # An image may specify a user.
+    others |= any(container.image != "host" for container in (*pod.spec.initContainers, *pod.spec.containers))
+    return mode if others and (os.geteuid() == 0 or subordinate_ids.find().as_root) else mode & 0o700
+
+
+def _group_of(pod: Pod) -> int | None:
+    """Return the group that can read the files in addition to their owner. None if there is none."""
+    context = pod.spec.securityContext
+    return context.fsGroup if context.HasField("fsGroup") and os.geteuid() == 0 else None
+
+
+def _replace(directory: Path, files: Mapping[str, _File], gid: int | None) -> None:
+    """Replace the content of a volume atomically. Do nothing if it has not changed. Raises OSError."""
+    current = directory / _DATA
+    of_earlier_release = not current.is_symlink()
+    if not of_earlier_release and _holds(current, files, gid):
+        return
+    version = Path(tempfile.mkdtemp(prefix="..", dir=directory))
+    try:
+        _write(version, files, gid)
+    except OSError:
+        remove_tree(version)  # the caller will try again, so do not leave files behind
+        raise
+    _link(current, version.name)
+    names = {path.partition("/")[0] for path in files}
+    for name in names:
+        if not (directory / name).is_symlink():
+            _link(directory / name, f"{_DATA}/{name}")
+    for entry in list(os.scandir(directory)):
+        if entry.name in (_DATA, version.name) or entry.name in names:
+            continue
+        if not (of_earlier_release or entry.is_symlink() or entry.name.startswith("..")):
+            continue  # this is the mount point of another volume
+        if entry.is_dir(follow_symlinks=False):
+            remove_tree(Path(entry.path))
+        else:
+            os.unlink(entry.path)
+
+
+def _write(version: Path, files: Mapping[str, _File], gid: int | None) -> None:
+    for directory in (version.parent, version):
+        if gid is not None:
+            os.chown(directory, -1, gid)
+        directory.chmod(0o755 if gid is None else 0o2755)
+    for path, file in files.items():
+        target = version / path
+        target.parent.mkdir(parents=True, exist_ok=True)
+        descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with open(descriptor, "wb") as written:
+            written.write(file.data)
+            if gid is not None:
+                os.fchown(descriptor, -1, gid)
+            os.fchmod(descriptor, _mode(file, gid))
+
+
+def _mode(file: _File, gid: int | None) -> int:
+    return file.mode | 0o040 if gid is not None else file.mode
+
+
+def _holds(current: Path, files: Mapping[str, _File], gid: int | None) -> bool:
+    there = {os.path.relpath(entry.path, current) for entry in files_below(current)}
+    if there != files.keys():
+        return False
+    return all(
+        (current / path).stat().st_mode & 0o7777 == _mode(file, gid) and (current / path).read_bytes() == file.data
+        for path, file in files.items()
+    )
+
+
+def _link(place: Path, target: str) -> None:
+    """Create a link, and replace an existing file or directory. Earlier releases created plain files and
+    directories."""
+    if place.is_dir() and not place.is_symlink():
+        remove_tree(place)
+    temporary = place.with_name(f"{_DATA}_tmp")
+    temporary.unlink(missing_ok=True)
+    temporary.symlink_to(target)
+    os.replace(temporary, place)
+
+
+def _leads_to_volume(layout: Layout, link: Path) -> bool:
+    """Return whether the link to a claim's volume exists. Raises ContainerConfigError: the volume no longer exists."""
+    if link.is_symlink() and is_nfs_mount_point(layout, link.readlink()):
+        return is_mounted(link.readlink())  # after a reboot, only the empty mount point is left
+    if link.is_symlink() and not link.exists():
+        raise ContainerConfigError(f"{link.readlink()} no longer exists on this node")
+    return link.is_symlink()
+
+
+def _place_of(layout: Layout, found: BoundVolume) -> Path:
+    """Return the directory of a persistent volume on this node. Raises ContainerConfigError: there is none."""
+    if found.unsupported:
+        raise ContainerConfigError(f"this node's agent does not support {found.unsupported}; the pod needs a kubelet")
+    if not found.handle and not found.path.startswith("/"):
+        raise ContainerConfigError(f'volume "{found.name}": this kind of volume is not supported')
+    try:
+        place = layout.persistent_volume(found.handle) if found.handle else Path(found.path)
+    except UnsafeNameError as error:
+        raise ContainerConfigError(f'volume "{found.name}": {error}') from error
+    if found.is_host_path:
+        _check_host_path(HostPathVolumeSource(path=found.path, type=found.type))
+    elif not place.is_dir():
+        raise ContainerConfigError(f'volume "{found.name}": the directory {place} does not exist on this node')
+    return place
+
+
+def _put_link(link: Path, place: Path) -> None:
+    link.parent.mkdir(parents=True, exist_ok=True)
+    with contextlib.suppress(FileExistsError):  # another container of the pod has created the link meanwhile
+        link.symlink_to(place)
+
+
+def _check_host_path(source: HostPathVolumeSource) -> None:
+    path = Path(source.path)
+    if not path.is_absolute():  # it would depend on the agent's working directory
+        raise ContainerConfigError(f"hostPath {source.path!r}: want an absolute path")
+    if source.type == "DirectoryOrCreate":
+        path.mkdir(parents=True, exist_ok=True)
+    elif source.type == "FileOrCreate" and not path.exists():
+        path.touch(0o644)
+    elif not source.type and not os.path.lexists(path):
+        # Create the path, as container runtimes do. If the agent may not do that, the container starts without it, or
+        # reports that it is missing.
+        with contextlib.suppress(OSError):
+            path.mkdir(parents=True)
+    is_type = {
+        "DirectoryOrCreate": path.is_dir, "Directory": path.is_dir, "FileOrCreate": path.is_file, "File": path.is_file,
+        "Socket": path.is_socket, "CharDevice": path.is_char_device, "BlockDevice": path.is_block_device,
+    }.get(source.type)  # fmt: skip
+    if is_type is not None and not is_type():
+        raise ContainerConfigError(f"hostPath type check failed: {path} is not a {source.type}")
+
+
+def oversized(layout: Layout, pod: Pod) -> str:
+    """Return a message if an emptyDir of the pod exceeds its ``sizeLimit``. Empty if none does. Kubernetes uses the
+    same text.
+
+    The function reads all files in the volumes, so call it in a thread.
+    """
+    for volume in pod.spec.volumes:
+        limit = volume.volumeSource.emptyDir.sizeLimit.string
+        try:
+            bytes_max = to_whole(limit or "0")
+        except ValueError:  # earlier releases did not validate the text, because it had no effect
+            continue
+        if bytes_max > 0 and disk_bytes(layout.volume(pod.metadata.uid, volume.name)) > bytes_max:
+            return f'Usage of EmptyDir volume "{volume.name}" exceeds the limit "{limit}".'
+    return ""
+
+
+def mounts_of(layout: Layout, pod: Pod, container: Container, env: Mapping[str, str]) -> list[Mount]:
+    """Return the mounts of a container. Create a missing subPath of an emptyDir or a claim.
+
+    Raises:
+        ContainerConfigError: a volume or path is invalid.
+        OSError: a disk operation failed.
+    """
+    volumes = {volume.name: volume for volume in pod.spec.volumes}
+    mounts = []
+    for mount in container.volumeMounts:
+        if mount.name not in volumes:
+            raise ContainerConfigError(f"volumeMount {mount.name!r}: the pod has no such volume")
+        volume, inside = volumes[mount.name], ""
+        source = _directory(layout, pod, volume)
+        if sub_path := mount.subPath or _expanded(mount.subPathExpr, env):
+            inside = _inside(sub_path, "subPath")
+            if not Path(os.path.realpath(source / inside)).is_relative_to(os.path.realpath(source)):
+                raise ContainerConfigError(f"subPath {inside!r}: a symbolic link leads out of volume {mount.name!r}")
+            is_ours = volume.volumeSource.HasField("emptyDir") or _is_linked(pod, volume)
+            if is_ours and not (source / inside).exists():
+                make_directory(source, Path(inside), 0o777)
+        read_only = mount.readOnly or _is_made_of_objects(volume) or volume.volumeSource.persistentVolumeClaim.readOnly
+        relabel = source.is_relative_to(layout.root) and not is_nfs_mount_point(layout, source)
+        path = "/" + _inside(mount.mountPath, "mountPath")
+        if volume.volumeSource.HasField("image"):
+            mounts.append(Mount(path, source, inside, read_only=True, image=volume.volumeSource.image))
+        else:
+            mounts.append(Mount(path, source, inside, read_only, relabel))
+    return mounts
+
+
+def _expanded(expression: str, env: Mapping[str, str]) -> str:
+    """Return a ``subPathExpr`` with expanded variables. Raises ContainerConfigError: a variable is missing, or the
+    result is no relative path."""
+    if missing := sorted(name for name in references(expression) if not env.get(name)):
+        raise ContainerConfigError(f"subPathExpr {expression!r}: missing value for {', '.join(missing)}")
+    path = expand(expression, env)
+    if path.startswith("/"):
+        raise ContainerConfigError(f"subPathExpr {expression!r}: {path!r} must not be an absolute path")
+    return path
+
+
+def _directory(layout: Layout, pod: Pod, volume: Volume) -> Path:
+    if volume.volumeSource.HasField("hostPath"):
+        return Path(volume.volumeSource.hostPath.path)
+    directory = layout.volume(pod.metadata.uid, volume.name)
+    return directory.readlink() if _is_linked(pod, volume) else directory
+
+
+def _is_linked(pod: Pod, volume: Volume) -> bool:
+    """Whether the pod's directory has only a link to the volume."""
+    return volume.volumeSource.HasField("nfs") or bool(claim_name(pod, volume))
+
+
+def _inside(path: str, field: str) -> str:
+    relative = PurePosixPath(path.lstrip("/"))
+    if not relative.parts or ".." in relative.parts or "\0" in path:
+        raise ContainerConfigError(f"{field} {path!r}: want a path below '/', without '..'")
+    return str(relative)

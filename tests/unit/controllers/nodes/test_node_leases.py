@@ -1,0 +1,328 @@
+"""Nodes with Leases beside nodes with agents: the leader's controllers on the real API, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+import pytest
+
+from controlplane.api.nodes.node_leases import NodeLeases
+from controlplane.api.nodes.podcidr import PodCIDRs
+from controlplane.base.rand import SeededRand
+from controlplane.client.fenced import LEADER_KEY
+from controlplane.client.interface import FencedError, NotFoundError
+from controlplane.client.shared import SharedInformers
+from controlplane.controllers.manager import ControllerManager
+from controlplane.controllers.nodes.agent_status import AgentStatus
+from controlplane.controllers.nodes.kubelet_lifecycle import KubeletLifecycle
+from controlplane.controllers.nodes.node_ipam import NodeIpam
+from controlplane.controllers.nodes.node_leases import LeaseRenewal
+from controlplane.controllers.nodes.nodelifecycle import NodeLifecycle
+from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig
+from controlplane.controllers.nodes.tainteviction import TaintEviction, _stays_s
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.kinds import KindInfo
+from controlplane.kube.objects import pod_is_ready
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
+from controlplane.pb.quarterdeck.v1.api_pb2 import Fence, Unstructured
+from tests.fakes.world import RecordedEvents
+from tests.unit.api.session_rig import Agent, Rig, running, settle
+
+LEASE = KindInfo(Unstructured, "Lease", "coordination.k8s.io/v1", "leases", "unstructured", True).as_type
+NAMESPACE = "kube-node-lease"
+FENCE = Fence(key=LEADER_KEY, mod_revision=0)
+UNREACHABLE = ["unreachable:NoExecute", "unreachable:NoSchedule"]
+
+
+class Leader:
+    """The controllers for nodes, with agents and kubelets that send heartbeats while time passes."""
+
+    def __init__(self, rig: Rig, *, lifecycle: bool) -> None:
+        self.rig, self.client = rig, rig.client
+        self.agents: dict[str, Agent] = {}
+        self.kubelets: set[str] = set()
+        self.events = RecordedEvents()
+        kv, rand, config = rig.replicas[0].kv, SeededRand("leader"), LifecycleConfig()
+        self.leases = leases = NodeLeases(kv, rig.clock, rand)
+        self.caches = SharedInformers(self.client, clock=rig.clock, rand=rand)
+        factories = (
+            partial(NodeLifecycle, table=rig.table, config=config, leases=leases)
+            if lifecycle
+            else partial(AgentStatus, table=rig.table, config=config),
+            lambda env: KubeletLifecycle(env, rig.table, leases),
+            lambda env: LeaseRenewal(env, rig.table, leases, config),
+            lambda env: NodeIpam(env, PodCIDRs(kv, "127.128.0.0/21")),
+            TaintEviction,
+        )
+        self.manager = ControllerManager(
+            self.client, self.caches, factories, events=self.events, clock=rig.clock, rand=rand
+        )
+
+    async def add_agent(self, name: str) -> None:
+        self.agents[name] = self.rig.agent(name)
+        await self.agents[name].hello()
+
+    async def add_kubelet(self, name: str) -> None:
+        await self.client.create(Node(metadata=ObjectMeta(name=name)))
+        await self.post(name, "True")
+        self.kubelets.add(name)
+
+    async def add_impatient_pod(self, node: str) -> None:
+        """Create a pod that has its own toleration of 0 s for an unreachable node."""
+        pod = Pod(metadata=ObjectMeta(name="p", namespace="default"))
+        pod.spec.nodeName = node
+        pod.spec.containers.add(name="main", image="web")
+        pod.spec.tolerations.add(
+            key="node.kubernetes.io/unreachable", operator="Exists", effect="NoExecute", tolerationSeconds=0
+        )
+        await self.client.create(pod)
+
+    async def post(self, name: str, ready: str) -> None:
+        status = {"conditions": [{"type": "Ready", "status": ready, "reason": "Mine", "lastHeartbeatTime": self.now()}]}
+        await self.client.patch(Node, name, {"status": status}, subresource="status")
+
+    def now(self, form: str = "%Y-%m-%dT%H:%M:%SZ") -> str:
+        return datetime.fromtimestamp(self.rig.clock.wall_ms() / 1000, UTC).strftime(form)
+
+    async def renew(self, name: str) -> None:
+        spec = {"spec": {"holderIdentity": name, "renewTime": self.now("%Y-%m-%dT%H:%M:%S.%fZ")}}
+        try:
+            await self.client.patch(LEASE, name, spec, namespace=NAMESPACE)
+        except NotFoundError:
+            lease = Unstructured(api_version="coordination.k8s.io/v1", kind="Lease")
+            lease.metadata.name, lease.metadata.namespace = name, NAMESPACE
+            set_fields(lease, spec)
+            await self.client.create(lease)
+
+    async def live(self, seconds: int) -> None:
+        """Pass a multiple of 5 s. Without agents, the clock takes larger steps."""
+        for _ in range(seconds // 5):
+            for name in sorted(self.kubelets):
+                await self.renew(name)
+            await self.rig.pass_time(5, 0.5 if self.rig.agents else 5, *self.agents.values())
+
+    async def state(self, name: str) -> tuple[str, str, list[str]]:
+        """Status and reason of the condition Ready, and the taints."""
+        node = await self.client.get(Node, name)
+        (ready,) = (c for c in node.status.conditions if c.type == "Ready")
+        return ready.status, ready.reason, sorted(f"{t.key.split('/')[1]}:{t.effect}" for t in node.spec.taints)
+
+    async def pod(self) -> Pod:
+        return await self.client.get(Pod, "p", namespace="default")
+
+    async def lease(self, name: str) -> Any:
+        return await self.client.get(LEASE, name, namespace=NAMESPACE)
+
+
+@asynccontextmanager
+async def leader(*kubelets: str, lifecycle: bool = True) -> AsyncIterator[Leader]:
+    async with running() as rig:
+        made = Leader(rig, lifecycle=lifecycle)
+        caches = asyncio.create_task(made.caches.run())
+        await made.manager.lead(FENCE)
+        try:
+            for name in kubelets:
+                await made.add_kubelet(name)
+            yield made
+        finally:
+            await made.manager.stop_leading()
+            caches.cancel()
+            await asyncio.wait([caches])
+
+
+async def test_a_node_keeps_its_conditions_and_pods_while_its_lease_is_renewed() -> None:
+    async with leader("k1", "k2") as c:
+        await c.rig.bound_pod("p", "k1")
+        await c.live(120)
+        assert await c.state("k1") == ("True", "Mine", [])
+        assert not (await c.pod()).metadata.HasField("deletionTimestamp")
+
+
+async def test_a_silent_kubelet_is_unreachable_after_50_seconds_and_loses_its_pods_5_minutes_later() -> None:
+    async with leader("k1", "k2") as c:
+        pod = await c.rig.bound_pod("p", "k1")
+        pod.status.conditions.add(type="Ready", status="True")
+        await c.client.update_status(pod)
+        await c.live(10)
+        c.kubelets.remove("k1")
+        await c.live(40)
+        assert await c.state("k1") == ("True", "Mine", [])
+        await c.live(25)
+        assert await c.state("k1") == ("Unknown", "NodeStatusUnknown", UNREACHABLE)
+        assert not pod_is_ready(await c.pod())
+        await c.live(270)
+        assert not (await c.pod()).metadata.HasField("deletionTimestamp")
+        await c.live(30)
+        assert (await c.pod()).metadata.HasField("deletionTimestamp")
+
+
+async def test_a_pod_with_its_own_toleration_leaves_a_silent_kubelet_earlier() -> None:
+    async with leader("k1", "k2") as c:
+        await c.add_impatient_pod("k1")
+        c.kubelets.remove("k1")
+        await c.live(70)
+        assert (await c.pod()).metadata.HasField("deletionTimestamp")
+
+
+def test_a_pod_of_an_earlier_release_has_no_toleration_and_stays_5_minutes_on_an_unreachable_node() -> None:
+    assert _stays_s(Pod(), ("node.kubernetes.io/unreachable", "", "NoExecute")) == 300
+
+
+async def test_a_returned_agent_keeps_its_pods_until_its_taint_is_removed() -> None:
+    """The lifecycle controller writes the conditions first, and the taints in a second write."""
+    async with leader(lifecycle=False) as c:
+        await c.add_agent("a1")
+        await c.add_impatient_pod("a1")
+        taint = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute"}
+        await c.client.patch(Node, "a1", {"spec": {"taints": [taint]}})
+        await c.live(5)
+        assert not (await c.pod()).metadata.HasField("deletionTimestamp")
+
+
+async def test_the_taints_follow_the_conditions_that_a_kubelet_posts() -> None:
+    async with leader("k1", "k2") as c:
+        await c.post("k1", "False")
+        await c.live(10)
+        assert await c.state("k1") == ("False", "Mine", ["not-ready:NoExecute", "not-ready:NoSchedule"])
+        await c.post("k1", "True")
+        await c.live(5)
+        assert await c.state("k1") == ("True", "Mine", [])
+
+
+async def test_no_pod_is_evicted_when_all_kubelets_are_silent() -> None:
+    async with leader("k1", "k2") as c:
+        await c.live(5)
+        c.kubelets.remove("k1")
+        await c.live(20)
+        c.kubelets.remove("k2")
+        await c.live(75)
+        for name in ("k1", "k2"):
+            assert await c.state(name) == ("Unknown", "NodeStatusUnknown", ["unreachable:NoSchedule"])
+
+
+async def test_time_in_which_the_leader_was_stalled_is_not_counted_against_a_kubelet() -> None:
+    async with leader("k1", "k2") as c:
+        await c.live(10)
+        c.kubelets.clear()
+        await c.rig.pass_time(120, 120)
+        await c.live(20)
+        assert await c.state("k1") == ("True", "Mine", [])
+
+
+async def test_the_leases_of_agents_are_renewed_in_one_write_until_an_agent_is_silent() -> None:
+    async with leader() as c:
+        for name in ("a1", "a2", "a3"):
+            await c.add_agent(name)
+        await c.live(10)
+        before = await c.lease("a1")
+        assert fields_of(before)["spec"]["holderIdentity"] == "a1"
+        assert before.metadata.ownerReferences[0].uid == (await c.client.get(Node, "a1")).metadata.uid
+        await c.agents.pop("a3").hang_up()
+        await c.live(10)
+        a1, a2, a3 = [await c.lease(name) for name in ("a1", "a2", "a3")]
+        assert a1.metadata.resourceVersion == a2.metadata.resourceVersion != a3.metadata.resourceVersion
+        assert fields_of(a1)["spec"]["renewTime"] > fields_of(before)["spec"]["renewTime"]
+        assert a1.metadata.uid == before.metadata.uid
+        assert (await c.state("a3"))[0] == "Unknown"
+
+
+async def test_a_changed_lease_does_not_keep_the_others_from_being_renewed() -> None:
+    async with leader("k1", "k2") as c:
+        await c.manager.stop_leading()
+        await c.renew("k1")
+        await c.leases.renew((await c.client.list(Node)).items, FENCE)
+        assert [len((await c.lease(name)).metadata.ownerReferences) for name in ("k1", "k2")] == [0, 1]
+
+
+async def test_a_deposed_leader_renews_no_lease() -> None:
+    async with leader("k1") as c:
+        with pytest.raises(FencedError):
+            await c.leases.renew((await c.client.list(Node)).items, Fence(key=LEADER_KEY, mod_revision=1))
+
+
+async def test_the_only_agent_among_kubelets_loses_its_pods_within_seconds() -> None:
+    async with leader("k1", "k2") as c:
+        await c.add_agent("a1")
+        await c.rig.bound_pod("p", "a1")
+        await c.live(10)
+        await c.agents.pop("a1").hang_up()
+        await c.live(20)
+        with pytest.raises(NotFoundError):
+            await c.pod()
+
+
+async def test_an_agent_keeps_its_pods_when_the_kubelets_fall_silent_too() -> None:
+    async with leader("k1", "k2") as c:
+        await c.add_agent("a1")
+        await c.rig.bound_pod("p", "a1")
+        await c.live(10)
+        c.kubelets.clear()
+        await c.agents.pop("a1").hang_up()
+        await c.live(30)
+        assert (await c.pod()).spec.nodeName == "a1"
+
+
+async def test_simulated_nodes_do_not_prove_that_a_silent_agent_is_dead() -> None:
+    """KWOK often runs beside the control plane, so it is heard while all real nodes are cut off."""
+    async with leader("k1", "k2") as c:
+        for name in sorted(c.kubelets):
+            await c.client.patch(Node, name, {"metadata": {"annotations": {"kwok.x-k8s.io/node": "fake"}}})
+        await c.add_agent("a1")
+        await c.rig.bound_pod("p", "a1")
+        await c.live(10)
+        await c.agents.pop("a1").hang_up()
+        await c.live(20)
+        assert (await c.pod()).spec.nodeName == "a1"
+
+
+async def test_a_kubelet_can_take_over_the_name_of_a_dead_agent() -> None:
+    async with leader("k1", "k2") as c:
+        await c.add_agent("n")
+        await c.live(10)
+        await c.agents.pop("n").hang_up()
+        await c.live(5)
+        c.kubelets.add("n")
+        await c.live(10)
+        await c.post("n", "True")
+        await c.live(10)
+        assert await c.state("n") == ("True", "Mine", [])
+        # Without a Lease, the old session of the agent must not count again.
+        await c.rig.bound_pod("p", "n")
+        c.kubelets.remove("n")
+        await c.client.delete(LEASE, "n", namespace=NAMESPACE)
+        await c.live(15)
+        assert await c.state("n") == ("True", "Mine", [])
+        assert (await c.pod()).spec.nodeName == "n"
+
+
+async def test_nodes_that_register_themselves_get_ranges_that_no_other_node_has() -> None:
+    async with leader() as c:
+        migrated = Node(metadata=ObjectMeta(name="migrated"))
+        migrated.spec.podCIDR = "127.128.1.0/24"
+        await c.client.create(migrated)
+        await c.client.create(Node(metadata=ObjectMeta(name="fake", annotations={"kwok.x-k8s.io/node": "fake"})))
+        for i in range(7):
+            await c.client.create(Node(metadata=ObjectMeta(name=f"n{i}")))
+        await c.live(5)
+        await settle(300)
+        ranges = {node.metadata.name: node.spec.podCIDR for node in (await c.client.list(Node)).items}
+        expected = {f"n{i}": f"127.128.{i + 2}.0/24" for i in range(6)}
+        assert ranges == {**expected, "n6": "", "fake": "", "migrated": "127.128.1.0/24"}
+
+
+@pytest.mark.parametrize(("lifecycle", "taints"), [(True, []), (False, ["unreachable:NoSchedule"])])
+async def test_an_agent_that_kubernetes_has_given_up_becomes_ready_again(lifecycle: bool, taints: list[str]) -> None:
+    """If our lifecycle controller is switched off, the one of Kubernetes removes its own taint."""
+    async with leader(lifecycle=lifecycle) as c:
+        await c.add_agent("a1")
+        keys = ("node.kubernetes.io/unreachable", "quarterdeck.dev/suspect")
+        await c.client.patch(Node, "a1", {"spec": {"taints": [{"key": key, "effect": "NoSchedule"} for key in keys]}})
+        await c.post("a1", "Unknown")
+        await c.live(5)
+        assert await c.state("a1") == ("True", "SessionOpen", taints)

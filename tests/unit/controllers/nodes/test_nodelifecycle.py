@@ -1,0 +1,513 @@
+"""The node lifecycle controller on real replicas with real sessions, in virtual time.
+
+The tests follow a node from the death of its agent to the eviction of its pods, and cover the situations in which a
+live node must keep its pods."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from controlplane.base.errors import Code
+from controlplane.base.rand import SeededRand
+from controlplane.client.fenced import LEADER_KEY, FencedClient
+from controlplane.client.interface import FencedError, NotFoundError
+from controlplane.client.shared import SharedInformers
+from controlplane.controllers.base import Environment
+from controlplane.controllers.indexes import add_indexes
+from controlplane.controllers.nodes import nodelifecycle_metrics as metrics
+from controlplane.controllers.nodes.nodelifecycle import NodeLifecycle
+from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Node, Pod
+from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReport
+from controlplane.pb.quarterdeck.v1 import api_pb2
+from tests.unit.api.session_rig import Agent, Rig, running, settle
+
+
+class RecordedEvents:
+    """An EventSink that records the reasons of events."""
+
+    def __init__(self) -> None:
+        self.reasons: list[str] = []
+
+    def event(self, regarding: Any, event_type: str, reason: str, message: str) -> None:
+        self.reasons.append(reason)
+
+
+class Ship:
+    """A cluster with a lifecycle controller on every replica. Only the leader's controller runs."""
+
+    def __init__(self, rig: Rig, config: LifecycleConfig | None) -> None:
+        self.rig = rig
+        self.events = RecordedEvents()
+        self.lifecycles: list[NodeLifecycle] = []
+        self.tasks: list[asyncio.Task[None]] = []
+        self.leader = 0
+        for replica in rig.replicas:
+            client = FencedClient(replica.client)
+            client.grant(api_pb2.Fence(key=LEADER_KEY, mod_revision=0))
+            caches = SharedInformers(replica.client, clock=rig.clock, rand=SeededRand(f"caches {replica.raft.name}"))
+            add_indexes(caches)
+            env = Environment(client, caches, self.events, rig.clock, SeededRand(f"env {replica.raft.name}"))
+            self.lifecycles.append(NodeLifecycle(env, replica.sessions.table, config))
+            self.tasks.append(asyncio.create_task(caches.run()))
+
+    async def agents(self, count: int) -> list[Agent]:
+        agents = [self.rig.agent(f"n{i}", replica=i % len(self.rig.replicas)) for i in range(count)]
+        for agent in agents:
+            await agent.hello()
+        await self.pass_time(1.0, *agents)
+        return agents
+
+    async def lead(self, replica: int) -> None:
+        self.rig.replicas[0].raft.set_leader(f"r{replica + 1}")
+        self.leader = replica
+        self.lifecycles[replica].on_lead()
+        await settle()
+
+    async def pass_time(self, seconds: float, *beating: Agent) -> None:
+        for _ in range(round(seconds / 0.1)):
+            await self.rig.pass_time(0.1, 0.1, *beating)
+            work = asyncio.ensure_future(self.lifecycles[self.leader].reconcile("nodes"))
+            await settle()
+            await work
+
+    async def node(self, name: str) -> tuple[str, str, list[str]]:
+        """The node's conditions Ready and Suspect, and the keys of its taints."""
+        node = await self.rig.replicas[self.leader].client.get(Node, name)
+        conditions = {c.type: c.status for c in node.status.conditions}
+        return conditions["Ready"], conditions.get("Suspect", ""), sorted(t.key.split("/")[1] for t in node.spec.taints)
+
+    async def pods(self) -> set[str]:
+        found = await self.rig.replicas[self.leader].client.list(Pod, namespace="default")
+        return {pod.metadata.name for pod in found.items}
+
+
+@asynccontextmanager
+async def ship(replicas: int = 3, config: LifecycleConfig | None = None) -> AsyncIterator[Ship]:
+    async with running(replicas) as rig:
+        built = Ship(rig, config)
+        await settle()
+        yield built
+        for task in built.tasks:
+            task.cancel()
+        await asyncio.gather(*built.tasks, return_exceptions=True)
+
+
+ALIVE: tuple[str, str, list[str]] = ("True", "", [])
+RECOVERED: tuple[str, str, list[str]] = ("True", "False", [])
+SUSPECT = ("True", "True", ["suspect"])
+DEAD = ("Unknown", "True", ["suspect", "unreachable"])
+
+
+def evicted(reason: str) -> float:
+    return float(metrics.EVICTIONS_BY_REASON.labels(reason)._value.get())
+
+
+async def test_a_node_whose_runtime_is_down_is_not_ready_within_a_second_and_its_pods_stay() -> None:
+    async with ship() as s:
+        agents = await s.agents(3)
+        await s.rig.bound_pod("p", "n1")
+        agents[1].not_ready = "container runtime is down"
+        await s.pass_time(1.0, *agents)
+        assert await s.node("n1") == ("False", "", ["not-ready", "not-ready"])
+        # When the agent moves to another replica, or the leader changes, the node never appears ready in between.
+        await agents[1].hang_up()
+        moved = s.rig.agent("n1", replica=2)
+        moved.not_ready = agents[1].not_ready
+        await moved.hello()
+        agents[1] = moved
+        for _ in range(20):
+            await s.pass_time(0.1, *agents)
+            assert (await s.node("n1"))[0] == "False"
+        assert await s.pods() == {"p"}
+        moved.not_ready = ""
+        await s.pass_time(1.0, *agents)
+        assert (await s.node("n1"))[0::2] == ("True", [])
+
+
+async def test_no_taint_drives_pods_away_that_a_replica_of_an_earlier_release_would_evict_at_once() -> None:
+    async with ship() as s:
+        agents = await s.agents(3)
+        earlier = SessionReport(replica="r9", replica_boot_id="1", sequence=1)
+        s.rig.table.report(earlier, s.rig.clock.monotonic())
+        agents[1].not_ready = "container runtime is down"
+        await s.pass_time(1.0, *agents)
+        assert await s.node("n1") == ("False", "", ["not-ready"])
+        s.rig.table.report(SessionReport(replica="r9", replica_boot_id="2", spares_pods=True), s.rig.clock.monotonic())
+        await s.pass_time(0.5, *agents)
+        assert await s.node("n1") == ("False", "", ["not-ready", "not-ready"])
+
+
+async def test_a_killed_node_is_suspect_then_dead_and_its_pods_are_gone_within_three_seconds() -> None:
+    async with ship() as s:
+        dying, *living = await s.agents(3)
+        await s.rig.bound_pod("a", "n0")
+        await s.rig.bound_pod("b", "n1")
+        evictions, broken = metrics.EVICTIONS.labels("")._value.get(), evicted("session_broke")
+        await dying.hang_up()
+        await s.pass_time(0.8, *living)
+        assert await s.node("n0") == SUSPECT
+        assert await s.pods() == {"a", "b"}
+        await s.pass_time(1.6, *living)
+        assert await s.node("n0") == DEAD
+        assert await s.pods() == {"b"}
+        assert await s.node("n1") == ALIVE
+        assert s.events.reasons == ["NodeSuspect", "NodeNotReady", "TaintManagerEviction"]
+        assert metrics.EVICTIONS.labels("")._value.get() - evictions == 1
+        assert evicted("session_broke") - broken == 1
+        assert metrics.NODES_DOWN.labels("")._value.get() == 1
+
+
+async def test_a_node_that_falls_silent_without_closing_is_found_too() -> None:
+    async with ship() as s:
+        _, *living = await s.agents(3)
+        await s.rig.bound_pod("a", "n0")
+        before = evicted("silent")
+        await s.pass_time(3.2, *living)
+        assert await s.node("n0") == SUSPECT
+        assert evicted("silent") == before
+        await s.pass_time(2.0, *living)
+        assert await s.node("n0") == DEAD
+        assert await s.pods() == set()
+        assert evicted("silent") - before == 1
+
+
+async def test_a_session_opened_again_on_another_replica_changes_nothing() -> None:
+    async with ship() as s:
+        moving, *living = await s.agents(3)
+        await moving.hang_up()
+        await s.pass_time(0.3, *living)
+        again = s.rig.agent("n0", replica=1)
+        await again.hello()
+        await s.pass_time(5.0, again, *living)
+        assert await s.node("n0") == ALIVE
+        assert s.events.reasons == []
+
+
+async def test_pods_stay_on_a_node_that_returns_while_it_is_marked_dead(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the controller evicted pods based on its state before the write, which may have waited for a
+    majority."""
+    async with ship() as s:
+        dying, *living = await s.agents(3)
+        await s.rig.bound_pod("a", "n0")
+        client, majority = s.lifecycles[0].env.client, asyncio.Event()
+        store = client.update_status
+
+        async def wait_and_store(node: Node) -> Node:
+            if any(c.type == "Ready" and c.status == "Unknown" for c in node.status.conditions):
+                await majority.wait()
+            return await store(node)
+
+        monkeypatch.setattr(client, "update_status", wait_and_store)
+        await dying.hang_up()
+        deciding = asyncio.ensure_future(asyncio.sleep(0))
+        while deciding.done() or not s.events.reasons:
+            await s.rig.pass_time(0.1, 0.1, *living)
+            deciding = asyncio.ensure_future(s.lifecycles[0].reconcile("nodes"))
+            await settle()
+        again = s.rig.agent("n0", replica=1, boot_id="b2")
+        await again.hello()
+        await s.rig.pass_time(0.5, 0.1, again, *living)
+        majority.set()
+        await deciding
+        await s.pass_time(2.0, again, *living)
+        assert await s.pods() == {"a"}
+        assert await s.node("n0") == RECOVERED
+
+
+async def test_a_node_that_returns_is_cleared() -> None:
+    async with ship() as s:
+        dying, *living = await s.agents(3)
+        await dying.hang_up()
+        await s.pass_time(4.0, *living)
+        assert await s.node("n0") == DEAD
+        again = s.rig.agent("n0", replica=1, boot_id="b2")
+        await again.hello()
+        await s.pass_time(0.5, again, *living)
+        assert await s.node("n0") == RECOVERED
+        assert s.events.reasons[-1] == "NodeReady"
+
+
+async def test_a_dead_replicas_nodes_are_never_suspect_when_they_move_within_a_second() -> None:
+    async with ship() as s:
+        agents = await s.agents(6)
+        living = [agent for i, agent in enumerate(agents) if i % 3 != 1]
+        await s.rig.kill(1)
+        for i in (1, 4):
+            await agents[i].hang_up()
+        await s.pass_time(1.0, *living)
+        moved = [s.rig.agent(name, replica=0) for name in ("n1", "n4")]
+        for agent in moved:
+            await agent.hello()
+        await s.pass_time(8.0, *moved, *living)
+        assert s.events.reasons == []
+
+
+async def test_a_dead_leaders_nodes_are_never_suspect_either() -> None:
+    async with ship() as s:
+        agents = await s.agents(6)
+        living = [agent for i, agent in enumerate(agents) if i % 3 != 0]
+        await s.rig.kill(0)
+        for i in (0, 3):
+            await agents[i].hang_up()
+        await s.lead(1)
+        await s.pass_time(1.0, *living)
+        moved = [s.rig.agent(name, replica=2) for name in ("n0", "n3")]
+        for agent in moved:
+            await agent.hello()
+        await s.pass_time(8.0, *moved, *living)
+        assert s.events.reasons == []
+        assert [await s.node(f"n{i}") for i in range(6)] == [ALIVE] * 6
+
+
+async def test_a_new_leader_finds_a_node_that_died_with_the_old_one() -> None:
+    async with ship() as s:
+        agents = await s.agents(6)
+        living = [agent for i, agent in enumerate(agents) if i % 3 != 0]
+        await s.rig.kill(0)
+        await s.lead(1)
+        moved = s.rig.agent("n3", replica=2)
+        await moved.hello()
+        await s.pass_time(7.0, moved, *living)
+        assert await s.node("n0") == DEAD
+        assert await s.node("n3") == ALIVE
+
+
+async def test_an_agent_that_said_goodbye_has_time_to_restart() -> None:
+    async with ship() as s:
+        restarting, *living = await s.agents(3)
+        await s.rig.bound_pod("a", "n0")
+        await restarting.goodbye()
+        await s.pass_time(10.0, *living)
+        again = s.rig.agent("n0", replica=1, boot_id="b2")
+        await again.hello()
+        await s.pass_time(2.0, again, *living)
+        assert s.events.reasons == []
+        assert await s.pods() == {"a"}
+
+
+async def test_a_drained_nodes_pods_are_replaced_at_once() -> None:
+    async with ship() as s:
+        leaving, *living = await s.agents(3)
+        await s.rig.bound_pod("a", "n0")
+        before = evicted("drained")
+        await leaving.goodbye(drained=True)
+        await s.pass_time(0.3, *living)
+        assert await s.pods() == set()
+        assert evicted("drained") - before == 1
+
+
+async def test_when_most_nodes_are_lost_at_once_nobody_is_evicted_until_some_return() -> None:
+    async with ship() as s:
+        agents = await s.agents(5)
+        for i in range(5):
+            await s.rig.bound_pod(f"p{i}", f"n{i}")
+        for agent in agents[:4]:
+            await agent.hang_up()
+        await s.pass_time(10.0, agents[4])
+        assert await s.pods() == {"p0", "p1", "p2", "p3", "p4"}
+        assert await s.node("n0") == ("Unknown", "True", ["suspect"])
+        assert s.events.reasons.count("EvictionBrakeOn") == 1
+        assert metrics.BRAKE._value.get() == 1
+        back = [s.rig.agent(f"n{i}", replica=1, boot_id="b2") for i in (0, 1)]
+        for agent in back:
+            await agent.hello()
+        await s.pass_time(2.0, agents[4], *back)
+        assert await s.pods() == {"p0", "p1", "p2", "p3", "p4"}  # the other agents may still be reconnecting
+        await s.pass_time(4.0, agents[4], *back)
+        assert await s.pods() == {"p0", "p1", "p4"}
+        assert s.events.reasons.count("EvictionBrakeOff") == 1
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+async def test_when_all_nodes_are_cut_off_for_some_seconds_no_pod_is_evicted(count: int) -> None:
+    """Regression: two nodes were isolated for four seconds, and every pod was evicted."""
+    async with ship() as s:
+        agents = await s.agents(count)
+        pods = {f"p{i}" for i in range(count)}
+        for i in range(count):
+            await s.rig.bound_pod(f"p{i}", f"n{i}")
+        await agents[0].hang_up()  # this connection is reset, but the others only hang
+        await s.pass_time(8.0)
+        back: list[Agent] = []
+        for i in range(count):
+            back.append(s.rig.agent(f"n{i}", replica=1, boot_id="b2"))
+            await back[-1].hello()
+            await s.pass_time(1.0, *back)
+        await s.pass_time(6.0, *back)
+        assert await s.pods() == pods
+        assert [await s.node(f"n{i}") for i in range(count)] == [RECOVERED] * count
+
+
+async def test_one_of_two_nodes_that_dies_is_replaced_as_quickly_as_one_of_many() -> None:
+    async with ship() as s:
+        dying, living = await s.agents(2)
+        await s.rig.bound_pod("a", "n0")
+        await dying.hang_up()
+        await s.pass_time(2.4, living)
+        assert await s.pods() == set()
+
+
+async def restored(s: Ship) -> None:
+    """Simulate a control plane that was restored from a snapshot of this one: its replicas never led, and its revisions
+    are much higher."""
+    for i in range(RESTORED.restore_revisions):
+        config_map = ConfigMap()
+        config_map.metadata.name, config_map.metadata.namespace = f"c{i}", "default"
+        await s.rig.client.create(config_map)
+    await s.lead(1)
+
+
+RESTORED = LifecycleConfig(restore_revisions=50, restore_grace_s=60.0)
+
+
+async def test_after_a_restore_agents_have_minutes_to_learn_the_new_addresses() -> None:
+    """Regression: a control plane that was restored on new machines evicted every pod after 8 s, although all of them
+    were running."""
+    async with ship(config=RESTORED) as s:
+        lost, *living = await s.agents(3)
+        await s.rig.bound_pod("a", "n0")
+        await lost.hang_up()
+        await restored(s)
+        await s.pass_time(20.0, *living)
+        assert await s.node("n0") == ("Unknown", "True", ["suspect"])
+        assert await s.pods() == {"a"}
+        await s.lead(2)  # the next leader also knows about the restore
+        await s.pass_time(20.0, *living)
+        assert await s.pods() == {"a"}
+        again = s.rig.agent("n0", replica=1, boot_id="b2")
+        await again.hello()
+        await s.pass_time(2.0, again, *living)
+        assert await s.node("n0") == RECOVERED
+        await again.hang_up()  # the agent has connected since the restore, so from now on its silence counts as usual
+        await s.pass_time(2.5, *living)
+        assert await s.pods() == set()
+
+
+async def test_a_node_that_died_with_the_lost_control_plane_is_replaced_in_the_end() -> None:
+    async with ship(config=RESTORED) as s:
+        dead, *living = await s.agents(3)
+        await s.rig.bound_pod("a", "n0")
+        await dead.hang_up()
+        await restored(s)
+        await s.pass_time(62.0, *living)
+        assert await s.pods() == set()
+
+
+async def test_a_node_heard_after_a_restore_is_known_to_the_next_leader_too() -> None:
+    async with ship(config=RESTORED) as s:
+        dying, *living = await s.agents(3)
+        await s.rig.bound_pod("a", "n0")
+        await restored(s)
+        await s.pass_time(1.0, dying, *living)
+        await dying.hang_up()
+        await s.lead(2)
+        await s.pass_time(7.0, *living)
+        assert await s.pods() == set()
+
+
+async def test_a_restore_into_the_running_cluster_moves_no_replica_and_needs_no_patience() -> None:
+    async with ship(config=RESTORED) as s:
+        agents = await s.agents(3)
+        await s.lead(1)
+        await s.pass_time(1.0, *agents)
+        gone = Node()
+        gone.metadata.name = "gone"  # a node of the snapshot that no longer exists
+        gone.status.conditions.add(type="Ready", status="True", reason="SessionOpen")
+        await s.rig.client.create(gone)
+        await s.rig.bound_pod("a", "gone")
+        await restored(s)  # the leader stays the same
+        await s.pass_time(7.0, *agents)
+        assert await s.pods() == set()
+
+
+async def test_evictions_are_rate_limited_per_node() -> None:
+    async with ship(1, LifecycleConfig(evictions_burst=2, evictions_per_s=2.0)) as s:
+        agents = await s.agents(10)
+        for i in range(5):
+            await s.rig.bound_pod(f"p{i}", f"n{i}")
+        for agent in agents[:5]:
+            await agent.hang_up()
+        left = [5]
+        for _ in range(10):
+            await s.pass_time(0.5, *agents[5:])
+            left.append(len(await s.pods()))
+        assert left[-1] == 0
+        # The first two evictions happen at once, and then one every half second. At no time do more than three happen
+        # together.
+        assert max(before - after for before, after in pairwise(left)) <= 3
+
+
+async def test_a_leader_that_did_not_run_condemns_nobody_for_it() -> None:
+    async with ship() as s:
+        agents = await s.agents(3)
+        s.rig.clock.advance(30.0)
+        work = asyncio.ensure_future(s.lifecycles[0].reconcile("nodes"))  # before the controller has read any heartbeat
+        await settle()
+        await work
+        await s.pass_time(2.0, *agents)
+        assert s.events.reasons == []
+
+
+async def test_a_deposed_leaders_verdict_has_no_effect() -> None:
+    async with ship() as s:
+        dying, *living = await s.agents(3)
+        await s.rig.bound_pod("a", "n0")
+        await dying.hang_up()
+        s.lifecycles[0].env.client.grant(api_pb2.Fence(key=LEADER_KEY, mod_revision=999))
+        with pytest.raises(FencedError) as caught:
+            await s.pass_time(5.0, *living)
+        assert caught.value.code is Code.FAILED_PRECONDITION
+        assert await s.node("n0") == ALIVE
+        assert await s.pods() == {"a"}
+
+
+async def test_a_cache_that_lags_does_not_cost_the_successor_of_a_pod_its_life() -> None:
+    async with ship() as s:
+        dying, *living = await s.agents(3)
+        await s.rig.bound_pod("a", "n0")
+        for task in s.tasks:
+            task.cancel()  # the caches are frozen, so they know only the first pod
+        await settle()
+        await s.rig.client.delete(Pod, "a", namespace="default", grace_period_s=0)
+        await s.rig.bound_pod("a", "n1")
+        await dying.hang_up()
+        await s.pass_time(4.0, *living)
+        assert await s.pods() == {"a"}
+
+
+async def test_pods_of_a_deleted_node_go() -> None:
+    async with ship() as s:
+        leaving, *living = await s.agents(3)
+        await s.rig.bound_pod("a", "n0")
+        before = evicted("node_deleted")
+        await leaving.hang_up()
+        await s.rig.client.delete(Node, "n0")
+        await s.pass_time(11.0, *living)
+        assert await s.pods() == set()
+        assert evicted("node_deleted") - before == 1
+        with pytest.raises(NotFoundError):
+            await s.node("n0")
+
+
+@pytest.mark.parametrize(("deleted", "why"), [(True, "PodGC: node no longer exists"), (False, "PodGC: node died")])
+async def test_a_pod_that_is_kept_after_its_node_says_that_it_was_disrupted(deleted: bool, why: str) -> None:
+    async with ship() as s:
+        leaving, *living = await s.agents(3)
+        await s.rig.bound_pod("a", "n0")
+        held = await s.rig.client.get(Pod, "a", namespace="default")
+        held.metadata.finalizers.append("example.com/look")
+        await s.rig.client.update(held)
+        await leaving.hang_up()
+        if deleted:
+            await s.rig.client.delete(Node, "n0")
+        await s.pass_time(11.0, *living)
+        held = await s.rig.client.get(Pod, "a", namespace="default")
+        said = [c for c in held.status.conditions if c.type == "DisruptionTarget"]
+        assert [(c.status, c.reason, c.message) for c in said] == [("True", "DeletionByPodGC", why)]

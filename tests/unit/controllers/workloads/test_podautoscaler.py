@@ -1,0 +1,246 @@
+"""HorizontalPodAutoscalers on the real API. The agents report the usage that the test sets."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from controlplane.api.registry import built_in
+from controlplane.base.errors import Code
+from controlplane.client.interface import InvalidError, NotFoundError
+from controlplane.controllers.workloads.podautoscaler import PodAutoscaler
+from controlplane.kube.encoding.unstructured import to_values
+from controlplane.kube.kinds import info_of
+from controlplane.pb.k8s.apps_v1_pb2 import Deployment
+from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.quarterdeck.v1 import api_pb2
+from tests.unit.api.support import Cluster
+from tests.unit.controllers.test_on_real_api import Replica, web
+from tests.unit.controllers.workload_rig import add_node
+
+pytestmark = pytest.mark.usefixtures("each_client")
+
+MANIFEST: dict[str, Any] = {
+    "apiVersion": "autoscaling/v2",
+    "kind": "HorizontalPodAutoscaler",
+    "metadata": {"name": "web", "namespace": "default"},
+    "spec": {"scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}, "maxReplicas": 9},
+}
+
+
+class Scaled(Replica):
+    """A replica with an autoscaler. Every pod uses ``millicores`` and requests 100."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster, [lambda env: PodAutoscaler(env, self.usage, self.read_extension)])
+        #: The documents of extension servers, by path.
+        self.documents: dict[str, Any] = {}
+        self.millicores = 80
+        self.questions = 0
+
+    async def usage(self, request: api_pb2.UsageRequest) -> api_pb2.UsageResponse:
+        self.questions += 1
+        node = api_pb2.NodeUsage(node="node-0", at_ms=self.clock.wall_ms(), window_ms=15_000)
+        for pod in (await self.client.list(Pod)).items:
+            meta = pod.metadata
+            node.containers.add(
+                namespace=meta.namespace, pod=meta.name, container="web", cpu_nanocores=self.millicores * 10**6
+            )
+        return api_pb2.UsageResponse(nodes=[node])
+
+    async def read_extension(self, path: str) -> bytes:
+        if path not in self.documents:
+            raise NotFoundError(Code.NOT_FOUND, path)
+        return json.dumps(self.documents[path]).encode()
+
+    async def pass_time(self, seconds: float) -> None:
+        for _ in range(round(seconds)):
+            await self.live(0.1)
+            self.clock.advance(0.9)
+
+    async def replicas(self) -> int:
+        return (await self.client.get(Deployment, "web", namespace="default")).spec.replicas
+
+    async def status(self) -> dict[str, Any]:
+        row: Any = info_of(HorizontalPodAutoscaler).as_type
+        found = await self.client.get(row, "web", namespace="default")
+        return dict(json.loads(found.status.text))
+
+    async def row(self) -> list[Any]:
+        """The row that ``kubectl get hpa`` prints, without the age."""
+        row: Any = info_of(HorizontalPodAutoscaler).as_type
+        values = to_values(await self.client.get(row, "web", namespace="default"))
+        kind = built_in("autoscaling/v2", "HorizontalPodAutoscaler")
+        assert kind is not None
+        return [column.read(values) for column in kind.columns or ()][:-1]
+
+
+@pytest.fixture
+async def site() -> AsyncIterator[Scaled]:
+    made = Scaled(await Cluster().start())
+    await add_node(made, "node-0")  # type: ignore[arg-type]
+    await made.lead()
+    yield made
+    await made.stop()
+
+
+async def test_a_deployment_grows_with_what_its_pods_use_and_shrinks_later(site: Scaled) -> None:
+    deployment = web("default")
+    deployment.spec.replicas = 2
+    await site.client.create(deployment)
+    await site.pass_time(330)  # the processor time of a pod's first minutes does not count
+    await site.client.apply(MANIFEST)
+    await site.pass_time(16)
+    assert await site.replicas() == 2
+    site.millicores = 160
+    await site.pass_time(16)
+    assert await site.replicas() == 4
+    assert "SuccessfulRescale" in site.events.reasons()
+    site.millicores = 20
+    await site.pass_time(200)
+    assert await site.replicas() == 4
+    await site.pass_time(150)
+    assert await site.replicas() == 1
+    status = await site.status()
+    conditions = {one["type"]: (one["status"], one["reason"]) for one in status["conditions"]}
+    assert conditions["ScalingActive"] == ("True", "ValidMetricFound")
+    assert status["currentMetrics"][0]["resource"]["current"]["averageUtilization"] == 20
+    assert await site.row() == ["Deployment/web", "cpu: 20%/80%", "1", 9, 1]
+
+
+async def test_a_target_that_is_not_there_is_said_and_tried_again(site: Scaled) -> None:
+    await site.client.apply(MANIFEST)
+    await site.pass_time(2)
+    condition = (await site.status())["conditions"][0]
+    assert (condition["type"], condition["status"], condition["reason"]) == ("AbleToScale", "False", "FailedGetScale")
+    assert condition["message"].endswith("Deployment web is not found")
+    assert site.questions == 0  # the controller asks agents only if there is something to scale
+
+
+@pytest.mark.parametrize(
+    ("changes", "field"),
+    [
+        ({"minReplicas": 10}, "spec.maxReplicas"),
+        ({"metrics": [{"type": "Resource"}]}, "spec.metrics[0].resource"),
+        (
+            {
+                "metrics": [
+                    {
+                        "type": "Resource",
+                        "resource": {"name": "cpu", "target": {"type": "AverageValue", "averageValue": "0"}},
+                    }
+                ]
+            },
+            "spec.metrics[0].resource.target.averageValue",
+        ),
+        ({"behavior": {"scaleUp": {"stabilizationWindowSeconds": 9999}}}, "spec.behavior.scaleUp"),
+    ],
+    ids=["range", "metric", "target", "window"],
+)
+async def test_one_that_makes_no_sense_is_refused(site: Scaled, changes: dict[str, Any], field: str) -> None:
+    with pytest.raises(InvalidError, match=field.replace("[", r"\[")):
+        await site.client.apply({**MANIFEST, "spec": MANIFEST["spec"] | changes})
+
+
+async def test_kubectl_before_1_33_makes_the_same_object(site: Scaled) -> None:
+    """Regression: ``kubectl autoscale`` failed with: no matches for kind "HorizontalPodAutoscaler" in version
+    "autoscaling/v1"."""
+    spec = {**MANIFEST["spec"], "minReplicas": 2, "targetCPUUtilizationPercentage": 70}
+    await site.client.apply({**MANIFEST, "apiVersion": "autoscaling/v1", "spec": spec})
+    assert await site.row() == ["Deployment/web", "cpu: <unknown>/70%", "2", 9, 0]
+    with pytest.raises(InvalidError, match=r"spec\.maxReplicas"):
+        await site.client.apply({**MANIFEST, "apiVersion": "autoscaling/v1", "spec": spec | {"minReplicas": 10}})
+
+
+EXTERNAL = "/apis/external.metrics.k8s.io/v1beta1/namespaces/default"
+CUSTOM = "/apis/custom.metrics.k8s.io/v1beta2/namespaces/default"
+QUEUE = {"name": "queue", "selector": {"matchLabels": {"a": "b"}}}
+AVERAGE, TOTAL = {"type": "AverageValue", "averageValue": "10"}, {"type": "Value", "value": "10"}
+INGRESS = {"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "name": "front"}
+
+
+async def scale_by(site: Scaled, kind: str, source: dict[str, Any], path: str, items: Any = None, **spec: Any) -> None:
+    """Let an autoscaler decide once for two pods. By default, the metric has the value 15 for each pod."""
+    deployment = web("default")
+    deployment.spec.replicas = 2
+    await site.client.create(deployment)
+    await site.live(0.5)
+    pods = (await site.client.list(Pod)).items
+    of_pods = [{"describedObject": {"name": pod.metadata.name}, "value": "15000m"} for pod in pods]
+    site.documents[path] = {"items": of_pods if items is None else items}
+    metrics = [{"type": kind, kind.lower(): source}]
+    await site.client.apply({**MANIFEST, "spec": {**MANIFEST["spec"], "metrics": metrics, **spec}})
+    await site.live(0.2)
+
+
+@pytest.mark.parametrize(
+    ("kind", "source", "path", "replicas", "shown"),
+    [
+        ("External", {"target": AVERAGE}, f"{EXTERNAL}/queue?labelSelector=a%3Db", 3, "15/10 (avg)"),
+        ("External", {"target": TOTAL}, f"{EXTERNAL}/queue?labelSelector=a%3Db", 6, "30/10"),
+        ("External", {"target": {**TOTAL, "value": "29"}}, f"{EXTERNAL}/queue?labelSelector=a%3Db", 2, "30/29"),
+        ("Pods", {"target": AVERAGE}, f"{CUSTOM}/pods/*/queue?labelSelector=app%3Dweb&metricLabelSelector=a%3Db", 3,
+         "15/10"),
+        ("Object", {"target": AVERAGE, "describedObject": INGRESS},
+         f"{CUSTOM}/ingresses.networking.k8s.io/front/queue?metricLabelSelector=a%3Db", 3, "15/10 (avg)"),
+        ("Object", {"target": TOTAL, "describedObject": {"apiVersion": "v1", "kind": "Namespace", "name": "other"}},
+         f"{CUSTOM.replace('beta2', 'beta1')}/metrics/queue?metricLabelSelector=a%3Db", 6, "30/10"),
+    ],
+)  # fmt: skip
+async def test_metrics_of_extension_servers_scale_a_deployment(
+    site: Scaled, kind: str, source: dict[str, Any], path: str, replicas: int, shown: str
+) -> None:
+    await scale_by(site, kind, {"metric": QUEUE, **source}, path)
+    assert (await site.replicas(), (await site.row())[1]) == (replicas, shown)
+
+
+@pytest.mark.parametrize(
+    ("name", "items", "why"),
+    [
+        ("other", None, "no APIService serves external.metrics.k8s.io"),
+        ("queue", [], "no metrics returned"),
+        ("queue", [{"value": "many"}], "not a list of metric values"),
+    ],
+)
+async def test_a_metric_that_cannot_be_read_changes_nothing(site: Scaled, name: str, items: Any, why: str) -> None:
+    await scale_by(site, "External", {"metric": {"name": name}, "target": AVERAGE}, f"{EXTERNAL}/queue", items)
+    active = next(one for one in (await site.status())["conditions"] if one["type"] == "ScalingActive")
+    assert (await site.replicas(), active["reason"]) == (2, "FailedGetExternalMetric")
+    assert why in active["message"]
+
+
+@pytest.mark.parametrize("target", [AVERAGE, TOTAL])
+async def test_a_deployment_scales_to_zero_and_back(site: Scaled, target: dict[str, str]) -> None:
+    path, eager = f"{EXTERNAL}/queue", {"scaleDown": {"stabilizationWindowSeconds": 0}}
+    spec = {"minReplicas": 0, "behavior": eager}
+    await scale_by(site, "External", {"metric": {"name": "queue"}, "target": target}, path, [{"value": "0"}], **spec)
+    assert await site.replicas() == 0
+    site.documents[path] = {"items": [{"value": "10"}]}
+    site.clock.advance(15)
+    await site.live(0.2)
+    assert await site.replicas() == 1
+
+
+POD_METRICS = "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods?labelSelector=app%3Dweb"
+MEMORY = {"name": "memory", "target": {"type": "AverageValue", "averageValue": "10Mi"}}
+
+
+async def test_metrics_server_replaces_the_figures_of_agents(site: Scaled) -> None:
+    await scale_by(site, "Resource", MEMORY, POD_METRICS, [])
+    used = {"containers": [{"name": "web", "usage": {"cpu": "5000n", "memory": "20480Ki"}}]}
+    used_at = {"timestamp": "2030-01-01T00:00:00Z", "window": "14.985s"}
+    pods = (await site.client.list(Pod)).items
+    site.documents[POD_METRICS] = {"items": [{"metadata": {"name": p.metadata.name}, **used, **used_at} for p in pods]}
+    site.clock.advance(15)
+    await site.live(0.2)
+    assert (await site.replicas(), site.questions) == (4, 0)
+
+
+async def test_a_malformed_answer_of_metrics_server_changes_nothing(site: Scaled) -> None:
+    await scale_by(site, "Resource", MEMORY, POD_METRICS, [{"metadata": {"name": "a"}}])
+    active = next(one for one in (await site.status())["conditions"] if one["type"] == "ScalingActive")
+    assert (await site.replicas(), active["reason"], site.questions) == (2, "FailedGetResourceMetric", 0)

@@ -1,0 +1,51 @@
+"""kube-controller-manager adopts our ControllerRevisions only if their data has the bytes that it would write."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from controlplane.api.registry import built_in
+from controlplane.kube.encoding.unstructured import fields_of, set_fields, to_stored
+from controlplane.kube.kinds import KindInfo, info_of
+from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
+from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.rest.tables import ObjectTexts
+from tests.unit.controllers.workload_rig import fleet
+from tests.unit.controllers.workloads.test_daemonset import SET
+
+REVISION: Any = KindInfo(Unstructured, "ControllerRevision", "apps/v1", "controllerrevisions", "unstructured", True)
+MANIFEST = SET.replace("command: [sleep]", 'command: ["a && b > é"], tty: false')
+DATA = (
+    r'"data":{"spec":{"template":{"$patch":"replace","metadata":{"labels":{"app":"log"}},"spec":{"containers":[{'
+    r'"command":["a \u0026\u0026 b \u003e é"],"image":"host","imagePullPolicy":"IfNotPresent","name":"main",'
+    r'"resources":{},'
+    r'"terminationMessagePath":"/dev/termination-log","terminationMessagePolicy":"File"}],"dnsPolicy":"ClusterFirst",'
+    r'"restartPolicy":"Always","schedulerName":"default-scheduler","securityContext":{},'
+    r'"terminationGracePeriodSeconds":30}}}}'
+).encode()
+
+
+async def test_a_revision_is_stored_and_served_with_the_bytes_of_kubernetes() -> None:
+    async with fleet() as f:
+        await f.apply(MANIFEST)
+        await f.live(0.3)
+        (revision,) = (await f.client.list(REVISION)).items
+        assert DATA in to_stored(revision, "apps/v1")
+        assert DATA in ObjectTexts(f.clock).written(built_in("apps/v1", "ControllerRevision"), revision)
+
+
+async def test_a_revision_of_an_earlier_release_is_rewritten_and_its_pods_stay() -> None:
+    async with fleet() as f:
+        await f.apply(MANIFEST)
+        await f.live(0.5)
+        pods = (await f.pods()).keys()
+        (revision,) = (await f.client.list(REVISION)).items
+        fields = fields_of(revision)
+        del fields["data"]["spec"]["template"]["spec"]["containers"][0]["resources"]
+        set_fields(revision, fields)
+        await f.store_unchecked(revision)
+        await f.client.patch(info_of(DaemonSet).as_type, "log", {"spec": {"minReadySeconds": 1}}, namespace="default")
+        await f.live(0.3)
+        (revision,) = (await f.client.list(REVISION)).items
+        assert DATA in to_stored(revision, "apps/v1")
+        assert (await f.pods()).keys() == pods

@@ -1,0 +1,36 @@
+"""The environment variables that give pods the address of the Kubernetes API."""
+
+from __future__ import annotations
+
+from controlplane.base.clock import ManualClock
+from controlplane.base.errors import Code
+from controlplane.client.interface import UnavailableError
+from controlplane.pb.k8s.core_v1_pb2 import Service
+from node.kubelet.api_variables import ApiVariables
+from tests.fakes.api import FakeApi
+from tests.unit.node.proxy.test_table import service
+
+TOLD = {"KUBERNETES_SERVICE_HOST": "127.96.0.1", "KUBERNETES_SERVICE_PORT": "443"}.items()
+
+
+def kubernetes() -> Service:
+    made = service("kubernetes", ip="127.96.0.1", port=443)
+    made.metadata.labels.update({"component": "apiserver", "provider": "kubernetes"})
+    return made
+
+
+async def test_pods_are_told_as_soon_as_there_is_an_address_and_during_an_outage() -> None:
+    api = FakeApi(ManualClock())
+    variables = ApiVariables(api, api.clock)
+    assert await variables.get() == {}
+    await api.create(kubernetes())
+    assert (await variables.get()).items() >= TOLD
+    api.fail_next("get", UnavailableError(Code.UNAVAILABLE, "no leader"))
+    api.clock.advance(11)
+    assert (await variables.get()).items() >= TOLD
+
+
+async def test_a_users_own_service_named_kubernetes_is_not_the_api() -> None:
+    api = FakeApi(ManualClock())
+    await api.create(service("kubernetes"))
+    assert await ApiVariables(api, api.clock).get() == {}

@@ -1,0 +1,198 @@
+"""The pods of a node: how an agent treats the pods of an earlier agent, before and after it receives its
+assignments."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, PodStatusReport
+from node.kubelet.container_config import ContainerConfigs
+from node.kubelet.pod_scope import WorkerDeps
+from node.kubelet.pods import NodePods
+from node.layout import Layout
+from node.network.podips import PodIPs
+from tests.unit.node.fake_runtime import FakeRuntime
+from tests.unit.node.support import AlwaysHealthy, NoSources, RecordedEvents, make_pod
+from tests.unit.node.virtual import VirtualClock
+
+ALLOCATABLE = {"cpu": "2", "memory": "1Gi"}
+
+
+class Machine:
+    """A node whose agent can die and return."""
+
+    def __init__(self, layout: Layout) -> None:
+        self.layout = layout
+        self.clock = VirtualClock()
+        self.runtime = FakeRuntime(self.clock)
+        self.reports: dict[str, PodStatusReport] = {}
+        self.pods: NodePods = self._agent()
+
+    def _agent(self) -> NodePods:
+        ips = PodIPs(self.layout.root / "podips.json")
+        ips.set_cidr("127.130.1.0/24")
+        deps = WorkerDeps(
+            runtime=self.runtime,
+            configs=ContainerConfigs(
+                self.layout, NoSources(), clock=self.clock, node_name="node-1", host_ip="127.0.0.1"
+            ),
+            prober=AlwaysHealthy(),
+            clock=self.clock,
+            events=RecordedEvents(),
+            host_ip="127.0.0.1",
+        )
+        return NodePods(
+            self.layout, deps, ips, report=self._report, drop=lambda _uid: None, allocatable=lambda: ALLOCATABLE
+        )
+
+    def _report(self, report: PodStatusReport) -> None:
+        self.reports[report.uid] = report
+
+    async def assigned(self, *pods: Pod) -> None:
+        """Send the agent its first full list of pods, as a replica does."""
+        self.pods.assigned(Assignments(full=True, upserts=pods))
+        await self.clock.settle()
+
+    async def agent_returns(self) -> None:
+        """Replace the dead agent by a new one."""
+        await self.pods.abandon()
+        self.pods = self._agent()
+        await self.pods.adopt()
+        await self.clock.run_for(10)
+
+    def starts(self) -> list[tuple[str, int]]:
+        return [(name, attempt) for name, attempt, _ in self.runtime.started]
+
+
+@pytest.fixture
+async def machine(layout: Layout) -> AsyncIterator[Machine]:
+    made = Machine(layout)
+    yield made
+    await made.pods.abandon()
+
+
+async def test_a_new_agent_does_not_run_a_dead_pod_again_that_was_replaced_meanwhile(machine: Machine) -> None:
+    """Regression: after the machine had gone down, pods ran twice for a moment."""
+    await machine.assigned(make_pod("a"))
+    machine.runtime.end("main-0", 137)  # went down together with the machine
+    await machine.agent_returns()
+    assert machine.starts() == [("main", 0)]
+    await machine.assigned()  # the pod was deleted while the machine was away
+    await machine.clock.run_for(10)
+    assert machine.starts() == [("main", 0)]
+    assert machine.pods.workers == {}
+
+
+async def test_a_new_agent_runs_a_dead_pod_again_when_it_is_told_that_it_is_still_its_own(machine: Machine) -> None:
+    pod = make_pod("a")
+    await machine.assigned(pod)
+    machine.runtime.end("main-0", 137)
+    await machine.agent_returns()
+    await machine.assigned(pod)
+    await machine.clock.run_for(10)
+    assert machine.starts() == [("main", 0), ("main", 1)]
+
+
+async def test_a_new_agent_leaves_what_still_runs_alone(machine: Machine) -> None:
+    pod = make_pod("a")
+    await machine.assigned(pod)
+    await machine.agent_returns()
+    assert machine.pods.running_uids() == [pod.metadata.uid]
+    assert machine.reports[pod.metadata.uid].status.phase == "Running"
+    await machine.assigned(pod)
+    assert machine.starts() == [("main", 0)]
+    assert machine.runtime.stopped == []
+
+
+async def test_a_limit_that_is_no_size_does_not_end_the_agent(machine: Machine) -> None:
+    """Regression: the agent ended. Its pods moved to the next node, and ended that agent too."""
+    pod = make_pod("a")
+    pod.spec.volumes.add(name="scratch").volumeSource.emptyDir.sizeLimit.string = "much"
+    await machine.assigned(pod)
+    await machine.pods.housekeep()
+    assert machine.reports[pod.metadata.uid].status.phase == "Running"
+
+
+async def test_a_pod_whose_host_port_is_taken_is_refused(machine: Machine) -> None:
+    """Regression: a pod that set its own nodeName ran there, and its port was not reachable."""
+    first, second, later = (make_pod(name) for name in ("a", "b", "c"))
+    for pod in (first, second, later):
+        pod.spec.containers[0].ports.add(containerPort=80, hostPort=8080)
+    await machine.assigned(first, second)
+    status = machine.reports["uid-b"].status
+    assert (machine.reports["uid-a"].status.phase, status.phase, status.reason) == ("Running", "Failed", "NodePorts")
+    assert "host port 8080 is used by another pod" in status.message
+    first.metadata.deletionTimestamp.seconds = 1
+    await machine.assigned(first, second, later)
+    assert machine.reports["uid-c"].status.phase == "Running"
+
+
+async def test_a_pod_whose_volume_outgrows_its_limit_is_evicted(machine: Machine) -> None:
+    """Regression: emptyDir.sizeLimit had no effect."""
+    pod = make_pod("a")
+    pod.spec.volumes.add(name="scratch").volumeSource.emptyDir.sizeLimit.string = "64Ki"
+    await machine.assigned(pod)
+    (machine.layout.volume(pod.metadata.uid, "scratch") / "small").write_bytes(b"x" * 1000)
+    await machine.pods.housekeep()
+    assert machine.reports[pod.metadata.uid].status.phase == "Running"
+    (machine.layout.volume(pod.metadata.uid, "scratch") / "large").write_bytes(b"x" * 100_000)
+    await machine.pods.housekeep()
+    await machine.clock.run_for(2)
+    status = machine.reports[pod.metadata.uid].status
+    assert (status.phase, status.reason) == ("Failed", "Evicted")
+    assert status.message == 'Usage of EmptyDir volume "scratch" exceeds the limit "64Ki".'
+
+
+async def test_volumes_of_running_pods_are_kept_up_to_date(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    refreshed: list[str] = []
+
+    async def refresh(_: object, pod: Pod, ip: str, sources: object) -> None:
+        refreshed.append(pod.metadata.name)
+        raise OSError("the disk refuses one pod, and the others go on")
+
+    monkeypatch.setattr(ContainerConfigs, "refresh", refresh)
+    await machine.assigned(make_pod("a"), make_pod("b"))
+    keeping = asyncio.get_running_loop().create_task(machine.pods.refresh_volumes())
+    await machine.clock.run_for(12)
+    keeping.cancel()
+    assert sorted(refreshed) == ["a", "a", "b", "b"]
+
+
+async def test_an_agent_that_stops_leaves_pods_that_its_runtime_cannot_end(machine: Machine) -> None:
+    """Regression: the agent waited for ever, until somebody killed it."""
+    await machine.assigned(make_pod("a", grace_s=2))
+    await machine.clock.run_for(2)
+
+    async def hang(*_: object) -> None:
+        await asyncio.get_running_loop().create_future()
+
+    machine.runtime.stop_container = hang  # type: ignore[assignment, method-assign]
+    machine.runtime.trouble = "container runtime is down"
+    stopping = asyncio.create_task(machine.pods.shut_down(10))
+    await machine.clock.run_for(30)
+    assert stopping.done()
+    assert await stopping is False
+    assert machine.layout.pod_uids() == ["uid-a"]
+
+
+async def test_a_new_agent_does_not_run_an_evicted_pod_again_that_its_files_have_as_running(machine: Machine) -> None:
+    """The agent died after it had reported the pod as failed, and before a replica sent the pod back as failed."""
+    pod = make_pod("a")
+    uid = pod.metadata.uid
+    await machine.assigned(pod)
+    machine.pods.evict(machine.pods.workers[uid], "why")
+    await machine.clock.run_for(10)
+    failed = Pod(metadata=pod.metadata, spec=pod.spec, status=machine.reports[uid].status)
+    assert failed.status.phase == "Failed"
+    machine.reports.clear()
+    await machine.agent_returns()
+    for _ in range(2):
+        status = machine.reports[uid].status
+        assert (status.phase, status.reason, status.message) == ("Failed", "Evicted", "why")
+        await machine.assigned(failed)
+        await machine.clock.run_for(10)
+    assert machine.starts() == [("main", 0)]

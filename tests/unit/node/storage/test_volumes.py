@@ -1,0 +1,407 @@
+"""The contents of volumes, and how they follow the objects that they are made from."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from controlplane.base.directories import unmount_below
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod, Secret, ServiceAccountTokenProjection
+from node.layout import Layout, UnsafeNameError
+from node.rules.environment import ContainerConfigError, LocalPodInfo
+from node.storage import memory_volumes
+from node.storage.memory_volumes import release_memory
+from node.storage.pod_sources import BoundVolume, NotNowError
+from node.storage.volumes import PodVolumes, VolumeError, mounts_of
+from tests.unit.base.test_directories import deep_tree
+from tests.unit.node.support import make_pod
+from tests.unit.node.virtual import VirtualClock
+
+FACTS = LocalPodInfo("node-1", "127.0.0.1", "127.130.1.2", Path("/v"), "/bin")
+
+
+class Objects:
+    """The objects of a control plane that is sometimes unavailable."""
+
+    def __init__(self) -> None:
+        self.config_maps: dict[str, ConfigMap] = {}
+        self.secrets: dict[str, Secret] = {}
+        self.token_text: str | None = "t1"
+        self.volumes: dict[str, BoundVolume] = {}
+        self.silent = False
+
+    async def config_map(self, pod: Pod, name: str) -> ConfigMap | None:
+        self._answer()
+        return self.config_maps.get(name)
+
+    async def secret(self, pod: Pod, name: str) -> Secret | None:
+        self._answer()
+        return self.secrets.get(name)
+
+    async def token(self, pod: Pod, wanted: ServiceAccountTokenProjection) -> str | None:
+        self._answer()
+        return self.token_text
+
+    async def volume(self, pod: Pod, claim: str) -> BoundVolume | None:
+        self._answer()
+        return self.volumes.get(claim)
+
+    def _answer(self) -> None:
+        if self.silent:
+            raise NotNowError("no replica answers")
+
+
+class Volumes:
+    """The volumes of the pod ``a``."""
+
+    def __init__(self, tmp_path: Path) -> None:
+        self.pod = make_pod("a")
+        self.layout = Layout(tmp_path)
+        self.objects = Objects()
+        self.clock = VirtualClock()
+        self._made = PodVolumes(self.layout, self.objects, self.clock)
+
+    async def make(self) -> None:
+        await self._made.make(self.pod, FACTS)
+
+    async def refresh(self) -> None:
+        await self._made.refresh(self.pod, FACTS, self.objects)
+
+    def path(self, name: str) -> Path:
+        return self.layout.volume(self.pod.metadata.uid, name)
+
+    def held(self, name: str) -> dict[str, tuple[str, int]]:
+        """Text and mode of the files that programs see, by path."""
+        root = self.path(name)
+        files = (Path(parent) / one for parent, _, names in os.walk(root / "..data") for one in names)
+        seen = (root / file.relative_to(root / "..data") for file in files)
+        return {str(one.relative_to(root)): (one.read_text(), one.stat().st_mode & 0o777) for one in seen}
+
+
+@pytest.fixture
+def volumes(tmp_path: Path) -> Volumes:
+    return Volumes(tmp_path)
+
+
+async def test_volumes_are_directories(volumes: Volumes) -> None:
+    pod = volumes.pod
+    pod.spec.volumes.add(name="scratch").volumeSource.emptyDir.SetInParent()
+    settings = pod.spec.volumes.add(name="settings").volumeSource.configMap
+    settings.localObjectReference.name = "cm"
+    pod.spec.containers[0].volumeMounts.add(name="scratch", mountPath="/data")
+    pod.spec.containers[0].volumeMounts.add(name="settings", mountPath="/etc/app", subPath="a")
+    volumes.objects.config_maps["cm"] = ConfigMap(data={"a": "text"})
+    await volumes.make()
+    scratch, file = mounts_of(volumes.layout, pod, pod.spec.containers[0], {})
+    assert (scratch.path, scratch.read_only, scratch.source.is_dir()) == ("/data", False, True)
+    assert (scratch.relabel, file.relabel) == (True, True)
+    assert (file.path, file.read_only, (file.source / file.inside).read_text()) == ("/etc/app", True, "text")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounts: needs root, as containers do")
+async def test_an_empty_dir_can_be_in_memory_until_its_pod_is_over(volumes: Volumes) -> None:
+    """Regression: the volume was on the disk, so secrets that must not be stored were written there."""
+    source = volumes.pod.spec.volumes.add(name="v").volumeSource.emptyDir
+    source.medium, source.sizeLimit.string = "Memory", "1Mi"
+    made, place = PodVolumes(volumes.layout, volumes.objects, volumes.clock, in_memory=True), volumes.path("v")
+    try:
+        for _ in range(2):  # one run for each container
+            await made.make(volumes.pod, FACTS)
+            (place / "file").write_bytes(b"x" * 1000)
+        with pytest.raises(OSError, match="No space left"):
+            (place / "large").write_bytes(b"x" * 2_000_000)
+        assert place.stat().st_mode & 0o777 == 0o777
+        release_memory(volumes.layout, volumes.pod)
+        assert list(place.iterdir()) == []
+    finally:
+        unmount_below(place)
+
+
+async def test_a_volume_that_an_earlier_release_put_on_the_disk_stays_there(volumes: Volumes) -> None:
+    volumes.pod.spec.volumes.add(name="v").volumeSource.emptyDir.medium = "Memory"
+    await volumes.make()
+    (volumes.path("v") / "file").touch()
+    await PodVolumes(volumes.layout, volumes.objects, volumes.clock, in_memory=True).make(volumes.pod, FACTS)
+    assert (volumes.path("v") / "file").exists()
+
+
+@pytest.mark.parametrize(
+    ("own", "of_pod", "wanted"),
+    [("", "", 100 << 20), ("much", "", 100 << 20), ("2Mi", "", 2 << 20), ("2Mi", "1Mi", 1 << 20), ("", "3Mi", 3 << 20)],
+)
+def test_a_volume_in_memory_is_no_larger_than_its_pod_may_be(
+    volumes: Volumes, monkeypatch: pytest.MonkeyPatch, own: str, of_pod: str, wanted: int
+) -> None:
+    sizes: list[int] = []
+    monkeypatch.setattr(memory_volumes, "mount_memory", lambda _place, size: sizes.append(size))
+    monkeypatch.setattr(memory_volumes.psutil, "virtual_memory", lambda: SimpleNamespace(total=100 << 20))
+    volume = volumes.pod.spec.volumes.add(name="v")
+    volume.volumeSource.emptyDir.sizeLimit.string = own
+    if of_pod:
+        volumes.pod.spec.containers[0].resources.limits["memory"].string = of_pod
+    volumes.path("v").mkdir(parents=True)
+    memory_volumes.make_in_memory(volumes.path("v"), volumes.pod, volume)
+    assert sizes == [wanted]
+
+
+async def test_files_have_the_modes_they_were_given(volumes: Volumes) -> None:
+    source = volumes.pod.spec.volumes.add(name="v").volumeSource.configMap
+    source.localObjectReference.name, source.defaultMode = "cm", 0o600
+    source.items.add(key="a", path="a")
+    source.items.add(key="b", path="sub/b", mode=0o755)
+    volumes.objects.config_maps["cm"] = ConfigMap(data={"a": "1", "b": "2"})
+    await volumes.make()
+    assert volumes.held("v") == {"a": ("1", 0o600), "sub/b": ("2", 0o755)}
+
+
+async def test_only_the_agents_user_reads_a_secret_from_the_disk(volumes: Volumes) -> None:
+    source = volumes.pod.spec.volumes.add(name="v").volumeSource.secret
+    source.secretName = "s"
+    volumes.objects.secrets["s"] = Secret(data={"key": b"x"})
+    await volumes.make()
+    assert volumes.held("v") == {"key": ("x", 0o600)}
+
+
+async def test_the_user_of_an_image_reads_secrets_too(volumes: Volumes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    volumes.pod.spec.containers[0].image = "example.com/web:1"
+    volumes.pod.spec.volumes.add(name="v").volumeSource.secret.secretName = "s"
+    volumes.objects.secrets["s"] = Secret(data={"key": b"x"})
+    await volumes.make()
+    assert volumes.held("v") == {"key": ("x", 0o644)}
+
+
+async def test_a_projected_volume_holds_all_its_sources(volumes: Volumes) -> None:
+    volumes.pod.metadata.labels.update(b='2"', a="1")
+    volumes.pod.spec.containers[0].resources.limits["cpu"].string = "2"
+    sources = volumes.pod.spec.volumes.add(name="v").volumeSource.projected.sources
+    sources.add().secret.localObjectReference.name = "s"
+    sources.add().configMap.localObjectReference.name = "cm"
+    sources.add().serviceAccountToken.path = "token"
+    fields = sources.add().downwardAPI.items
+    fields.add(path="labels").fieldRef.fieldPath = "metadata.labels"
+    fields.add(path="namespace").fieldRef.fieldPath = "metadata.namespace"
+    limit = fields.add(path="cpu").resourceFieldRef
+    limit.containerName, limit.resource = "main", "limits.cpu"
+    volumes.objects.secrets["s"] = Secret(data={"key": b"x"})
+    volumes.objects.config_maps["cm"] = ConfigMap(data={"ca.crt": "ca"})
+    await volumes.make()
+    assert {path: text for path, (text, _) in volumes.held("v").items()} == {
+        "key": "x",
+        "ca.crt": "ca",
+        "token": "t1",
+        "labels": 'a="1"\nb="2\\""',
+        "namespace": "default",
+        "cpu": "2",
+    }
+
+
+async def test_what_is_missing_is_named_unless_it_is_optional(volumes: Volumes) -> None:
+    source = volumes.pod.spec.volumes.add(name="v").volumeSource.secret
+    source.secretName = "s"
+    with pytest.raises(ContainerConfigError, match='secret "s" not found'):
+        await volumes.make()
+    source.items.add(key="k", path="k")
+    volumes.objects.secrets["s"] = Secret()
+    with pytest.raises(ContainerConfigError, match="Secret s has no key 'k'"):
+        await volumes.make()
+    source.optional = True
+    await volumes.make()
+    assert volumes.held("v") == {}
+
+
+async def test_files_follow_their_objects_all_at_one_moment(volumes: Volumes) -> None:
+    volumes.pod.spec.volumes.add(name="v").volumeSource.configMap.localObjectReference.name = "cm"
+    volumes.objects.config_maps["cm"] = ConfigMap(data={"a": "1", "b": "1"})
+    await volumes.make()
+    before = (volumes.path("v") / "..data").readlink()
+    await volumes.refresh()
+    assert (volumes.path("v") / "..data").readlink() == before, "nothing changed"
+    volumes.objects.config_maps["cm"] = ConfigMap(data={"b": "2", "c": "2"})
+    await volumes.refresh()
+    assert {path: text for path, (text, _) in volumes.held("v").items()} == {"b": "2", "c": "2"}
+    left = {entry.name for entry in volumes.path("v").iterdir()}
+    assert left == {"..data", (volumes.path("v") / "..data").readlink().name, "b", "c"}
+
+
+async def test_what_a_program_makes_in_such_a_volume_goes_however_deep_it_is(volumes: Volumes) -> None:
+    """Regression: agents ended while they checked whether the files are still those of the object."""
+    volumes.pod.spec.volumes.add(name="v").volumeSource.configMap.localObjectReference.name = "cm"
+    volumes.objects.config_maps["cm"] = ConfigMap(data={"a": "1"})
+    await volumes.make()
+    with deep_tree(volumes.path("v") / "..data"):
+        await volumes.refresh()
+        assert os.listdir(volumes.path("v") / "..data") == ["a"]
+    assert volumes.held("v") == {"a": ("1", 0o644)}
+
+
+async def test_what_cannot_be_written_leaves_nothing_and_the_place_of_another_volume_stays(volumes: Volumes) -> None:
+    source = volumes.pod.spec.volumes.add(name="v").volumeSource.configMap
+    source.localObjectReference.name = "cm"
+    volumes.objects.config_maps["cm"] = ConfigMap(data={"a": "1"})
+    await volumes.make()
+    (volumes.path("v") / "place").mkdir()
+    volumes.objects.config_maps["cm"].data["a"] = "2"
+    await volumes.refresh()
+    there = sorted(os.listdir(volumes.path("v")))
+    assert there[-2:] == ["a", "place"]
+    source.items.add(key="a", path="a")
+    source.items.add(key="a", path="a/b")
+    with pytest.raises(OSError, match="exists"):
+        await volumes.refresh()
+    assert sorted(os.listdir(volumes.path("v"))) == there
+
+
+#: A pod that runs as root, on a node without mount namespaces, mounts a host directory in its volume.
+MOUNTED = """
+import asyncio, subprocess, sys
+from pathlib import Path
+from tests.unit.node.test_volumes import ConfigMap, Volumes
+
+async def main(state, foreign):
+    volumes = Volumes(state)
+    volumes.pod.spec.volumes.add(name="v").volumeSource.configMap.localObjectReference.name = "cm"
+    volumes.objects.config_maps["cm"] = ConfigMap(data={"a": "1"})
+    await volumes.make()
+    place = volumes.path("v") / "..data" / "place"
+    place.mkdir()
+    subprocess.run(["mount", "--bind", foreign, place], check=True)
+    volumes.objects.config_maps["cm"].data["a"] = "2"
+    await volumes.refresh()
+
+asyncio.run(main(*map(Path, sys.argv[1:])))
+"""
+
+
+def test_an_old_version_of_a_volume_is_not_removed_with_what_is_mounted_in_it(tmp_path: Path) -> None:
+    precious = tmp_path / "foreign" / "precious"
+    precious.mkdir(parents=True)
+    unshare = ["unshare", "--mount", *([] if os.geteuid() == 0 else ["--user", "--map-root-user"])]
+    command = [*unshare, sys.executable, "-c", MOUNTED, str(tmp_path / "state"), str(precious.parent)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert "a file system is mounted there" in done.stderr
+    assert precious.exists()
+
+
+async def test_a_container_starts_again_without_a_control_plane(volumes: Volumes) -> None:
+    """The previous contents of its volumes are good enough."""
+    volumes.pod.spec.volumes.add(name="v").volumeSource.configMap.localObjectReference.name = "cm"
+    volumes.objects.config_maps["cm"] = ConfigMap(data={"a": "1"})
+    volumes.objects.silent = True
+    with pytest.raises(VolumeError, match="no replica answers"):
+        await volumes.make()
+    volumes.objects.silent = False
+    await volumes.make()
+    volumes.objects.silent = True
+    await volumes.make()
+    await volumes.refresh()
+    assert volumes.held("v") == {"a": ("1", 0o644)}
+
+
+async def test_files_of_an_older_agent_are_replaced(volumes: Volumes) -> None:
+    volumes.pod.spec.volumes.add(name="v").volumeSource.configMap.localObjectReference.name = "cm"
+    volumes.path("v").mkdir(parents=True)
+    (volumes.path("v") / "a").write_text("old")
+    (volumes.path("v") / "b").mkdir()
+    volumes.objects.config_maps["cm"] = ConfigMap(data={"a": "1", "b": "2"})
+    await volumes.make()
+    assert {path: text for path, (text, _) in volumes.held("v").items()} == {"a": "1", "b": "2"}
+
+
+def _no_account(objects: Objects) -> None:
+    objects.token_text = None
+
+
+def _old_replicas(objects: Objects) -> None:
+    objects.silent = True
+
+
+@pytest.mark.parametrize("lack", [_no_account, _old_replicas])
+async def test_a_pod_starts_without_what_it_did_not_ask_for(volumes: Volumes, lack: Callable[[Objects], None]) -> None:
+    """The pod did not ask for its token. The agent adds the token later, and a restarted program finds it."""
+    sources = volumes.pod.spec.volumes.add(name="kube-api-access-xxxxx").volumeSource.projected.sources
+    sources.add().serviceAccountToken.path = "token"
+    sources.add().downwardAPI.items.add(path="namespace").fieldRef.fieldPath = "metadata.namespace"
+    lack(volumes.objects)
+    await asyncio.gather(volumes.make(), volumes.clock.run_for(60))
+    assert volumes.held("kube-api-access-xxxxx").keys() == {"namespace"}
+    volumes.objects.silent, volumes.objects.token_text = False, "t1"
+    await volumes.refresh()
+    assert volumes.held("kube-api-access-xxxxx").keys() == {"namespace", "token"}
+    lack(volumes.objects)
+    await volumes.refresh()
+    await volumes.make()
+    assert volumes.held("kube-api-access-xxxxx").keys() == {"namespace", "token"}, "an outage takes nothing away"
+
+
+async def test_a_sub_path_may_name_variables_and_is_made(volumes: Volumes) -> None:
+    volumes.pod.spec.volumes.add(name="v").volumeSource.emptyDir.SetInParent()
+    container = volumes.pod.spec.containers[0]
+    container.volumeMounts.add(name="v", mountPath="/data", subPathExpr="$(POD_NAME)/logs")
+    await volumes.make()
+    (mount,) = mounts_of(volumes.layout, volumes.pod, container, {"POD_NAME": "a"})
+    assert (mount.source, mount.inside) == (volumes.path("v"), "a/logs")
+    assert (mount.source / mount.inside).is_dir()
+
+
+@pytest.mark.parametrize(
+    ("value", "why"),
+    [("/tmp", "must not be an absolute path"), ("..", "without '..'"), ("", "missing value for PLACE")],
+)
+async def test_variables_lead_to_no_place_outside_a_volume_or_to_all_of_it(
+    volumes: Volumes, value: str, why: str
+) -> None:
+    volumes.pod.spec.volumes.add(name="v").volumeSource.emptyDir.SetInParent()
+    container = volumes.pod.spec.containers[0]
+    container.volumeMounts.add(name="v", mountPath="/data", subPathExpr="$(PLACE)")
+    await volumes.make()
+    with pytest.raises(ContainerConfigError, match=why):
+        mounts_of(volumes.layout, volumes.pod, container, {"PLACE": value})
+
+
+async def test_a_sub_path_through_a_link_makes_nothing_elsewhere(volumes: Volumes, tmp_path: Path) -> None:
+    """Regression: a container of another user could make the agent create directories that everybody can write to."""
+    volumes.pod.spec.volumes.add(name="v").volumeSource.emptyDir.SetInParent()
+    container = volumes.pod.spec.containers[0]
+    container.volumeMounts.add(name="v", mountPath="/data", subPath="out/new")
+    await volumes.make()
+    (tmp_path / "foreign").mkdir()
+    (volumes.path("v") / "out").symlink_to(tmp_path / "foreign")
+    with pytest.raises(ContainerConfigError, match="a symbolic link leads out of volume 'v'"):
+        mounts_of(volumes.layout, volumes.pod, container, {})
+    assert not list((tmp_path / "foreign").iterdir())
+
+
+async def test_a_host_path_is_made_or_checked_as_its_type_says(volumes: Volumes, tmp_path: Path) -> None:
+    source = volumes.pod.spec.volumes.add(name="v").volumeSource.hostPath
+    source.path, source.type = str(tmp_path / "new"), "DirectoryOrCreate"
+    await volumes.make()
+    assert (tmp_path / "new").is_dir()
+    source.path, source.type = str(tmp_path / "data/base"), ""
+    await volumes.make()
+    assert (tmp_path / "data/base").is_dir()  # container runtimes create it too
+    source.type = "Socket"
+    with pytest.raises(ContainerConfigError, match="is not a Socket"):
+        await volumes.make()
+
+
+def test_a_path_out_of_the_container_is_refused(volumes: Volumes) -> None:
+    volumes.pod.spec.volumes.add(name="v").volumeSource.emptyDir.SetInParent()
+    volumes.pod.spec.containers[0].volumeMounts.add(name="v", mountPath="/a/../../b")
+    with pytest.raises(ContainerConfigError, match="without"):
+        mounts_of(volumes.layout, volumes.pod, volumes.pod.spec.containers[0], {})
+    with pytest.raises(UnsafeNameError):
+        volumes.layout.pod("../x")
+
+
+async def test_a_volume_kind_that_is_not_served_is_named(volumes: Volumes) -> None:
+    volumes.pod.spec.volumes.add(name="v")  # this agent does not know the volume's source
+    with pytest.raises(ContainerConfigError, match="supports only emptyDir, configMap, secret"):
+        await volumes.make()

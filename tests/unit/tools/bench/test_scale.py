@@ -1,0 +1,155 @@
+"""`make scale`: its verdict, its live figures, its simulated agents, and the options that it refuses."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from ipaddress import IPv4Network
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+from click.testing import CliRunner
+
+from chaos.flood.simulated_agent import SimulatedAgent
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, Assignments, ReplicaMessage, StatusAck, Welcome
+from tools.bench.agents import room_for
+from tools.bench.kubelets import ready_status
+from tools.bench.observer import ClusterObserver, ReadyPods, deployments, is_ready
+from tools.bench.scale import main
+from tools.bench.scale_verdict import HEADER, ScaleOutcome, figures_line, judge
+
+GOOD = ScaleOutcome(
+    nodes=10, ready_nodes=10, lost_nodes=(), pods=1_000, ready_pods=1_000, acknowledged=("a", "b"),
+    stored=("a", "b", "outcome-unknown"), gap_s=0.2, gets_s=(0.01, 0.3), killed="r2", heartbeat_s=10,
+)  # fmt: skip
+
+
+def test_a_run_without_a_loss_passes() -> None:
+    passed, lines = judge(GOOD, stall_s=1)
+    assert passed
+    assert lines[-1] == "verdict: PASS"
+
+
+@pytest.mark.parametrize(
+    ("change", "line"),
+    [
+        ({"ready_pods": 999}, "pods ready: 999 of 1,000"),
+        ({"ready_nodes": 9}, "nodes ready: 9 of 10"),
+        ({"lost_nodes": {"node-3"}}, "nodes lost on the way: 1, such as node-3"),
+        ({"stored": ("a", "c")}, "acknowledged writes lost: 1 of 2, such as b"),
+        ({"acknowledged": ()}, "acknowledged writes lost: 0 of 0"),
+        ({"gap_s": 1.5}, "longest write gap: 1.50 s (limit 1 s)"),
+        ({"gets_s": (0.1, 2.0)}, "slowest GET: 2.00 s (limit 1 s)"),
+        ({"gets_s": ()}, "slowest GET: inf"),
+        ({"heartbeat_s": 17}, "oldest heartbeat of a node: 17 s (limit 16 s)"),
+        ({"killed": ""}, "leader killed: none"),
+    ],
+)
+def test_each_check_fails_the_run_alone(change: dict[str, Any], line: str) -> None:
+    passed, lines = judge(replace(GOOD, **change), stall_s=1)
+    (failed,) = (text for text in lines if text.startswith("  FAIL"))
+    assert not passed
+    assert line in failed
+    assert lines[-1] == "verdict: FAIL"
+
+
+def test_live_figures_are_plain_text_below_their_header() -> None:
+    line = figures_line(12, 1_000, (5_000, 10_000), 250, (0.004, 0.005, 0.120), 1_500_000_000)
+    assert " ".join(line.split()) == "12 s 1,000 5,000 [######......] 250 5 ms 120 ms 1,500 MB"
+    assert len(line) == len(HEADER) == len(figures_line(1, 0, (0, 1), 0, (), 0))
+
+
+@pytest.mark.parametrize("pods", [1, 100, 250, 10_001, 150_000])
+def test_few_deployments_have_exactly_the_requested_pods(pods: int) -> None:
+    made = list(deployments(pods, "app"))
+    assert sum(one["spec"]["replicas"] for one in made) == pods
+    assert len({one["metadata"]["name"] for one in made}) == len(made) <= 50
+
+
+def test_surplus_and_terminating_pods_do_not_count_as_ready() -> None:
+    ready = ReadyPods(101)  # app-0 wants 100 pods, and app-1 wants one
+    status = {"conditions": [{"type": "Ready", "status": "True"}]}
+    for name, app, deleted in (("a", "app-1", None), ("b", "app-1", None), ("c", "app-0", None), ("d", "app-0", "now")):
+        meta = {"name": name, "labels": {"app": app}, "deletionTimestamp": deleted}
+        ready.record("ADDED", {"metadata": meta, "status": status})
+    assert len(ready) == 2
+
+
+def test_a_node_is_lost_only_after_it_was_ready_and_stays_lost() -> None:
+    observer = ClusterObserver(cast(Any, None), lambda: None)
+    for event, name, ready in (
+        ("ADDED", "slow", "False"), ("MODIFIED", "slow", "True"),
+        ("ADDED", "flaps", "True"), ("MODIFIED", "flaps", "Unknown"), ("MODIFIED", "flaps", "True"),
+        ("ADDED", "deleted", "True"), ("DELETED", "deleted", "True"),
+    ):  # fmt: skip
+        status = {"conditions": [{"type": "Ready", "status": ready}]}
+        observer.node_changed(event, {"metadata": {"name": name}, "status": status})
+    assert (observer.ready_nodes, observer.lost_nodes) == ({"slow", "flaps"}, {"flaps", "deleted"})
+
+
+async def test_a_get_without_an_answer_counts() -> None:
+    observer = ClusterObserver(cast(Any, SimpleNamespace(request=lambda *_: asyncio.Event().wait())), lambda: None)
+    observer.spawn(observer.time_gets())
+    await asyncio.sleep(0)
+    assert (len(observer.gets_s), len(observer.all_gets_s())) == (0, 1)
+    await observer.close()
+
+
+async def test_a_failure_in_the_background_ends_the_wait() -> None:
+    async def fail() -> None:
+        raise RuntimeError("refused")
+
+    observer = ClusterObserver(cast(Any, None), lambda: None)
+    observer.spawn(fail())
+    with pytest.raises(RuntimeError, match="refused"):
+        await observer.until(lambda: False)
+
+
+@pytest.mark.parametrize("nodes", [1, 255, 256, 1_023, 1_024, 10_000])
+def test_every_node_gets_a_pod_range_although_the_first_is_not_used(nodes: int) -> None:
+    assert IPv4Network(room_for(nodes)[1]).num_addresses // 256 > nodes
+
+
+def test_a_kubelet_reports_a_pod_ready_and_keeps_its_other_conditions() -> None:
+    conditions = [{"type": "PodScheduled", "status": "True"}, {"type": "Ready", "status": "False"}]
+    pod = {"spec": {"containers": [{"name": "main", "image": "x"}]}, "status": {"conditions": conditions}}
+    patch = ready_status(pod, "10.0.0.1", "2030-01-01T00:00:00Z")
+    assert is_ready(patch)
+    assert sorted(c["type"] for c in patch["status"]["conditions"]) == [
+        "ContainersReady",
+        "Initialized",
+        "PodScheduled",
+        "Ready",
+    ]
+
+
+def test_an_agent_reports_pods_ready_once_and_again_in_a_new_session() -> None:
+    agent, sent = SimulatedAgent("node-1"), list[AgentMessage]()
+    agent.send = sent.append
+    pods = [Pod(metadata={"uid": uid}, spec={"containers": [{"name": "main"}]}) for uid in "ab"]
+    welcome = ReplicaMessage(welcome=Welcome(pod_cidr="10.0.1.0/24", heartbeat_interval_ms=500))
+    assigned = ReplicaMessage(assignments=Assignments(upserts=pods))
+    stored = ReplicaMessage(status_ack=StatusAck(sequence=1))
+    removed = ReplicaMessage(assignments=Assignments(removed_uids=["a"]))
+    for message in (welcome, assigned, stored, assigned, removed, welcome):
+        agent.receive(message.SerializeToString())
+    reported = [[(r.uid, r.status.phase, r.status.podIP) for r in message.statuses.reports] for message in sent]
+    assert reported == [[("a", "Running", "10.0.1.2"), ("b", "Running", "10.0.1.3")], [("b", "Running", "10.0.1.3")]]
+    assert agent.hello().hello.running_pod_uids == ["b"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        (["--nodes", "2", "--pods", "221"], "221 pods need at least 3 nodes"),
+        (["--kwok", "kwok", "--agents"], "use either --kwok or --agents"),
+        (["--nodes", "0"], "not in the range"),
+        (["--kwok", "./no-such-kwok"], "./no-such-kwok is not a program"),
+    ],
+)
+def test_impossible_options_are_refused_before_anything_starts(arguments: list[str], error: str) -> None:
+    result = CliRunner().invoke(main, arguments)
+    assert result.exit_code == 2
+    assert error in result.output

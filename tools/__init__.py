@@ -1,0 +1,7 @@
+"""Tools for the development of Quarterdeck. They need a clone, and the wheel leaves them out.
+
+* ``bench``, ``drill``: ``make bench``, ``make scale`` and ``make dr-drill``
+* ``native``, ``wheel``, ``version``: compile the modules and build the wheel. ``pythons`` tries the wheel.
+* ``image``, with ``debian`` and ``oci``: the container image
+* ``kubernetes_schemas``: moves the API to another release of Kubernetes
+"""

@@ -1,0 +1,197 @@
+"""The API servers for the benchmark of Kubernetes' API: our replicas, and a kube-apiserver that uses the peer's etcd.
+
+kube-apiserver only serves HTTPS, while our cluster may run without TLS. The comparison is still fair: the handshakes
+are finished before the measurement starts, and the encryption of a 2 KB request costs kube-apiserver only a few
+microseconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import signal
+import ssl
+import time
+import urllib.request
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+import yaml
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from controlplane.base.errors import ConfigError
+from controlplane.local import etcd
+from controlplane.local.kubeconfig import kubeconfig_of, save
+from tools.bench.peers import BenchCluster
+
+__all__ = ["ACCOUNTS_KEY", "PROGRAM", "ApiFront", "find_program", "kube_apiserver", "of_replicas", "working"]
+
+PROGRAM: Final = "kube-apiserver"
+#: The file with the key that signs the tokens of service accounts, in the folder of kube-apiserver.
+ACCOUNTS_KEY: Final = "accounts.key"
+_TOKEN: Final = "benchmark"  # noqa: S105 - token of a temporary server on loopback
+_SERVING_S: Final = 120.0
+
+
+@dataclass(frozen=True, slots=True)
+class ApiFront:
+    """The endpoints at which one of the two systems serves Kubernetes' API."""
+
+    peer: BenchCluster
+    endpoints: tuple[str, ...]
+    tls: ssl.SSLContext | None = None
+    #: Header lines of every request.
+    fields: str = ""
+    #: Name of the API server's own process, if it is separate from the members of the store.
+    process: str = ""
+
+    @property
+    def urls(self) -> list[str]:
+        """The URL of each server."""
+        return [etcd.client_url(endpoint, tls=self.tls is not None) for endpoint in self.endpoints]
+
+    async def follower_url(self) -> str:
+        """Return the URL of a server that is not the leader of the store."""
+        leader = self.peer.endpoints[await self.peer.leader()]
+        return next(url for url, endpoint in zip(self.urls, self.endpoints, strict=True) if endpoint != leader)
+
+    def kubeconfig(self, url: str) -> Path:
+        """Write a kubeconfig for the administrator and the server at ``url``, and return its path."""
+        cluster = self.peer.cluster
+        path = cluster.root.resolve() / "kubeconfig"
+        files = cluster.pki.admin if cluster.spec.tls and not self.process else None
+        config = yaml.safe_load(kubeconfig_of("admin", files, {"bench": {"server": url}}, current="bench"))
+        if self.process:
+            config["users"][0]["user"] = {"token": _TOKEN}
+            config["clusters"][0]["cluster"]["certificate-authority"] = str(path.parent / PROGRAM / "apiserver.crt")
+        save(path, json.dumps(config))
+        return path
+
+    async def read(self, path: str) -> Any:
+        """Read a path and return the decoded JSON."""
+
+        def ask() -> Any:
+            request = urllib.request.Request(self.urls[0] + path)  # noqa: S310 - on loopback
+            for line in self.fields.splitlines():
+                request.add_header(*line.split(": ", 1))
+            with urllib.request.urlopen(request, timeout=30, context=self.tls) as answer:  # noqa: S310
+                return json.load(answer)
+
+        return await asyncio.to_thread(ask)
+
+    def cpu_s(self) -> float:
+        """Return the total processor time of all processes that serve the API."""
+        spent = self.peer.cpu_s()
+        if self.process and (pid := self.peer.pid(self.process)):
+            times = psutil.Process(pid).cpu_times()
+            spent += times.user + times.system
+        return spent
+
+
+def of_replicas(ours: BenchCluster) -> ApiFront:
+    """Return the endpoints of our replicas. Each replica serves the API on its client port."""
+    credentials = ours.cluster.credentials()
+    return ApiFront(ours, tuple(ours.clients), None if credentials is None else credentials.client)
+
+
+def find_program(asked: str | None) -> str | None:
+    """Return the path of kube-apiserver: the requested program, the one on PATH, or None.
+
+    Raises:
+        ConfigError: the requested program does not exist.
+    """
+    found = shutil.which(asked or PROGRAM)
+    if found is None and asked:
+        raise ConfigError(f"--kube-apiserver: {asked} is not a program")
+    return found and str(Path(found).absolute())
+
+
+@asynccontextmanager
+async def kube_apiserver(
+    program: str, store: BenchCluster, port: int, *, accounts: bool = False
+) -> AsyncIterator[ApiFront]:
+    """Run one kube-apiserver on an etcd cluster, and stop it at the end. With ``accounts``, every pod needs a service
+    account, which only a kube-controller-manager creates.
+
+    Raises:
+        RuntimeError: it does not serve; the message has the end of its log.
+    """
+    folder = (store.cluster.root / PROGRAM).resolve()
+    folder.mkdir()
+    endpoint = f"127.0.0.1:{port}"
+    argv = [
+        program,
+        *_flags(folder, store, port),
+        *([] if accounts else ["--disable-admission-plugins=ServiceAccount"]),
+    ]
+    if store.cluster.spec.tls:
+        files = store.cluster.pki.admin.absolute()
+        argv += [f"--etcd-cafile={files.ca}", f"--etcd-certfile={files.cert}", f"--etcd-keyfile={files.key}"]
+    try:
+        store.cluster.processes.start(PROGRAM, argv, env=etcd.environment(), cwd=store.cluster.root)
+        tls = ssl.create_default_context()
+        # The server has just created a self-signed certificate.
+        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+        front = ApiFront(store, (endpoint,), tls, f"Authorization: Bearer {_TOKEN}\r\n", PROGRAM)
+        await _serving(front, "/api/v1/namespaces/default")
+        yield front
+    finally:
+        await asyncio.to_thread(store.cluster.processes.stop, [PROGRAM], signum=signal.SIGKILL)
+
+
+def _flags(folder: Path, store: BenchCluster, port: int) -> list[str]:
+    key = ec.generate_private_key(ec.SECP256R1())
+    private, public = folder / ACCOUNTS_KEY, folder / "accounts.pub"
+    private.write_bytes(
+        key.private_bytes(
+            serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
+        )
+    )
+    public.write_bytes(
+        key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+    )
+    tokens = folder / "tokens.csv"
+    tokens.write_text(f'{_TOKEN},benchmark,1,"system:masters"\n')
+    return [
+        "--etcd-servers", ",".join(etcd.client_url(endpoint, tls=store.cluster.spec.tls) for endpoint in store.clients),
+        "--bind-address", "127.0.0.1",
+        "--advertise-address", "127.0.0.1",
+        "--secure-port", str(port),
+        "--cert-dir", str(folder),
+        "--service-account-issuer", "https://benchmark.invalid",
+        "--service-account-key-file", str(public),
+        "--service-account-signing-key-file", str(private),
+        "--service-cluster-ip-range", "10.96.0.0/16",
+        "--token-auth-file", str(tokens),
+        "--authorization-mode", "RBAC",
+    ]  # fmt: skip
+
+
+async def working(front: ApiFront, namespace: str = "default") -> None:
+    """Wait until the controllers have created the service account of a namespace, and every server returns it.
+
+    Raises:
+        RuntimeError: that takes too long; the message has the end of a log.
+        ProcessError: a process of the cluster has ended.
+    """
+    await _serving(front, f"/api/v1/namespaces/{namespace}/serviceaccounts/default")
+
+
+async def _serving(front: ApiFront, path: str) -> None:
+    name = front.process or next(iter(front.peer.endpoints))
+    end = time.monotonic() + _SERVING_S
+    while time.monotonic() < end:
+        front.peer.cluster.check_alive(front.peer.cluster.processes.names())
+        with suppress(OSError):  # urllib's errors are subclasses of OSError
+            for endpoint in front.endpoints:
+                await replace(front, endpoints=(endpoint,)).read(path)
+            return
+        await asyncio.sleep(0.2)
+    said = front.peer.cluster.processes.log_tail(name)
+    raise RuntimeError(f"{name} does not serve {path} after {_SERVING_S:g} s; its last output:\n{said}")

@@ -1,0 +1,198 @@
+"""Measures large clusters of KWOK nodes, on our control plane and on the stock one: how fast pods become ready, and how
+many nodes each can keep."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Final
+
+from controlplane.base.errors import ConfigError
+from tools.bench import kwok
+from tools.bench.apiserver import ApiFront
+from tools.bench.context import BenchContext
+from tools.bench.figures import percentile
+from tools.bench.goals import GET_S, NODES_KEPT, pods_figure
+from tools.bench.observer import ClusterObserver, observed
+from tools.bench.peers import OURS
+from tools.bench.stock import control_plane, control_planes
+from tools.bench.usage import ClusterUsage, usage_of
+
+__all__ = ["NodeStep", "nodes", "pods"]
+
+#: Time for the controllers to finish their work on new nodes.
+_SETTLE_S: Final = 3.0
+#: The nodes of a step must be ready after this time.
+_JOIN_S: Final = 60.0
+#: A run counts if this share of its nodes and pods became ready.
+_NEARLY_ALL: Final = 0.99
+#: The last hundredth of the pods gets this time for each further pod.
+_STRAGGLERS_S: Final = 15.0
+#: A step is observed for this time. It includes a heartbeat of every node.
+_OBSERVED_S: Final = 15.0
+#: Time for the rest of a step, and for stopping the cluster.
+_AFTER_JOIN_S: Final = _SETTLE_S + _OBSERVED_S + 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class NodeStep:
+    """The observations at one number of nodes. ``missing`` counts the nodes that were not ready all the time."""
+
+    missing: int
+    oldest_heartbeat_s: float
+    get_p99_s: float
+    slowest_get_s: float
+
+    @property
+    def overloaded(self) -> bool:
+        """Whether a larger step is pointless. A single slow GET does not show that."""
+        return self.missing > 0 or self.oldest_heartbeat_s > kwok.LATE_S or self.get_p99_s >= GET_S
+
+    @property
+    def kept(self) -> bool:
+        """Whether all heartbeats and all GETs were in time."""
+        return not self.overloaded and self.slowest_get_s < GET_S
+
+
+async def pods(context: BenchContext) -> None:
+    """Measure the time from the creation of Deployments until all their pods are ready, and GETs meanwhile."""
+    settings = context.settings
+    kinds = _kinds(context, "pods")
+    for turn, kind in enumerate(kinds):
+        end_s = time.monotonic() + context.progress.limit_s() / (len(kinds) - turn) - _SETTLE_S
+        context.step(f"{settings.pods:,} pods on {settings.pod_nodes:,} KWOK nodes: {kind}")
+        async with _simulated(context, kind) as (front, observer):
+            if not await _join(observer, range(settings.pod_nodes), 2 * _JOIN_S):
+                context.cautions[f"{_name(kind)}: the pods had only {len(observer.ready_nodes):,} ready nodes"] = None
+            await observer.hold(_SETTLE_S)
+            observer.gets_s.clear()
+            before, began_s = usage_of(front.peer.cluster), time.monotonic()
+            await observer.start_pods(settings.pods)
+            rate = await _ready_rate(observer, settings.pods, began_s, end_s)
+            if observer.ready_pods < settings.pods:
+                context.cautions[f"{_name(kind)}: only {observer.ready_pods:,} pods became ready in time"] = None
+            what, peer = pods_figure(settings), front.peer
+            if (
+                observer.ready_pods < _NEARLY_ALL * settings.pods
+                or len(observer.ready_nodes) < _NEARLY_ALL * settings.pod_nodes
+            ):
+                what = f"{what}, incomplete"  # the goals ignore figures with this name
+            context.note(peer, f"{what}: ready", rate, "/s", more_is_better=True)
+            context.note(peer, f"{what}: slowest GET", max(observer.all_gets_s()), "s")
+            context.note(peer, f"{what}: p99 of GETs", percentile(observer.all_gets_s(), 0.99), "s")
+            context.note(peer, f"{what}: nodes lost", len(observer.lost_nodes), "nodes")
+            context.remarks[f"{what}, {_name(kind)}"] = _note_usage(context, front, what, before)
+
+
+async def _ready_rate(observer: ClusterObserver, wanted: int, began_s: float, end_s: float) -> float:
+    """Wait for the pods, and return how many became ready per second. The last few may never do so, because KWOK
+    repeats only some of its failed requests."""
+    ready, last_s = 0, time.monotonic()
+
+    def has_more() -> bool:
+        return observer.ready_pods > ready
+
+    while ready < wanted:
+        left_s = end_s - time.monotonic()
+        nearly_all = ready >= _NEARLY_ALL * wanted
+        if left_s <= 0 or not await observer.until(has_more, min(left_s, _STRAGGLERS_S) if nearly_all else left_s):
+            return ready / ((last_s if nearly_all else time.monotonic()) - began_s)
+        ready, last_s = observer.ready_pods, time.monotonic()
+    return ready / (last_s - began_s)
+
+
+async def nodes(context: BenchContext) -> None:
+    """Add nodes without pods in steps, until the control plane is overloaded. The result is the largest step at which
+    all heartbeats and all GETs were in time."""
+    kinds = _kinds(context, "nodes")
+    for turn, kind in enumerate(kinds):
+        end_s = time.monotonic() + context.progress.limit_s() / (len(kinds) - turn)
+        context.step(f"up to {context.settings.node_steps[-1]:,} KWOK nodes: {kind}")
+        async with _simulated(context, kind) as (front, observer):
+            there, kept, remarks, finished = 0, 0, {}, False
+            try:
+                for wanted in context.settings.node_steps:
+                    join_s = min(_JOIN_S, end_s - time.monotonic() - _AFTER_JOIN_S)
+                    if not await _join(observer, range(there, wanted), join_s) and join_s < _JOIN_S:
+                        context.cautions[f"{_name(kind)}: no time was left for {wanted:,} KWOK nodes"] = None
+                        break
+                    step, usage = await _step(context, front, observer, wanted)
+                    there, kept = wanted, wanted if step.kept else kept
+                    remarks[wanted] = usage if step.kept else f"{_trouble(step)}; {usage}"
+                    context.say(f"{wanted:,} nodes: {remarks[wanted]}")
+                    finished = step.overloaded or wanted == context.settings.node_steps[-1]
+                    if finished:
+                        break
+            finally:
+                # A run that was cut short gives a lower bound. It would be unfair to compare with that of the peer.
+                if finished or (remarks and kind == OURS):
+                    context.note(front.peer, NODES_KEPT, kept, "nodes", more_is_better=True)
+                for number in [number for number in remarks if number >= kept][:2]:
+                    context.remarks[f"{number:,} KWOK nodes, {_name(kind)}"] = remarks[number]
+
+
+async def _join(observer: ClusterObserver, new: range, timeout_s: float) -> bool:
+    """Add nodes. Return whether all are ready in time."""
+    adding = observer.spawn(kwok.add_nodes(observer.client, new))
+    ready = await observer.until(lambda: len(observer.ready_nodes) == new.stop, timeout_s)
+    adding.cancel()
+    return ready
+
+
+async def _step(context: BenchContext, front: ApiFront, observer: ClusterObserver, wanted: int) -> tuple[NodeStep, str]:
+    """Observe the cluster. Also return a description of its memory and its busiest process."""
+    await observer.hold(_SETTLE_S)
+    observer.gets_s.clear()
+    before = usage_of(front.peer.cluster)
+    await observer.hold(_OBSERVED_S)
+    gets_s = observer.all_gets_s()
+    what = f"{wanted:,} KWOK nodes"
+    usage = _note_usage(context, front, what, before)
+    missing = wanted - len(observer.ready_nodes - observer.lost_nodes)
+    step = NodeStep(missing, await kwok.oldest_heartbeat_s(observer.client), percentile(gets_s, 0.99), max(gets_s))
+    context.note(front.peer, f"{what}: oldest heartbeat", step.oldest_heartbeat_s, "s")
+    context.note(front.peer, f"{what}: p99 of GETs", step.get_p99_s, "s")
+    context.note(front.peer, f"{what}: slowest GET", step.slowest_get_s, "s")
+    return step, usage
+
+
+def _trouble(step: NodeStep) -> str:
+    if step.missing:
+        return f"{step.missing:,} nodes not ready"
+    if step.oldest_heartbeat_s > kwok.LATE_S:
+        return f"a heartbeat is {step.oldest_heartbeat_s:.0f} s old"
+    return f"a GET took {step.slowest_get_s:.2f} s"
+
+
+def _note_usage(context: BenchContext, front: ApiFront, what: str, before: ClusterUsage) -> str:
+    """Record the memory and the processor use of the control plane, and describe them."""
+    usage = usage_of(front.peer.cluster, without=[kwok.PROCESS])
+    cores = usage.cores_since(before)
+    busiest = max(cores, key=lambda name: cores[name])
+    context.note(front.peer, f"{what}: memory", usage.memory_bytes / 1e6, "MB")
+    context.note(front.peer, f"{what}: processor use", 100 * sum(cores.values()), "% of a core")
+    return f"{usage.memory_bytes / 1e6:,.0f} MB, {sum(cores.values()):.0%} of a core ({busiest} {cores[busiest]:.0%})"
+
+
+def _name(kind: str) -> str:
+    return kind if kind == OURS else "stock"
+
+
+def _kinds(context: BenchContext, case: str) -> list[str]:
+    try:
+        kwok.find_kwok(context.kwok)
+    except ConfigError as error:
+        context.skipped[case] = f"{error}, and --kwok names it"
+        return []
+    return control_planes(context, case)
+
+
+@asynccontextmanager
+async def _simulated(context: BenchContext, kind: str) -> AsyncIterator[tuple[ApiFront, ClusterObserver]]:
+    """Start a control plane with KWOK, and observe it."""
+    async with control_plane(context, kind) as front:
+        kwok.start_kwok(kwok.find_kwok(context.kwok), front, await front.follower_url())
+        async with observed(front, *front.peer.cluster.processes.names()) as observer:
+            yield front, observer

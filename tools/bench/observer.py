@@ -1,0 +1,162 @@
+"""Starts pods in a cluster, and observes it as a user does: ready nodes, ready pods and the latency of GETs."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+from chaos.flood.kube import KubeClient, kube_client
+from tools.bench.apiserver import ApiFront
+
+__all__ = ["PODS", "ClusterObserver", "ReadyPods", "deployments", "is_ready", "observed"]
+
+PODS: Final = "/api/v1/namespaces/default/pods"
+_DEPLOYMENTS: Final = "/apis/apps/v1/namespaces/default/deployments"
+#: A Deployment has this number of pods, unless that would need more than the maximum number of Deployments.
+_REPLICAS: Final = 100
+_DEPLOYMENTS_MAX: Final = 50
+_PREFIX: Final = "app"
+_GET_PAUSE_S: Final = 0.02
+_CHECK_PAUSE_S: Final = 0.1
+
+
+def is_ready(item: Mapping[str, Any]) -> bool:
+    """Whether a node or a pod has the condition Ready."""
+    return any((c["type"], c["status"]) == ("Ready", "True") for c in item.get("status", {}).get("conditions") or ())
+
+
+def deployments(pods: int, prefix: str) -> Iterator[dict[str, Any]]:
+    """Yield Deployments that have this number of pods together."""
+    size = max(_REPLICAS, math.ceil(pods / _DEPLOYMENTS_MAX))
+    container = {"name": "main", "image": "simulated", "resources": {"requests": {"cpu": "100m", "memory": "128Mi"}}}
+    for first in range(0, pods, size):
+        labels = {"app": f"{prefix}-{first // size}"}
+        template = {"metadata": {"labels": labels}, "spec": {"containers": [container]}}
+        spec = {"replicas": min(size, pods - first), "selector": {"matchLabels": labels}, "template": template}
+        yield {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": labels["app"]}, "spec": spec}
+
+
+class ReadyPods:
+    """Counts the ready pods of :func:`deployments`. A Deployment may have too many pods for a while after a lost
+    answer. These must not hide missing pods of another Deployment, so they do not count."""
+
+    def __init__(self, pods: int, prefix: str = _PREFIX) -> None:
+        self._wanted = {one["metadata"]["name"]: one["spec"]["replicas"] for one in deployments(pods, prefix)}
+        self._ready: defaultdict[str, set[str]] = defaultdict(set)
+
+    def __len__(self) -> int:
+        return sum(min(len(self._ready[name]), wanted) for name, wanted in self._wanted.items())
+
+    def record(self, event: str, pod: Mapping[str, Any]) -> None:
+        """Record a watch event of a pod."""
+        meta = pod["metadata"]
+        ready = self._ready[meta["labels"]["app"]]
+        if event != "DELETED" and is_ready(pod) and not meta.get("deletionTimestamp"):
+            ready.add(meta["name"])
+        else:
+            ready.discard(meta["name"])
+
+
+class ClusterObserver:
+    """The figures of a cluster, which tasks in the background keep up to date.
+
+    Attributes:
+        lost_nodes: the nodes that were ready, and later were not ready or were deleted.
+        gets_s: the latency of each GET so far, including its retries.
+    """
+
+    def __init__(self, client: KubeClient, check_alive: Callable[[], None]) -> None:
+        self.client = client
+        self.ready_nodes: set[str] = set()
+        self.lost_nodes: set[str] = set()
+        self.ready_pods = 0
+        self.gets_s: list[float] = []
+        self._get_began_s: float | None = None
+        self._check_alive = check_alive
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def all_gets_s(self) -> list[float]:
+        """Return the latencies of all GETs, including the age of one that has no answer yet."""
+        return [*self.gets_s, *([] if self._get_began_s is None else [time.perf_counter() - self._get_began_s])]
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run ``work`` in the background until :meth:`close`. If it fails, :meth:`until` raises its error."""
+        self._tasks.append(asyncio.create_task(work))
+        return self._tasks[-1]
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def until(self, reached: Callable[[], bool], timeout_s: float = math.inf) -> bool:
+        """Wait for a condition. Return False if the time is over first.
+
+        Raises:
+            ProcessError: a process of the cluster has ended.
+            RequestFailedError: a request in the background has failed.
+        """
+        end = time.monotonic() + timeout_s
+        while not reached():
+            self._check_alive()
+            for task in self._tasks:
+                if task.done() and not task.cancelled():
+                    task.result()
+            if time.monotonic() >= end:
+                return False
+            await asyncio.sleep(_CHECK_PAUSE_S)
+        return True
+
+    async def hold(self, seconds: float) -> None:
+        """Keep observing for this time."""
+        await self.until(lambda: False, seconds)
+
+    async def start_pods(self, pods: int, prefix: str = _PREFIX) -> None:
+        """Create Deployments whose names have this prefix, and count their ready pods from now on."""
+        self.spawn(self._count_pods(ReadyPods(pods, prefix)))
+        await self.client.create(_DEPLOYMENTS, deployments(pods, prefix))
+
+    def node_changed(self, event: str, node: Mapping[str, Any]) -> None:
+        """Record a watch event of a Node."""
+        name = node["metadata"]["name"]
+        if event != "DELETED" and is_ready(node):
+            self.ready_nodes.add(name)
+        elif name in self.ready_nodes:
+            self.ready_nodes.remove(name)
+            self.lost_nodes.add(name)
+
+    async def follow_nodes(self) -> None:
+        async for event, node in self.client.watch("/api/v1/nodes"):
+            self.node_changed(event, node)
+
+    async def time_gets(self) -> None:
+        while True:
+            self._get_began_s = began = time.perf_counter()
+            await self.client.request("GET", "/api/v1/namespaces/default")
+            self.gets_s.append(time.perf_counter() - began)
+            self._get_began_s = None
+            await asyncio.sleep(_GET_PAUSE_S)
+
+    async def _count_pods(self, ready: ReadyPods) -> None:
+        """Watch the pods themselves, because the status of a Deployment is late while the controllers are busy."""
+        async for event, pod in self.client.watch(f"{PODS}?fieldSelector=status.phase%3DRunning"):
+            ready.record(event, pod)
+            self.ready_pods = len(ready)
+
+
+@asynccontextmanager
+async def observed(front: ApiFront, *processes: str) -> AsyncIterator[ClusterObserver]:
+    """Observe the cluster behind ``front``. ``processes`` must keep running meanwhile."""
+    async with kube_client(front.urls, front.tls, front.fields) as client:
+        observer = ClusterObserver(client, lambda: front.peer.cluster.check_alive(processes))
+        try:
+            observer.spawn(observer.follow_nodes())
+            observer.spawn(observer.time_gets())
+            yield observer
+        finally:
+            await observer.close()

@@ -1,0 +1,351 @@
+"""Starts and controls the two systems under test with the same interface: three replicas of our store, and an etcd
+cluster with three members.
+
+Commands that are still running are stopped when the benchmark ends. Both systems run on loopback with default settings
+and fsync on. Unless a case asks for TLS, they run without it, as is usual for `etcdctl check perf`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import shutil
+import signal
+import ssl
+import subprocess
+import time
+import urllib.request
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from chaos.flood.h2client import CallFailedError, connect
+from controlplane.base.errors import ConfigError
+from controlplane.client import OperatorClient
+from controlplane.local import etcd, hints, ports
+from controlplane.local.cluster import FOLDER, LocalCluster
+from controlplane.local.hosts import Hosts
+from controlplane.local.restore import restore_replicas
+from controlplane.local.spec import ARCHIVE, ClusterSpec, plan
+from controlplane.pb.etcd import rpc_pb2
+from tools.bench.looplag import LoopLag
+
+__all__ = ["OURS", "PEER", "PUT", "RANGE", "BenchCluster", "etcdctl", "started", "tls_for_grpc"]
+
+OURS: Final = "quarterdeck"
+PEER: Final = "etcd"
+PUT: Final = "/etcdserverpb.KV/Put"
+RANGE: Final = "/etcdserverpb.KV/Range"
+STATUS: Final = "/etcdserverpb.Maintenance/Status"
+
+#: This is long because a member may first have to read a million keys.
+_SERVING_S: Final = 300.0
+
+
+class BenchCluster:
+    """One cluster of three members. ``kind`` is :data:`OURS` or :data:`PEER`. With ``hosts``, each member runs in its
+    own network namespace. ``tls`` enables TLS on all links. ``archive`` enables the backups of our store.
+    `make cluster` enables both."""
+
+    def __init__(
+        self,
+        kind: str,
+        folder: Path,
+        port_base: int,
+        hosts: Hosts | None = None,
+        replica_args: tuple[str, ...] = (),
+        *,
+        tls: bool = False,
+        archive: bool = False,
+    ) -> None:
+        self.kind = kind
+        replicas = 3 if kind == OURS else 1  # a plan needs at least one replica; for etcd it is never started
+        store = "embedded" if kind == OURS else "etcd"
+        spec = plan(replicas=replicas, nodes=0, port_base=port_base, store=store, tls=tls, archive=ARCHIVE * archive)
+        spec = dataclasses.replace(spec, extra_replica_args=replica_args)
+        if hosts is not None:
+            spec = _on_hosts(spec, hosts)
+        self.cluster = LocalCluster.create(folder / kind / FOLDER, spec)
+        if hosts is not None:
+            self.cluster.enter = hosts.enter
+        members = spec.replicas if kind == OURS else spec.store
+        #: Name of a member -> its client endpoint.
+        self.endpoints: dict[str, str] = {member.name: member.client for member in members}
+        self._client_tls = tls_for_grpc(self.cluster)
+
+    @property
+    def clients(self) -> list[str]:
+        """Client endpoints of all members."""
+        return list(self.endpoints.values())
+
+    def client_tls(self) -> ssl.SSLContext | None:
+        """Return the TLS settings for clients, or None without TLS."""
+        return self._client_tls
+
+    # -- starting and stopping -----------------------------------------------------------------------------------
+
+    async def start(self) -> float:
+        """Start all members that do not run. Return the seconds until a write was acknowledged."""
+        begin = time.monotonic()
+        for name in self.endpoints:
+            await self._start(name)
+        await self.serving()
+        return time.monotonic() - begin
+
+    async def serving(self, *, via: str | None = None) -> None:
+        """Wait until a write is acknowledged, through the member ``via`` or through any member."""
+        end = time.monotonic() + _SERVING_S
+        message = rpc_pb2.PutRequest(key=b"bench/serving").SerializeToString()
+        names = [via] if via is not None else list(self.endpoints)
+        while time.monotonic() < end:
+            self.cluster.check_alive(names)
+            for name in names:
+                with contextlib.suppress(OSError, CallFailedError, TimeoutError):
+                    async with asyncio.timeout(2.0):
+                        client = await connect(self.endpoints[name], self.client_tls())
+                        try:
+                            await client.unary(PUT, message)
+                        finally:
+                            client.close()
+                    return
+            await asyncio.sleep(0.005)
+        tail = self.cluster.processes.log_tail(names[0])
+        raise RuntimeError(f"{self.kind} does not serve after {_SERVING_S:g} s; the last output of {names[0]}:\n{tail}")
+
+    async def whole(self) -> None:
+        """Wait until every member serves. The first acknowledged write needs only two of them."""
+        for name in self.endpoints:
+            await self.serving(via=name)
+
+    async def stop(self) -> None:
+        """Stop all processes, including those that a case has added, and delete the folder. A cancellation is
+        raised only afterwards."""
+        await _finish(self._stop_now)
+
+    def _stop_now(self) -> None:
+        processes = self.cluster.processes
+        added = [name for name in processes.names() if name not in self.cluster.names]
+        processes.stop(added, signum=signal.SIGKILL)
+        self.cluster.down()
+        self.cluster.destroy()
+
+    # -- members -------------------------------------------------------------------------------------------------
+
+    async def leader(self) -> str:
+        """Return the name of the current leader."""
+        for endpoint in self.endpoints.values():
+            with contextlib.suppress(OSError, CallFailedError):
+                client = await connect(endpoint, self.client_tls())
+                try:
+                    status = rpc_pb2.StatusResponse.FromString(await client.unary(STATUS, b""))
+                finally:
+                    client.close()
+                if status.leader == 0:
+                    continue
+                for name, other in self.endpoints.items():
+                    if await self._member_id(other) == status.leader:
+                        return name
+        raise RuntimeError(f"{self.kind} has no leader")
+
+    async def leader_first(self) -> list[str]:
+        """Return the client endpoints, starting with the leader's. A single client uses the first one."""
+        leader = self.endpoints[await self.leader()]
+        return sorted(self.clients, key=lambda endpoint: endpoint != leader)
+
+    async def _member_id(self, endpoint: str) -> int:
+        with contextlib.suppress(OSError, CallFailedError):
+            client = await connect(endpoint, self.client_tls())
+            try:
+                return rpc_pb2.StatusResponse.FromString(await client.unary(STATUS, b"")).header.member_id
+            finally:
+                client.close()
+        return 0
+
+    def signal(self, name: str, signum: signal.Signals) -> None:
+        self.cluster.processes.signal(name, signum)
+
+    async def gone(self, name: str) -> None:
+        await asyncio.to_thread(self.cluster.processes.wait_gone, name, timeout_s=30.0)
+
+    async def restart(self, name: str, *, via: str | None = None) -> None:
+        """Start one member again, and wait until it serves, or until the member ``via`` does."""
+        await self._start(name)
+        await self.serving(via=via or name)
+
+    async def _start(self, name: str) -> None:
+        """Start one member. If the caller is cancelled meanwhile, the cancellation is raised after the member has
+        started. The caller must then stop the member."""
+        await _finish(lambda: self._start_now(name))
+
+    def _start_now(self, name: str) -> None:
+        """Start one member. etcd runs with its own defaults here, without the tuned settings that a local cluster uses
+        for its etcd store."""
+        if self.kind == OURS:
+            self.cluster.start(name)
+            return
+        argv = self.cluster.argv(name)
+        for flag in ("--heartbeat-interval", "--election-timeout", "--snapshot-count"):
+            at = argv.index(flag)
+            del argv[at : at + 2]
+        self.cluster.processes.start(
+            name, [*self.cluster.enter(name), *argv], env=etcd.environment(), cwd=self.cluster.root
+        )
+
+    # -- snapshots -----------------------------------------------------------------------------------------------
+
+    async def save_snapshot(self, file: Path) -> None:
+        """Save the whole state to a file."""
+        if self.kind == PEER:
+            await etcdctl("snapshot", "save", str(file), endpoints=self.clients[:1])
+            return
+        async with OperatorClient(self.clients[0]) as client:
+            with file.open("wb") as out:
+                async for chunk in client.snapshot():
+                    out.write(chunk.data)
+
+    async def restore_snapshot(self, file: Path) -> None:
+        """Create the data directories of all members from the file. All members must be stopped and must have lost
+        their directories."""
+        if self.kind == OURS:
+            await asyncio.to_thread(restore_replicas, self.cluster, file)
+            return
+        spec = self.cluster.spec
+        commands = [
+            [
+                "snapshot", "restore", str(file), "--name", m.name, "--data-dir", str(self.cluster.store_dir(m.name)),
+                "--initial-cluster", etcd.initial_cluster(spec), "--initial-cluster-token", "restored",
+                "--initial-advertise-peer-urls", f"http://{m.peer}",
+            ]
+            for m in spec.store
+        ]  # fmt: skip
+        await asyncio.gather(*(etcdctl(*command, endpoints=[]) for command in commands))
+
+    # -- resource use --------------------------------------------------------------------------------------------
+
+    async def loop_lag(self) -> dict[str, LoopLag]:
+        """Return the timer delays of each replica's event loop, by name."""
+        found = {}
+        for replica in self.cluster.spec.replicas:
+            url = f"http://{replica.metrics}/metrics"
+            found[replica.name] = LoopLag.parse(await asyncio.to_thread(_get, url))
+        return found
+
+    def memory_bytes(self) -> int:
+        """Return the resident memory of all members."""
+        return sum(psutil.Process(pid).memory_info().rss for name in self.endpoints if (pid := self.pid(name)))
+
+    def cpu_s(self) -> float:
+        """Return the total processor time of all members so far."""
+        times = [psutil.Process(pid).cpu_times() for name in self.endpoints if (pid := self.pid(name))]
+        return sum(t.user + t.system for t in times)
+
+    def pid(self, name: str) -> int | None:
+        return self.cluster.processes.pid(name)
+
+    def wipe(self, name: str) -> None:
+        """Delete the data directory of a stopped member."""
+        directory = self.cluster.replica_dir(name) if self.kind == OURS else self.cluster.store_dir(name)
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+@asynccontextmanager
+async def started(
+    kind: str,
+    folder: Path,
+    port_base: int,
+    hosts: Hosts | None = None,
+    replica_args: tuple[str, ...] = (),
+    *,
+    tls: bool = False,
+    archive: bool = False,
+) -> AsyncIterator[BenchCluster]:
+    """Start a new cluster, wait until every member serves, and delete the cluster at the end.
+
+    Raises:
+        ConfigError: another program uses one of its ports.
+    """
+    peer = BenchCluster(kind, folder, port_base, hosts, replica_args, tls=tls, archive=archive)
+    try:
+        if hosts is None and (busy := [address for address in peer.clients if not ports.is_free(address)]):
+            other = hints.options(port_base="N")
+            raise ConfigError(f"another program uses {', '.join(busy)}; choose other ports with {other}")
+        await peer.start()
+        await peer.whole()
+        yield peer
+    finally:
+        await peer.stop()
+
+
+def tls_for_grpc(cluster: LocalCluster) -> ssl.SSLContext | None:
+    """Return the administrator's TLS settings for gRPC, or None without TLS."""
+    credentials = cluster.credentials()
+    if credentials is None:
+        return None
+    context = credentials.client
+    context.set_alpn_protocols(["h2"])
+    return context
+
+
+async def _finish(work: Callable[[], None]) -> None:
+    """Run blocking work in a thread, and wait for its end even if the caller is cancelled."""
+    running = asyncio.create_task(asyncio.to_thread(work))
+    try:
+        await asyncio.shield(running)
+    finally:
+        await asyncio.wait({running})
+
+
+def _on_hosts(spec: ClusterSpec, hosts: Hosts) -> ClusterSpec:
+    """Return the same plan with each member at the address of its network namespace."""
+
+    def moved(address: str, name: str) -> str:
+        return f"{hosts.address(name)}:{address.rpartition(':')[2]}"
+
+    return dataclasses.replace(
+        spec,
+        replicas=tuple(
+            dataclasses.replace(
+                r, client=moved(r.client, r.name), metrics=moved(r.metrics, r.name), peer=moved(r.peer, r.name)
+            )
+            for r in spec.replicas
+            if r.name in hosts.names
+        )
+        or spec.replicas,
+        store=tuple(
+            dataclasses.replace(m, client=moved(m.client, m.name), peer=moved(m.peer, m.name)) for m in spec.store
+        ),
+    )
+
+
+async def etcdctl(*arguments: str, endpoints: list[str], check: bool = True) -> str:
+    """Run this machine's etcdctl against these endpoints. Return its output, including errors.
+
+    Raises:
+        RuntimeError: it failed, and ``check`` is true.
+    """
+    process = await asyncio.create_subprocess_exec(
+        etcd.program("etcdctl"), *(["--endpoints", ",".join(endpoints)] if endpoints else []), *arguments,
+        env={**etcd.environment(), "ETCDCTL_API": "3"}, stdin=subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
+    )  # fmt: skip
+    try:
+        said = (await process.communicate())[0].decode(errors="replace")
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    if check and process.returncode != 0:
+        raise RuntimeError(
+            f"etcdctl {' '.join(arguments[:2])} ended with exit code {process.returncode}: {said[-500:]}"
+        )
+    return said
+
+
+def _get(url: str) -> str:
+    with urllib.request.urlopen(url, timeout=5) as response:  # noqa: S310 - a loopback address of our own
+        text: bytes = response.read()
+    return text.decode()

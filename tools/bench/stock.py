@@ -1,0 +1,63 @@
+"""Starts either of two whole control planes with TLS: our three replicas, or Kubernetes' own programs.
+
+The stock control plane has three etcd members and one each of kube-apiserver, kube-controller-manager and
+kube-scheduler. Their client limits are so high that they never wait for them.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Final
+
+from controlplane.local import etcd
+from tools.bench.apiserver import ACCOUNTS_KEY, PROGRAM, ApiFront, kube_apiserver, of_replicas, working
+from tools.bench.context import BenchContext
+from tools.bench.peers import OURS, PEER, started
+
+__all__ = ["control_plane", "control_planes"]
+
+_MANAGER: Final = "kube-controller-manager"
+_SCHEDULER: Final = "kube-scheduler"
+_FLAGS: Final = ("--kube-api-qps=5000", "--kube-api-burst=10000", "--leader-elect=false", "--secure-port=0")
+#: Offset of the kube-apiserver's port from the base port.
+_PORT: Final = 900
+
+
+def control_planes(context: BenchContext, case: str) -> list[str]:
+    """Return the kinds of control planes that this machine can run. The report names a missing program."""
+    missing = [name for name in (PROGRAM, _MANAGER, _SCHEDULER) if _program(context, name) is None]
+    if not missing:
+        return [OURS, PEER]
+    context.skipped[case] = (
+        f"the stock control plane needs {', '.join(missing)} (conda-forge's package kubernetes-server) on PATH, or "
+        "in the folder of --kube-apiserver"
+    )
+    return [OURS]
+
+
+@asynccontextmanager
+async def control_plane(context: BenchContext, kind: str) -> AsyncIterator[ApiFront]:
+    """Start a new control plane, wait until its controllers work, and delete it at the end."""
+    async with started(kind, context.folder / "plane", context.port_base, tls=True, archive=True) as peer:
+        if kind == OURS:
+            await working(front := of_replicas(peer))
+            yield front
+            return
+        assert context.kube_apiserver is not None
+        async with kube_apiserver(context.kube_apiserver, peer, context.port_base + _PORT, accounts=True) as front:
+            root, kubeconfig = peer.cluster.root.resolve(), front.kubeconfig(front.urls[0])
+            key = f"--service-account-private-key-file={root / PROGRAM / ACCOUNTS_KEY}"
+            for name, flags in ((_MANAGER, [key]), (_SCHEDULER, [])):
+                argv = [_program(context, name) or name, f"--kubeconfig={kubeconfig}", *_FLAGS, *flags]
+                peer.cluster.processes.start(name, argv, env=etcd.environment(), cwd=root)
+            await working(front)
+            yield front
+
+
+def _program(context: BenchContext, name: str) -> str | None:
+    if context.kube_apiserver is None or name == PROGRAM:
+        return context.kube_apiserver
+    return shutil.which(name, path=Path(context.kube_apiserver).parent) or shutil.which(name)
