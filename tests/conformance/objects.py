@@ -47,18 +47,9 @@ class Space:
         return self.api.ok("PATCH", self.path(plural, name, sub), change, content=PATCHES[kind])
 
     def update(self, plural, name, change, sub="", read=None):
-        """Read an object, change it in place and write it; repeat after a conflict.
-
-        ``read`` names the subresource to read if ``sub`` can only be written.
-        """
-        for _ in range(20):
-            found = self.get(plural, name, sub if read is None else read)
-            change(found)
-            status, answer = self.api.request("PUT", self.path(plural, name, sub), compact(found))
-            if status != 409:
-                assert status == 200, f"PUT {plural}/{name}/{sub}: {status} {answer}"
-                return answer
-        raise AssertionError(f"PUT {plural}/{name}/{sub}: conflicts only")
+        """Update an object. ``read`` names the subresource to read if ``sub`` can only be written."""
+        source = self.path(plural, name, sub if read is None else read)
+        return update(self.api, self.path(plural, name, sub), change, source)
 
     def delete(self, plural, name="", selector="", propagation="Background"):
         return self.api.ok(
@@ -86,6 +77,18 @@ class Space:
             self.api.wait(lambda: self.list("pods", selector), 20, f"any pod {selector}")
         found = self.api.wait(look, seconds, f"{count} ready pods {selector}")
         return found if count else []
+
+
+def update(api, path, change, source=None):
+    """Read an object, change it in place and write it. Repeat after a conflict, which a controller can cause."""
+    for _ in range(20):
+        found = api.ok("GET", source or path)
+        change(found)
+        status, answer = api.request("PUT", path, compact(found))
+        if status != 409:
+            assert status == 200, f"PUT {path}: {status} {answer}"
+            return answer
+    raise AssertionError(f"PUT {path}: conflicts only")
 
 
 def compact(body):

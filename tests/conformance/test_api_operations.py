@@ -4,6 +4,7 @@ import base64
 import json
 import subprocess
 
+from tests.conformance.objects import update
 from tests.conformance.support import Watching, unique
 
 CONDITION = {
@@ -23,6 +24,21 @@ def found_in_discovery(api, group, version, *resources):
     status, answer = api.request("GET", f"/apis/{group}", raw=True)
     assert status == 200, f"GET /apis/{group}: {status}"
     assert version in [v["version"] for v in json.loads(answer)["versions"]]
+
+
+def condition_works(api, one, part, kind, *, is_final):
+    """Add a condition with a patch of a subresource, and update its message unless it may not change any more."""
+    before = api.ok("GET", f"{one}/{part}").get("status", {}).get("conditions", [])
+    patch = {"status": {"conditions": [*before, CONDITION | {"type": kind}]}}
+    api.ok("PATCH", f"{one}/{part}", patch, content="application/merge-patch+json")
+    message = CONDITION["message"] if is_final else "updated"
+
+    def change(found):
+        (added,) = (c for c in found["status"]["conditions"] if c["type"] == kind)
+        added["message"] = message
+
+    update(api, f"{one}/{part}", change)
+    assert message in [c["message"] for c in api.ok("GET", one)["status"]["conditions"]]
 
 
 def operations(api, group, version, plural, kind, spec, ns=None, subresources=(), condition="Tried"):
@@ -58,27 +74,13 @@ def operations(api, group, version, plural, kind, spec, ns=None, subresources=()
         "PATCH", one, {"metadata": {"annotations": {"patched": "yes"}}}, content="application/merge-patch+json"
     )
     assert patched["metadata"]["annotations"]["patched"] == "yes"
-    patched["metadata"]["annotations"]["updated"] = "yes"
-    updated = api.ok("PUT", one, patched)
+    updated = update(api, one, lambda found: found["metadata"]["annotations"].update(updated="yes"))
     assert updated["metadata"]["annotations"].items() >= {"patched": "yes", "updated": "yes"}.items()
     watching.wait("ADDED")
     watching.wait("MODIFIED", lambda o: o["metadata"].get("annotations", {}).get("updated") == "yes")
 
     for part in subresources:
-        added = CONDITION | {"type": "Approved" if part == "approval" else condition}
-        before = api.ok("GET", f"{one}/{part}").get("status", {}).get("conditions", [])
-        api.ok(
-            "PATCH",
-            f"{one}/{part}",
-            {"status": {"conditions": [*before, added]}},
-            content="application/merge-patch+json",
-        )
-        now = api.ok("GET", f"{one}/{part}")
-        assert added["type"] in [c["type"] for c in now["status"]["conditions"]]
-        last = added["message"] if condition == "Denied" else "updated"  # what is denied stays as it is
-        next(c for c in now["status"]["conditions"] if c["type"] == added["type"])["message"] = last
-        api.ok("PUT", f"{one}/{part}", now)
-        assert last in [c["message"] for c in api.ok("GET", one)["status"]["conditions"]]
+        condition_works(api, one, part, "Approved" if part == "approval" else condition, is_final=condition == "Denied")
 
     api.ok("DELETE", one)
     api.wait(lambda: api.request("GET", one)[0] == 404, 20, f"{one} gone")
