@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import socket
 from pathlib import Path
 from typing import Final
 
@@ -11,6 +10,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.identity import ADMINS, member, user
 from controlplane.base.pki import Authority, KeyPair
 from controlplane.kube.encoding.documents import dump_yaml
+from controlplane.local.ports import free_port
 
 __all__ = ["Preparation"]
 
@@ -37,9 +37,7 @@ class Preparation:
         serving = self.authority.issue(member(_NAME), names=("localhost", _HOST), now_ms=now_ms)
         KeyPair(serving.certificate + trusted, serving.key).save(folder / "apiserver.crt", folder / "apiserver.key")
         (folder / "client-ca.crt").write_bytes(trusted)
-        if not port:
-            with socket.create_server((_HOST, 0)) as probe:
-                port = probe.getsockname()[1]
+        port = port or free_port()
         self.url = f"https://{_HOST}:{port}"
         self.flags = [
             f"--bind-address={_HOST}",

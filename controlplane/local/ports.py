@@ -25,8 +25,12 @@ def is_free(address: str) -> bool:
 
 
 def free_port() -> int:
-    """Return a loopback port that is free now. Another program may take it before the caller uses it."""
-    with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
+    """Return a free loopback port, and reserve it for one minute for a server that uses SO_REUSEADDR, as servers do.
+
+    A closed connection is left on the port, in the state TIME_WAIT. So the kernel does not give the port to another
+    program that asks for any free port while the caller's server starts.
+    """
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
+        server.accept()[0].close()  # the side that closes first stays in TIME_WAIT
+        port: int = server.getsockname()[1]
         return port

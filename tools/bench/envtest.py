@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import http.client
 import os
-import socket
 import ssl
 import subprocess
 import tempfile
@@ -24,6 +23,7 @@ import psutil
 from controlplane.envtest.scripts import write_scripts
 from controlplane.envtest.standalone import Preparation
 from controlplane.local import etcd
+from controlplane.local.ports import free_port
 from tools.bench.context import BenchContext
 from tools.bench.goals import ENVTEST_MEMORY, ENVTEST_READY
 from tools.bench.peers import OURS, PEER
@@ -95,7 +95,7 @@ def started_like_envtest(
     data.mkdir(exist_ok=True)
     certificates.mkdir(exist_ok=True)
     environment = {**os.environ, "QUARTERDECK_ENVTEST": "", **(env or {})}
-    client, peer = (f"http://127.0.0.1:{_free_port()}" for _ in range(2))
+    client, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     with ExitStack() as stack:
         argv = [programs.etcd, f"--data-dir={data}", f"--listen-peer-urls={peer}"]
         argv += [f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
@@ -108,11 +108,6 @@ def started_like_envtest(
         argv += ["--advertise-address=192.0.2.1"]  # only stored; kube-apiserver would otherwise need a default route
         server = stack.enter_context(_running(argv, environment, folder / "apiserver.log", prepared.url, "/healthz"))
         yield EnvtestRun(prepared, (store, server))
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 def _help(program: str) -> bytes:
