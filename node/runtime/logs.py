@@ -16,6 +16,7 @@ import asyncio
 import ctypes
 import fcntl
 import os
+import select
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -33,7 +34,9 @@ _CHUNK_BYTES: Final = 64 * 1024
 _BUSY_S: Final = 0.01
 #: The mode of fallocate(2) that removes blocks from a file, and moves the rest to their place.
 _COLLAPSE_RANGE: Final = 0x08
+#: How often, and at which interval, a rotation tries to get the lock of the writer.
 _LOCK_TRIES: Final = 1_000
+_LOCK_PAUSE_MS: Final = 1
 
 #: The files to read and the offset to start at in each file, oldest file first.
 Reading = list[tuple[Path, int]]
@@ -134,7 +137,7 @@ def _writer_paused(descriptor: int) -> Iterator[None]:
         with suppress(BlockingIOError):
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             break
-        os.sched_yield()
+        select.poll().poll(_LOCK_PAUSE_MS)
     try:
         yield
     finally:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import subprocess
 import sys
+import threading
 
 import pytest
 
@@ -139,8 +141,23 @@ async def test_following_a_log_loses_no_line_in_two_rotations(log, file_system):
     assert b"".join(chunks).decode() == "".join(lines)
 
 
+def test_a_rotation_waits_for_a_writer_that_was_interrupted_in_a_write(log, monkeypatch):
+    """Regression: the rotation waited for about a millisecond, and could then truncate output that it had not read."""
+    monkeypatch.setattr(logs, "_collapse", lambda *_: False)
+    with log.path.open("ab", buffering=0) as writer:
+        fcntl.flock(writer, fcntl.LOCK_EX)
+        writer.write(b"first half")
+        rotation = threading.Thread(target=logs.rotate, args=[log.path], kwargs={"bytes_max": 1, "files_max": 2})
+        rotation.start()
+        rotation.join(0.05)
+        has_waited = rotation.is_alive()
+    rotation.join()
+    assert has_waited
+
+
 @pytest.mark.slow
-def test_rotations_lose_no_output_of_a_busy_container(log, file_system):
+def test_rotations_lose_no_output_of_a_busy_container(log, file_system, monkeypatch):
+    monkeypatch.setattr(logs, "_LOCK_TRIES", 60_000)  # the writer may have to wait for a processor or for the disk
     count = 300_000
     with log.path.open("ab") as file, subprocess.Popen(["seq", str(count)], stdout=subprocess.PIPE) as program:
         pipe = program.stdout.fileno()

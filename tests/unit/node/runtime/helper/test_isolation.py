@@ -208,7 +208,8 @@ async def test_apt_does_not_switch_users_if_root_is_the_only_user(host: Host) ->
 
 @pytest.mark.slow
 async def test_a_container_of_an_earlier_release_gets_its_stop_signal_as_a_group(host: Host) -> None:
-    info = await host.run("trap 'wait; exit 7' INT TERM; sleep 300 & echo up; wait")
+    # The child prints, because it would lose a signal that arrives while it still has the traps of its parent.
+    info = await host.run("trap 'wait; exit 7' INT TERM; sh -c 'echo up; exec sleep 300' & wait")
     await eventually(info.log_path.read_text)
     await host.runtime.close()
     path = host.layout.record(UID, info.id)
