@@ -18,13 +18,15 @@ from controlplane.base.errors import ConfigError
 
 __all__ = ["RELEASES", "newest", "source_of"]
 
-#: Version -> commit. A release without a number is named by its short commit id. Add a line for every release, because
-#: an upgrade to this source tree starts from the last release.
+#: Version -> commit. Add a line for every release, because an upgrade to this source tree starts from the last release.
 RELEASES: Final[Mapping[str, str]] = {
     "0.1.0": "022d078b4ddadba7d09a2a2d1e83b5a4ddf8ad74",
-    "c4fe91b": "c4fe91ba69c04c87a8c5b166dec76c5f81624a57",
-    "bc7f175": "bc7f175ed2dc01745e9ee51abab9c1bcb6d9daeb",
+    "0.2.0": "c4fe91ba69c04c87a8c5b166dec76c5f81624a57",
+    "0.3.0": "bc7f175ed2dc01745e9ee51abab9c1bcb6d9daeb",
+    "0.4.0": "29af1ac19c1d954b501f58d6f9f61c7760cda6ea",
 }
+#: The names that two releases had before they got numbers. Users' experiments may contain them.
+_OLD_NAMES: Final = {"c4fe91b": "0.2.0", "bc7f175": "0.3.0"}
 _REPOSITORY: Final = Path(__file__).resolve().parents[1]
 
 
@@ -40,6 +42,7 @@ def source_of(version: str, into: Path, *, repository: Path = _REPOSITORY) -> Pa
     Raises:
         ConfigError: the release does not exist, git is not installed, or the clone does not contain the commit.
     """
+    version = _OLD_NAMES.get(version, version)
     if version not in RELEASES:
         raise ConfigError(f"no release {version!r}; there are: {', '.join(RELEASES)}")
     if (into / "controlplane").is_dir():

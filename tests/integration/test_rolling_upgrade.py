@@ -419,8 +419,9 @@ async def make_objects(client: GrpcClient) -> None:
             await client.apply(manifest)
 
 
-async def test_the_newest_release_is_upgraded_to_this_tree_and_back_under_load(tmp_path: Path) -> None:
-    old = await asyncio.to_thread(releases.source_of, releases.newest(), tmp_path / "old")
+@pytest.mark.parametrize("version", [pytest.param("0.3.0", marks=pytest.mark.long), releases.newest()])
+async def test_a_recent_release_is_upgraded_to_this_tree_and_back_under_load(tmp_path: Path, version: str) -> None:
+    old = await asyncio.to_thread(releases.source_of, version, tmp_path / "old")
     # Snapshots are frequent, so that each version starts from its own snapshots and from those of the other version.
     async with running(tmp_path, old, "--snapshot-entries", "150") as fleet, api(fleet) as client:
         assert list((old / "controlplane" / "raft" / "__pycache__").glob("*.pyc")), "the old code did not run"
@@ -435,7 +436,7 @@ async def test_the_newest_release_is_upgraded_to_this_tree_and_back_under_load(t
         assert fleet.cluster.running() == [r.name for r in fleet.cluster.spec.replicas]
 
 
-@pytest.mark.parametrize("version", list(releases.RELEASES)[:-1])
+@pytest.mark.parametrize("version", ["0.1.0", "0.2.0"])
 @pytest.mark.long
 async def test_an_earlier_release_is_upgraded_under_load_and_refuses_to_start_afterwards(
     tmp_path: Path, version: str

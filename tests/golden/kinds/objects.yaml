@@ -1,4 +1,4 @@
-# An object of each kind that release bc7f175 stores. Most have as few fields as that release accepts, because later
+# An object of each kind that release 0.3.0 stores. Most have as few fields as that release accepts, because later
 # schemas may require more.
 # The definition is the first object, so that its kind is served when it is needed.
 - apiVersion: apiextensions.k8s.io/v1

@@ -6,7 +6,7 @@ import pytest
 
 from controlplane.base.compression import ZstdError, compress, content_bytes, decompress
 
-#: 40 times "quarterdeck ", compressed by the library zstandard 0.25 at level 1, as in snapshots of release c4fe91b.
+#: 40 times "quarterdeck ", compressed by the library zstandard 0.25 at level 1, as in snapshots of release 0.2.0.
 OLD_FRAME = bytes.fromhex("28b52ffd60e0009d000060717561727465726465636b200100d1574b12")
 
 
