@@ -2,6 +2,7 @@
 
 * ``bench``, ``drill``: ``make bench``, ``make scale`` and ``make dr-drill``
 * ``native``, ``wheel``, ``version``: compile the modules and build the wheel. ``pythons`` tries the wheel.
+* ``release_check``: everything that CI has no time for
 * ``image``, with ``debian`` and ``oci``: the container image
 * ``kubernetes_schemas``: moves the API to another release of Kubernetes
 """

@@ -1,0 +1,40 @@
+"""``make release-check`` reports every step, and fails if one of them fails."""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+
+from tools.release_check import main, run_steps
+
+
+def fail() -> None:
+    raise subprocess.CalledProcessError(2, ["make", "conformance"])
+
+
+def interrupt() -> None:
+    raise KeyboardInterrupt
+
+
+def test_later_steps_run_after_a_failure_and_the_check_fails(capsys: pytest.CaptureFixture[str]) -> None:
+    assert not run_steps({"first": fail, "second": lambda: None})
+    first, second = capsys.readouterr().out.splitlines()[-2:]
+    assert first.endswith("FAILED: make conformance exited with 2")
+    assert "passed" in second
+
+
+def test_the_check_passes_if_every_step_passes() -> None:
+    assert run_steps({"first": lambda: None})
+
+
+def test_results_are_printed_after_ctrl_c(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(KeyboardInterrupt):
+        run_steps({"first": interrupt, "second": lambda: None})
+    assert capsys.readouterr().out.split()[-5:] == ["first", "interrupted", "second", "not", "run"]
+
+
+def test_an_unknown_step_is_refused_with_the_names_of_the_steps(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main(["instal"])
+    assert "the steps are install-wheel, " in capsys.readouterr().err

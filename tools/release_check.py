@@ -1,0 +1,117 @@
+"""``make release-check``: runs everything that CI has no time for, and prints the result of each step.
+
+A step that fails does not stop the later ones, because a run takes hours. The installations use the commit that is
+checked out, as users would get it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+_ROOT: Final = Path(__file__).resolve().parent.parent
+_PORT_BASE: Final = os.environ.get("PORT_BASE", "7400")
+_UPGRADE_TESTS: Final = ("tests/e2e/test_release_upgrade.py", "tests/integration/test_rolling_upgrade.py")
+
+
+def _run(*command: object, cwd: Path = _ROOT) -> None:
+    words = [str(word) for word in command]
+    print(f"$ {shlex.join(words)}", flush=True)
+    subprocess.run(words, cwd=cwd, check=True)
+
+
+def _make(target: str) -> None:
+    _run("make", "--no-print-directory", target)
+
+
+def _install_and_start(requirement: str, folder: Path) -> None:
+    """Install into a new environment, and run the manual's first commands in an empty folder."""
+    environment, empty = folder / "venv", folder / "empty"
+    empty.mkdir()
+    _run(sys.executable, "-m", "venv", "--without-pip", environment)
+    pip = (sys.executable, "-m", "pip", "--python", environment / "bin" / "python")
+    _run(*pip, "install", "--quiet", "--disable-pip-version-check", requirement, cwd=empty)
+    size_bytes = sum(file.lstat().st_size for file in (environment / "lib").rglob("*"))
+    print(f"the installation has {size_bytes / 1e6:.0f} MB", flush=True)
+    qd = partial(_run, environment / "bin" / "qd", cwd=empty)
+    qd("--version")
+    try:
+        qd("local", "up", "--replicas", 1, "--nodes", 1, "--port-base", _PORT_BASE, "--apply", "examples/web.yaml")
+        qd("rollout", "status", "deployment/web")
+    finally:
+        if (empty / ".quarterdeck").exists():
+            qd("local", "down", "--destroy")
+
+
+def _from_wheel() -> None:
+    with tempfile.TemporaryDirectory(prefix="quarterdeck-wheel-") as name:
+        folder = Path(name)
+        _run("git", "clone", "--quiet", _ROOT, folder / "clone")
+        _run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", folder, cwd=folder / "clone")
+        (wheel,) = folder.glob("*.whl")
+        _install_and_start(str(wheel), folder)
+
+
+def _from_git_url() -> None:
+    with tempfile.TemporaryDirectory(prefix="quarterdeck-git-") as name:
+        _install_and_start(f"git+{_ROOT.as_uri()}", Path(name))
+
+
+#: The steps, in their order. Each raises CalledProcessError if it fails.
+STEPS: Final[Mapping[str, Callable[[], None]]] = {
+    "install-wheel": _from_wheel,
+    "install-git": _from_git_url,
+    "upgrade": partial(_run, sys.executable, "-m", "pytest", *_UPGRADE_TESTS),
+    "conformance": partial(_make, "conformance"),
+    "api-diff": partial(_make, "api-diff"),
+    "dr-drill": partial(_make, "dr-drill"),
+    "test-long": partial(_make, "test-long"),
+}
+
+
+def run_steps(steps: Mapping[str, Callable[[], None]]) -> bool:
+    """Run the steps and print their results, also after Ctrl-C. Return whether all of them passed."""
+    results = dict.fromkeys(steps, "not run")
+    try:
+        for name, step in steps.items():
+            print(f"\n== {name}", flush=True)
+            began = time.monotonic()
+            results[name] = "interrupted"
+            try:
+                step()
+            except subprocess.CalledProcessError as error:
+                results[name] = f"FAILED: {shlex.join(error.cmd)} exited with {error.returncode}"
+            else:
+                results[name] = f"passed in {time.monotonic() - began:.0f} s"
+    finally:
+        print("\n== results")
+        for name, result in results.items():
+            print(f"{name:<14} {result}")
+    return all(result.startswith("passed") for result in results.values())
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(description="Run everything that CI has no time for.")
+    parser.add_argument("steps", nargs="*", metavar="STEP", help=f"run only these of: {', '.join(STEPS)}")
+    chosen = parser.parse_args(arguments).steps or list(STEPS)
+    if unknown := [name for name in chosen if name not in STEPS]:
+        parser.error(f"there is no step {unknown[0]!r}; the steps are {', '.join(STEPS)}")
+    if os.geteuid() != 0 and not all(name.startswith("install-") for name in chosen):
+        parser.error("only the installations work without root; the other steps would skip most of their tests")
+    try:
+        return 0 if run_steps({name: STEPS[name] for name in chosen}) else 1
+    except KeyboardInterrupt:
+        return 130
+
+
+if __name__ == "__main__":
+    sys.exit(main())
