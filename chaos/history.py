@@ -2,7 +2,7 @@
 during the run.
 
 The module first defines the records, which are plain values, and then the writer and the reader of the file. The first
-line of the file has the format version, which is 1. ``chaos.judge`` judges a history. docs/operating/chaos.md
+line of the file has the format version, which is 1. ``chaos.judge`` judges a history. docs/reference/files.md
 describes the format for people who record histories of other systems.
 
 New record kinds and fields may be added, each field with a default, but none are removed, so that old files stay

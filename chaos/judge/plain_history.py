@@ -1,6 +1,6 @@
 """Reads histories of other systems, which have operations on keys as JSON lines, into the records of ``chaos.history``.
 
-docs/operating/chaos.md describes the format. An error names the invalid line and the problem.
+docs/reference/files.md describes the format. An error names the invalid line and the problem.
 """
 
 from __future__ import annotations

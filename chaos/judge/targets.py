@@ -1,4 +1,4 @@
-"""Desired numbers for experiments (also listed in docs/operating/chaos.md), and whether they were reached.
+"""Desired numbers for experiments (listed in docs/reference/experiments.md), and whether they were reached.
 
 Targets do not influence the verdict. PASS and FAIL depend on the budgets and the checks, which leave room for a busy
 machine.

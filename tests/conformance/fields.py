@@ -14,6 +14,7 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from controlplane.kube.agent_support import unsupported_in_pod
 from controlplane.kube.encoding.presence import is_inlined
+from controlplane.kube.encoding.schema import kubernetes_version
 from controlplane.pb.k8s.core_v1_pb2 import PodSpec
 from node.kubelet.ignored_fields import IGNORED_FIELDS
 
@@ -29,13 +30,14 @@ _CONDITIONS: Final = {
 }
 _HEAD: Final = """## Fields
 
-The API stores every field. This table lists the fields of pods that our agents treat
-differently. [Pods](../operating/pods.md#what-pods-may-have) describes other differences from Kubernetes.
+The API stores every field of a pod in Kubernetes {version}, but agents do not implement all of them. The table lists
+the fields that they refuse or ignore. [Runtimes](runtimes.md) describes other differences from Kubernetes.
 
-- **Needs a kubelet**: the scheduler keeps the pod away from our agents, and a FailedScheduling Event names the field.
+- **Needs a kubelet**: the scheduler keeps the pod away from agents, and a FailedScheduling Event names the field.
+  If `nodeName` names an agent's node, the agent does not start the pod.
 - **Ignored**: the pod runs, and gets a FieldsIgnored Event.
 
-| with our agents | in | fields |
+| with agents | in | fields |
 |---|---|---|
 """
 
@@ -78,6 +80,6 @@ def field_tables() -> str:
             rows["needs a kubelet", place].append(field.name)
         elif ignored := IGNORED_FIELDS.get(field.containing_type.name, {}).get(field.name):
             rows[_CONDITIONS[ignored.unless], place].append(field.name)
-    return _HEAD + "".join(
+    return _HEAD.format(version=kubernetes_version()) + "".join(
         f"| {how} | `{place}` | {', '.join(names)} |\n" for (how, place), names in sorted(rows.items())
     )

@@ -1,68 +1,64 @@
-"""Writes docs/reference/conformance.md from the recorded results and from the fields that the code supports.
-
-Run ``python -m tests.conformance.page`` after a change; a test checks that the page is up to date.
-"""
+"""The conformance page of the manual: a summary of the recorded results, their exceptions, and the fields of pods."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
 from tests.conformance.fields import field_tables
-from tests.conformance.results import FAILED, PASSED, RUNTIMES, read_results
+from tests.conformance.results import PASSED, RUNTIMES, read_results
+from tests.manual.markdown import generated_page, table
 
-__all__ = ["PAGE", "behaviour_tables", "page"]
+__all__ = ["PAGE", "behaviour_tables", "blocks", "page"]
 
 PAGE: Final = Path(__file__).resolve().parents[2] / "docs/reference/conformance.md"
 
 _HEAD: Final = """# Conformance
 
-[Behaviours](#behaviours), [Fields](#fields)
-
 ## Behaviours
 
-Kubernetes publishes the behaviours of a conformant cluster in `test/conformance/testdata/conformance.yaml`. Our tests in
-`tests/conformance/` are written from these descriptions. They are not Kubernetes' own tests, so the results are no certification.
+Kubernetes publishes the behaviours of a conformant cluster in `test/conformance/testdata/conformance.yaml`. The tests
+in `tests/conformance/` are written from these descriptions. They are not Kubernetes' own tests, so the results are no
+certification. [`results.tsv`](../../tests/conformance/results.tsv) has the result of every behaviour.
 
 ```
-make conformance                                       # all behaviours, with containers; needs root
-.venv/bin/python -m tests.conformance --runtime process  # without containers
-.venv/bin/python -m tests.conformance DNS CronJob      # behaviours with one of these words in their name
-```
-
-Each run updates the rows of its behaviours. Without containers, agents run the same images as
-[processes](../operating/pods.md#processes-with-images).
-"""  # noqa: E501
+make conformance                       # all behaviours, on containerd; needs root
+make conformance RUNTIME=process       # on the default runtime
+make conformance ONLY="DNS CronJob"    # behaviours with one of these words in their name
+```"""
 
 
 def page() -> str:
     """Return the Markdown page."""
-    return "\n".join((_HEAD, behaviour_tables(read_results()), field_tables()))
+    return generated_page(blocks())
+
+
+def blocks() -> Iterator[str]:
+    yield _HEAD
+    yield behaviour_tables(read_results())
+    yield field_tables().rstrip()
 
 
 def behaviour_tables(results: Mapping[str, Mapping[str, str]]) -> str:
-    """Return a table with the numbers of passed behaviours, and a table of behaviours for each area."""
-    areas: defaultdict[str, dict[str, Mapping[str, str]]] = defaultdict(dict)
+    """Return a table with the number of passed behaviours in each area, and a table of all other behaviours."""
+    areas: defaultdict[str, list[Mapping[str, str]]] = defaultdict(list)
     for name, row in results.items():
-        area, _, title = name.removeprefix("[sig-").partition("] ")
-        areas[area][title] = row
-    lines = ["| area | behaviours | passed with containers | passed without containers |", "|---|---|---|---|"]
-    lines += [_totals(f"[{area}](#{area})", rows.values()) for area, rows in areas.items()]
-    lines.append(_totals("all", results.values()))
-    for area, rows in areas.items():
-        lines += ["", f"### {area}", "", "| behaviour | with containers | without containers |", "|---|---|---|"]
-        for title, row in rows.items():
-            cells = (f"**{FAILED}**" if row[runtime] == FAILED else row[runtime] for runtime in RUNTIMES)
-            lines.append(f"| {title} | {' | '.join(cells)} |")
-    return "\n".join(lines) + "\n"
+        areas[name.removeprefix("[sig-").partition("] ")[0]].append(row)
+    summary = table(
+        ("area", "behaviours", "passed on containerd", "passed on the default runtime"),
+        (_totals(title, rows) for title, rows in (*areas.items(), ("all", results.values()))),
+    )
+    exceptions = [
+        (name.partition("] ")[2], *(row[runtime] for runtime in RUNTIMES))
+        for name, row in results.items()
+        if any(row[runtime] != PASSED for runtime in RUNTIMES)
+    ]
+    if not exceptions:
+        return summary
+    return f"{summary}\n\n### Exceptions\n\n{table(('behaviour', 'containerd', 'default runtime'), exceptions)}"
 
 
-def _totals(title: str, rows: Collection[Mapping[str, str]]) -> str:
-    passed = (sum(row[runtime] == PASSED for row in rows) for runtime in RUNTIMES)
-    return f"| {title} | {len(rows)} | {' | '.join(map(str, passed))} |"
-
-
-if __name__ == "__main__":
-    PAGE.write_text(page(), encoding="utf-8")
+def _totals(title: str, rows: Collection[Mapping[str, str]]) -> tuple[str, ...]:
+    return title, str(len(rows)), *(str(sum(row[runtime] == PASSED for row in rows)) for runtime in RUNTIMES)

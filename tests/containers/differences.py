@@ -12,7 +12,7 @@ _PLAIN_USERS: Final = ("subordinate", "single")
 
 @dataclass(frozen=True)
 class Difference:
-    """A row of the table in ``docs/operating/pods.md``. ``answers`` has a regular expression for each observation."""
+    """A row of the table in ``docs/reference/runtimes.md``. ``answers`` has a pattern for each observation."""
 
     row: str
     setups: Collection[str]

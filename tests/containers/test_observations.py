@@ -55,7 +55,7 @@ def test_containers_observe_the_same_as_on_containerd(cluster: ObservedCluster, 
 
 
 def test_each_difference_is_a_row_of_the_documented_table() -> None:
-    page = (Path(__file__).parents[2] / "docs/operating/pods.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/runtimes.md").read_text()
     table = page.partition("### Differences from containerd")[2].partition("\n#")[0]
     rows = {line.split("|")[1].strip() for line in table.splitlines() if line.startswith("|")}
     assert {one.row for one in DIFFERENCES} <= rows

@@ -12,7 +12,7 @@ from controlplane.kube.backups import BackupPlan
 from controlplane.recovery.config import KEEP
 from tests.e2e.machines import PATIENCE_S, Machines, machines_on
 from tests.e2e.support import REPOSITORY, wait_until
-from tests.tidy.test_docs import CODE
+from tests.manual.pages import CODE
 
 PAGE = (REPOSITORY / "docs/operating/backup.md").read_text()
 OLD, NEW = ("m1", "m2", "m3"), ("n1", "n2")

@@ -11,16 +11,13 @@ import click
 import pytest
 
 from controlplane.cli.main import cli
-from tests.tidy.test_docs import CODE, PAGES
+from tests.manual import commands
+from tests.manual.pages import CODE, PAGES, name_of
 
 #: The programs, by the words that start them.
 PROGRAMS: dict[str, click.Command] = {
     "qd": cli,
-    "python -m controlplane": import_module("controlplane.__main__").main,
-    "python -m controlplane.cloud": import_module("controlplane.cloud.__main__").main,
-    "python -m node": import_module("node.__main__").main,
-    "python -m node.edge": import_module("node.edge").main,
-    "python -m node.kubelet_network": import_module("node.kubelet_network").main,
+    **{f"python -m {name}": import_module(module).main for name, module in commands.PROGRAMS.items()},
 }
 HELP = {"-h", "--help"}
 
@@ -30,7 +27,7 @@ def shown(page: Path) -> Iterator[tuple[str, str]]:
     text = page.read_text()
     spans = (span.replace("\n", " ") for span in re.findall(r"`([^`]+)`", CODE.sub("", text)))
     blocks = (line for block in CODE.findall(text) for line in re.sub(r"\\?\n +--", " --", block).splitlines())
-    for part in (part for line in (*spans, *blocks) for part in re.split(r"\s{3,}|# |[#;&<>()]", line)):
+    for part in (part for line in (*spans, *blocks) for part in re.split(r"\s{3,}|[#$] |[#;&<>()]", line)):
         if found := re.match(rf"({'|'.join(PROGRAMS)}) (.+)", part.strip()):
             yield found[1], found[2]
 
@@ -58,7 +55,7 @@ def unknown(command: click.Command, arguments: str) -> Iterator[str]:
             command = inner
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_the_commands_on_a_page_exist_with_their_options(page: Path) -> None:
     wrong = {
         f"{program} {arguments}": names

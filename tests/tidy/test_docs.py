@@ -1,5 +1,4 @@
-"""The README, the changelog and the pages under docs/: all links have a target, and all source files that they name
-exist."""
+"""Rules for the manual: links have a target, named files exist, the index is complete, and the text stays short."""
 
 from __future__ import annotations
 
@@ -8,13 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.manual.pages import CODE, PAGES, is_generated, name_of
 from tests.tidy.sources import ROOT
 
-PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").rglob("*.md"))]
+WORDS_MAX = 25_000
+RELEASE_WORDS_MAX = 700
 LINK = re.compile(r"\]\(([^()\s]+)\)")
-CODE = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 #: This excludes files of users, such as `/etc/x/y.yaml` and `.quarterdeck/y.yaml`.
-SOURCE = re.compile(r"(?<![\w./])(?:\w+/)+\w+\.(?:py|proto|yaml|yml|toml)\b")
+SOURCE = re.compile(r"(?<![\w./-])(?:controlplane|node|chaos|examples|deploy|tests|tools)/[\w/-]+\.(?:py|ya?ml)\b")
 
 
 def anchors(page: Path) -> set[str]:
@@ -23,8 +23,8 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_link_leads_somewhere(page: Path) -> None:
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
+def test_every_link_has_a_target(page: Path) -> None:
     broken = []
     for link in LINK.findall(CODE.sub("", page.read_text())):
         if link.startswith("https://"):
@@ -36,14 +36,36 @@ def test_every_link_leads_somewhere(page: Path) -> None:
     assert broken == []
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        "README.md",
-        "docs/internals/architecture.md",
-        *(f"docs/operating/{name}.md" for name in ("operations", "pods", "chaos")),
-    ],
-)
-def test_every_source_file_that_a_page_names_exists(name: str) -> None:
-    named = set(SOURCE.findall((ROOT / name).read_text()))
-    assert [path for path in named if not any((ROOT / room / path).exists() for room in ("", "controlplane"))] == []
+def test_every_source_file_that_a_page_names_exists() -> None:
+    named = {(name_of(page), path) for page in PAGES for path in SOURCE.findall(page.read_text())}
+    assert {(page, path) for page, path in named if not (ROOT / path).exists()} == set()
+
+
+def test_every_file_in_the_path_of_a_write_exists() -> None:
+    diagram = CODE.findall((ROOT / "docs/internals/architecture.md").read_text())[0]
+    named = re.findall(r"[\w/]+\.py", diagram)
+    assert len(named) > 10
+    assert [path for path in named if not (ROOT / "controlplane" / path).exists()] == []
+
+
+def test_the_index_links_to_every_page() -> None:
+    docs = ROOT / "docs"
+    linked = set(LINK.findall((docs / "README.md").read_text()))
+    assert {page.relative_to(docs).as_posix() for page in docs.glob("*/*.md")} - linked == set()
+
+
+def test_hand_written_pages_stay_within_the_word_limit() -> None:
+    """Words are counted as by ``wc -w``, with code and tables."""
+    words = {name_of(page): len(page.read_text().split()) for page in PAGES if not is_generated(page)}
+    assert sum(words.values()) <= WORDS_MAX, "leave out what readers do not need; do not compress sentences"
+
+
+def test_each_release_in_the_changelog_stays_within_its_word_limit() -> None:
+    _, *releases = re.split(r"^## ", (ROOT / "CHANGELOG.md").read_text(), flags=re.MULTILINE)
+    assert len(releases) >= 5
+    assert [release.split()[0] for release in releases if len(release.split()) > RELEASE_WORDS_MAX] == []
+
+
+def test_ci_runs_the_test_command_of_the_readme() -> None:
+    (command,) = re.findall(r"^(make test\S*)", (ROOT / "README.md").read_text(), re.MULTILINE)
+    assert command in (ROOT / ".ci" / "run").read_text().splitlines()

@@ -21,4 +21,8 @@ def test_a_behaviour_that_was_not_run_does_not_count_as_passed() -> None:
         "[sig-node] two": {"cri": PASSED, "process": FAILED},
     }
     lines = behaviour_tables(results).splitlines()
-    assert {"| all | 2 | 2 | 0 |", "| one | passed | not run |", "| two | passed | **failed** |"} <= set(lines)
+    assert {"| all | 2 | 2 | 0 |", "| one | passed | not run |", "| two | passed | failed |"} <= set(lines)
+
+
+def test_only_behaviours_that_did_not_pass_are_named() -> None:
+    assert "one" not in behaviour_tables({"[sig-apps] one": {"cri": PASSED, "process": PASSED}}).split()

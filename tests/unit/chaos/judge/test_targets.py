@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -23,12 +22,8 @@ def trials(name: str, *gaps_s: float) -> list[TrialReport]:
     ]
 
 
-def test_every_target_is_of_an_experiment_there_is_and_documented() -> None:
-    docs = (Path(__file__).parents[4] / "docs/operating/chaos.md").read_text()
+def test_every_target_belongs_to_an_existing_experiment() -> None:
     assert set(TARGETS) <= set(names())
-    for name, targets in TARGETS.items():
-        (line,) = [line for line in docs.splitlines() if line.startswith(f"| `{name}` |")]
-        assert all(f"{target.number}, {target.statistic}, {target.limit_s:g} s" in line for target in targets)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,136 @@
+"""The page about limits. Its numbers are the constants of the code."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from controlplane.api.admission import policies, reviews, webhook_calls
+from controlplane.api.cel import program, syntax
+from controlplane.api.extensions import admission_match, custom_schema
+from controlplane.api.flow import control
+from controlplane.api.stored import conversion
+from controlplane.base import http, limits, paced_port
+from controlplane.cli import manifests
+from controlplane.console import server as console
+from controlplane.etcd import kv
+from controlplane.kube.encoding import documents, structural
+from controlplane.rest import aggregator, flow, relay
+from controlplane.rest import exec as rest_exec
+from controlplane.rest import forward as rest_forward
+from controlplane.store import txn
+from controlplane.transport.h2 import server as h2_server
+from controlplane.transport.h2 import shares
+from controlplane.transport.server import ServerOptions
+from node.dns import dns_server
+from node.images import archive, store, unpack
+from node.ingress import server as ingress
+from node.serving import exec as node_exec
+from node.serving import forward as node_forward
+from tests.manual.markdown import table
+
+#: The code limits computations by steps. Users think in time.
+_STEPS_A_SECOND = 2_000_000
+
+
+def _size(count: int) -> str:
+    unit, factor = next(one for one in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)) if count >= one[1])
+    return f"{round(count / factor, 1):g} {unit}"
+
+
+def _time(steps: int) -> str:
+    return f"about {steps / _STEPS_A_SECOND:g} s of processor time"
+
+
+_SECTIONS: dict[str, dict[str, str | int]] = {
+    "Store": {
+        "one write, by default (`--max-request-bytes`)": _size(limits.REQUEST_BYTES_MAX),
+        "the state with its history, by default (`--quota-backend-bytes`)": _size(limits.QUOTA_BYTES_DEFAULT),
+        "writes that wait on a replica": limits.PROPOSALS_PENDING_MAX,
+        "operations on one level of a transaction": limits.TXN_OPS_MAX,
+        "operations on all levels and in both branches of a transaction": txn._TXN_OPS_ALL_MAX,
+        "keys in the ranges and compares of a writing transaction": kv._TXN_KEYS_READ_MAX,
+        "watches of a replica": limits.WATCHERS_MAX,
+        "writes whose request ids are remembered": limits.DEDUP_ENTRIES_MAX,
+        "remembered replies to those writes": _size(limits.DEDUP_BYTES_MAX),
+    },
+    "Kubernetes API": {
+        "an object": _size(limits.OBJECT_BYTES_MAX),
+        "the annotations of an object": _size(limits.ANNOTATIONS_BYTES_MAX),
+        "a manifest file of `qd apply`": _size(manifests._FILE_BYTES_MAX),
+        "one document in a manifest": _size(documents.DOCUMENT_BYTES_MAX),
+        "a URL": _size(http._URL_BYTES_MAX),
+        "a write with all its webhook calls": f"{limits.REQUEST_S_MAX:g} s",
+        "schema validation of a small object": _time(structural.STEPS_MAX),
+        "schema validation of a large object, between other requests": _time(structural._COOPERATIVE_STEPS_MAX),
+        "checks of the schema of a CustomResourceDefinition": _time(custom_schema._STEPS_MAX),
+        "watches and followed logs of a replica": flow._STREAMS_MAX,
+        f"further ones, for callers with fewer than {flow._FEW_STREAMS}": flow._RESERVED_STREAMS,
+        "`exec` and `attach` through a replica": rest_exec._CLIENTS_MAX,
+        "`port-forward` clients of a replica": rest_forward._CLIENTS_MAX,
+        "connections of a `port-forward` client": rest_forward._CONNECTIONS_MAX,
+    },
+    "Webhooks and aggregated servers": {
+        "the response of a webhook": _size(webhook_calls.ANSWER_BYTES_MAX),
+        "connections of a replica to all webhooks": webhook_calls._CONNECTIONS_MAX,
+        "connections of a replica to one webhook": webhook_calls._CONNECTIONS_TO_ONE_MAX,
+        "concurrent admission calls of a replica": reviews.CALLS_MAX,
+        "the objects of those calls": _size(reviews.CALLS_BYTES_MAX),
+        "the objects in one call of a conversion webhook": _size(conversion.BATCH_BYTES),
+        "waiting conversions of a definition": _size(conversion.WAITING_BYTES_MAX),
+        "requests that a replica forwards": relay._REQUESTS_MAX,
+        "requests that a replica forwards to one server": relay._REQUESTS_TO_ONE_MAX,
+        "APIServices with a Service": aggregator._SERVERS_MAX,
+        "the wait for an aggregated server's answer": f"{aggregator._ANSWER_S:g} s",
+    },
+    "CEL": {
+        "the rules for an object, or a policy for a request": _time(program.STEPS_MAX),
+        "characters of an expression": program.STEPS_MAX // program._CHAR_STEPS,
+        "characters of all expressions in an object": admission_match.EXPRESSIONS_STEPS_MAX // program._CHAR_STEPS,
+        "nested brackets": syntax._DEPTH_MAX,
+        "consecutive operators, except `&&` and `||`": syntax._CHAIN_MAX,
+        "parameter objects of a binding": policies._PARAMS_MAX,
+    },
+    "Load on a replica": {
+        "the wait in a queue": f"{control.WAIT_S_MAX:g} s, or a quarter of the request's timeout",
+        "memory of one flow's running requests": _size(control._FLOW_BYTES_MAX),
+        "memory of all running requests": _size(control._BYTES_MAX),
+        "bodies of one flow's running writes, before its next large write waits": _size(control._FLOW_BODY_BYTES_MAX),
+        "bodies of one flow's waiting requests": _size(control._FLOW_WAITING_BYTES_MAX),
+        "bodies of all waiting requests": _size(control._WAITING_BYTES_MAX),
+        "time for a client to read a list": f"{limits.UNREAD_S_MAX:g} s",
+        "connections of the client port": (
+            f"{ServerOptions().connections_max:,}, or {h2_server._FILES_SHARE:.0%} of the limit of open files"
+        ),
+        "connections of the HTTP port": f"{http._CONNECTIONS_MAX:,}, or {http._FILES_SHARE:.0%} of that limit",
+        "TLS handshakes in progress on a port": paced_port._HANDSHAKES_MAX,
+        "buffers of stalled connections": _size(paced_port._STALLED_BYTES_MAX),
+        "buffers of all connections, apart from one large answer": _size(paced_port._BYTES_MAX),
+        "open gRPC calls": shares._CALLS_MAX,
+        f"further calls, for callers with fewer than {shares._FEW_CALLS}": shares._RESERVED_CALLS,
+        "large gRPC messages that are arriving": f"{_size(shares._ARRIVING_BYTES_MAX)}, and a reserve of the same size",
+    },
+    "Nodes": {
+        "`exec` and `attach`": node_exec._OPEN_MAX,
+        "`port-forward` connections": node_forward._CONNECTIONS_MAX,
+        "waiting DNS queries": dns_server._QUERIES_MAX,
+        "waiting DNS queries of one address": dns_server._CLIENT_QUERIES_MAX,
+        "DNS queries that are forwarded at a time": dns_server._FORWARDS_MAX,
+        "connections to Ingresses": ingress.CONNECTIONS_MAX,
+        "connections of one client to Ingresses": ingress.CONNECTIONS_OF_CLIENT_MAX,
+        "the size of an image": _size(archive._BYTES_MAX),
+        "layers of an image": archive._LAYERS_MAX,
+        "files of an image": unpack._ENTRIES_MAX,
+        "volumes of an image": unpack._VOLUMES_MAX,
+        "images in an archive": archive._IMAGES_MAX,
+        "archives in the folder of images": store._ARCHIVES_MAX,
+    },
+    "Console": {"open pages": console._PAGES_MAX},
+}
+
+
+def page() -> Iterator[str]:
+    yield "# All limits"
+    yield "[Limits](../operating/limits.md) explains the few limits that matter when you plan a cluster."
+    for title, rows in _SECTIONS.items():
+        yield f"## {title}"
+        yield table(("what", "limit"), ((what, f"{n:,}" if isinstance(n, int) else n) for what, n in rows.items()))

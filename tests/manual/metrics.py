@@ -1,0 +1,118 @@
+"""The page about metrics, from the declarations in the source code.
+
+The sources are parsed and not run, because many collectors exist only in a running replica. A declaration is a call or
+a tuple that starts with a metric's name and also has its help text.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from tests.manual.markdown import code, prose, table
+from tests.tidy.sources import ROOT, modules
+
+#: The sections of the page, with the prefixes of their metrics.
+SECTIONS = {
+    "Quarterdeck": ("quarterdeck_",),
+    "Store and Raft, as in etcd": ("etcd_", "grpc_server_"),
+    "API, as in kube-apiserver": ("apiserver_", "kubernetes_"),
+    "Controllers and scheduler": ("scheduler_", "workqueue_", "node_collector_", "leader_election_", "rest_client_"),
+    "Objects, as in kube-state-metrics": ("kube_",),
+    "Agents, as in kubelet and kube-proxy": ("kubelet_", "kubeproxy_", "prober_"),
+}
+_TYPE = re.compile(r"(?:Plain|Labeled)?(Counter|Gauge|Histogram|Unknown)(?:MetricFamily)?")
+_MENTIONS_METRICS = re.compile(r"prometheus_client|plain_metrics")
+
+
+@dataclass(frozen=True)
+class Declaration:
+    name: str
+    type: str
+    labels: tuple[str, ...]
+    help: str
+
+
+def declarations() -> list[Declaration]:
+    """Return the metrics of replicas and agents, sorted by name."""
+    found = {}
+    for module in modules("controlplane", "node"):
+        source = (ROOT / module).read_text()
+        if _MENTIONS_METRICS.search(source):
+            found |= {one.name: one for one in declared_in(source)}
+    return [found[name] for name in sorted(found)]
+
+
+def declared_in(source: str) -> Iterator[Declaration]:
+    tree = ast.parse(source)
+    constants = {}
+    for statement in tree.body:
+        if isinstance(statement, ast.AnnAssign) and statement.value is not None:
+            constants[ast.unparse(statement.target)] = statement.value
+        elif isinstance(statement, ast.Assign):
+            constants[ast.unparse(statement.targets[0])] = statement.value
+    in_loops = {  # for name, text, value in (...): yield GaugeMetricFamily(name, text, ...)
+        row: metric_type
+        for loop in ast.walk(tree)
+        if isinstance(loop, ast.For) and isinstance(loop.iter, ast.Tuple)
+        for metric_type in filter(None, map(_type_of, ast.walk(loop)))
+        for row in loop.iter.elts
+    }
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Call) and (metric_type := _type_of(node)) and len(node.args) > 1:
+            name, text, *others = (_strings(argument, constants) for argument in node.args)
+            others += [_strings(one.value, constants) for one in node.keywords if one.arg in ("labels", "labelnames")]
+            if name and text:
+                yield _declaration(name[0], metric_type, others[0] if others else [], text[0])
+        elif _is_row(node) and len(words := _strings(node, constants)) > 1:
+            is_metric = any(words[0].startswith(prefixes) for prefixes in SECTIONS.values())
+            if is_metric and words[-1].endswith("."):
+                yield _declaration(words[0], in_loops.get(node, "gauge"), words[1:-1], words[-1])
+
+
+def _declaration(name: str, metric_type: str, labels: list[str], text: str) -> Declaration:
+    suffix = "_total" if metric_type == "counter" and not name.endswith("_total") else ""
+    return Declaration(name + suffix, "untyped" if metric_type == "unknown" else metric_type, tuple(labels), text)
+
+
+def _is_row(node: ast.AST) -> bool:
+    return isinstance(node, ast.Tuple) and not any(isinstance(item, ast.Tuple) for item in node.elts)
+
+
+def _type_of(node: ast.AST) -> str:
+    found = _TYPE.fullmatch(ast.unparse(node.func)) if isinstance(node, ast.Call) else None
+    return found[1].lower() if found else ""
+
+
+def _strings(node: ast.AST, constants: Mapping[str, ast.expr]) -> list[str]:
+    """Return the strings of an expression that consists of literals and the module's constants. Other parts are left
+    out."""
+    match node:
+        case ast.Constant(value=str(text)):
+            return [text]
+        case ast.Name(id=name) if name in constants:
+            return _strings(constants[name], constants)
+        case ast.Starred(value=value) | ast.FormattedValue(value=value):
+            return _strings(value, constants)
+        case ast.List(elts=items) | ast.Tuple(elts=items):
+            return [text for item in items for text in _strings(item, constants)]
+        case ast.JoinedStr(values=values):
+            parts = [_strings(value, constants) for value in values]
+            return ["".join(part[0] for part in parts)] if all(parts) else []
+    return []
+
+
+def page() -> Iterator[str]:
+    yield "# Metrics"
+    yield (
+        "Replicas and agents serve `/metrics` on their [HTTP ports](ports.md). A replica includes the metrics of its "
+        "manager. Every process also has Prometheus' `process_*` metrics, and `*_healthcheck` for its health checks. "
+        "[Monitoring](../operating/monitoring.md) explains scraping and alerts."
+    )
+    metrics = declarations()
+    for title, prefixes in SECTIONS.items():
+        yield f"## {title}"
+        rows = ((code(m.name), m.type, code(*m.labels), prose(m.help)) for m in metrics if m.name.startswith(prefixes))
+        yield table(("metric", "type", "labels", "meaning"), rows)

@@ -1,0 +1,46 @@
+"""The generated pages of the manual are up to date, and their generators miss nothing."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.manual import metrics
+from tests.manual.markdown import generated_page, prose, table
+from tests.manual.reference import FOLDER, GENERATORS
+from tests.tidy.sources import ROOT, modules
+
+
+@pytest.mark.parametrize("name", GENERATORS)
+def test_generated_page_is_up_to_date(name: str) -> None:
+    assert (FOLDER / name).read_text(encoding="utf-8") == generated_page(GENERATORS[name]()), "run make docs"
+
+
+def test_every_metric_with_a_literal_name_is_on_the_page() -> None:
+    declaration = re.compile(r'(?:Counter|Gauge|Histogram|MetricFamily)\(\s*"([a-z]+_[a-z_]+)"')
+    sources = ((ROOT / module).read_text() for module in modules("controlplane", "node"))
+    names = {name for source in sources for name in declaration.findall(source)}
+    assert len(names) > 100
+    page = (FOLDER / "metrics.md").read_text()
+    assert [name for name in names if f"| `{name}` |" not in page and f"| `{name}_total` |" not in page] == []
+
+
+def test_metrics_are_found_behind_constants_and_in_loops() -> None:
+    source = """
+PREFIX = "apiserver_"
+LABELS = ("verb",)
+LabeledCounter(f"{PREFIX}requests", "Requests.", (*LABELS, "code"))
+for name, text, value in (("etcd_applied", "Entries.", store.applied), ("etcd_known", "Peers.", 2)):
+    CounterMetricFamily(name, text, value=value)
+"""
+    assert set(metrics.declared_in(source)) == {
+        metrics.Declaration("apiserver_requests_total", "counter", ("verb", "code"), "Requests."),
+        metrics.Declaration("etcd_applied_total", "counter", (), "Entries."),
+        metrics.Declaration("etcd_known_total", "counter", (), "Peers."),
+    }
+
+
+def test_help_texts_cannot_break_the_markdown() -> None:
+    row = prose("``a|b`` or <c>,\n  *")
+    assert table(["head"], [[row]]).splitlines()[-1] == r"| `a\|b` or \<c>, \* |"
