@@ -99,7 +99,7 @@ _READ_MESSAGES = frozenset({"probe", "probe_ack", "read_index", "read_index_repl
 _SNAPSHOT = frozenset({"snapshot_chunk", "snapshot_ack"})
 
 #: Messages that only a leader sends. They do not claim that this replica's disk holds anything.
-_OF_LEADER = frozenset({"append_entries", "leader_alive", "probe"})
+_OF_LEADER = frozenset({"append_entries", "leader_alive", "probe", "timeout_now"})
 
 Done = Callable[[Outcome], None]
 
@@ -335,6 +335,12 @@ class Core:
     def send(self, peer_id: int, message: raft_pb2.RaftMessage) -> None:
         """Send a message with the next step, after everything recorded until now is durable."""
         self._outbox.append((peer_id, message))
+
+    def synced_slowly(self, seconds: float) -> None:
+        """Record that the sync of the last step has taken long, so that this time counts against no peer."""
+        self.engine.synced_slowly(seconds)
+        if self._transfer is not None:
+            self._transfer.excuse(seconds)
 
     def restored(self) -> None:
         """Record that the state machine has loaded its snapshot. The entries after the snapshot can now be applied."""

@@ -9,6 +9,7 @@ These rules extend the library's own elections. The numbers are sections of Onga
 * When the leader's process is known to be dead, the followers do not wait for the election timeout.
 * Without a leader, the answer to a pre-vote decides who stands. A replica that agrees waits, so that the votes are not
   split. A replica that refuses because its own log is longer holds a pre-vote at once.
+* A replica whose disk was slow a moment ago stands late, so that another one wins.
 * A voter's vote is counted once in each term.
 """
 
@@ -236,6 +237,8 @@ _RETRIES_HASTENED: Final = 6
 _IDLE_S: Final = 30.0
 #: The longest time by which :meth:`Elections.busy` extends a timeout.
 _EXCUSED_MAX_S: Final = 10.0
+#: How long a replica stands late after a slow sync.
+_RELUCTANT_S: Final = 10.0
 #: An election deadline that has passed on any clock.
 _AT_ONCE_S: Final = -1.0
 
@@ -277,6 +280,9 @@ class Elections:
         #: pre-vote shows it.
         self.eager = False
         self._held_back = False
+        self._reluctant_until = float("-inf")
+        #: Because of its slow disk, this replica has let one election timeout pass since it last heard a leader.
+        self._has_yielded = False
         #: This replica has delayed its next pre-vote for a peer's.
         self._gave_way = False
         #: The leader asked for the election of the present tick.
@@ -347,6 +353,10 @@ class Elections:
             return
         if not engine.reachable and voters:
             return
+        if not self._has_yielded and self._clock.monotonic() < self._reluctant_until:
+            self._has_yielded = True
+            self.postpone()
+            return
         engine.forget_leader()
         self._gave_way = False
         seq = self._pre_votes.ask(engine.term)
@@ -388,6 +398,10 @@ class Elections:
             engine.extend_deadline(2 * seconds, until)
         else:
             engine.election_deadline += min(2 * seconds, _EXCUSED_MAX_S)
+
+    def note_slow_disk(self) -> None:
+        """Stand later than the other replicas for a while, because every write would wait for this disk."""
+        self._reluctant_until = self._clock.monotonic() + _RELUCTANT_S
 
     def pull_in(self, min_ms: int, max_ms: int, *, keep_earlier: bool = True) -> None:
         """Set the election deadline to a random time between ``min_ms`` and ``max_ms`` from now. With ``keep_earlier``,
@@ -456,7 +470,7 @@ class Elections:
 
     def leader_heard(self, peer_id: int, term: int) -> None:
         self._hastened_retries = 0
-        self.eager = self._gave_way = False
+        self.eager = self._gave_way = self._has_yielded = False
         self._pre_votes.leader_heard()
         self.watch.on_heard(term, peer_id)
 

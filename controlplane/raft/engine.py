@@ -292,6 +292,19 @@ class Engine(LibraryRaft):
             # term.
             self._elections.busy(busy_s)
 
+    def synced_slowly(self, seconds: float) -> None:
+        """Record that a sync has kept this replica from its messages for a long time. The peers are not to blame."""
+        self._elections.note_slow_disk()
+        if self.is_leader:
+            self.extend_deadline(seconds, self._clock.monotonic())
+
+    def signs_of_life(self) -> list[tuple[int, raft_pb2.RaftMessage]]:
+        """Return a heartbeat for each voter that says nothing about the log. Only for the leader."""
+        return [
+            (peer_id, raft_pb2.RaftMessage(term=self.term, leader_alive={"seq": self._peers.next_seq(peer_id)}))
+            for peer_id in sorted(self.voters)
+        ]
+
     def take_messages(self) -> list[tuple[int, raft_pb2.RaftMessage]]:
         """Return the messages to send, in order. Send them only once everything journalled so far is durable."""
         taken, self._out = self._out, []
@@ -430,7 +443,7 @@ class LeaderTransfer:
         self.wanted = target
         self.target = target
         self.done = done
-        self.deadline = deadline
+        self.deadline = self._last_deadline = deadline
         self._resend_s = config.heartbeat_ms / 1000
         self._patience_s = config.election_min_ms / 1000
         self._reach = 2 * config.inflight_entries_max
@@ -439,6 +452,10 @@ class LeaderTransfer:
         self._passed_over: set[int] = set()
         #: Whether the leader has stopped appending writes, so that the target can catch up.
         self.closing = False
+
+    def excuse(self, seconds: float) -> None:
+        """Give the target more time, because the leader's own disk has used up ``seconds``."""
+        self.deadline = min(self.deadline + seconds, self._last_deadline)
 
     def pump(self, engine: Engine, now: float) -> bool:
         """Advance the transfer. The leader calls this in every step. Returns True if the transfer has failed and the

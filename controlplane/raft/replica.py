@@ -759,6 +759,11 @@ class ReadyLoop:
         #: Monotonic time for which the timer is set.
         self._timer_due = 0.0
         self._step_ended: list[asyncio.Future[None]] = []
+        #: A sync is slow if it takes longer. The leader then sends one heartbeat, so that followers keep waiting. It
+        #: sends no second one, because a leader whose disk hangs must be replaced.
+        self._slow_sync_s = config.election_min_ms / 2000
+        #: When that heartbeat is due. None if no sync of a leader is under way.
+        self._sign_of_life_at: float | None = None
 
     def kick(self) -> None:
         """Request a step soon, because there is work to do."""
@@ -845,12 +850,19 @@ class ReadyLoop:
             # block: in code compiled by mypyc, an exception is lost if its handler contains an await.
             await asyncio.gather(syncing, return_exceptions=True)
             raise failure
-        waits = not syncing.done()
+        waits, began_s = not syncing.done(), self._clock.monotonic()
+        if waits and ready.answers_before_sync and self._core.engine.is_leader:
+            self._sign_of_life_at = due = began_s + self._slow_sync_s
+            self._wake_by(due)
         try:
             await syncing
         except StorageError:
             self.answer(ready.withheld("the log could not be written"))
             raise
+        finally:
+            self._sign_of_life_at = None
+        if waits and (took_s := self._clock.monotonic() - began_s) > self._slow_sync_s:
+            self._core.synced_slowly(took_s)
         return waits
 
     def _apply(self, ready: Ready) -> None:
@@ -919,6 +931,12 @@ class ReadyLoop:
 
     def _on_timer(self) -> None:
         self._timer = None
+        if (alive_at := self._sign_of_life_at) is not None:
+            if alive_at > self._clock.monotonic():
+                self._wake_by(alive_at)
+            else:
+                self._sign_of_life_at = None
+                self._send_all(self._core.engine.signs_of_life())
         if self._sleeper is None or self._sleeper.done():
             return  # a step is under way, and sets the next timer
         core = self._core
