@@ -66,9 +66,9 @@ ACCEPT_PAUSE_S: Final = 0.2
 _KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3))
 
 
-def bind(host: str, port: int) -> list[socket.socket]:
+def bind(host: str, port: int, *, listens: bool = True) -> list[socket.socket]:
     """Return sockets that listen on every address of ``host``. An empty host means all addresses of this machine. Port
-    0 selects a free port.
+    0 selects a free port. Without ``listens``, the port refuses connections until :func:`start_listening`.
 
     Raises:
         OSError: an address does not belong to this machine, or is in use.
@@ -84,13 +84,29 @@ def bind(host: str, port: int) -> list[socket.socket]:
             if family == socket.AF_INET6:
                 listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             listening.bind((address[0], port, *address[2:]))
-            listening.listen(_BACKLOG)
+            if listens:
+                listening.listen(_BACKLOG)
             port = listening.getsockname()[1]
     except OSError:
         for listening in bound:
             listening.close()
         raise
     return bound
+
+
+def start_listening(sockets: Sequence[socket.socket]) -> None:
+    """Let the kernel accept connections.
+
+    Raises:
+        ConfigError: another process has begun to listen on the port since it was bound.
+    """
+    for bound in sockets:
+        try:
+            bound.listen(_BACKLOG)
+        except OSError as error:
+            host, port = bound.getsockname()[:2]
+            text = f"cannot listen on {host}:{port}: {error.strerror}; stop what uses the port, or choose another"
+            raise ConfigError(text) from error
 
 
 def configure(connection: socket.socket) -> None:

@@ -4,7 +4,8 @@ A replica is one process with one event loop. It starts in the order of this mod
 
 1. :func:`run` installs signal handlers and finds out which member of the cluster this replica is (``member``). Then it
    runs an :class:`App`. If a disk error made the App stop, it runs a new App (``supervision``).
-2. :meth:`App.start` binds the ports, recovers the store (``backend``) and serves the client port.
+2. :meth:`App.start` binds the ports, recovers the store (``backend``) and serves the client port. A replica that
+   returns to its cluster serves that port only in the next step.
 3. :meth:`App._start_later` runs when the replica takes part in the cluster. It starts the HTTP port, the informers, the
    controllers that only the leader can run (``leader_tasks``), and the manager process (``manager_process``). Every
    replica has a manager. The leader appoints one of them (``appointment``), which runs all other controllers and the
@@ -17,7 +18,6 @@ closes the client port and the files.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import shutil
@@ -116,6 +116,8 @@ _BOOTSTRAP_RETRY_S = 0.5
 _SERVER_GRACE_S = 0.3
 #: The HTTP port, the controllers and the manager start when the replica takes part in the cluster, or after this time.
 _TAKING_PART_MS = 1_000
+#: While a replica catches up with a leader, it waits for that time up to this often.
+_CATCH_UP_TRIES: Final = 5
 #: How long a replica of an earlier release that uses an etcd cluster may take to restart and register again.
 _SETTLING_S: Final = 30.0
 #: How long agents may take to move from a stopping replica to another one, which then reports them to the leader.
@@ -342,8 +344,10 @@ class App:
         await self.backend.start()
         for collector in (*self.backend.collectors, etcd_metrics.ClientBytes(self._server), self.diagnosis):
             self._collect(collector)
-        await self._server.start()
         await self._health.set_serving(True)
+        is_returning = self._is_returning()
+        if not is_returning:
+            await self._server.start()
         if self.tls is not None:
             self._spawn(self.tls.run(), "certificates")
         if self._alone:
@@ -363,13 +367,30 @@ class App:
             self.diagnosis.sources.append(backups.findings)
             self._spawn(backups.run(), "backup-status")
         self._spawn(self._follow_leadership(), "leadership")
-        self._spawn(self._start_later(), "start-later")
+        self._spawn(self._start_later(opens_port=is_returning), "start-later")
 
-    async def _start_later(self) -> None:
-        """Start the HTTP port, controllers and scheduler once this replica takes part in the cluster, or after a time
-        limit."""
-        with contextlib.suppress(StatusError):
-            await self.group.read_barrier(timeout_ms=_TAKING_PART_MS)
+    def _is_returning(self) -> bool:
+        """Return whether this process has restarted, and other replicas can serve its clients. Then the client port
+        stays closed until requests are answered at once: a client that is refused tries another replica, but a client
+        that is accepted waits."""
+        if not self._alone or not isinstance(self.backend, EmbeddedBackend):
+            return False
+        status = self.backend.raft.status()
+        return status.applied_index > 1 and len(status.members) > 1
+
+    async def _take_part(self) -> None:
+        """Return when this replica has caught up, or after a time limit, which is longer if a leader is known."""
+        for _ in range(_CATCH_UP_TRIES):
+            try:
+                await self.group.read_barrier(timeout_ms=_TAKING_PART_MS)
+            except StatusError:
+                if self.group.status().leader:
+                    continue
+            return
+
+    async def _start_later(self, *, opens_port: bool) -> None:
+        """Start the HTTP port, controllers and scheduler once this replica takes part in the cluster."""
+        await self._take_part()
         # Import these modules only now, because writes do not need them, and importing them takes as long as the rest
         # of the start. So a returning replica votes and acknowledges writes earlier. Import them in a thread, so that
         # the event loop continues.
@@ -391,6 +412,8 @@ class App:
             aggregator=forwarding.aggregator,
         )
         routes = (*kubernetes.recorded(self.backend.routes()), *kubernetes.routes())
+        if opens_port:
+            await self._server.start()
         await self._serve_http(
             later.ObservabilityServer,
             routes,

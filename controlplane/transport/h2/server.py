@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 import grpc
 
 from controlplane.base.clock import Clock
-from controlplane.base.listener import Refusals, bind
+from controlplane.base.listener import Refusals, bind, start_listening
 from controlplane.base.options import split_address
 from controlplane.base.paced_port import PacedPort
 from controlplane.transport.h2.connection import Connection, H2Options
@@ -150,6 +150,9 @@ class H2Server(grpc.aio.Server):
         return self._bind(address, server_credentials)
 
     async def start(self) -> None:
+        """Serve the bound ports. Until now they have refused connections, so that clients try another server."""
+        for sockets, _ in self._bound:
+            start_listening(sockets)
         self._loop = asyncio.get_running_loop()
         self._port = PacedPort(
             "client", self.new_connection, connections_max=self.options.connections_max, files_share=_FILES_SHARE
@@ -253,7 +256,7 @@ class H2Server(grpc.aio.Server):
 
     def _bind(self, address: str, context: ssl.SSLContext | None) -> int:
         try:
-            sockets = bind(*split_address(address))
+            sockets = bind(*split_address(address), listens=False)
         except OSError as error:
             raise RuntimeError(f"cannot bind {address!r}: {error}") from error
         self._bound.append((sockets, context))
