@@ -11,11 +11,15 @@ from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
-__all__ = ["ByteLimitedCache"]
+__all__ = ["ByteLimitedCache", "VersionCache"]
 
 _T = TypeVar("_T")
 #: Memory that each entry needs in addition to its stated size: the tuples of key and value, and the slot in the table.
 _ENTRY_BYTES: Final = 400
+_LARGE_BYTES: Final = 32 * 1024
+#: Large entries that were made only once may fill this part of a :class:`VersionCache`.
+_TRIAL_PARTS: Final = 16
+_TRIED_MAX: Final = 8_192
 
 
 class ByteLimitedCache(Generic[_T]):
@@ -43,3 +47,30 @@ class ByteLimitedCache(Generic[_T]):
         while self._bytes > self._bytes_max:
             self._bytes -= self._made.popitem(last=False)[1][1]
         return made
+
+
+class VersionCache(Generic[_T]):
+    """A :class:`ByteLimitedCache` for versions of objects. A large entry stays only briefly, unless it is needed again
+    later. Otherwise a client that rewrites large objects would fill the cache with versions that nobody reads."""
+
+    __slots__ = ("_kept", "_on_trial", "_tried")
+
+    def __init__(self, bytes_max: int) -> None:
+        self._kept = ByteLimitedCache[_T](bytes_max)
+        self._on_trial = ByteLimitedCache[_T](bytes_max // _TRIAL_PARTS)
+        #: The hashes of the keys of recent large entries.
+        self._tried: OrderedDict[int, None] = OrderedDict()
+
+    def get(self, key: Hashable) -> _T | None:
+        """The cached result for a key, or None."""
+        found = self._kept.get(key)
+        return self._on_trial.get(key) if found is None else found
+
+    def keep(self, key: Hashable, made: _T, size: int) -> _T:
+        """Store ``made`` under a key, and return it. ``size`` is the size of both in bytes."""
+        if size < _LARGE_BYTES or hash(key) in self._tried:
+            return self._kept.keep(key, made, size)
+        self._tried[hash(key)] = None
+        if len(self._tried) > _TRIED_MAX:
+            self._tried.popitem(last=False)
+        return self._on_trial.keep(key, made, size)

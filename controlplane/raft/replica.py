@@ -319,7 +319,10 @@ class Replica:
             if storage.snapshot is not None and storage.snapshot_ref is not None:
                 restoring = self._state_machine.begin_restore()
                 chunks, taken = storage.snapshots.chunks(storage.snapshot_ref), 0
-                while not self._stopping and (batch := await self._io(partial(_next_chunks, chunks))):
+                in_thread = asyncio.get_running_loop().run_in_executor
+                reading = in_thread(self._snapshot_thread, _next_chunks, chunks)
+                while (batch := await reading) and not self._stopping:
+                    reading = in_thread(self._snapshot_thread, _next_chunks, chunks)  # on another core, meanwhile
                     for chunk in batch:
                         restoring.feed(chunk)
                     taken += len(batch)

@@ -14,7 +14,7 @@ from controlplane.api.columns import AgeCell, Column, age
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
 from controlplane.api.stored_columns import AGE, shown_name
-from controlplane.base.byte_limited_cache import ByteLimitedCache
+from controlplane.base.byte_limited_cache import ByteLimitedCache, VersionCache
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively, let_others_run
 from controlplane.base.encoding import varint
@@ -167,7 +167,7 @@ class ObjectTexts:
         self._clock = clock
         #: The keys are the serializer, the id of the kind, the serialized message and the revision. The value includes
         #: the kind, so that its id is not reused while the entry exists.
-        self._kept = ByteLimitedCache[tuple[Kind, _Text]](bytes_max)
+        self._kept = VersionCache[tuple[Kind, _Text]](bytes_max)
         #: The drafts of recent writes, by the id of the kind and the serialized message.
         self._drafts = ByteLimitedCache[tuple[Kind, bytes]](4 << 20)
         #: The same keys for writes that have neither a draft nor an answer yet.

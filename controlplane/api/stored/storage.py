@@ -17,7 +17,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from controlplane.api.registry import Kind
-from controlplane.base.byte_limited_cache import ByteLimitedCache
+from controlplane.base.byte_limited_cache import VersionCache
 from controlplane.base.encoding import LENGTH_BITS, read_varint, varint
 from controlplane.base.errors import Code
 from controlplane.base.text import printable
@@ -61,7 +61,7 @@ _VERSION_FIRST: Final = re.compile(rb'\{"apiVersion":"([\w./-]+)"')
 _LEN: Final = 2  # the wire type of strings, bytes and messages
 #: Cache of the message bytes in values that were found to be valid objects, by kind, key and value. Each entry also
 #: holds its kind, so that Python cannot reuse the kind's id for another object.
-_READ: Final = ByteLimitedCache[tuple[Kind, bytes]](64 << 20)
+_READ: Final = VersionCache[tuple[Kind, bytes]](64 << 20)
 
 
 def storage_key(kind: Kind, namespace: str, name: str) -> bytes:
