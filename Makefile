@@ -32,7 +32,7 @@ SOURCES := controlplane node chaos quarterdeck tests tools deploy
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-long release-check test-native go-operator test-go check fix lint types layers gen gen-check sim clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-long release-check test-native go-operator test-go check fix lint types layers gen gen-check docs sim clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -114,8 +114,8 @@ test-long: setup-dev ## Tests that CI has no time for: applications, drills, Kub
 	@$(BIN)/python -m pytest -m long
 	@$(MAKE) --no-print-directory clients lowest pythons sim
 
-release-check: setup-dev kube-apiserver ## Everything that CI has no time for, before a release; hours (root)
-	@$(MAKE) --no-print-directory --keep-going conformance api-diff test-long dr-drill
+release-check: setup-dev kube-apiserver ## Everything that CI has no time for, before a release; hours (root). STEPS= chooses some
+	@$(BIN)/python tools/release_check.py $(STEPS)
 
 test-native: export PYTHONPATH := $(abspath $(COMPILED)):$(CURDIR)
 # Or the sources in this folder would come first.
@@ -140,8 +140,8 @@ sim: setup-dev ## Simulate SEEDS seeds, or replay one: make sim SEED=7
 clients: setup-dev ## The Python clients of etcd (aetcd, etcd3, etcd3gw) run their own tests against us
 	@$(BIN)/python -m tests.clients
 
-api-diff: setup-dev ## Compare our answers with those of a real kube-apiserver, about 15 minutes; writes docs/reference/kubernetes-api.md
-	@$(BIN)/python -m tests.api_diff --cases 16000 --seed $(or $(SEED),1) --report docs/reference/kubernetes-api.md
+api-diff: setup-dev ## Compare our answers with those of a real kube-apiserver, about 15 minutes; writes docs/reference/api-agreement.md
+	@$(BIN)/python -m tests.api_diff --cases 16000 --seed $(or $(SEED),1) --report docs/reference/api-agreement.md
 
 # It is not put on PATH, where tests would find Kubernetes' other programs too.
 kube-apiserver: setup ## Install the kube-apiserver for api-diff in .venv, from conda-forge (needs micromamba)
@@ -200,6 +200,9 @@ endef
 gen: setup-dev ## Generate controlplane/pb from proto/
 	@tmp=$$(mktemp -d) && trap 'rm -rf "$$tmp"' EXIT && $(MAKE) --no-print-directory gen-into OUT="$$tmp" && \
 	  cp -r "$$tmp/controlplane/pb/." controlplane/pb/
+
+docs: setup-dev ## Generate the pages of docs/reference from the code
+	@$(BIN)/python -m tests.manual.reference
 
 gen-check: setup-dev
 	@tmp=$$(mktemp -d) && trap 'rm -rf "$$tmp"' EXIT && mkdir -p "$$tmp" && $(MAKE) --no-print-directory gen-into OUT="$$tmp" && \
