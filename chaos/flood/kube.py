@@ -19,7 +19,8 @@ _REQUEST_S: Final = 60.0
 _RETRY_S: Final = 0.01
 _PAGE: Final = 500
 _CREATORS: Final = 8
-_ALREADY_EXISTS: Final = 409
+#: The answers to a repeated request which show that an earlier attempt has succeeded.
+_ALREADY_DONE: Final = {"POST": 409, "DELETE": 404}
 _TOO_MANY_REQUESTS: Final = 429
 
 
@@ -62,8 +63,8 @@ class KubeClient:
     async def request(
         self, method: str, path: str, body: Mapping[str, Any] | None = None, query: Mapping[str, str] | None = None
     ) -> bytes:
-        """Send a request until a server answers it, and return the answer. If a repeated create finds its object, an
-        earlier attempt has succeeded.
+        """Send a request until a server answers it, and return the answer. If a repeated create finds its object, or a
+        repeated delete does not, an earlier attempt has succeeded.
 
         Raises:
             RequestFailedError: the request was refused, or was not answered in time.
@@ -82,7 +83,7 @@ class KubeClient:
                     except aiohttp.ClientError as error:
                         trouble = f"{type(error).__name__}: {error}"
                     else:
-                        if answer.ok or (trouble and answer.status == _ALREADY_EXISTS):
+                        if answer.ok or (trouble and answer.status == _ALREADY_DONE.get(method)):
                             return text
                         trouble = f"status {answer.status}: {text[:300].decode(errors='replace')}"
                         if answer.status < 500 and answer.status != _TOO_MANY_REQUESTS:
@@ -116,11 +117,10 @@ class KubeClient:
 
 
 @asynccontextmanager
-async def kube_client(urls: Iterable[str], tls: ssl.SSLContext | None, fields: str = "") -> AsyncIterator[KubeClient]:
-    """Connect to these servers. ``fields`` has the header lines of every request."""
+async def kube_client(urls: Iterable[str], tls: ssl.SSLContext | None) -> AsyncIterator[KubeClient]:
+    """Connect to these servers."""
     async with aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(ssl=tls or False),
-        headers={name: value for name, _, value in (line.partition(": ") for line in fields.splitlines())},
         skip_auto_headers=["Accept-Encoding"],
         timeout=aiohttp.ClientTimeout(),
     ) as session:

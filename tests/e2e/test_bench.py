@@ -22,6 +22,7 @@ pytestmark = [
 
 PORT_BASE = 30700
 BENCH = [sys.executable, "-m", "tools.bench", "--port-base", str(PORT_BASE), "--rounds", "1", "--seconds", "1"]
+BENCH += ["--etcd", "etcd"]  # any release will do, so none is built
 
 
 def nothing_runs() -> None:
@@ -33,7 +34,7 @@ def nothing_runs() -> None:
 def test_a_case_is_measured_on_both_and_written_down(tmp_path: Path) -> None:
     out = tmp_path / "benchmarks.md"
     done = subprocess.run(
-        [*BENCH, "--only", "mixed", "--out", str(out)], cwd=REPOSITORY, capture_output=True, text=True, check=False
+        [*BENCH, "--only", "reads", "--out", str(out)], cwd=REPOSITORY, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
     assert "[1/2, about" in done.stderr
@@ -44,11 +45,11 @@ def test_a_case_is_measured_on_both_and_written_down(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_ctrl_c_writes_what_there_is_and_leaves_nothing_running(tmp_path: Path) -> None:
+def test_ctrl_c_keeps_the_finished_cases_and_leaves_nothing_running(tmp_path: Path) -> None:
     out, log = tmp_path / "benchmarks.md", tmp_path / "log"
     with log.open("wb") as output:
         child = subprocess.Popen(
-            [*BENCH, "--only", "mixed", "--only", "stalls", "--out", str(out)], cwd=REPOSITORY, stderr=output,
+            [*BENCH, "--only", "reads", "--only", "stalls", "--out", str(out)], cwd=REPOSITORY, stderr=output,
             preexec_fn=lambda: signal.signal(signal.SIGINT, signal.default_int_handler),
         )  # fmt: skip
     try:
@@ -59,9 +60,7 @@ def test_ctrl_c_writes_what_there_is_and_leaves_nothing_running(tmp_path: Path) 
         if child.poll() is None:
             child.kill()
             child.wait()
-    text = out.read_text()
-    assert "- the rest: the run was interrupted" in text
-    assert "clients: throughput" in text
+    assert "clients: throughput" in out.read_text()
     nothing_runs()
 
 

@@ -15,7 +15,7 @@ from tests.e2e.support import PATIENCE_S, REPOSITORY
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-SCALE = [sys.executable, "-m", "tools.bench.scale", "--port-base", "30600", "--nodes", "5", "--stall", "60"]
+SCALE = [sys.executable, "-m", "tools.bench.scale", "--port-base", "30600", "--nodes", "5", "--slack", "100"]
 
 
 def nothing_is_left(folder: Path) -> bool:
@@ -28,9 +28,9 @@ def test_a_cluster_grows_survives_its_leader_and_is_removed(tmp_path: Path, node
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     done = subprocess.run(SCALE + nodes, cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "killed the leader r" in done.stdout
+    assert done.stdout.count("killed the leader r") == 2
     assert "pods ready: 50 of 50" in done.stdout
-    assert done.stdout.endswith("verdict: PASS\n")
+    assert done.stdout.endswith("verdict: PASS (time limits multiplied by 100)\n")
     assert nothing_is_left(tmp_path)
 
 

@@ -1,93 +1,81 @@
-"""`make bench`: compare our store with a three-member etcd on this machine, and write docs/reference/benchmarks.md.
+"""`make bench`: compare Quarterdeck with etcd 3.7 and with Kubernetes' control plane on this machine.
 
-Without options, this takes about an hour and a half. ``--goals`` measures only the rows of the page, in at most 22
-minutes. ``--budget 40`` reduces all measurements, so that they take 40 minutes. Every case has a time limit, and the
-results are written to the file after it. Ctrl-C adds the results of the current case so far, and stops all clusters.
+Without options, this measures all sections of the benchmark page in about 35 minutes. Each case starts its own
+clusters, and has a time limit. With --out, a finished case replaces its own section of that page, and the other
+sections stay. The cases from `steady` on are for developers: they run only with --only, and are only printed.
+
+etcd and KWOK are built with Go at the first run. Ctrl-C keeps the finished cases, and stops all clusters.
+
+Exit code: 0 measured, 1 a case has failed, 2 the run could not start, 130 interrupted.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
+import os
+import shutil
 import signal
 import sys
 import tempfile
 import time
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Final
 
 import click
+import psutil
 import uvloop
 
 from controlplane.base.errors import ConfigError
-from controlplane.local.etcd import program
 from controlplane.local.programs import compiled
+from tools.bench import report
 from tools.bench.apiserver import find_program
-from tools.bench.budget import GOAL_NAMES, NAMES, BenchProgress, BenchSettings, affordable, expected, fit
-from tools.bench.cases import CASES, OWN_CLUSTERS
+from tools.bench.budget import NAMES, BenchProgress, BenchSettings, affordable, expected
+from tools.bench.cases import CASES, WITH_KUBERNETES, WITH_KWOK, WITHOUT_ETCD
 from tools.bench.context import BenchContext
+from tools.bench.figures import table
+from tools.bench.go_programs import current_etcd, current_kwok, version_of
 from tools.bench.kwok import find_kwok
-from tools.bench.peers import OURS, PEER, started
-from tools.bench.report import page, raw_file, results, write
+from tools.bench.page import SECTIONS
 
-_NAMES = click.Choice(NAMES)
-_ASKED = BenchSettings()
-_QUICK = BenchSettings(
-    rounds=1, trials=3, seconds=2.0, sizes=(1_000,), pods=200, pod_nodes=20, node_steps=(10, 20), growth=0.05
+#: Earlier names of cases.
+_ALIASES: Final = {"check-perf-tls": "check-perf"}
+_NAMES: Final = click.Choice([*NAMES, *_ALIASES])
+_FULL: Final = BenchSettings()
+_QUICK: Final = BenchSettings(
+    rounds=1, trials=1, seconds=2.0, sizes=(1_000,), pods=200, pod_nodes=20, node_steps=(10, 20), growth=0.05
 )
-_GOALS = BenchSettings(seconds=2.0, sizes=(20_000, 1_000_000), goals=True)
-_GOALS_MINUTES = 30
-#: Distance between the first ports of the two clusters that run at the same time. All ports start at the base.
-_PORTS_APART = 500
-#: Exit codes for an incomplete measurement, and for an interrupted run as in shells.
-_INCOMPLETE, _INTERRUPTED = 1, 130
+#: A machine counts as busy if other programs use this share of its processors before a case.
+_BUSY: Final = 0.25
+_FAILED, _NOT_STARTED, _INTERRUPTED = 1, 2, 130
 
 
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--only", multiple=True, type=_NAMES, help="Run only this case; repeatable.")
-@click.option("--without", multiple=True, type=_NAMES, help="Skip this case; repeatable.")
+@click.option("--without", multiple=True, type=_NAMES, metavar="CASE", help="Skip this case; repeatable.")
 @click.option(
-    "--rounds",
-    type=click.IntRange(1),
-    help=f"Number of rounds, in which the two systems take turns; {_ASKED.rounds} by default.",
+    "--rounds", type=click.IntRange(1), help=f"Runs of each system, which take turns. Default: {_FULL.rounds}."
 )
+@click.option("--trials", type=click.IntRange(1), help=f"Faults of each kind on each system. Default: {_FULL.trials}.")
+@click.option("--seconds", type=click.FloatRange(1.0), help=f"Duration of each load. Default: {_FULL.seconds:g}.")
+@click.option("--keys", multiple=True, type=click.IntRange(1),
+              help=f"Keys of the case sizes; repeatable. Default: {' and '.join(map(str, _FULL.sizes))}.")  # fmt: skip
 @click.option(
-    "--trials",
-    type=click.IntRange(1),
-    help=f"Number of faults of each kind for each system; {_ASKED.trials} by default.",
+    "--budget", type=click.FloatRange(1.0), metavar="MINUTES", help="Skip the cases that do not fit this time."
 )
-@click.option(
-    "--seconds", type=click.FloatRange(1.0), help=f"Duration of each load in seconds; {_ASKED.seconds:g} by default."
-)
-@click.option("--keys", multiple=True, type=click.IntRange(1), help="Number of keys for restart, restore and "
-                                                                    "memory; "
-                                                                    f"{', '.join(f'{n}' for n in _ASKED.sizes)} by "
-                                                                    "default.")  # fmt: skip
-@click.option(
-    "--budget",
-    type=click.FloatRange(1.0),
-    metavar="MINUTES",
-    help="Time limit. Rounds, trials and durations are reduced to fit.",
-)
-@click.option("--out", type=click.Path(dir_okay=False, path_type=Path), help="Write the report here, not to stdout.")
+@click.option("--out", type=click.Path(dir_okay=False, path_type=Path), help="Update this page with the results.")
 @click.option("--port-base", type=click.IntRange(1_024, 31_700), default=29_000, show_default=True,
               help="First of 1,000 ports for the clusters.")  # fmt: skip
-@click.option("--kube-apiserver", metavar="PATH", help="kube-apiserver program for the comparison of Kubernetes' "
-                                                       "API; default: the one on PATH. conda-forge's package "
-                                                       "kubernetes-server contains it, and the other stock programs. "
-                                                       "Without them, only our own figures are measured.")  # fmt: skip
-@click.option("--kwok", metavar="PATH", help="KWOK program for the cases pods and nodes, with stage-fast.yaml in its "
-                                             "folder; default: the one on PATH.")  # fmt: skip
-@click.option(
-    "--goals", is_flag=True, help=f"Measure only the rows of the page, in {_GOALS_MINUTES:g} minutes or --budget."
-)
-@click.option(
-    "--quick", is_flag=True, help="One round, three trials, small sizes: only to test that the benchmark works."
-)
+@click.option("--etcd", metavar="PATH", help="The etcd program to compare with. Default: etcd 3.7 on PATH, or built.")
+@click.option("--kube-apiserver", metavar="PATH",
+              help="That program, in one folder with the other stock programs, as in conda-forge's package "
+                   "kubernetes-server. Default: the one on PATH.")  # fmt: skip
+@click.option("--kwok", metavar="PATH", help="KWOK, with stage-fast.yaml in its folder. Default: on PATH, or built.")
+@click.option("--goals", is_flag=True, hidden=True, expose_value=False, help="The default since release 0.5.0.")
+@click.option("--quick", is_flag=True, help="One run at small sizes, to test the benchmark. Does not update the page.")
 def main(
     only: Sequence[str],
     without: Sequence[str],
@@ -98,120 +86,130 @@ def main(
     budget: float | None,
     out: Path | None,
     port_base: int,
+    etcd: str | None,
     kube_apiserver: str | None,
     kwok: str | None,
-    goals: bool,
     quick: bool,
 ) -> None:
-    names = [name for name in NAMES if name in (only or (GOAL_NAMES if goals else NAMES)) and name not in without]
-    wanted = names
-    base = _QUICK if quick else _GOALS if goals else _ASKED
+    base = _QUICK if quick else _FULL
     settings = replace(
         base, rounds=rounds or base.rounds, trials=trials or base.trials, seconds=seconds or base.seconds,
-        sizes=keys or base.sizes, goals=goals,
+        sizes=keys or base.sizes,
     )  # fmt: skip
+    out = None if quick else out
     try:
-        program("etcd"), program("etcdctl")
+        names = _choose(only, without, settings, budget)
+        if out is not None:
+            report.load(out)  # a damaged file must be noticed before the first case
+        if "check-perf" in names and shutil.which("etcdctl") is None:
+            raise ConfigError("etcdctl is not on PATH: install Debian's etcd-client, or add --without check-perf")
         kube_apiserver = find_program(kube_apiserver)
-        kwok = kwok and find_kwok(kwok)
-        if goals:
-            budget = budget or _GOALS_MINUTES
-        elif budget is not None:
-            names = names if only else affordable(names, settings, budget * 60)
-            settings = fit(names, settings, budget * 60)
+        etcd = None if WITHOUT_ETCD.issuperset(names) else current_etcd(etcd, _say)
+        kwok = _kwok(kwok) if WITH_KWOK.intersection(names) else None
+        minutes = sum(sum(expected(name, settings)) for name in names) / 60
+        _say(f"{', '.join(names)}: about {minutes:.0f} minutes on a quiet machine")
+        _say(f"our replicas run {'compiled' if compiled() else 'interpreted'} modules")
+        progress = BenchProgress(names, settings, time.monotonic, None if budget is None else budget * 60)
+        with tempfile.TemporaryDirectory(prefix="quarterdeck-bench-", ignore_cleanup_errors=True) as folder:
+            if etcd is not None:
+                _put_on_path(etcd, Path(folder) / "bin")
+            context = BenchContext(Path(folder), settings, progress, _say, port_base, kube_apiserver, kwok)
+            failures = uvloop.run(_measure(names, context, lambda name, done: _publish(name, done, etcd, out)))
     except ConfigError as error:
         click.echo(f"error: {error}", err=True)
-        sys.exit(2)
-    minutes = sum(sum(expected(name, settings)) for name in names) / 60
-    _say(f"{settings}: about {minutes:.0f} minutes on a quiet machine")
-    _say(f"our replicas run {'compiled' if compiled() else 'interpreted'} modules")
-    progress = BenchProgress(names, settings, time.monotonic, None if budget is None else budget * 60)
-    began, failures = time.time(), dict[str, str]()
-    interrupted = False
-    with tempfile.TemporaryDirectory(prefix="quarterdeck-bench-", ignore_cleanup_errors=True) as folder:
-        context = BenchContext(None, Path(folder), settings, progress, _say, port_base, kube_apiserver, kwok)
-        context.skipped.update({name: "the budget is too short for it" for name in wanted if name not in names})
+        sys.exit(_NOT_STARTED)
+    except (KeyboardInterrupt, asyncio.CancelledError):
+        click.echo("interrupted; the clusters were removed", err=True)
+        sys.exit(_INTERRUPTED)
+    for name, why in failures.items():
+        click.echo(f"{name} has failed: {why}", err=True)
+    sys.exit(_FAILED if failures else 0)
 
-        def measured(left: Mapping[str, str]) -> dict[str, Any]:
-            return results(context, {**failures, **left}, _command_line(), began, time.time())
 
-        def save() -> None:
-            if out is not None:
-                write(measured({"the rest": "the run has not finished"}), out)
+def _choose(only: Sequence[str], without: Sequence[str], settings: BenchSettings, budget: float | None) -> list[str]:
+    wanted = {_ALIASES.get(name, name) for name in only or SECTIONS} - {_ALIASES.get(name, name) for name in without}
+    names = [name for name in NAMES if name in wanted]
+    if not names:
+        raise ConfigError("--without leaves no case to run")
+    chosen = names if budget is None else affordable(names, settings, budget * 60)
+    if chosen != names:
+        _say(f"the budget is too short for: {', '.join(name for name in names if name not in chosen)}")
+    return chosen
 
-        try:
-            uvloop.run(_measure(names, context, failures, save))
-        except (KeyboardInterrupt, asyncio.CancelledError):
-            interrupted = True
-            failures["the rest"] = "the run was interrupted"
-        except Exception as error:  # noqa: BLE001 - for example, a cluster does not start; the exit code reports it too
-            traceback.print_exc()
-            failures["the rest"] = f"{type(error).__name__}: {error}"
-    if out is None:
-        click.echo(page(measured({}), None))
-    else:
-        write(measured({}), out)
-        _say(f"wrote {out} and {raw_file(out)}")
-    sys.exit(_INTERRUPTED if interrupted else _INCOMPLETE if failures else 0)
+
+def _kwok(asked: str | None) -> str | None:
+    """Return the path of KWOK. Only a missing program that the user has named is an error."""
+    if asked:
+        return find_kwok(asked)
+    try:
+        return find_kwok(current_kwok(_say))
+    except ConfigError as error:
+        _say(str(error))
+        return None
+
+
+def _put_on_path(etcd: str, folder: Path) -> None:
+    """Make this program the ``etcd`` on PATH, where local clusters look for it."""
+    folder.mkdir()
+    (folder / "etcd").symlink_to(etcd)
+    os.environ["PATH"] = f"{folder}{os.pathsep}{os.environ['PATH']}"
 
 
 async def _measure(
-    names: Sequence[str], context: BenchContext, failures: dict[str, str], save: Callable[[], None]
-) -> None:
-    """Run the cases and start the clusters that they need. ``save`` is called after every case, so that the results are
-    kept even if this process is killed."""
+    names: Sequence[str], first: BenchContext, publish: Callable[[str, BenchContext], None]
+) -> dict[str, str]:
+    """Run each case with a new context, and publish it at once. Return the reason for each case that has failed."""
     task = asyncio.current_task()
     assert task is not None
-    for signum in (signal.SIGTERM, signal.SIGHUP):
-        asyncio.get_running_loop().add_signal_handler(signum, task.cancel)
-    left = list(names)
-    while left:
-        own = left[0] in OWN_CLUSTERS
-        together = _while_same(left, own)
-        del left[: len(together)]
-        if own:
-            await _run(together, context, failures, save)
-            continue
-        async with (
-            started(OURS, context.folder, context.port_base) as ours,
-            started(PEER, context.folder, context.port_base + _PORTS_APART) as peer,
-        ):
-            context.running = (ours, peer)
-            await _run(together, context, failures, save)
-        context.running = None
-
-
-def _while_same(names: Sequence[str], own: bool) -> Sequence[str]:
-    """Return the first cases that can run on the same clusters."""
-    end = next((i for i, name in enumerate(names) if (name in OWN_CLUSTERS) is not own), len(names))
-    return names[:end]
-
-
-async def _run(names: Sequence[str], context: BenchContext, failures: dict[str, str], save: Callable[[], None]) -> None:
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        # A second signal must not interrupt the removal of the clusters.
+        asyncio.get_running_loop().add_signal_handler(signum, lambda: task.cancelling() or task.cancel())
+    failures = {}
     for name in names:
-        limit_s = await context.begin(name)
-        limit = asyncio.timeout(limit_s)
-        try:
-            async with limit:
-                await CASES[name](context)
-        except Exception as error:  # noqa: BLE001 - the other cases can still be measured
-            # The report and the exit code say that this case was not measured.
-            traceback.print_exc()
-            over = limit.expired()
-            failures[name] = (
-                f"its time limit of {limit_s:.0f} s was over" if over else f"{type(error).__name__}: {error}"
-            )
-            _say(f"{name} failed: {failures[name]}")
-        save()
-        if name in failures:
-            for peer in context.running or ():
-                await peer.start()  # the case may have left a member dead
-                await peer.whole()
+        context = replace(first)
+        if why := await _run_case(name, context):
+            failures[name] = why
+        else:
+            publish(name, context)
+    return failures
 
 
-def _command_line() -> str:
-    """Return the command line, without the folders of programs on this machine."""
-    return re.sub(r"(--(?:kube-apiserver|kwok)[ =])\S+", r"\1PATH", " ".join(["python -m tools.bench", *sys.argv[1:]]))
+async def _run_case(name: str, context: BenchContext) -> str:
+    """Run a case. Return the reason if it has failed, because the other cases can still be measured."""
+    context.progress.begin(name)
+    if (busy := await asyncio.to_thread(_busy_share)) >= _BUSY:
+        context.cautions[f"Other programs used {busy:.0%} of the processors at the start."] = None
+    limit_s = context.progress.limit_s()
+    limit = asyncio.timeout(limit_s)
+    try:
+        async with limit:
+            await CASES[name](context)
+    except Exception as error:  # noqa: BLE001 - the output and the exit code report it
+        traceback.print_exc()
+        return f"its time limit of {limit_s:.0f} s was over" if limit.expired() else f"{type(error).__name__}: {error}"
+    return ""
+
+
+def _busy_share() -> float:
+    return psutil.cpu_percent(interval=1.0) / 100
+
+
+def _publish(name: str, context: BenchContext, etcd: str | None, out: Path | None) -> None:
+    """Print the figures of a case. If it is complete, also replace its section of the page ``out``."""
+    if results := context.figures.results():
+        columns = SECTIONS[name].columns if name in SECTIONS else ("Quarterdeck", "competitor")
+        click.echo("\n".join([table(results, columns), *context.cautions, ""]))
+    if context.skipped:
+        _say(f"{name} is incomplete, so the page keeps its earlier results: {context.skipped}")
+    elif out is not None and name in SECTIONS:
+        programs = {
+            "etcd": None if name in WITHOUT_ETCD else etcd,
+            "Kubernetes": context.kube_apiserver if name in WITH_KUBERNETES else None,
+            "KWOK": context.kwok if name in WITH_KWOK else None,
+        }
+        competitors = [f"{title} {version_of(path)}" for title, path in programs.items() if path]
+        report.write({**report.load(out), name: report.record_of(context, competitors)}, out)
+        _say(f"updated {name} in {out}")
 
 
 def _say(text: str) -> None:

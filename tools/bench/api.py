@@ -17,11 +17,13 @@ from itertools import count
 from typing import Final
 
 from chaos.flood.http1 import Http1Client, connect
-from tools.bench.apiserver import ApiFront, kube_apiserver, of_replicas
+from chaos.flood.kube import kube_client
+from controlplane.base import identity
+from controlplane.transport.tls import client_context
+from tools.bench.apiserver import ApiFront, kube_apiserver, of_replicas, serving, working
 from tools.bench.context import BenchContext
 from tools.bench.figures import percentile
 from tools.bench.load import Sample
-from tools.bench.peers import OURS, PEER
 
 __all__ = [
     "Request",
@@ -43,7 +45,9 @@ _LISTED: Final = 2_000
 _WATCHES: Final = 1_000
 #: Offset of the kube-apiserver's port from the base port. The members of the clusters use lower ports.
 _PORT: Final = 900
-_TABLE: Final = "Accept: application/json;as=Table;v=v1;g=meta.k8s.io,application/json\r\n"
+_USER: Final = "benchmark"
+_RBAC: Final = "rbac.authorization.k8s.io"
+_VERBS: Final = ("create", "get", "list", "watch", "patch", "delete")
 _JSON: Final = "Content-Type: application/json\r\n"
 _MERGE: Final = "Content-Type: application/merge-patch+json\r\n"
 _WAIT_S: Final = 60.0
@@ -100,89 +104,88 @@ def _again_and_again(names: list[str]) -> Iterator[str]:
 
 
 async def api(context: BenchContext) -> None:
-    """Measure creates, gets, merge patches and deletes of pods, lists of 2,000 pods, and 1,000 watches."""
-    ours, _ = context.pair
+    """Measure creates, gets and merge patches of pods, lists of 2,000 pods, and 1,000 watches."""
     async with _fronts(context) as fronts:
-        before = await ours.loop_lag()
-        for front in fronts.values():
+        for front in fronts:
             context.step(f"Kubernetes' API, {_LISTED:,} pods: {front.peer.kind}")
             await fill(front)
-        for number, peer in enumerate(context.turns()):
-            if peer.kind in fronts:
-                await _turn(context, fronts[peer.kind], f"turn-{number}")
-        after = await ours.loop_lag()
-    for name, lag in after.items():
-        stall_s = lag.longest_since(before[name])
-        context.note(ours, "Kubernetes' API, all of it: longest stall of a replica's loop", stall_s * 1000, "ms")
+        for number, front in enumerate(context.turns([await _as_user(front) for front in fronts])):
+            await _turn(context, front, f"turn-{number}")
 
 
 @asynccontextmanager
-async def _fronts(context: BenchContext) -> AsyncIterator[dict[str, ApiFront]]:
-    """Start or find the API servers to measure, by kind of peer."""
-    ours, peer = context.pair
-    # A single client uses a follower, because kube-apiserver has to reach etcd's leader, too.
-    fronts = {OURS: replace(of_replicas(ours), endpoints=tuple(reversed(await ours.leader_first())))}
-    if context.kube_apiserver is None:
-        why = (
-            "no kube-apiserver is on PATH, so there is nothing to compare with; conda-forge's package "
-            "kubernetes-server contains it"
-        )
-        context.skipped["api"] = f"{why}, and --kube-apiserver names it"
-        yield fronts
-        return
-    async with kube_apiserver(context.kube_apiserver, peer, context.port_base + _PORT) as front:
-        yield {**fronts, PEER: front}
+async def _fronts(context: BenchContext) -> AsyncIterator[list[ApiFront]]:
+    """Start the API servers to measure."""
+    async with context.both_stores(tls=True) as (ours, peer):
+        await working(front := of_replicas(ours))
+        if context.kube_apiserver is None:
+            context.skipped = "kube-apiserver is not on PATH; conda-forge's package kubernetes-server contains it"
+            yield [front]
+            return
+        async with kube_apiserver(context.kube_apiserver, peer, context.port_base + _PORT) as other:
+            yield [front, other]
+
+
+async def _as_user(front: ApiFront) -> ApiFront:
+    """Return the front for a user whose role allows the loads. Servers do not evaluate roles for an administrator."""
+    meta = {"apiVersion": f"{_RBAC}/v1", "metadata": {"name": _USER}}
+    role = {**meta, "kind": "ClusterRole", "rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": _VERBS}]}
+    binding = {
+        **meta, "kind": "ClusterRoleBinding", "subjects": [{"apiGroup": _RBAC, "kind": "User", "name": _USER}],
+        "roleRef": {"apiGroup": _RBAC, "kind": "ClusterRole", "name": _USER},
+    }  # fmt: skip
+    async with kube_client(front.urls, front.tls) as admin:
+        await admin.request("POST", f"/apis/{_RBAC}/v1/clusterroles", role)
+        await admin.request("POST", f"/apis/{_RBAC}/v1/clusterrolebindings", binding)
+    user = replace(front, tls=client_context(front.peer.cluster.pki.ensure(identity.user(_USER), ())))
+    await serving(user, _pods("watched"))
+    return user
 
 
 async def _turn(context: BenchContext, front: ApiFront, turn: str) -> None:
     """Run every load once on one API server."""
     made: list[str] = []
-    goals = context.settings.goals
-    seconds = context.settings.seconds if goals else context.settings.seconds / 2
+    seconds = context.settings.seconds
 
     def names() -> Iterator[str]:
-        for number in count(len(made)):
+        for number in count():
             made.append(f"{turn}-{number}")
             yield made[-1]
 
     async def load(what: str, requests: Iterator[Request], clients: int = _CLIENTS) -> None:
-        what = f"Kubernetes' API, {what}"
-        context.step(f"{what}: {front.peer.kind}")
+        context.step(f"Kubernetes' API, {what}: {front.peer.kind}")
         spent_s = front.cpu_s()
         sample = await closed_loop(front, clients, seconds, requests)
         context.note_sample(front.peer, what, sample, front.cpu_s() - spent_s)
 
     await load("creates by 10 clients", creates("default", names()))
-    if not goals:
-        await load("gets by 10 clients", on_each("GET", "default", _again_and_again(made)))
-        await load("merge patches by 10 clients", patches("default", _again_and_again(made)))
-        await load("deletes by 10 clients", on_each("DELETE", "default", made))
-    await load("one create after another", creates("default", names()), 1)
-    await load("lists of 2,000 pods as JSON", lists(), 1)
-    if goals:
-        return
-    await load("lists of 2,000 pods as a Table", lists(_TABLE), 1)
+    await load("merge patches by 10 clients", patches("default", _again_and_again(made)))
+    await load("gets by 10 clients", on_each("GET", "default", _again_and_again(made)))
+    await load("lists of 2,000 pods by one client", lists(), 1)
 
-    what = "Kubernetes' API, 1,000 watches"
-    context.step(f"{what}: {front.peer.kind}")
-    spent_s = front.cpu_s()
+    what = "1,000 watches of one pod"
+    context.step(f"Kubernetes' API, {what}: {front.peer.kind}")
     sample = await watched(front, turn, seconds)
-    per_event_us = 1e6 * (front.cpu_s() - spent_s) / len(sample.latencies_s)
     context.note(front.peer, f"{what}: events", sample.per_second, "/s", more_is_better=True)
     context.note(front.peer, f"{what}: p99 delay", percentile(sample.latencies_s, 0.99) * 1000, "ms")
-    context.note(front.peer, f"{what}: processor time of the members per event", per_event_us, "µs")
-    context.note_generator(front.peer, what, sample)
+    context.check_generator(front.peer, what, sample)
 
 
-def lists(fields: str = "") -> Iterator[Request]:
+def lists() -> Iterator[Request]:
     """Return endless requests for the list of pods that :func:`fill` has created."""
     while True:
-        yield "GET", _pods("listed"), b"", fields
+        yield "GET", _pods("listed"), b"", ""
 
 
 async def fill(front: ApiFront) -> None:
     """Create the namespaces and the pods for the lists. Raises RuntimeError if that fails."""
     await closed_loop(front, 1, _WAIT_S, map(namespace, ("listed", "watched")))
+    # A kube-apiserver without controllers has no service accounts. Our replicas may answer that they exist.
+    account = json.dumps({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default"}}).encode()
+    for name in ("default", "listed", "watched"):
+        await closed_loop(
+            front, 1, _WAIT_S, iter([("POST", f"/api/v1/namespaces/{name}/serviceaccounts", account, _JSON)])
+        )
     sample = await closed_loop(front, _CLIENTS, _WAIT_S, creates("listed", (f"pod-{n:04}" for n in range(_LISTED))))
     if len(sample.latencies_s) != _LISTED:
         raise RuntimeError(f"{front.peer.kind}: {len(sample.latencies_s):,} of {_LISTED:,} pods; {sample.errors[:1]}")
@@ -198,7 +201,7 @@ async def _connected(
     try:
         for number in range(clients):
             endpoint = front.endpoints[number % len(front.endpoints)]
-            found.append(await connect(endpoint, front.tls, front.fields))
+            found.append(await connect(endpoint, front.tls))
             begin(found[-1])
         yield found
     finally:
@@ -244,13 +247,16 @@ async def closed_loop(front: ApiFront, clients: int, seconds: float, requests: I
 
 
 @asynccontextmanager
-async def watching(front: ApiFront, paths: Sequence[str]) -> AsyncIterator[None]:
-    """Keep a watch open for each path, and ignore its events. Raises RuntimeError if one is refused."""
+async def watching(
+    front: ApiFront, paths: Sequence[str], on_events: Callable[[int], None] = lambda _: None
+) -> AsyncIterator[None]:
+    """Keep a watch open for each path, and pass the numbers of new events to ``on_events``. Raises RuntimeError if a
+    watch is refused."""
     statuses: asyncio.Queue[int] = asyncio.Queue()
     waiting = iter(paths)
 
     def watch(client: Http1Client) -> None:
-        client.watch(next(waiting), lambda status, _count: statuses.put_nowait(status), lambda _events: None)
+        client.watch(next(waiting), lambda status, _count: statuses.put_nowait(status), on_events)
 
     async with _connected(front, len(paths), watch):
         for _ in paths:

@@ -1,8 +1,6 @@
 """The API servers for the benchmark of Kubernetes' API: our replicas, and a kube-apiserver that uses the peer's etcd.
 
-kube-apiserver only serves HTTPS, while our cluster may run without TLS. The comparison is still fair: the handshakes
-are finished before the measurement starts, and the encryption of a 2 KB request costs kube-apiserver only a few
-microseconds.
+Both have certificates of their cluster's authority, authenticate clients by certificate, and authorize them with RBAC.
 """
 
 from __future__ import annotations
@@ -21,21 +19,21 @@ from pathlib import Path
 from typing import Any, Final
 
 import psutil
-import yaml
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from controlplane.base import identity
 from controlplane.base.errors import ConfigError
 from controlplane.local import etcd
 from controlplane.local.kubeconfig import kubeconfig_of, save
+from controlplane.transport.tls import client_context
 from tools.bench.peers import BenchCluster
 
-__all__ = ["ACCOUNTS_KEY", "PROGRAM", "ApiFront", "find_program", "kube_apiserver", "of_replicas", "working"]
+__all__ = ["ACCOUNTS_KEY", "PROGRAM", "ApiFront", "find_program", "kube_apiserver", "of_replicas", "serving", "working"]
 
 PROGRAM: Final = "kube-apiserver"
 #: The file with the key that signs the tokens of service accounts, in the folder of kube-apiserver.
 ACCOUNTS_KEY: Final = "accounts.key"
-_TOKEN: Final = "benchmark"  # noqa: S105 - token of a temporary server on loopback
 _SERVING_S: Final = 120.0
 
 
@@ -46,8 +44,6 @@ class ApiFront:
     peer: BenchCluster
     endpoints: tuple[str, ...]
     tls: ssl.SSLContext | None = None
-    #: Header lines of every request.
-    fields: str = ""
     #: Name of the API server's own process, if it is separate from the members of the store.
     process: str = ""
 
@@ -65,22 +61,14 @@ class ApiFront:
         """Write a kubeconfig for the administrator and the server at ``url``, and return its path."""
         cluster = self.peer.cluster
         path = cluster.root.resolve() / "kubeconfig"
-        files = cluster.pki.admin if cluster.spec.tls and not self.process else None
-        config = yaml.safe_load(kubeconfig_of("admin", files, {"bench": {"server": url}}, current="bench"))
-        if self.process:
-            config["users"][0]["user"] = {"token": _TOKEN}
-            config["clusters"][0]["cluster"]["certificate-authority"] = str(path.parent / PROGRAM / "apiserver.crt")
-        save(path, json.dumps(config))
+        save(path, kubeconfig_of("admin", cluster.pki.admin.absolute(), {"bench": {"server": url}}, current="bench"))
         return path
 
     async def read(self, path: str) -> Any:
         """Read a path and return the decoded JSON."""
 
         def ask() -> Any:
-            request = urllib.request.Request(self.urls[0] + path)  # noqa: S310 - on loopback
-            for line in self.fields.splitlines():
-                request.add_header(*line.split(": ", 1))
-            with urllib.request.urlopen(request, timeout=30, context=self.tls) as answer:  # noqa: S310
+            with urllib.request.urlopen(self.urls[0] + path, timeout=30, context=self.tls) as answer:  # noqa: S310
                 return json.load(answer)
 
         return await asyncio.to_thread(ask)
@@ -113,33 +101,19 @@ def find_program(asked: str | None) -> str | None:
 
 
 @asynccontextmanager
-async def kube_apiserver(
-    program: str, store: BenchCluster, port: int, *, accounts: bool = False
-) -> AsyncIterator[ApiFront]:
-    """Run one kube-apiserver on an etcd cluster, and stop it at the end. With ``accounts``, every pod needs a service
-    account, which only a kube-controller-manager creates.
+async def kube_apiserver(program: str, store: BenchCluster, port: int) -> AsyncIterator[ApiFront]:
+    """Run one kube-apiserver on an etcd cluster with TLS, and stop it at the end.
 
     Raises:
         RuntimeError: it does not serve; the message has the end of its log.
     """
     folder = (store.cluster.root / PROGRAM).resolve()
     folder.mkdir()
-    endpoint = f"127.0.0.1:{port}"
-    argv = [
-        program,
-        *_flags(folder, store, port),
-        *([] if accounts else ["--disable-admission-plugins=ServiceAccount"]),
-    ]
-    if store.cluster.spec.tls:
-        files = store.cluster.pki.admin.absolute()
-        argv += [f"--etcd-cafile={files.ca}", f"--etcd-certfile={files.cert}", f"--etcd-keyfile={files.key}"]
+    argv = [program, *_flags(folder, store, port)]
     try:
         store.cluster.processes.start(PROGRAM, argv, env=etcd.environment(), cwd=store.cluster.root)
-        tls = ssl.create_default_context()
-        # The server has just created a self-signed certificate.
-        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-        front = ApiFront(store, (endpoint,), tls, f"Authorization: Bearer {_TOKEN}\r\n", PROGRAM)
-        await _serving(front, "/api/v1/namespaces/default")
+        front = ApiFront(store, (f"127.0.0.1:{port}",), client_context(store.cluster.pki.admin), PROGRAM)
+        await serving(front, "/api/v1/namespaces/default")
         yield front
     finally:
         await asyncio.to_thread(store.cluster.processes.stop, [PROGRAM], signum=signal.SIGKILL)
@@ -156,19 +130,18 @@ def _flags(folder: Path, store: BenchCluster, port: int) -> list[str]:
     public.write_bytes(
         key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
     )
-    tokens = folder / "tokens.csv"
-    tokens.write_text(f'{_TOKEN},benchmark,1,"system:masters"\n')
+    own = store.cluster.pki.ensure(identity.member(PROGRAM), ["127.0.0.1"]).absolute()
     return [
-        "--etcd-servers", ",".join(etcd.client_url(endpoint, tls=store.cluster.spec.tls) for endpoint in store.clients),
+        "--etcd-servers", ",".join(etcd.client_url(endpoint, tls=True) for endpoint in store.clients),
+        "--etcd-cafile", str(own.ca), "--etcd-certfile", str(own.cert), "--etcd-keyfile", str(own.key),
+        "--client-ca-file", str(own.ca), "--tls-cert-file", str(own.cert), "--tls-private-key-file", str(own.key),
         "--bind-address", "127.0.0.1",
         "--advertise-address", "127.0.0.1",
         "--secure-port", str(port),
-        "--cert-dir", str(folder),
         "--service-account-issuer", "https://benchmark.invalid",
         "--service-account-key-file", str(public),
         "--service-account-signing-key-file", str(private),
         "--service-cluster-ip-range", "10.96.0.0/16",
-        "--token-auth-file", str(tokens),
         "--authorization-mode", "RBAC",
     ]  # fmt: skip
 
@@ -180,10 +153,11 @@ async def working(front: ApiFront, namespace: str = "default") -> None:
         RuntimeError: that takes too long; the message has the end of a log.
         ProcessError: a process of the cluster has ended.
     """
-    await _serving(front, f"/api/v1/namespaces/{namespace}/serviceaccounts/default")
+    await serving(front, f"/api/v1/namespaces/{namespace}/serviceaccounts/default")
 
 
-async def _serving(front: ApiFront, path: str) -> None:
+async def serving(front: ApiFront, path: str) -> None:
+    """Wait until every server returns a path. Raises like :func:`working`."""
     name = front.process or next(iter(front.peer.endpoints))
     end = time.monotonic() + _SERVING_S
     while time.monotonic() < end:

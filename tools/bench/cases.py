@@ -1,5 +1,4 @@
-"""The load cases. Each runs alternately on our store and on the peer, and records its results. No state is shared
-between the two."""
+"""The list of all cases, and the cases that put load on the etcd API of our store and of etcd in turn."""
 
 from __future__ import annotations
 
@@ -11,41 +10,43 @@ from controlplane.local import etcdctl
 from tools.bench import checkperf, large, load
 from tools.bench.api import api
 from tools.bench.apiserver import of_replicas, working
-from tools.bench.budget import check_perf_rounds
 from tools.bench.context import BenchContext
 from tools.bench.envtest import envtest
 from tools.bench.faults import cut_links, gaps
 from tools.bench.figures import percentile
-from tools.bench.goals import TLS_CHECK_PERF
 from tools.bench.growth import growth
 from tools.bench.idle import idle
+from tools.bench.non_voting import non_voting
 from tools.bench.peers import OURS, PEER, BenchCluster, started
 from tools.bench.sizes import sizes
 from tools.bench.volumes import volumes
 
-__all__ = ["CASES", "OWN_CLUSTERS"]
+__all__ = ["CASES", "WITHOUT_ETCD", "WITH_KUBERNETES", "WITH_KWOK"]
 
 _KEYS: Final = 10_000
 _VALUE_BYTES: Final = 256
 _WATCHERS: Final = 1_000
 _WATCHED_RATE: Final = 20
 
+_Pair = tuple[BenchCluster, BenchCluster]
+_Case = Callable[[BenchContext], Awaitable[None]]
 
-async def writes(context: BenchContext) -> None:
-    """Measure writes of 256-byte values in closed loops of 1, 64 and 500 clients."""
-    for clients in (1, 500) if context.settings.goals else (1, 64, 500):
+
+async def writes(context: BenchContext, pair: _Pair) -> None:
+    """Measure writes of 256-byte values in closed loops of 1 and 500 clients."""
+    for clients in (1, 500):
         what = f"writes, {clients} client{'s' * (clients > 1)}"
-        for peer in context.turns():
+        for peer in context.turns(pair):
             context.step(f"{what}: {peer.kind}")
             await _closed(context, peer, what, clients, load.put_of(_KEYS, _VALUE_BYTES, seed=clients))
 
 
-async def steady_writes(context: BenchContext) -> None:
+async def steady_writes(context: BenchContext, pair: _Pair) -> None:
     """Measure writes at fixed rates that both systems can serve. This gives the latency that a client sees when the
     system is not overloaded."""
     for clients, rate in ((1, 200), (64, 1_000), (500, 1_000)):
         what = f"open loop, {rate:,} writes/s by {clients} client{'s' * (clients > 1)}"
-        for peer in context.turns():
+        for peer in context.turns(pair):
             context.step(f"{what}: {peer.kind}")
             before = peer.cpu_s()
             call = load.put_of(_KEYS, _VALUE_BYTES, seed=rate)
@@ -53,19 +54,20 @@ async def steady_writes(context: BenchContext) -> None:
             context.note_sample(peer, what, sample, peer.cpu_s() - before)
 
 
-async def reads(context: BenchContext) -> None:
-    """Measure 64 clients that read random keys."""
-    for serializable in (False,) if context.settings.goals else (False, True):
-        what = f"{'serializable' if serializable else 'linearizable'} reads, 64 clients"
-        for peer in context.turns():
-            context.step(f"{what}: {peer.kind}")
-            await _closed(context, peer, what, 64, load.range_of(_KEYS, serializable=serializable, seed=1))
+async def reads(context: BenchContext, pair: _Pair) -> None:
+    """Measure 64 clients that read random keys with values of 256 bytes."""
+    what = "linearizable reads, 64 clients"
+    for peer in pair:
+        await load.fill(peer.clients, _KEYS, _VALUE_BYTES, prefix=b"bench/")
+    for peer in context.turns(pair):
+        context.step(f"{what}: {peer.kind}")
+        await _closed(context, peer, what, 64, load.range_of(_KEYS, serializable=False, seed=1))
 
 
-async def mixed(context: BenchContext) -> None:
+async def mixed(context: BenchContext, pair: _Pair) -> None:
     """Measure 64 clients with 80 % linearizable reads and 20 % writes."""
     what = "80 % reads and 20 % writes, 64 clients"
-    for peer in context.turns():
+    for peer in context.turns(pair):
         context.step(f"{what}: {peer.kind}")
         await _closed(context, peer, what, 64, load.mixed(0.8, _KEYS, _VALUE_BYTES, seed=2))
 
@@ -77,50 +79,40 @@ async def _closed(context: BenchContext, peer: BenchCluster, what: str, clients:
 
 
 async def check_perf(context: BenchContext) -> None:
-    """Run `etcdctl check perf --load=l`, etcd's own load generator with 500 clients, for one minute."""
-    for peer in context.turns(check_perf_rounds(context.settings)):
-        context.step(f"etcdctl check perf --load=l: {peer.kind}")
-        found = await checkperf.check_perf(peer.clients, "l", "--prefix=/bench-check-perf/")
-        context.note(peer, "etcdctl check perf, load l: writes", found.writes_per_s, "/s", more_is_better=True)
-        context.note(peer, "etcdctl check perf, load l: slowest", found.slowest_s * 1000, "ms")
+    """Run `etcdctl check perf --load=l`, etcd's own load generator with 500 clients, for one minute. Each run has a new
+    cluster with TLS on all links. Ours also writes backups, as with `make cluster`."""
+    for kind in context.turns((OURS, PEER)):
+        context.step(f"etcdctl check perf --load=l: {kind}")
+        async with started(kind, context.folder, context.port_base, tls=True, archive=True) as peer:
+            if kind == OURS:
+                await working(of_replicas(peer))
+            found = await checkperf.check_perf([], "l", *etcdctl.flags(*peer.clients, tls=peer.cluster.pki.admin))
+        context.note(peer, "writes", found.writes_per_s, "/s", more_is_better=True)
+        context.note(peer, "slowest write", found.slowest_s * 1000, "ms")
 
 
-async def check_perf_with_tls(context: BenchContext) -> None:
-    """Run the same load on new clusters with TLS on all links. Ours also writes backups, as with `make cluster`."""
-    for turn in range(check_perf_rounds(context.settings)):
-        for kind in (OURS, PEER) if turn % 2 == 0 else (PEER, OURS):
-            context.step(f"etcdctl check perf --load=l with TLS: {kind}")
-            async with started(kind, context.folder / "tls", context.port_base, tls=True, archive=True) as peer:
-                if kind == OURS:
-                    await working(of_replicas(peer))
-                flags = etcdctl.flags(*peer.clients, tls=peer.cluster.pki.admin)
-                found = await checkperf.check_perf([], "l", *flags)
-            context.note(peer, f"{TLS_CHECK_PERF}: writes", found.writes_per_s, "/s", more_is_better=True)
-            context.note(peer, f"{TLS_CHECK_PERF}: slowest", found.slowest_s * 1000, "ms")
-
-
-async def fan_out(context: BenchContext) -> None:
+async def fan_out(context: BenchContext, pair: _Pair) -> None:
     """Measure one writer at 20 writes per second with 1,000 watchers of its key."""
     what = "1 writer at 20/s, 1,000 watchers"
-    for peer in context.turns():
+    for peer in context.turns(pair):
         context.step(f"{what}: {peer.kind}")
         number = max(10, int(context.settings.seconds * _WATCHED_RATE))
         sample = await load.watchers(peer.clients, _WATCHERS, number, _WATCHED_RATE)
         context.note(peer, f"{what}: events", sample.per_second, "/s", more_is_better=True)
         for share, label in ((0.5, "p50"), (0.99, "p99")):
             context.note(peer, f"{what}: {label} delay", percentile(sample.latencies_s, share) * 1000, "ms")
-        context.note_generator(peer, what, sample)
+        context.check_generator(peer, what, sample)
 
 
-async def keep_alives(context: BenchContext) -> None:
+async def keep_alives(context: BenchContext, pair: _Pair) -> None:
     """Measure 200 leases that are each renewed as soon as the last renewal was answered."""
     what = "lease keep-alives, 200 leases"
-    for peer in context.turns():
+    for peer in context.turns(pair):
         context.step(f"{what}: {peer.kind}")
         sample = await load.keep_alives(peer.clients, 200, context.settings.seconds)
         context.note(peer, f"{what}: throughput", sample.per_second, "/s", more_is_better=True)
         context.note(peer, f"{what}: p99", percentile(sample.latencies_s, 0.99) * 1000, "ms")
-        context.note_generator(peer, what, sample)
+        context.check_generator(peer, what, sample)
 
 
 async def stalls(context: BenchContext) -> None:
@@ -148,19 +140,27 @@ async def stalls(context: BenchContext) -> None:
         context.note(ours, f"{what}: longest stall of a replica's loop", lag.longest_since(before[name]) * 1000, "ms")
 
 
-CASES: Final[Mapping[str, Callable[[BenchContext], Awaitable[None]]]] = {
-    "gaps": gaps,
-    "writes": writes,
-    "steady": steady_writes,
-    "reads": reads,
-    "mixed": mixed,
+def _on_both_stores(measure: Callable[[BenchContext, _Pair], Awaitable[None]]) -> _Case:
+    async def case(context: BenchContext) -> None:
+        async with context.both_stores() as pair:
+            await measure(context, pair)
+
+    return case
+
+
+CASES: Final[Mapping[str, _Case]] = {
+    "gaps": _on_both_stores(gaps),
+    "writes": _on_both_stores(writes),
+    "steady": _on_both_stores(steady_writes),
+    "reads": _on_both_stores(reads),
+    "mixed": _on_both_stores(mixed),
     "check-perf": check_perf,
-    "watch": fan_out,
-    "leases": keep_alives,
+    "watch": _on_both_stores(fan_out),
+    "leases": _on_both_stores(keep_alives),
     "api": api,
     "stalls": stalls,
     "cut-links": cut_links,
-    "check-perf-tls": check_perf_with_tls,
+    "non-voting": non_voting,
     "idle": idle,
     "envtest": envtest,
     "volumes": volumes,
@@ -169,7 +169,6 @@ CASES: Final[Mapping[str, Callable[[BenchContext], Awaitable[None]]]] = {
     "growth": growth,
     "sizes": sizes,
 }
-#: Cases that start their own clusters. They run while no other cluster is running.
-OWN_CLUSTERS: Final = frozenset(
-    {"stalls", "cut-links", "check-perf-tls", "idle", "envtest", "volumes", "pods", "nodes", "growth", "sizes"}
-)
+WITHOUT_ETCD: Final = frozenset({"non-voting", "volumes", "stalls", "growth"})
+WITH_KUBERNETES: Final = frozenset({"api", "pods", "idle", "envtest", "nodes"})
+WITH_KWOK: Final = frozenset({"pods", "nodes"})

@@ -25,7 +25,6 @@ from controlplane.envtest.standalone import Preparation
 from controlplane.local import etcd
 from controlplane.local.ports import free_port
 from tools.bench.context import BenchContext
-from tools.bench.goals import ENVTEST_MEMORY, ENVTEST_READY
 from tools.bench.peers import OURS, PEER
 
 __all__ = ["EnvtestPrograms", "EnvtestRun", "envtest", "our_programs", "started_like_envtest"]
@@ -61,17 +60,16 @@ async def envtest(context: BenchContext) -> None:
     """Measure the time until the API is healthy, and the resident memory of both programs at that moment."""
     programs = {OURS: our_programs(context.folder / "envtest")}
     if context.kube_apiserver is None:
-        context.skipped["envtest"] = "the comparison needs kube-apiserver on PATH, or --kube-apiserver"
+        context.skipped = "the comparison needs kube-apiserver on PATH, or --kube-apiserver"
     else:
         programs[PEER] = EnvtestPrograms(etcd.program("etcd"), context.kube_apiserver)
-    for turn in range(context.settings.rounds):
-        for kind in programs if turn % 2 == 0 else reversed(programs):
-            context.step(f"start as envtest does: {kind}")
-            if turn == 0:  # reads the programs from the disk, and compiles our sources as pip would
-                await asyncio.to_thread(_measure, programs[kind], context.folder)
-            ready_s, memory_bytes = await asyncio.to_thread(_measure, programs[kind], context.folder)
-            context.figures.note(kind == OURS, ENVTEST_READY, ready_s, "s", higher_is_better=False)
-            context.figures.note(kind == OURS, ENVTEST_MEMORY, memory_bytes / 1e6, "MB", higher_is_better=False)
+    for turn, kind in enumerate(context.turns(list(programs))):
+        context.step(f"start as envtest does: {kind}")
+        if turn < len(programs):  # reads the programs from the disk, and compiles our sources as pip would
+            await asyncio.to_thread(_measure, programs[kind], context.folder)
+        ready_s, memory_bytes = await asyncio.to_thread(_measure, programs[kind], context.folder)
+        context.figures.note(kind == OURS, "start", ready_s, "s", higher_is_better=False)
+        context.figures.note(kind == OURS, "memory", memory_bytes / 1e6, "MB", higher_is_better=False)
 
 
 def _measure(programs: EnvtestPrograms, parent: Path) -> tuple[float, int]:

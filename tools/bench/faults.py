@@ -9,47 +9,29 @@ from functools import partial
 from typing import Final
 
 from controlplane.local.hosts import Hosts, missing
-from tools.bench.budget import NO_FAULT, trial_of
 from tools.bench.context import BenchContext
 from tools.bench.gap import longest_gap
 from tools.bench.peers import OURS, PEER, BenchCluster, started
 
 __all__ = ["cut_links", "gaps"]
 
-_SIGNALS: Final[Mapping[str, signal.Signals]] = {
-    "kill -9": signal.SIGKILL,
-    "SIGSTOP": signal.SIGSTOP,
-    "SIGTERM": signal.SIGTERM,
-}
+_SIGNALS: Final[Mapping[str, signal.Signals]] = {"kill -9": signal.SIGKILL, "SIGSTOP": signal.SIGSTOP}
 #: Pause between two trials on the same cluster.
 _REST_S: Final = 0.5
 _NETWORKS: Final = (30, 31)
 
 
-async def gaps(context: BenchContext) -> None:
+async def gaps(context: BenchContext, pair: tuple[BenchCluster, BenchCluster]) -> None:
     """Measure the longest time without an acknowledged write during a fault of the leader. There are three writers, one
-    for each member.
-
-    The two clusters take turns after each trial, and so do the faults. So a run that ends early has the same number of
-    trials for each. If only the goals are measured, the only fault is kill -9, and the peer has fewer trials.
-    """
-    trials = context.settings.trials
-    for trial in range(trials):
-        if context.progress.time_is_up():
-            context.say(f"the budget is used up after {trial} trials of each fault")
-            return
-        faults, with_peer = trial_of(context.settings, trial)
-        peers = context.pair if with_peer else context.pair[:1]
-        for fault in faults:
-            for peer in peers if trial % 2 == 0 else reversed(peers):
-                context.step(f"write gap, {fault}, trial {trial + 1}/{trials}: {peer.kind}")
-                _note(context, peer, fault, await _gap(peer, fault))
+    for each member."""
+    for fault in _SIGNALS:
+        for peer in context.turns(pair, context.settings.trials):
+            context.step(f"write gap, {fault}: {peer.kind}")
+            _note(context, peer, fault, await _gap(peer, fault))
 
 
 async def _gap(peer: BenchCluster, fault: str) -> float:
     """Inject one fault into the leader and repair it. Return the longest write gap."""
-    if fault == NO_FAULT:
-        return await longest_gap(peer.clients, lambda: None)
     leader = await peer.leader()
     try:
         gap = await longest_gap(peer.clients, lambda: peer.signal(leader, _SIGNALS[fault]))
@@ -68,7 +50,7 @@ async def cut_links(context: BenchContext) -> None:
     """Measure the same gap while the leader's links to the other members are cut: packets are lost and neither side
     gets an error. This needs root, because each member runs in its own network namespace."""
     if (why := missing()) is not None:
-        raise RuntimeError(f"links cannot be cut here: {why}; leave this case out with --without cut-links")
+        raise RuntimeError(f"links cannot be cut here: {why}")
     folder, trials = context.folder / "cut", context.settings.trials
     with (
         Hosts(["r1", "r2", "r3"], network=_NETWORKS[0]) as our_hosts,
@@ -78,21 +60,15 @@ async def cut_links(context: BenchContext) -> None:
             started(OURS, folder, context.port_base, our_hosts) as ours,
             started(PEER, folder, context.port_base, theirs) as peer,
         ):
-            pairs = ((ours, our_hosts), (peer, theirs))
-            for trial in range(trials):
-                if context.progress.time_is_up():
-                    context.say(f"the budget is used up after {trial} trials")
-                    return
-                for cluster, hosts in pairs if trial % 2 == 0 else reversed(pairs):
-                    context.step(f"write gap, leader's links cut, trial {trial + 1}/{trials}: {cluster.kind}")
-                    leader = await cluster.leader()
-                    gap = await longest_gap(cluster.clients, partial(hosts.isolate, leader))
-                    hosts.heal()
-                    await cluster.serving(via=leader)
-                    await asyncio.sleep(_REST_S)
-                    _note(context, cluster, "cut links", gap)
+            for cluster, hosts in context.turns(((ours, our_hosts), (peer, theirs)), trials):
+                context.step(f"write gap, leader's links cut: {cluster.kind}")
+                leader = await cluster.leader()
+                gap = await longest_gap(cluster.clients, partial(hosts.isolate, leader))
+                hosts.heal()
+                await cluster.serving(via=leader)
+                await asyncio.sleep(_REST_S)
+                _note(context, cluster, "cut links", gap)
 
 
 def _note(context: BenchContext, peer: BenchCluster, fault: str, gap_s: float) -> None:
-    what = fault if fault == NO_FAULT else f"{fault} of the leader"
-    context.note(peer, f"longest write gap, {what}", gap_s, "s")
+    context.note(peer, f"longest write gap, {fault} of the leader", gap_s, "s")

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NotRequired, TypedDict
-
-from tools.bench.targets import FigureTarget
 
 __all__ = ["Figure", "Figures", "Result", "Spread", "number", "percentile", "table"]
 
@@ -31,10 +29,8 @@ class Result(TypedDict):
     unit: str
     better: str
     quarterdeck: NotRequired[Spread]
-    etcd: NotRequired[Spread]
+    competitor: NotRequired[Spread]
     ratio: NotRequired[float]
-    target: NotRequired[str]
-    met: NotRequired[bool]
 
 
 @dataclass
@@ -59,20 +55,15 @@ class Figure:
             return None
         return statistics.median(self.ours) / statistics.median(self.peer)
 
-    def result(self, target: FigureTarget | None = None) -> Result:
-        """Return the medians and ranges, and whether the target was met."""
+    def result(self) -> Result:
+        """Return the medians, the ranges and the ratio."""
         result = Result(name=self.name, unit=self.unit, better="more" if self.higher_is_better else "less")
         if self.ours:
             result["quarterdeck"] = _spread(self.ours)
         if self.peer:
-            result["etcd"] = _spread(self.peer)
+            result["competitor"] = _spread(self.peer)
         if self.ratio is not None:
             result["ratio"] = round(self.ratio, 2)
-        if target is not None:
-            result["target"] = target.text
-            met = target.met(self.ours, self.ratio)
-            if met is not None:
-                result["met"] = met
         return result
 
 
@@ -86,9 +77,9 @@ class Figures:
         figure = self._figures.setdefault(name, Figure(name, unit, higher_is_better))
         (figure.ours if kind_is_ours else figure.peer).append(value)
 
-    def results(self, targets: Mapping[str, FigureTarget]) -> list[Result]:
-        """Return the result of every figure. ``targets`` maps names of figures to their targets."""
-        return [figure.result(targets.get(figure.name)) for figure in self]
+    def results(self) -> list[Result]:
+        """Return the result of every figure."""
+        return [figure.result() for figure in self]
 
     def __iter__(self) -> Iterator[Figure]:
         return iter(self._figures.values())
@@ -102,13 +93,11 @@ def percentile(values: Sequence[float], share: float) -> float:
     return ordered[min(len(ordered) - 1, max(0, math.ceil(share * len(ordered)) - 1))]
 
 
-def table(results: Iterable[Result], *, ranges: bool = True) -> str:
-    """Return a Markdown table with the medians and the ratio, and with the ranges of the values if ``ranges``."""
-    rows = [["result", "quarterdeck", "etcd", "ratio"], ["---"] * 4]
+def table(results: Iterable[Result], columns: tuple[str, str]) -> str:
+    """Return a Markdown table with the medians, their ranges and the ratio. ``columns`` names the two systems."""
+    rows = [["result", *columns, "ratio"], ["---"] * 4]
     for result in results:
-        ours, peer = (
-            _cell(spread, result["unit"], ranges) for spread in (result.get("quarterdeck"), result.get("etcd"))
-        )
+        ours, peer = (_cell(spread, result["unit"]) for spread in (result.get("quarterdeck"), result.get("competitor")))
         ratio = result.get("ratio")
         rows.append([result["name"], ours, peer, "-" if ratio is None else f"{ratio:.2f}"])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
@@ -125,11 +114,11 @@ def _rounded(value: float) -> float:
     return int(short) if short.is_integer() else short
 
 
-def _cell(spread: Spread | None, unit: str, ranges: bool) -> str:
+def _cell(spread: Spread | None, unit: str) -> str:
     if spread is None:
         return "-"
     middle = f"{number(spread['median'])} {unit}"
-    if spread["n"] == 1 or not ranges:
+    if spread["min"] == spread["max"]:
         return middle
     return f"{middle} ({number(spread['min'])} to {number(spread['max'])})"
 

@@ -13,8 +13,7 @@ from typing import Final
 from controlplane.cli.examples import examples_folder
 from controlplane.local.cluster import FOLDER, LocalCluster
 from tools.bench.context import BenchContext
-from tools.bench.goals import IDLE
-from tools.bench.peers import OURS, PEER
+from tools.bench.peers import OURS
 from tools.bench.stock import control_plane, control_planes
 from tools.bench.usage import usage_of
 
@@ -22,32 +21,31 @@ __all__ = ["idle"]
 
 #: Time for the work that follows the start of a cluster.
 _SETTLE_S: Final = 10.0
-#: The observation lasts twice as long as a load, and at least this long, because some timers are slow.
-_OBSERVED_MIN_S: Final = 20.0
+_OBSERVED_S: Final = 15.0
 
 
 async def idle(context: BenchContext) -> None:
     """Measure all processes of each cluster, while no client uses it."""
-    context.step(f"idle cluster: {OURS}")
-    async with _as_make_cluster(context) as cluster:
-        await _observe(context, OURS, cluster)
-    if PEER in control_planes(context, "idle"):
-        context.step(f"idle cluster: {PEER}")
-        async with control_plane(context, PEER) as front:
-            await _observe(context, PEER, front.peer.cluster)
+    for kind in context.turns(control_planes(context)):
+        context.step(f"idle cluster: {kind}")
+        if kind == OURS:
+            async with _as_make_cluster(context) as cluster:
+                await _observe(context, kind, cluster)
+        else:
+            async with control_plane(context, kind) as front:
+                await _observe(context, kind, front.peer.cluster)
 
 
 async def _observe(context: BenchContext, kind: str, cluster: LocalCluster) -> None:
     await asyncio.sleep(_SETTLE_S)
     before = usage_of(cluster)
-    await asyncio.sleep(max(_OBSERVED_MIN_S, 2 * context.settings.seconds))
+    await asyncio.sleep(_OBSERVED_S)
     cluster.check_alive(cluster.processes.names())
     after = usage_of(cluster)
     cores = after.cores_since(before)
     figures = [
-        (IDLE, 100 * sum(cores.values()), "% of a core"),
-        *((f"{IDLE}, {name}", 100 * share, "% of a core") for name, share in cores.items()),
-        ("idle cluster: memory", after.memory_bytes / 1e6, "MB"),
+        ("processor use", 100 * sum(cores.values()), "% of a core"),
+        ("memory", after.memory_bytes / 1e6, "MB"),
     ]
     for name, value, unit in figures:
         context.figures.note(kind == OURS, name, value, unit, higher_is_better=False)

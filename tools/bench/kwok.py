@@ -20,6 +20,7 @@ __all__ = [
     "LEASES",
     "LEASE_S",
     "PROCESS",
+    "STAGES",
     "add_nodes",
     "find_kwok",
     "node_manifest",
@@ -32,7 +33,7 @@ PROCESS: Final = "kwok"
 LATE_S: Final = 15.0
 LEASE_S: Final = 40
 LEASES: Final = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
-_STAGES: Final = "stage-fast.yaml"
+STAGES: Final = "stage-fast.yaml"
 #: By default KWOK sends four requests of each kind at a time. Real nodes do not wait for each other.
 _OPTIONS: Final = dict.fromkeys(("podPlayStageParallelism", "nodePlayStageParallelism", "nodeLeaseParallelism"), 32)
 
@@ -47,8 +48,8 @@ def find_kwok(asked: str | None) -> str:
     release = "releases of github.com/kubernetes-sigs/kwok contain it"
     if found is None:
         raise ConfigError(f"{asked} is not a program" if asked else f"{PROCESS} is not on PATH; {release}")
-    if not Path(found).with_name(_STAGES).is_file():
-        raise ConfigError(f"{_STAGES} is not in the folder of {found}; {release}")
+    if not Path(found).with_name(STAGES).is_file():
+        raise ConfigError(f"{STAGES} is not in the folder of {found}; {release}")
     return str(Path(found).absolute())
 
 
@@ -60,7 +61,7 @@ def start_kwok(program: str, front: ApiFront, url: str) -> None:
         json.dumps({"apiVersion": "config.kwok.x-k8s.io/v1alpha1", "kind": "KwokConfiguration", "options": _OPTIONS})
     )
     argv = [
-        program, f"--kubeconfig={front.kubeconfig(url)}", f"--config={options},{Path(program).with_name(_STAGES)}",
+        program, f"--kubeconfig={front.kubeconfig(url)}", f"--config={options},{Path(program).with_name(STAGES)}",
         "--manage-all-nodes", f"--node-lease-duration-seconds={LEASE_S}", "--cidr=10.0.0.1/12", "--v=WARN",
     ]  # fmt: skip
     cluster.processes.start(PROCESS, argv, env=etcd.environment(), cwd=cluster.root)

@@ -9,12 +9,10 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.base.errors import ConfigError
 from tools.bench import kwok
 from tools.bench.apiserver import ApiFront
 from tools.bench.context import BenchContext
 from tools.bench.figures import percentile
-from tools.bench.goals import GET_S, NODES_KEPT, pods_figure
 from tools.bench.observer import ClusterObserver, observed
 from tools.bench.peers import OURS
 from tools.bench.stock import control_plane, control_planes
@@ -22,11 +20,15 @@ from tools.bench.usage import ClusterUsage, usage_of
 
 __all__ = ["NodeStep", "nodes", "pods"]
 
+#: A number of nodes counts only if every GET is faster than this.
+_GET_S: Final = 0.1
+#: A run has failed if no pod becomes ready in this time.
+_STALL_S: Final = 120.0
 #: Time for the controllers to finish their work on new nodes.
 _SETTLE_S: Final = 3.0
 #: The nodes of a step must be ready after this time.
 _JOIN_S: Final = 60.0
-#: A run counts if this share of its nodes and pods became ready.
+#: A run counts if this share of its pods became ready.
 _NEARLY_ALL: Final = 0.99
 #: The last hundredth of the pods gets this time for each further pod.
 _STRAGGLERS_S: Final = 15.0
@@ -48,89 +50,87 @@ class NodeStep:
     @property
     def overloaded(self) -> bool:
         """Whether a larger step is pointless. A single slow GET does not show that."""
-        return self.missing > 0 or self.oldest_heartbeat_s > kwok.LATE_S or self.get_p99_s >= GET_S
+        return self.missing > 0 or self.oldest_heartbeat_s > kwok.LATE_S or self.get_p99_s >= _GET_S
 
     @property
     def kept(self) -> bool:
         """Whether all heartbeats and all GETs were in time."""
-        return not self.overloaded and self.slowest_get_s < GET_S
+        return not self.overloaded and self.slowest_get_s < _GET_S
 
 
 async def pods(context: BenchContext) -> None:
-    """Measure the time from the creation of Deployments until all their pods are ready, and GETs meanwhile."""
-    settings = context.settings
-    kinds = _kinds(context, "pods")
-    for turn, kind in enumerate(kinds):
-        end_s = time.monotonic() + context.progress.limit_s() / (len(kinds) - turn) - _SETTLE_S
-        context.step(f"{settings.pods:,} pods on {settings.pod_nodes:,} KWOK nodes: {kind}")
+    """Measure the time from the creation of Deployments until their pods are ready, on a new cluster in each run.
+
+    Raises:
+        RuntimeError: the nodes or the pods do not become ready.
+    """
+    wanted, nodes = context.settings.pods, context.settings.pod_nodes
+    what = f"{wanted:,} pods on {nodes:,} nodes"
+    for kind in context.turns(_kinds(context)):
+        context.step(f"{what}: {_name(kind)}")
         async with _simulated(context, kind) as (front, observer):
-            if not await _join(observer, range(settings.pod_nodes), 2 * _JOIN_S):
-                context.cautions[f"{_name(kind)}: the pods had only {len(observer.ready_nodes):,} ready nodes"] = None
+            if not await _join(observer, range(nodes), 2 * _JOIN_S):
+                raise RuntimeError(f"{_name(kind)}: only {len(observer.ready_nodes):,} of {nodes:,} nodes are ready")
             await observer.hold(_SETTLE_S)
-            observer.gets_s.clear()
-            before, began_s = usage_of(front.peer.cluster), time.monotonic()
-            await observer.start_pods(settings.pods)
-            rate = await _ready_rate(observer, settings.pods, began_s, end_s)
-            if observer.ready_pods < settings.pods:
-                context.cautions[f"{_name(kind)}: only {observer.ready_pods:,} pods became ready in time"] = None
-            what, peer = pods_figure(settings), front.peer
-            if (
-                observer.ready_pods < _NEARLY_ALL * settings.pods
-                or len(observer.ready_nodes) < _NEARLY_ALL * settings.pod_nodes
-            ):
-                what = f"{what}, incomplete"  # the goals ignore figures with this name
-            context.note(peer, f"{what}: ready", rate, "/s", more_is_better=True)
-            context.note(peer, f"{what}: slowest GET", max(observer.all_gets_s()), "s")
-            context.note(peer, f"{what}: p99 of GETs", percentile(observer.all_gets_s(), 0.99), "s")
-            context.note(peer, f"{what}: nodes lost", len(observer.lost_nodes), "nodes")
-            context.remarks[f"{what}, {_name(kind)}"] = _note_usage(context, front, what, before)
+            before = usage_of(front.peer.cluster)
+            await observer.start_pods(wanted)
+            ready_s = await _last_ready_s(observer, wanted)
+            after, ready = usage_of(front.peer.cluster, without=[kwok.PROCESS]), observer.ready_pods
+            if ready < _NEARLY_ALL * wanted:
+                raise RuntimeError(f"{_name(kind)}: only {ready:,} of {wanted:,} pods became ready")
+            context.note(front.peer, f"{what}: pods ready", ready / (ready_s - before.at_s), "/s", more_is_better=True)
+            per_pod_ms = 1000 * sum(after.spent_since(before).values()) / ready
+            context.note(front.peer, "processor time of the control plane for each pod", per_pod_ms, "ms")
+            context.note(front.peer, "memory of the control plane at the end", after.memory_bytes / 1e6, "MB")
 
 
-async def _ready_rate(observer: ClusterObserver, wanted: int, began_s: float, end_s: float) -> float:
-    """Wait for the pods, and return how many became ready per second. The last few may never do so, because KWOK
-    repeats only some of its failed requests."""
+async def _last_ready_s(observer: ClusterObserver, wanted: int) -> float:
+    """Wait until all pods are ready, or no more become ready. Return the moment at which the last one did. A few may
+    never do so, because KWOK repeats only some of its failed requests."""
     ready, last_s = 0, time.monotonic()
 
     def has_more() -> bool:
         return observer.ready_pods > ready
 
-    while ready < wanted:
-        left_s = end_s - time.monotonic()
-        nearly_all = ready >= _NEARLY_ALL * wanted
-        if left_s <= 0 or not await observer.until(has_more, min(left_s, _STRAGGLERS_S) if nearly_all else left_s):
-            return ready / ((last_s if nearly_all else time.monotonic()) - began_s)
+    while ready < wanted and await observer.until(
+        has_more, _STRAGGLERS_S if ready >= _NEARLY_ALL * wanted else _STALL_S
+    ):
         ready, last_s = observer.ready_pods, time.monotonic()
-    return ready / (last_s - began_s)
+    return last_s
 
 
 async def nodes(context: BenchContext) -> None:
     """Add nodes without pods in steps, until the control plane is overloaded. The result is the largest step at which
     all heartbeats and all GETs were in time."""
-    kinds = _kinds(context, "nodes")
+    kinds = _kinds(context)
     for turn, kind in enumerate(kinds):
         end_s = time.monotonic() + context.progress.limit_s() / (len(kinds) - turn)
         context.step(f"up to {context.settings.node_steps[-1]:,} KWOK nodes: {kind}")
         async with _simulated(context, kind) as (front, observer):
-            there, kept, remarks, finished = 0, 0, {}, False
+            observer.spawn(observer.time_gets())
+            there, kept, finished = 0, 0, False
             try:
                 for wanted in context.settings.node_steps:
                     join_s = min(_JOIN_S, end_s - time.monotonic() - _AFTER_JOIN_S)
                     if not await _join(observer, range(there, wanted), join_s) and join_s < _JOIN_S:
-                        context.cautions[f"{_name(kind)}: no time was left for {wanted:,} KWOK nodes"] = None
+                        context.cautions[f"No time was left for {wanted:,} nodes on {_name(kind)}."] = None
                         break
                     step, usage = await _step(context, front, observer, wanted)
                     there, kept = wanted, wanted if step.kept else kept
-                    remarks[wanted] = usage if step.kept else f"{_trouble(step)}; {usage}"
-                    context.say(f"{wanted:,} nodes: {remarks[wanted]}")
+                    context.say(f"{wanted:,} nodes: {usage if step.kept else f'{_trouble(step)}; {usage}'}")
                     finished = step.overloaded or wanted == context.settings.node_steps[-1]
                     if finished:
                         break
             finally:
                 # A run that was cut short gives a lower bound. It would be unfair to compare with that of the peer.
-                if finished or (remarks and kind == OURS):
-                    context.note(front.peer, NODES_KEPT, kept, "nodes", more_is_better=True)
-                for number in [number for number in remarks if number >= kept][:2]:
-                    context.remarks[f"{number:,} KWOK nodes, {_name(kind)}"] = remarks[number]
+                if finished or (there and kind == OURS):
+                    context.note(
+                        front.peer,
+                        f"nodes with heartbeats in time and GETs below {_GET_S:g} s",
+                        kept,
+                        "nodes",
+                        more_is_better=True,
+                    )
 
 
 async def _join(observer: ClusterObserver, new: range, timeout_s: float) -> bool:
@@ -180,13 +180,11 @@ def _name(kind: str) -> str:
     return kind if kind == OURS else "stock"
 
 
-def _kinds(context: BenchContext, case: str) -> list[str]:
-    try:
-        kwok.find_kwok(context.kwok)
-    except ConfigError as error:
-        context.skipped[case] = f"{error}, and --kwok names it"
+def _kinds(context: BenchContext) -> list[str]:
+    if context.kwok is None:
+        context.skipped = "KWOK is missing; --kwok names it"
         return []
-    return control_planes(context, case)
+    return control_planes(context)
 
 
 @asynccontextmanager

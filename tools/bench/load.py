@@ -216,7 +216,7 @@ async def open_loop(
     return sample
 
 
-async def fill(endpoints: Sequence[str], keys: int, value_bytes: int) -> None:
+async def fill(endpoints: Sequence[str], keys: int, value_bytes: int, prefix: bytes = b"fill/") -> None:
     """Write ``keys`` keys in transactions of 100, with 8 outstanding transactions."""
     rng = random.Random(keys)  # noqa: S311
     numbers = list(range(0, keys, 100))
@@ -226,7 +226,7 @@ async def fill(endpoints: Sequence[str], keys: int, value_bytes: int) -> None:
             first = numbers.pop()
             puts = [
                 rpc_pb2.RequestOp(
-                    request_put=rpc_pb2.PutRequest(key=b"fill/%08d" % n, value=rng.randbytes(value_bytes))
+                    request_put=rpc_pb2.PutRequest(key=b"%s%08d" % (prefix, n), value=rng.randbytes(value_bytes))
                 )
                 for n in range(first, min(first + 100, keys))
             ]

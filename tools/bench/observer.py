@@ -42,11 +42,19 @@ def deployments(pods: int, prefix: str) -> Iterator[dict[str, Any]]:
 
 
 class ReadyPods:
-    """Counts the ready pods of :func:`deployments`. A Deployment may have too many pods for a while after a lost
-    answer. These must not hide missing pods of another Deployment, so they do not count."""
+    """Counts the ready pods of :func:`deployments`. Surplus pods of one Deployment do not count, because they would
+    hide missing pods of another one.
+
+    Attributes:
+        surplus: the pods that appeared while their Deployment had enough pods.
+        lost: the pods that were ready, and later were not ready or were deleted, although their Deployment needed them.
+    """
 
     def __init__(self, pods: int, prefix: str = _PREFIX) -> None:
+        self.surplus: set[str] = set()
+        self.lost: set[str] = set()
         self._wanted = {one["metadata"]["name"]: one["spec"]["replicas"] for one in deployments(pods, prefix)}
+        self._living: defaultdict[str, set[str]] = defaultdict(set)
         self._ready: defaultdict[str, set[str]] = defaultdict(set)
 
     def __len__(self) -> int:
@@ -55,11 +63,23 @@ class ReadyPods:
     def record(self, event: str, pod: Mapping[str, Any]) -> None:
         """Record a watch event of a pod."""
         meta = pod["metadata"]
-        ready = self._ready[meta["labels"]["app"]]
-        if event != "DELETED" and is_ready(pod) and not meta.get("deletionTimestamp"):
-            ready.add(meta["name"])
+        name, app = meta["name"], meta["labels"]["app"]
+        if app not in self._wanted:
+            return
+        living, ready, wanted = self._living[app], self._ready[app], self._wanted[app]
+        gone = event == "DELETED" or bool(meta.get("deletionTimestamp"))
+        if not gone and name not in living and len(living) >= wanted:
+            self.surplus.add(name)
+        if not gone and is_ready(pod):
+            ready.add(name)
+        elif name in ready:
+            ready.remove(name)
+            if len(living) <= wanted:
+                self.lost.add(name)
+        if gone:
+            living.discard(name)
         else:
-            ready.discard(meta["name"])
+            living.add(name)
 
 
 class ClusterObserver:
@@ -116,10 +136,13 @@ class ClusterObserver:
         """Keep observing for this time."""
         await self.until(lambda: False, seconds)
 
-    async def start_pods(self, pods: int, prefix: str = _PREFIX) -> None:
-        """Create Deployments whose names have this prefix, and count their ready pods from now on."""
-        self.spawn(self._count_pods(ReadyPods(pods, prefix)))
+    async def start_pods(self, pods: int, prefix: str = _PREFIX, *, pending_too: bool = False) -> ReadyPods:
+        """Create Deployments whose names have this prefix, and count their pods from now on. With ``pending_too`` the
+        count also finds surplus pods that never run, and needs three times as many events."""
+        counted = ReadyPods(pods, prefix)
+        self.spawn(self._count_pods(counted, PODS if pending_too else f"{PODS}?fieldSelector=status.phase%3DRunning"))
         await self.client.create(_DEPLOYMENTS, deployments(pods, prefix))
+        return counted
 
     def node_changed(self, event: str, node: Mapping[str, Any]) -> None:
         """Record a watch event of a Node."""
@@ -142,9 +165,9 @@ class ClusterObserver:
             self._get_began_s = None
             await asyncio.sleep(_GET_PAUSE_S)
 
-    async def _count_pods(self, ready: ReadyPods) -> None:
+    async def _count_pods(self, ready: ReadyPods, path: str) -> None:
         """Watch the pods themselves, because the status of a Deployment is late while the controllers are busy."""
-        async for event, pod in self.client.watch(f"{PODS}?fieldSelector=status.phase%3DRunning"):
+        async for event, pod in self.client.watch(path):
             ready.record(event, pod)
             self.ready_pods = len(ready)
 
@@ -152,11 +175,10 @@ class ClusterObserver:
 @asynccontextmanager
 async def observed(front: ApiFront, *processes: str) -> AsyncIterator[ClusterObserver]:
     """Observe the cluster behind ``front``. ``processes`` must keep running meanwhile."""
-    async with kube_client(front.urls, front.tls, front.fields) as client:
+    async with kube_client(front.urls, front.tls) as client:
         observer = ClusterObserver(client, lambda: front.peer.cluster.check_alive(processes))
         try:
             observer.spawn(observer.follow_nodes())
-            observer.spawn(observer.time_gets())
             yield observer
         finally:
             await observer.close()

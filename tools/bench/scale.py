@@ -1,4 +1,9 @@
-"""`make scale`: grow a cluster with simulated nodes, start pods on it, kill its leader on the way, and judge it.
+"""`make scale`: grow a cluster with simulated nodes, start pods on it, kill its leader twice, and judge it.
+
+The first kill comes when half of the pods are ready. When all are ready, pods are created and deleted at 20 changes a
+second, and the second kill comes. The run passes if nothing is lost, no pod is surplus, writes and GETs never stall for
+long, controllers and scheduler soon work again, and Kubernetes' objectives for requests, lists and starts of pods are
+met. It also prints the processor time, memory and disk of each replica.
 
 The cluster has three replicas with TLS and backups, as that of `make cluster`. It lives in a temporary folder and is
 removed at the end, also after Ctrl-C.
@@ -17,22 +22,22 @@ import tempfile
 import time
 from collections import deque
 from dataclasses import dataclass
-from itertools import count
 from pathlib import Path
 from typing import Final
 
 import click
 import uvloop
 
-from chaos.judge.availability import Window, longest_gap
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.local.programs import compiled
+from controlplane.local.spec import ARCHIVE
 from tools.bench import agents, kubelets, kwok
-from tools.bench.apiserver import of_replicas, working
+from tools.bench.apiserver import ApiFront, of_replicas, working
 from tools.bench.observer import PODS, ClusterObserver, ReadyPods, observed
 from tools.bench.peers import OURS, BenchCluster, started
-from tools.bench.scale_verdict import HEADER, ScaleOutcome, figures_line, judge
-from tools.bench.usage import usage_of
+from tools.bench.prober import CHANGES_PER_S, NAMESPACE, WRITES, ProbeKind, Prober, probing
+from tools.bench.scale_verdict import HEADER, STALL_S, ScaleOutcome, figures_line, judge
+from tools.bench.usage import UsageRecord, disk_bytes, usage_of
 
 __all__ = ["ScalePlan", "main"]
 
@@ -40,11 +45,14 @@ _NODES_MAX: Final = 10_000
 _PODS_MAX: Final = 150_000
 #: Open files that a process needs besides one connection for each node.
 _OTHER_FILES: Final = 500
-_WRITES: Final = "/api/v1/namespaces/default/configmaps"
-_WRITE_PAUSE_S: Final = 0.05
+#: Room for pods that the prober needs. A run whose nodes are fuller gets one more node.
+_PROBER_PODS: Final = 50
+#: The time with changes before the second kill. The steady use of processors is measured in it.
+_BEFORE_KILL_S: Final = 15.0
+_LIST_PAUSE_S: Final = 10.0
 #: The killed leader stays down for this time.
 _DOWN_S: Final = 3.0
-#: The run lasts at least this long after the kill, so that heartbeats that have stopped then are late.
+#: The run lasts at least this long after the second kill, so that heartbeats that have stopped then are late.
 _AFTER_KILL_S: Final = 22.0
 #: The live rate is the average over this number of lines.
 _RATE_LINES: Final = 5
@@ -61,7 +69,6 @@ class ScalePlan:
     with_agents: bool
     kill: bool
     timeout_s: float
-    stall_s: float
 
     @property
     def simulator(self) -> str:
@@ -76,9 +83,14 @@ class ScalePlan:
 @click.option(
     "--agents", "with_agents", is_flag=True, help="Simulate our agents, whose heartbeats cost more, not kubelets."
 )
-@click.option("--kill/--no-kill", default=True, help="Kill the leader when half of the pods are ready.")
+@click.option("--kill/--no-kill", default=True, help="Kill the leader twice.")
 @click.option("--timeout", type=click.FloatRange(1), default=1_800.0, help="Seconds until all pods must be ready.")
-@click.option("--stall", type=click.FloatRange(0.01), default=5.0, help="Limit for write gaps and GETs, in seconds.")
+@click.option(
+    "--stall", type=click.FloatRange(0.01), default=STALL_S, help="Limit for write gaps and GETs, in seconds."
+)
+@click.option(
+    "--slack", type=click.FloatRange(1, 100), default=1.0, help="Multiply all time limits, on a busy machine."
+)
 @click.option("--port-base", type=click.IntRange(1_024, 31_700), default=28_500, help="First of 40 ports (PORT_BASE).")
 @click.option("--logs", type=click.Path(file_okay=False, path_type=Path), help="Copy the processes' logs here.")
 def main(
@@ -89,6 +101,7 @@ def main(
     kill: bool,
     timeout: float,
     stall: float,
+    slack: float,
     port_base: int,
     logs: Path | None,
 ) -> None:
@@ -98,7 +111,10 @@ def main(
             raise ConfigError(f"{pods:,} pods need at least {-(-pods // room):,} nodes, because a node runs {room}")
         if program and with_agents:
             raise ConfigError("KWOK cannot simulate agents; use either --kwok or --agents")
-        plan = ScalePlan(nodes, pods, kwok.find_kwok(program) if program else None, with_agents, kill, timeout, stall)
+        if room * nodes - pods < _PROBER_PODS:
+            nodes += 1
+            click.echo("one node is added, because the others have no room for the pods of the measurement")
+        plan = ScalePlan(nodes, pods, kwok.find_kwok(program) if program else None, with_agents, kill, timeout)
         _allow_open_files(nodes + _OTHER_FILES)
         with tempfile.TemporaryDirectory(prefix="quarterdeck-scale-") as folder:
             outcome = uvloop.run(_run(plan, Path(folder), port_base, logs))
@@ -111,7 +127,7 @@ def main(
     except (QuarterdeckError, RuntimeError) as error:
         click.echo(f"  FAIL  {error}\nverdict: FAIL")
         sys.exit(_FAILED)
-    passed, lines = judge(outcome, stall)
+    passed, lines = judge(outcome, stall_s=stall, slack=slack)
     click.echo("\n".join(lines))
     sys.exit(0 if passed else _FAILED)
 
@@ -137,53 +153,68 @@ async def _run(plan: ScalePlan, folder: Path, port_base: int, logs: Path | None)
         try:
             front = of_replicas(ours)
             await working(front)
-            if plan.with_agents:
-                agents.start_agents(ours, range(plan.nodes))
-            elif plan.kwok is None:
-                kubelets.start_kubelets(ours, plan.nodes)
-            else:
-                kwok.start_kwok(plan.kwok, front, await front.follower_url())
             async with observed(front, plan.simulator) as observer:
-                return await _ScaleRun(plan, ours, observer).play()
+                namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}
+                await observer.client.request("POST", "/api/v1/namespaces", namespace)
+                await working(front, NAMESPACE)
+                async with probing(ours.cluster) as prober:
+                    _start_nodes(plan, front, await front.follower_url())
+                    return await _ScaleRun(plan, ours, observer, prober).play()
         finally:
             if logs is not None:
                 shutil.copytree(ours.cluster.root / "logs", logs, dirs_exist_ok=True)
 
 
+def _start_nodes(plan: ScalePlan, front: ApiFront, follower_url: str) -> None:
+    if plan.with_agents:
+        agents.start_agents(front.peer, range(plan.nodes))
+    elif plan.kwok is None:
+        kubelets.start_kubelets(front.peer, plan.nodes)
+    else:
+        kwok.start_kwok(plan.kwok, front, follower_url)
+
+
 class _ScaleRun:
     """The steps of a run, on a cluster that serves."""
 
-    def __init__(self, plan: ScalePlan, ours: BenchCluster, observer: ClusterObserver) -> None:
+    def __init__(self, plan: ScalePlan, ours: BenchCluster, observer: ClusterObserver, prober: Prober) -> None:
         self._plan = plan
         self._ours = ours
         self._observer = observer
+        self._prober = prober
         self._began_s = time.monotonic()
-        #: The name of each object that the writer has created -> the time of the acknowledgement.
-        self._acknowledged_ns: dict[str, int] = {}
-        self._killed = ""
+        self._pods = ReadyPods(plan.pods)
+        self._usage = UsageRecord()
+        #: The share of a core that each process used at full size, before the second kill.
+        self._steady_cores: dict[str, float] = {}
+        self._kills_s: list[float] = []
+        self._changes_began_s: float | None = None
+        self._lists_s: list[float] = []
 
     async def play(self) -> ScaleOutcome:
         plan, observer = self._plan, self._observer
-        began_ns = time.monotonic_ns()
-        background = [observer.spawn(self._show()), observer.spawn(self._write())]
+        showing = observer.spawn(self._show())
         if await self._grow():
+            await self._change()
             self._ours.cluster.check_alive(list(self._ours.endpoints))
         else:
             self._say(f"the time limit of {plan.timeout_s:g} s is over")
-        for task in background:
-            task.cancel()
-        gap = longest_gap(self._acknowledged_ns.values(), Window(began_ns, time.monotonic_ns()))
-        gets_s = observer.all_gets_s()
+        showing.cancel()
+        await self._prober.stop()
         has_leases = observer.ready_nodes and not plan.with_agents
         heartbeat_s = await kwok.oldest_heartbeat_s(observer.client) if has_leases else None
         self._say("reading all pods and all acknowledged writes")
-        ready = ReadyPods(plan.pods)
+        listed = ReadyPods(plan.pods)
         async for pod in observer.client.items(PODS):
-            ready.record("ADDED", pod)
-        stored = {item["metadata"]["name"] async for item in observer.client.items(_WRITES)}
+            listed.record("ADDED", pod)
+        stored = {item["metadata"]["name"] async for item in observer.client.items(WRITES)}
+        self._show_usage()
         return ScaleOutcome(
-            plan.nodes, len(observer.ready_nodes), observer.lost_nodes, plan.pods, len(ready), self._acknowledged_ns,
-            stored, gap.seconds, gets_s, self._killed if plan.kill else "none, as requested", heartbeat_s,
+            nodes=plan.nodes, ready_nodes=len(observer.ready_nodes), lost_nodes=observer.lost_nodes,
+            pods=plan.pods, ready_pods=len(listed), lost_pods=self._pods.lost,
+            surplus_pods=self._pods.surplus or listed.surplus, timings=self._prober.timings, stored=stored,
+            began_s=self._began_s, kills_s=self._kills_s, changes_began_s=self._changes_began_s,
+            lists_s=self._lists_s, heartbeat_s=heartbeat_s,
         )  # fmt: skip
 
     async def _grow(self) -> bool:
@@ -195,57 +226,90 @@ class _ScaleRun:
             return False
         self._say(f"{plan.nodes:,} nodes are ready; creating the Deployments")
         began_s = time.monotonic()
-        await observer.start_pods(plan.pods)
-        fault = observer.spawn(self._kill_leader()) if plan.kill else None
+        self._pods = await observer.start_pods(plan.pods, pending_too=True)
+        fault = observer.spawn(self._kill_halfway()) if plan.kill else None
         if not await observer.until(lambda: observer.ready_pods >= plan.pods, self._left_s()):
             return False
         took_s = time.monotonic() - began_s
         self._say(f"{plan.pods:,} pods are ready after {took_s:.1f} s: {plan.pods / took_s:,.0f} pods/s")
-        spent = usage_of(self._ours.cluster).cpu_s
-        self._say("processor time: " + ", ".join(f"{name} {seconds:.0f} s" for name, seconds in spent.items()))
         if fault is not None:
             await observer.until(fault.done)
-        await observer.hold(0)  # raises the errors of the background
+            fault.result()
         return True
 
-    async def _kill_leader(self) -> None:
+    async def _change(self) -> None:
+        """Let the prober create and delete pods, list all pods again and again, and kill the leader meanwhile."""
+        observer = self._observer
+        self._say(f"creating and deleting pods, {CHANGES_PER_S} changes a second")
+        self._changes_began_s = time.monotonic()
+        self._prober.begin_changes()
+        before = usage_of(self._ours.cluster)
+        await observer.hold(_BEFORE_KILL_S)
+        self._steady_cores = usage_of(self._ours.cluster).cores_since(before)
+        end_s = time.monotonic() + _AFTER_KILL_S
+        if self._plan.kill:
+            await self._kill_leader(time_control=True)
+        while True:
+            began_s = time.monotonic()
+            async for _ in observer.client.items("/api/v1/pods"):
+                pass
+            self._lists_s.append(time.monotonic() - began_s)
+            await observer.hold(min(_LIST_PAUSE_S, end_s - time.monotonic()))
+            if time.monotonic() >= end_s:
+                return
+
+    async def _kill_halfway(self) -> None:
         await self._observer.until(lambda: 2 * self._observer.ready_pods >= self._plan.pods)
-        self._killed = leader = await self._ours.leader()
+        await self._kill_leader(time_control=False)  # a new pod would wait behind the other half
+
+    async def _kill_leader(self, *, time_control: bool) -> None:
+        """Kill the leader, and wait until it serves again."""
+        leader = await self._ours.leader()
+        self._kills_s.append(time.monotonic())
         self._ours.signal(leader, signal.SIGKILL)
+        if time_control:
+            self._prober.time_control()
         self._say(f"killed the leader {leader} with SIGKILL")
         await asyncio.sleep(_DOWN_S)
         await self._ours.restart(leader)
         self._say(f"{leader} serves again")
-        await asyncio.sleep(_AFTER_KILL_S - _DOWN_S)
-
-    async def _write(self) -> None:
-        for number in count():
-            name = f"write-{number}"
-            body = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}}
-            await self._observer.client.request("POST", _WRITES, body)
-            self._acknowledged_ns[name] = time.monotonic_ns()
-            await asyncio.sleep(_WRITE_PAUSE_S)
 
     async def _show(self) -> None:
         """Print the figures every second."""
-        observer, shown = self._observer, 0
+        observer, timings, shown = self._observer, self._prober.timings, 0
         recent = deque([(0.0, 0)], maxlen=_RATE_LINES)
         click.echo(HEADER)
         while True:
             await asyncio.sleep(1)
+            self._prober.check_alive()
             usage = await asyncio.to_thread(usage_of, self._ours.cluster, without=[self._plan.simulator])
+            self._usage.add(usage)
             at_s, ready = time.monotonic() - self._began_s, observer.ready_pods
             rate = max(0, ready - recent[0][1]) / (at_s - recent[0][0])
             recent.append((at_s, ready))
-            gets_s, shown = observer.gets_s[shown:], len(observer.gets_s)
+            gets_s, shown = [one.seconds for one in timings[shown:] if one.kind == ProbeKind.GET], len(timings)
             pods = (ready, self._plan.pods)
             click.echo(figures_line(at_s, len(observer.ready_nodes), pods, rate, gets_s, usage.memory_bytes))
+
+    def _show_usage(self) -> None:
+        cluster = self._ours.cluster
+        click.echo(f"  {'process':14} {'processor time':>14} {'at full size':>16} {'peak memory':>12} {'disk':>10}")
+        for name, spent_s in sorted(self._usage.cpu_s.items()):
+            steady = f"{self._steady_cores[name]:.0%} of a core" if name in self._steady_cores else "-"
+            disk = _megabytes(disk_bytes(cluster.replica_dir(name))) if name in self._ours.endpoints else "-"
+            memory = _megabytes(self._usage.peak_bytes[name])
+            click.echo(f"  {name:14} {spent_s:12,.0f} s {steady:>16} {memory:>12} {disk:>10}")
+        click.echo(f"  {'backups':59} {_megabytes(disk_bytes(cluster.root / ARCHIVE)):>10}")
 
     def _left_s(self) -> float:
         return self._began_s + self._plan.timeout_s - time.monotonic()
 
     def _say(self, text: str) -> None:
         click.secho(f"{time.monotonic() - self._began_s:4.0f} s  {text}", bold=True)
+
+
+def _megabytes(size_bytes: int) -> str:
+    return f"{size_bytes / 1e6:,.0f} MB"
 
 
 if __name__ == "__main__":

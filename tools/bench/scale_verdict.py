@@ -1,31 +1,47 @@
-"""The text of `make scale`: its live figures and its verdict."""
+"""The limits and the text of `make scale`: its live figures and its verdict."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import math
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Final
 
 from tools.bench.figures import percentile
 from tools.bench.kwok import LATE_S
+from tools.bench.prober import CHANGES_PER_S, ProbeKind, ProbeTiming
 
-__all__ = ["HEADER", "ScaleOutcome", "figures_line", "judge"]
+__all__ = ["HEADER", "STALL_S", "ScaleOutcome", "control_limit_s", "figures_line", "judge"]
 
 HEADER: Final = "  time   nodes  pods ready                pods/s   GET p50   slowest     memory"
+#: The limit for write gaps and GETs.
+STALL_S: Final = 0.3
+#: Pairs of a number of pods, and the time after a kill in which controllers and scheduler must work again.
+_CONTROL_S: Final = ((0, 0.4), (10_000, 1.0), (100_000, 3.0))
+#: Kubernetes' objectives for the 99th percentile.
+_REQUEST_S, _LIST_S, _POD_START_S = 1.0, 30.0, 5.0
+_REQUESTS: Final = (ProbeKind.GET, ProbeKind.WRITE, ProbeKind.CREATE, ProbeKind.DELETE)
+#: A stall counts as the effect of a kill if it reaches into this time after the kill.
+_AFTER_KILL_S: Final = 2.0
 _BAR: Final = 12
 _NAMES_SHOWN: Final = 3
+
+_Check = tuple[bool, str]
 
 
 @dataclass(frozen=True, slots=True)
 class ScaleOutcome:
-    """The requested size of a run, and its observations.
+    """The requested size of a run, and its observations. Moments are those of the monotonic clock.
 
     Attributes:
-        lost_nodes: the nodes that were not ready for a while, after they had been.
-        acknowledged: the names of the objects whose creation was acknowledged.
-        stored: the names of those objects that exist at the end.
-        gap_s: the longest time without an acknowledged write.
-        killed: the leader that was killed; empty if the run did not get that far.
+        lost_nodes, lost_pods: those that were ready, and later were not ready or were deleted.
+        surplus_pods: the pods that were created for a Deployment that had enough pods.
+        timings: everything that the prober has timed.
+        stored: the names of the prober's ConfigMaps that exist at the end.
+        kills_s: the moments at which the leader was killed.
+        changes_began_s: the moment from which the prober created and deleted pods; None if the run ended earlier.
+        lists_s: the duration of each list of all pods since that moment.
         heartbeat_s: the age of the oldest Lease of a node at the end; None for agents, which have no Leases.
     """
 
@@ -34,12 +50,19 @@ class ScaleOutcome:
     lost_nodes: Collection[str]
     pods: int
     ready_pods: int
-    acknowledged: Collection[str]
+    lost_pods: Collection[str]
+    surplus_pods: Collection[str]
+    timings: Sequence[ProbeTiming]
     stored: Collection[str]
-    gap_s: float
-    gets_s: Sequence[float]
-    killed: str
+    began_s: float
+    kills_s: Sequence[float]
+    changes_began_s: float | None
+    lists_s: Sequence[float]
     heartbeat_s: float | None
+
+    def timed(self, kind: ProbeKind, since_s: float = -math.inf) -> list[ProbeTiming]:
+        """Return the timings of one kind that began at this moment or later."""
+        return [timing for timing in self.timings if timing.kind == kind and timing.began_s >= since_s]
 
 
 def figures_line(
@@ -55,34 +78,98 @@ def figures_line(
     )
 
 
-def judge(outcome: ScaleOutcome, stall_s: float) -> tuple[bool, list[str]]:
-    """Return whether the run has passed, and the lines of the verdict. ``stall_s`` limits write gaps and GETs."""
-    lost = set(outcome.acknowledged) - set(outcome.stored)
-    slowest_s = max(outcome.gets_s, default=float("inf"))
-    limit = f"(limit {stall_s:g} s)"
-    checks = [
-        (bool(outcome.killed), f"leader killed: {outcome.killed or 'none, because the run did not get that far'}"),
-        (outcome.ready_pods == outcome.pods, f"pods ready: {outcome.ready_pods:,} of {outcome.pods:,}"),
-        (outcome.ready_nodes == outcome.nodes, f"nodes ready: {outcome.ready_nodes:,} of {outcome.nodes:,}"),
-        (not outcome.lost_nodes, f"nodes lost on the way: {len(outcome.lost_nodes):,}{_some(outcome.lost_nodes)}"),
-        (
-            bool(outcome.acknowledged) and not lost,
-            f"acknowledged writes lost: {len(lost):,} of {len(outcome.acknowledged):,}{_some(lost)}",
-        ),
-        (outcome.gap_s <= stall_s, f"longest write gap: {outcome.gap_s:.2f} s {limit}"),
-        (
-            slowest_s <= stall_s,
-            f"slowest GET: {slowest_s:.2f} s {limit}; 99 % took at most {percentile(outcome.gets_s, 0.99):.3f} s",
-        ),
-    ]
+def control_limit_s(pods: int) -> float:
+    """Return the time after a kill in which controllers and scheduler must work again. The limit grows linearly between
+    the sizes for which it is defined, and beyond the last one."""
+    segments = list(pairwise(_CONTROL_S))
+    (fewer, low_s), (more, high_s) = next((pair for pair in segments if pods <= pair[1][0]), segments[-1])
+    return low_s + (high_s - low_s) * (pods - fewer) / (more - fewer)
+
+
+def judge(outcome: ScaleOutcome, *, stall_s: float = STALL_S, slack: float = 1.0) -> tuple[bool, list[str]]:
+    """Return whether the run has passed, and the lines of the verdict.
+
+    Args:
+        stall_s: the limit for write gaps and GETs.
+        slack: the factor for all time limits.
+    """
+    checks = [*_losses(outcome), *_stalls(outcome, stall_s * slack), *_objectives(outcome, slack)]
     if outcome.heartbeat_s is not None:
         # A node without heartbeats stays Ready for longer than a run may last.
-        late_s = LATE_S + stall_s
-        text = f"oldest heartbeat of a node: {outcome.heartbeat_s:.0f} s (limit {late_s:g} s)"
+        late_s = (LATE_S + stall_s) * slack
+        text = f"oldest heartbeat of a node: {outcome.heartbeat_s:.1f} s (limit {late_s:g} s)"
         checks.append((outcome.heartbeat_s <= late_s, text))
     passed = all(holds for holds, _ in checks)
     lines = [f"  {'ok  ' if holds else 'FAIL'}  {text}" for holds, text in checks]
-    return passed, [*lines, f"verdict: {'PASS' if passed else 'FAIL'}"]
+    own_s = _longest_s(outcome.timed(ProbeKind.OWN_DELAY))
+    if math.inf > own_s > stall_s * slack / 3:
+        lines.append(f"  note  the prober itself waited up to {own_s:.2f} s for a processor; --slack raises the limits")
+    with_slack = f" (time limits multiplied by {slack:g})" if slack != 1 else ""
+    return passed, [*lines, f"verdict: {'PASS' if passed else 'FAIL'}{with_slack}"]
+
+
+def _losses(outcome: ScaleOutcome) -> Iterator[_Check]:
+    yield outcome.ready_pods == outcome.pods, f"pods ready: {outcome.ready_pods:,} of {outcome.pods:,}"
+    yield outcome.ready_nodes == outcome.nodes, f"nodes ready: {outcome.ready_nodes:,} of {outcome.nodes:,}"
+    for what, names in (
+        ("surplus pods", outcome.surplus_pods),
+        ("lost pods", outcome.lost_pods),
+        ("lost nodes", outcome.lost_nodes),
+    ):
+        yield not names, f"{what}: {len(names):,}{_some(names)}"
+    acknowledged = {write.name for write in outcome.timed(ProbeKind.WRITE) if write.finished}
+    lost = acknowledged - set(outcome.stored)
+    text = f"acknowledged writes lost: {len(lost):,} of {len(acknowledged):,}{_some(lost)}"
+    yield bool(acknowledged) and not lost, text
+
+
+def _stalls(outcome: ScaleOutcome, limit_s: float) -> Iterator[_Check]:
+    # The writer sends one write at a time, so a gap lasts from the end of a write to the end of the next one.
+    writes = outcome.timed(ProbeKind.WRITE)
+    gaps = [*writes[:1], *(later._replace(began_s=earlier.ended_s) for earlier, later in pairwise(writes))]
+    for what, stalls in (("longest write gap", gaps), ("slowest GET", outcome.timed(ProbeKind.GET))):
+        if not stalls:
+            yield False, f"{what}: the prober has measured nothing"
+            continue
+        worst = max(stalls, key=lambda stall: stall.seconds)
+        text = f"{what}: {worst.seconds:.2f} s (limit {limit_s:g} s), at {worst.began_s - outcome.began_s:.1f} s"
+        for kill_s in outcome.kills_s:
+            near = (stall for stall in stalls if stall.ended_s >= kill_s and stall.began_s <= kill_s + _AFTER_KILL_S)
+            text += f"; {_longest_s(near):.2f} s at the kill at {kill_s - outcome.began_s:.1f} s"
+        yield worst.seconds <= limit_s, text
+
+
+def _objectives(outcome: ScaleOutcome, slack: float) -> Iterator[_Check]:
+    """Judge the part of the run in which the cluster had its full size."""
+    if (since_s := outcome.changes_began_s) is None:
+        yield False, "the cluster did not reach its size in time, so nothing was measured at that size"
+        return
+    if outcome.kills_s:
+        what, limit_s = "controllers and scheduler work again after the last kill", control_limit_s(outcome.pods)
+        done = [one for one in outcome.timed(ProbeKind.CONTROL, outcome.kills_s[-1]) if one.finished]
+        took_s = done[0].ended_s - outcome.kills_s[-1] if done else math.inf
+        took = f"{took_s:.2f} s" if done else "not until the end of the run"
+        yield took_s <= limit_s * slack, f"{what}: {took} (limit {limit_s * slack:.2f} s at this size)"
+
+    def seconds(kind: ProbeKind) -> list[float]:
+        return [timing.seconds for timing in outcome.timed(kind, since_s)]
+
+    slowest = max(_REQUESTS, key=lambda kind: _p99(seconds(kind)))
+    for what, values, objective_s in (
+        (f"the slowest kind of request ({slowest})", seconds(slowest), _REQUEST_S),
+        ("lists of all pods", outcome.lists_s, _LIST_S),
+        ("starts of pods", seconds(ProbeKind.POD_START), _POD_START_S),
+    ):
+        figure = f"{_p99(values):.2f} s of {len(values):,} (limit {objective_s * slack:g} s)"
+        yield _p99(values) <= objective_s * slack, f"p99 at {CHANGES_PER_S} changes/s, {what}: {figure}"
+
+
+def _p99(values: Sequence[float]) -> float:
+    return percentile(values, 0.99) if values else math.inf
+
+
+def _longest_s(timings: Iterable[ProbeTiming]) -> float:
+    return max((timing.seconds for timing in timings), default=math.inf)
 
 
 def _some(names: Collection[str]) -> str:

@@ -26,12 +26,12 @@ _FLAGS: Final = ("--kube-api-qps=5000", "--kube-api-burst=10000", "--leader-elec
 _PORT: Final = 900
 
 
-def control_planes(context: BenchContext, case: str) -> list[str]:
-    """Return the kinds of control planes that this machine can run. The report names a missing program."""
+def control_planes(context: BenchContext) -> list[str]:
+    """Return the kinds of control planes that this machine can run. The context records a missing program."""
     missing = [name for name in (PROGRAM, _MANAGER, _SCHEDULER) if _program(context, name) is None]
     if not missing:
         return [OURS, PEER]
-    context.skipped[case] = (
+    context.skipped = (
         f"the stock control plane needs {', '.join(missing)} (conda-forge's package kubernetes-server) on PATH, or "
         "in the folder of --kube-apiserver"
     )
@@ -47,7 +47,7 @@ async def control_plane(context: BenchContext, kind: str) -> AsyncIterator[ApiFr
             yield front
             return
         assert context.kube_apiserver is not None
-        async with kube_apiserver(context.kube_apiserver, peer, context.port_base + _PORT, accounts=True) as front:
+        async with kube_apiserver(context.kube_apiserver, peer, context.port_base + _PORT) as front:
             root, kubeconfig = peer.cluster.root.resolve(), front.kubeconfig(front.urls[0])
             key = f"--service-account-private-key-file={root / PROGRAM / ACCOUNTS_KEY}"
             for name, flags in ((_MANAGER, [key]), (_SCHEDULER, [])):

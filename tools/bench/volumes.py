@@ -22,7 +22,6 @@ import psutil
 
 from controlplane.local.cluster import FOLDER, LocalCluster
 from tools.bench.context import BenchContext
-from tools.bench.goals import AGENT_GROWTH, VOLUME_BACKUP, VOLUME_RESTORE, VOLUME_UNCHANGED
 
 __all__ = ["volumes"]
 
@@ -40,7 +39,7 @@ _CLAIM: Final = {
 async def volumes(context: BenchContext) -> None:
     """Measure a volume of 1 GB of random data, on a new cluster in each round."""
     if shutil.which("restic") is None:
-        context.skipped["volumes"] = "restic is not installed"
+        context.skipped = "restic is not installed"
         return
     for _ in range(context.settings.rounds):
         context.step("a volume of 1 GB is backed up and restored, by qd backup and by restic alone")
@@ -84,11 +83,12 @@ def _measure(context: BenchContext, folder: Path, qd: Callable[..., float], run:
     os.sync()
     agent = psutil.Process(cluster.processes.pid("node-1"))
     before_bytes = _peak_bytes(agent)
-    for name in (VOLUME_BACKUP, VOLUME_UNCHANGED):
+    for name in ("first backup of 1 GB", "second backup, without changes"):
         note(name, qd("backup", "now"), run("restic", "-r", "alone", "backup", str(volume)))
     restic_s = run("restic", "-r", "alone", "restore", "latest", "--target", "back") + run("sync", "-f", "back")
-    note(VOLUME_RESTORE, qd("backup", "restore", "--claim", "data", "--as", "copy"), restic_s)
-    context.figures.note(True, AGENT_GROWTH, (_peak_bytes(agent) - before_bytes) / 1e6, "MB", higher_is_better=False)
+    note("restore", qd("backup", "restore", "--claim", "data", "--as", "copy"), restic_s)
+    grown_mb = (_peak_bytes(agent) - before_bytes) / 1e6
+    context.figures.note(True, "growth of the agent's peak memory", grown_mb, "MB", higher_is_better=False)
 
 
 def _peak_bytes(process: psutil.Process) -> int:

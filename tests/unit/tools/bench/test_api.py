@@ -64,8 +64,7 @@ async def test_lists_are_of_the_pods_that_were_made_for_them(monkeypatch: pytest
     monkeypatch.setattr(api, "_LISTED", 15)
     async with Site() as site, accounts(site):
         await api.fill(front_of(site))
-        method, path, _, fields = next(api.lists(api._TABLE))
-        assert fields.strip() == f"Accept: {TABLE}"
+        method, path, _, _ = next(api.lists())
         status, table = await site.ask(method, path, accept=TABLE)
         assert (status, len(table["rows"])) == (200, 15)
 

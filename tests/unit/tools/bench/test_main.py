@@ -1,52 +1,89 @@
-"""A benchmark run of an hour keeps its finished measurements when a later case fails."""
+"""A benchmark run keeps its finished cases, also when another case fails."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import Any, cast
+import os
+from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
-from chaos.flood.h2client import CallFailedError
 from tools.bench import __main__ as bench
-from tools.bench.budget import GOAL_NAMES, expected
+from tools.bench import go_programs, report
 
 
-class Quiet:
-    """A benchmark context with only the methods that running the cases needs."""
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Return a function that runs these fake cases, with an etcd that only tells its version."""
+    (tmp_path / "etcd").write_text("#!/bin/sh\necho etcd Version: 3.7.9\n")
+    (tmp_path / "etcd").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+    monkeypatch.setattr(bench, "_busy_share", lambda: 0.0)
 
-    running = None
+    def run_cases(*flags: str, **cases):
+        monkeypatch.setattr(bench, "CASES", cases)
+        only = [f"--only={name}" for name in cases]
+        return CliRunner().invoke(bench.main, [*only, "--out", str(tmp_path / "page.md"), *flags])
 
-    async def begin(self, name: str) -> float:
-        return 0 if name == "hangs" else 600
-
-
-async def test_a_case_that_fails_costs_no_other_case_and_all_is_saved_after_each(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    measured: list[str] = []
-    failures: dict[str, str] = {}
-    saved: list[tuple[list[str], dict[str, str]]] = []
-
-    async def works(_: object) -> None:
-        measured.append("reads")
-
-    async def fails(_: object) -> None:
-        raise CallFailedError("reset 3")
-
-    monkeypatch.setattr(bench, "CASES", {"sizes": fails, "reads": works})
-    context: Any = cast(Any, Quiet())
-    await bench._run(["sizes", "reads"], context, failures, lambda: saved.append((list(measured), dict(failures))))
-    failed = {"sizes": "CallFailedError: reset 3"}
-    assert saved == [([], failed), (["reads"], failed)]
+    return run_cases
 
 
-async def test_a_case_ends_at_its_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    failures: dict[str, str] = {}
-    monkeypatch.setattr(bench, "CASES", {"hangs": lambda _: asyncio.Event().wait()})
-    await bench._run(["hangs"], cast(Any, Quiet()), failures, lambda: None)
-    assert failures == {"hangs": "its time limit of 0 s was over"}
+def measures(value: float, *, skipped: str = ""):
+    async def case(context) -> None:
+        context.skipped = skipped
+        for is_ours, figure in ((True, value), (False, 100)):
+            context.figures.note(is_ours, "load: throughput", figure, "/s", higher_is_better=True)
+
+    return case
 
 
-def test_the_goals_fit_into_their_time() -> None:
-    assert sum(sum(expected(name, bench._GOALS)) for name in GOAL_NAMES) < 60 * bench._GOALS_MINUTES
+async def fails(context) -> None:
+    await measures(1)(context)
+    raise RuntimeError("refused")
+
+
+def stored(folder: Path) -> dict[str, float]:
+    return {name: one["results"][0]["quarterdeck"]["median"] for name, one in report.load(folder / "page.md").items()}
+
+
+def test_a_case_replaces_only_its_own_section(run, tmp_path: Path) -> None:
+    assert run(writes=measures(150), reads=measures(200)).exit_code == 0
+    assert run(reads=measures(300)).exit_code == 0
+    page = (tmp_path / "page.md").read_text()
+    assert "| load: throughput | 150 /s | 100 /s | 1.50 |" in page
+    assert "| load: throughput | 300 /s | 100 /s | 3.00 |" in page
+    assert "200 /s" not in page
+    assert "etcd 3.7.9" in page
+
+
+def test_failed_incomplete_and_quick_cases_leave_their_earlier_results(run, tmp_path: Path) -> None:
+    run(gaps=measures(110), writes=measures(120))
+    done = run(gaps=fails, writes=measures(1, skipped="a program is missing"), reads=measures(130))
+    assert done.exit_code == 1
+    assert "gaps has failed: RuntimeError: refused" in done.stderr
+    assert "a program is missing" in done.stderr
+    run("--quick", reads=measures(1))
+    assert stored(tmp_path) == {"gaps": 110, "writes": 120, "reads": 130}
+
+
+def test_a_case_ends_at_its_time_limit(run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bench.BenchProgress, "limit_s", lambda _: 0)
+    assert "its time limit of 0 s was over" in run(reads=lambda _: asyncio.Event().wait()).stderr
+
+
+def test_a_damaged_file_of_results_is_refused_before_any_case(run, tmp_path: Path) -> None:
+    (tmp_path / "page-raw.json").write_text("{")
+    done = run(reads=fails)
+    assert (done.exit_code, "page-raw.json" in done.stderr) == (2, True)
+
+
+def test_an_old_etcd_without_go_is_refused_with_the_remedy(run, tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "etcd").write_text("#!/bin/sh\necho etcd Version: 3.4.23\n")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(go_programs, "_FOLDER", tmp_path / "built")
+    done = run(reads=measures(150))
+    assert done.exit_code == 2
+    assert "install Go, or name a release 3.7 of github.com/etcd-io/etcd with --etcd PATH" in done.stderr
+    assert run("--etcd", "etcd", reads=measures(150)).exit_code == 0
+    assert "etcd 3.4.23" in (tmp_path / "page.md").read_text()

@@ -17,42 +17,90 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, Assignments, R
 from tools.bench.agents import room_for
 from tools.bench.kubelets import ready_status
 from tools.bench.observer import ClusterObserver, ReadyPods, deployments, is_ready
+from tools.bench.prober import ProbeKind, ProbeTiming
 from tools.bench.scale import main
-from tools.bench.scale_verdict import HEADER, ScaleOutcome, figures_line, judge
+from tools.bench.scale_verdict import HEADER, ScaleOutcome, control_limit_s, figures_line, judge
+from tools.bench.usage import ClusterUsage, UsageRecord
 
+CALM = [
+    ProbeTiming(ProbeKind.WRITE, "a", 9.9, 10.0),
+    ProbeTiming(ProbeKind.WRITE, "b", 10.1, 10.2),
+    ProbeTiming(ProbeKind.WRITE, "unanswered", 10.25, 10.3, finished=False),
+    ProbeTiming(ProbeKind.CONTROL, "set-0", 10.0, 10.4),
+    *(ProbeTiming(kind, "", 10.0, 10.1) for kind in (ProbeKind.GET, ProbeKind.CREATE, ProbeKind.DELETE)),
+    ProbeTiming(ProbeKind.POD_START, "pod-0", 10.0, 14.0),
+]
 GOOD = ScaleOutcome(
-    nodes=10, ready_nodes=10, lost_nodes=(), pods=1_000, ready_pods=1_000, acknowledged=("a", "b"),
-    stored=("a", "b", "outcome-unknown"), gap_s=0.2, gets_s=(0.01, 0.3), killed="r2", heartbeat_s=10,
+    nodes=10, ready_nodes=10, lost_nodes=(), pods=1_000, ready_pods=1_000, lost_pods=(), surplus_pods=(), timings=CALM,
+    stored=("a", "b"), began_s=0, kills_s=[10.0], changes_began_s=5, lists_s=[2], heartbeat_s=10,
 )  # fmt: skip
 
 
-def test_a_run_without_a_loss_passes() -> None:
-    passed, lines = judge(GOOD, stall_s=1)
+def instead(kind, began_s, ended_s, finished=True):
+    """Return the change of the outcome that replaces the last timing of a kind."""
+    last = [timing for timing in CALM if timing.kind == kind][-1]
+    new = last._replace(began_s=began_s, ended_s=ended_s, finished=finished and last.finished)
+    return {"timings": [new if timing is last else timing for timing in CALM]}
+
+
+LOSSES = [
+    ({"ready_pods": 999}, "pods ready: 999 of 1,000"),
+    ({"ready_nodes": 9}, "nodes ready: 9 of 10"),
+    ({"lost_nodes": {"node-3"}}, "lost nodes: 1, such as node-3"),
+    ({"lost_pods": {"app-0-x"}}, "lost pods: 1, such as app-0-x"),
+    ({"surplus_pods": {"app-0-y"}}, "surplus pods: 1, such as app-0-y"),
+    ({"stored": ("a", "c")}, "acknowledged writes lost: 1 of 2, such as b"),
+    ({"changes_began_s": None}, "did not reach its size"),
+    ({"lists_s": []}, "lists of all pods: inf"),
+    (instead(ProbeKind.CONTROL, 10, 10.1, finished=False), "work again after the last kill: not until the end"),
+]
+DELAYS = [
+    (instead(ProbeKind.WRITE, 10.25, 10.6), "longest write gap: 0.40 s (limit 0.3 s), at 10.2 s"),
+    (instead(ProbeKind.GET, 10, 10.4), "slowest GET: 0.40 s (limit 0.3 s), at 10.0 s; 0.40 s at the kill at 10.0 s"),
+    (instead(ProbeKind.CONTROL, 10.1, 10.5), "work again after the last kill: 0.50 s (limit 0.46 s"),
+    (instead(ProbeKind.DELETE, 10, 11.5), "(delete of a pod): 1.50 s of 1 (limit 1 s)"),
+    (instead(ProbeKind.POD_START, 10, 16, finished=False), "starts of pods: 6.00 s of 1 (limit 5 s)"),
+    ({"lists_s": [2, 31]}, "lists of all pods: 31.00 s of 2 (limit 30 s)"),
+    ({"heartbeat_s": 17}, "oldest heartbeat of a node: 17.0 s (limit 15.3 s)"),
+]
+
+
+def test_a_run_within_all_limits_passes() -> None:
+    passed, lines = judge(GOOD)
     assert passed
     assert lines[-1] == "verdict: PASS"
 
 
-@pytest.mark.parametrize(
-    ("change", "line"),
-    [
-        ({"ready_pods": 999}, "pods ready: 999 of 1,000"),
-        ({"ready_nodes": 9}, "nodes ready: 9 of 10"),
-        ({"lost_nodes": {"node-3"}}, "nodes lost on the way: 1, such as node-3"),
-        ({"stored": ("a", "c")}, "acknowledged writes lost: 1 of 2, such as b"),
-        ({"acknowledged": ()}, "acknowledged writes lost: 0 of 0"),
-        ({"gap_s": 1.5}, "longest write gap: 1.50 s (limit 1 s)"),
-        ({"gets_s": (0.1, 2.0)}, "slowest GET: 2.00 s (limit 1 s)"),
-        ({"gets_s": ()}, "slowest GET: inf"),
-        ({"heartbeat_s": 17}, "oldest heartbeat of a node: 17 s (limit 16 s)"),
-        ({"killed": ""}, "leader killed: none"),
-    ],
-)
+@pytest.mark.parametrize(("change", "line"), LOSSES + DELAYS)
 def test_each_check_fails_the_run_alone(change: dict[str, Any], line: str) -> None:
-    passed, lines = judge(replace(GOOD, **change), stall_s=1)
+    passed, lines = judge(replace(GOOD, **change))
     (failed,) = (text for text in lines if text.startswith("  FAIL"))
     assert not passed
     assert line in failed
     assert lines[-1] == "verdict: FAIL"
+
+
+def test_slack_excuses_delays_but_not_losses() -> None:
+    assert all(judge(replace(GOOD, **change), slack=2)[0] for change, _ in DELAYS)
+    assert not any(judge(replace(GOOD, **change), slack=100)[0] for change, _ in LOSSES)
+
+
+def test_a_prober_without_timings_fails_the_run() -> None:
+    _, lines = judge(replace(GOOD, timings=[]))
+    assert "  FAIL  acknowledged writes lost: 0 of 0" in lines
+    assert "  FAIL  slowest GET: the prober has measured nothing" in lines
+
+
+def test_the_limit_for_controllers_grows_with_the_pods() -> None:
+    limits_s = [control_limit_s(pods) for pods in (0, 5_000, 10_000, 100_000, 145_000)]
+    assert limits_s == pytest.approx([0.4, 0.7, 1, 3, 4])
+
+
+def test_usage_adds_up_across_a_restart() -> None:
+    record = UsageRecord()
+    for cpu_s, memory in (({"r1": 5.0}, {"r1": 300}), ({}, {}), ({"r1": 1.0}, {"r1": 100}), ({"r1": 3.0}, {"r1": 200})):
+        record.add(ClusterUsage(0, cpu_s, memory))
+    assert (record.cpu_s, record.peak_bytes) == ({"r1": 8.0}, {"r1": 300})
 
 
 def test_live_figures_are_plain_text_below_their_header() -> None:
@@ -75,6 +123,25 @@ def test_surplus_and_terminating_pods_do_not_count_as_ready() -> None:
         meta = {"name": name, "labels": {"app": app}, "deletionTimestamp": deleted}
         ready.record("ADDED", {"metadata": meta, "status": status})
     assert len(ready) == 2
+
+
+@pytest.mark.parametrize(
+    ("events", "surplus", "lost"),
+    [
+        ("a:pending a:ready a:ready", "", ""),
+        ("a:ready b:pending b:deleted", "b", ""),
+        ("a:ready b:ready a:deleted", "b", ""),
+        ("a:ready a:deleted b:ready", "", "a"),
+        ("a:ready a:pending a:ready", "", "a"),
+    ],
+)
+def test_surplus_pods_and_lost_pods_are_told_apart(events: str, surplus: str, lost: str) -> None:
+    counted = ReadyPods(1)
+    for name, _, state in (event.partition(":") for event in events.split()):
+        status = {"conditions": [{"type": "Ready", "status": str(state == "ready")}]}
+        pod = {"metadata": {"name": name, "labels": {"app": "app-0"}}, "status": status}
+        counted.record("DELETED" if state == "deleted" else "MODIFIED", pod)
+    assert (counted.surplus, counted.lost) == (set(surplus), set(lost))
 
 
 def test_a_node_is_lost_only_after_it_was_ready_and_stays_lost() -> None:

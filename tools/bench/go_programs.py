@@ -1,0 +1,111 @@
+"""Builds etcd and KWOK from their Go modules, because distributions have an old etcd and no KWOK.
+
+The programs are built once, into the virtual environment.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from controlplane.base.errors import ConfigError
+from tools.bench.kwok import STAGES
+
+__all__ = ["current_etcd", "current_kwok", "version_of"]
+
+_FOLDER: Final = Path(sys.prefix) / "bench"
+_ETCD_RELEASE: Final = "3.7"
+_ETCD_MODULE: Final = "go.etcd.io/etcd/server/v3@v3.7.4"
+_ETCD_MAIN: Final = """\
+package main
+
+import (
+	"os"
+
+	"go.etcd.io/etcd/server/v3/etcdmain"
+)
+
+func main() { etcdmain.Main(os.Args) }
+"""
+_KWOK_MODULE, _KWOK_VERSION = "sigs.k8s.io/kwok", "v0.8.0"
+#: The folders in KWOK's module whose stages make up the file that its releases contain.
+_KWOK_STAGES: Final = ("node/fast", "node/heartbeat-with-lease", "pod/fast")
+
+_Say = Callable[[str], None]
+
+
+def current_etcd(asked: str | None, say: _Say) -> str:
+    """Return the path of the requested etcd, or else of etcd 3.7: the one on PATH, or one that is built here.
+
+    Raises:
+        ConfigError: there is no such program, and it cannot be built.
+    """
+    found = shutil.which(asked or "etcd")
+    if found and (asked or version_of(found).startswith(f"{_ETCD_RELEASE}.")):
+        return str(Path(found).absolute())
+    if asked:
+        raise ConfigError(f"--etcd: {asked} is not a program")
+    program = _FOLDER / f"etcd-{_ETCD_MODULE.rpartition('@')[2]}" / "etcd"
+    if not program.is_file():
+        _build(program, _build_etcd, say, f"a release {_ETCD_RELEASE} of github.com/etcd-io/etcd with --etcd PATH")
+    return str(program)
+
+
+def current_kwok(say: _Say) -> str:
+    """Return the path of KWOK: the one on PATH, or one that is built here. Raises ConfigError if that fails."""
+    if found := shutil.which("kwok"):
+        return found
+    program = _FOLDER / f"kwok-{_KWOK_VERSION}" / "kwok"
+    if not program.is_file():
+        _build(program, _build_kwok, say, "a release of github.com/kubernetes-sigs/kwok with --kwok PATH")
+    return str(program)
+
+
+def version_of(program: str) -> str:
+    """Return the version of etcd, KWOK or a program of Kubernetes."""
+    words = subprocess.run([program, "--version"], capture_output=True, text=True, check=False).stdout.split()
+    return next((word.removeprefix("v") for word in words if word.removeprefix("v")[:1].isdigit()), "unknown")
+
+
+def _build(program: Path, build: Callable[[Path], None], say: _Say, otherwise: str) -> None:
+    """Build in a temporary folder and rename it, so that an interrupted build leaves nothing."""
+    if shutil.which("go") is None:
+        raise ConfigError(f"{program.name} is built with Go, which is not on PATH: install Go, or name {otherwise}")
+    say(f"building {program}; this takes a few minutes, once")
+    _FOLDER.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=_FOLDER) as temporary:
+        (folder := Path(temporary) / "build").mkdir()
+        try:
+            build(folder)
+        except subprocess.CalledProcessError as error:
+            raise ConfigError(
+                f"`{' '.join(error.cmd)}` has failed: {error.stderr[-500:].strip()}\nWithout Go, name {otherwise}"
+            ) from error
+        folder.replace(program.parent)
+
+
+def _build_etcd(folder: Path) -> None:
+    (folder / "main.go").write_text(_ETCD_MAIN)
+    _go(folder, "mod", "init", "etcd")
+    _go(folder, "get", _ETCD_MODULE)
+    _go(folder, "build", "-mod=mod", "-buildvcs=false", "-o", "etcd", ".")
+
+
+def _build_kwok(folder: Path) -> None:
+    _go(folder, "install", f"{_KWOK_MODULE}/cmd/kwok@{_KWOK_VERSION}")
+    source = Path(json.loads(_go(folder, "mod", "download", "-json", f"{_KWOK_MODULE}@{_KWOK_VERSION}"))["Dir"])
+    files = (file for part in _KWOK_STAGES for file in sorted((source / "kustomize" / "stage" / part).glob("*.yaml")))
+    (folder / STAGES).write_text("\n---\n".join(file.read_text() for file in files if file.stem != "kustomization"))
+
+
+def _go(folder: Path, *arguments: str) -> str:
+    environment = {**os.environ, "GOBIN": str(folder), "GOWORK": "off"}
+    command = ["go", *arguments]
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=True).stdout
