@@ -194,7 +194,7 @@ def main(
                 password=read_password(store_password_file) if store_user else "", lease_ttl_s=store_lease_s,
             )  # fmt: skip
         elif data_dir is None:
-            raise ConfigError("--data-dir is missing: where this replica keeps its log and snapshots")
+            raise ConfigError("--data-dir is missing: give the directory for this replica's log and snapshots")
         backup = None
         if archive is not None:
             every_s = parse_age_s(archive_snapshot_every) if archive_snapshot_every != "0" else 0
@@ -203,7 +203,7 @@ def main(
                 archive, archive_interval_ms, every_s, keep, archive_recipients, archive_by == "leader"
             )
         if (audit_policy_file is None) != (audit_log_path is None):
-            raise ConfigError("--audit-policy-file and --audit-log-path go together")
+            raise ConfigError("--audit-policy-file and --audit-log-path must be given together")
         audit = None
         if audit_policy_file is not None and audit_log_path is not None:
             audit = AuditConfig(
@@ -256,7 +256,7 @@ def main(
             gc.freeze()
 
         if await_start and sys.stdin.readline() != "start\n":
-            raise ConfigError("whoever prepares the data of this replica went away before it was done")
+            raise ConfigError("the process that prepares this replica's data has exited before it was done")
         run(config)
     except ConfigError as error:
         click.echo(f"quarterdeck: {error}", err=True)

@@ -216,12 +216,12 @@ class ReplicaConfig:
         for endpoint in (*self.join, *filter(None, (self.listen_peer, self.listen_client, self.listen_metrics))):
             split_address(endpoint)
         if self.join and self.initial_cluster_state == "new":
-            raise ConfigError("--join is for a new member of a running cluster: --initial-cluster-state existing")
+            raise ConfigError("--join needs --initial-cluster-state existing: it adds a member to a running cluster")
         service, cluster = _network("service", self.service_cidr), _network("cluster", self.cluster_cidr)
         if service.overlaps(cluster):
             raise ConfigError(f"service range {service} overlaps the pods' {cluster}: choose two separate ranges")
         if cluster.prefixlen > 24:
-            raise ConfigError(f"cluster range {cluster}: want a /24 or wider, each node gets a /24 of it")
+            raise ConfigError(f"cluster range {cluster}: want a /24 or wider, because each node gets a /24")
         if not 100 <= self.node_heartbeat_ms <= 60_000:
             raise ConfigError(f"node heartbeat {self.node_heartbeat_ms} ms: want 100 to 60000")
         if not 0 <= self.shutdown_delay_ms <= 10_000:
@@ -233,9 +233,7 @@ class ReplicaConfig:
         if self.backup is not None:
             self.backup.validate()
             if self.store is not None:
-                raise ConfigError(
-                    "--archive is for replicas that hold the state; an etcd cluster is backed up by itself"
-                )
+                raise ConfigError("--archive cannot be used with an external etcd; back up the etcd cluster instead")
         if self.audit is not None:
             self.audit.validate()
         ControllerChoice.parse(self.controllers)

@@ -164,13 +164,13 @@ class AgentConfig:
         if self.runtime == "cri" and not has_socket_form(self.cri_socket):
             raise ConfigError(f"--cri-socket {self.cri_socket!r}: want unix:///PATH, of at most 107 bytes")
         if self.runtime == "cri" and self.pod_routes:
-            raise ConfigError("--pod-routes is for --runtime process: with cri the runtime's network has the pods")
+            raise ConfigError("--pod-routes is for --runtime process: with cri, the runtime sets up the pod network")
         if self.images is not None and self.runtime == "cri":
             raise ConfigError("--images is for --runtime process: with cri the runtime has its own images")
         if self.registries is not None and self.runtime == "cri":
             raise ConfigError("--registries is for --runtime process: with cri the runtime has its own settings")
         if self.images is not None and self.images.exists() and not self.images.is_dir():
-            raise ConfigError(f"--images {self.images}: is a file; want the directory that it is in")
+            raise ConfigError(f"--images {self.images}: is a file; give the directory that contains it")
         if self.dns_address and not _is_address(self.dns_address):
             raise ConfigError(f"--dns-address {self.dns_address!r}: want an IPv4 address of this machine")
         if self.log_level not in LEVELS:

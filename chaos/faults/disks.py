@@ -236,7 +236,9 @@ class Tear(LoseUnsynced):
             return super().plan(cluster, targets, {}, rand)
         _one(self.name, targets)
         if isinstance(cluster.local, RemoteCluster):
-            raise ConfigError(f"{self.name}: agents tear the log only; flip (where: snapshot) damages a snapshot there")
+            raise ConfigError(
+                f"{self.name}: chaos agents can tear only the log; to damage a snapshot, use flip (where: snapshot)"
+            )
         percent = rand.randint(*self.kept)
         note = cluster.local.root / "chaos" / f"torn-{targets[0]}"
         says = f"kill -9 {targets[0]}, and only {percent} % of its newest snapshot stays"

@@ -264,7 +264,9 @@ async def _until_spared(cluster: TestCluster, name: str) -> None:
     deadline_s = cluster.clock.monotonic() + _SERVE_TIMEOUT_S
     while name in cluster.seen.replicas and quorum_lost(await cluster.look(), [name]):
         if cluster.clock.monotonic() > deadline_s:
-            raise FaultError(f"{name} is not restarted, because the others were no majority for {_SERVE_TIMEOUT_S:g} s")
+            raise FaultError(
+                f"{name} is not restarted, because the other replicas had no majority for {_SERVE_TIMEOUT_S:g} s"
+            )
         await cluster.clock.sleep(_POLL_S)
 
 

@@ -93,7 +93,7 @@ class KillReceiving(DiskFault):
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
         if len(targets) != 1:
-            raise ConfigError(f"{self.name}: must be one replica, not {', '.join(targets)}")
+            raise ConfigError(f"{self.name}: the target must be one replica, not {', '.join(targets)}")
         says = (
             f"kill -9 {targets[0]}, delete the log of the others, and kill -9 {targets[0]} while it receives a snapshot"
         )
@@ -104,7 +104,7 @@ class KillReceiving(DiskFault):
         await run_in_thread(cluster.local.kill, name)
         # The replica now lacks an entry that will be in no log any more, so the leader must send a snapshot.
         if not isinstance(await cluster.patiently(lambda: cluster.kv.put(AWAY_KEY, name.encode())), Acknowledged):
-            raise FaultError(f"no write succeeded that {name} would miss")
+            raise FaultError(f"no write succeeded while {name} was away")
         await _cut(cluster, [each for each in cluster.seen.replicas if each != name and each not in cluster.seen.down])
         await run_in_thread(cluster.local.arm, name, "snapshot.receive.write.after=kill")
         await run_in_thread(cluster.local.start, name)

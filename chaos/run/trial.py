@@ -136,7 +136,7 @@ class Trial:
         injection = await self.plan(name, arguments, rand)
         if injection.quorum_lost and not self.allow_quorum_loss:
             raise BlastRadiusError(
-                f"{injection.says}: this would cost the majority, which needs allow-quorum-loss: true"
+                f"{injection.says}: the cluster would lose its majority; set allow-quorum-loss: true to allow that"
             )
         active = ActiveFault(self.cluster.undo.add(self.by, injection))
         self.active.append(active)

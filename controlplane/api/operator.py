@@ -185,7 +185,7 @@ def _begin_of(request: operator_pb2.RestoreRequest) -> command_pb2.RestoreBegin:
     try:
         header = SnapshotHeader.FromString(begin.header)
     except DecodeError as error:
-        raise StatusError(Code.INVALID_ARGUMENT, "the snapshot's header does not decode") from error
+        raise StatusError(Code.INVALID_ARGUMENT, "the snapshot's header cannot be decoded") from error
     return command_pb2.RestoreBegin(
         id=request.id, snapshot=header, file_sha256=begin.file_sha256, total_bytes=begin.total_bytes, force=begin.force
     )

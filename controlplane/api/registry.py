@@ -102,7 +102,7 @@ class KindTable:
         """
         for name, value in (("apiVersion", api_version), ("kind", kind)):
             if not isinstance(value, str) or not value:
-                raise bad_request(f"the manifest names no {name}: add `{name}: ...`")
+                raise bad_request(f"the manifest has no {name}: add `{name}: ...`")
         row = self._by_manifest.get((str(api_version), str(kind)))
         if row is not None:
             return row

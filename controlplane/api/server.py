@@ -400,7 +400,7 @@ class ApiServer:
         period. If the request has a uid, such a value is not removed.
         """
         if request.HasField("disruption") and origin is not None:
-            raise bad_request("disruption: only the control plane says that it disrupts a pod")
+            raise bad_request("disruption: only the control plane may set this field")
         return await self._delete(origin or self._own_request(), request)
 
     async def _delete(self, origin: Request, request: api_pb2.DeleteRequest) -> api_pb2.Object:

@@ -280,7 +280,7 @@ class ResourceService:
         with _connected(subresource):
             await self._api.access.check(request, self._asked(request, f"POST {subresource}", start))
             if not first.HasField("start"):
-                raise bad_request("the first message must be a start, which says in which pod")
+                raise bad_request("the first message must be a start message that names the pod")
             await self._ask_webhooks(subresource, start, request)
             place = await self._api.running.find(start.namespace, start.pod, getattr(start, "container", None))
             if place.container:

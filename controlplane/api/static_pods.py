@@ -20,7 +20,7 @@ def read_pods(text: bytes) -> list[Pod]:
         for manifest in load_manifests(text):
             kind, pod = (decoded := decode(manifest)).kind, decoded.message
             if not isinstance(pod, Pod):
-                raise ConfigError(f"it has a {kind.kind}: want a Pod")
+                raise ConfigError(f"it contains a {kind.kind}: want a Pod")
             pod.metadata.namespace = pod.metadata.namespace or "default"
             pod.ClearField("status")
             kind.default(pod)

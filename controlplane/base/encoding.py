@@ -85,7 +85,9 @@ def check_record(record: bytes) -> None:
     except DecodeError as error:
         raise ValueError(f"not a write: {error}") from error
     if not 1 <= len(request_id) <= _REQUEST_ID_BYTES_MAX or request_id_of(record) != request_id:
-        raise ValueError(f"request id of {len(request_id)} bytes: want 1 to {_REQUEST_ID_BYTES_MAX}, before all else")
+        raise ValueError(
+            f"request id of {len(request_id)} bytes: want 1 to {_REQUEST_ID_BYTES_MAX}, as the first field"
+        )
 
 
 def request_id_of(record: bytes) -> bytes:

@@ -52,11 +52,11 @@ async def api_address(context: click.Context, host: str | None, remove: bool) ->
             return
         if host is None:
             if not before:
-                fail("the cluster has no address of its own; set one with: qd api-address HOST")
+                fail("the cluster has no API address; set one with: qd api-address HOST")
             click.echo(before)
             return
         if credentials is None:
-            raise ConfigError("this cluster has no certificates, so it is no cluster of `qd server`")
+            raise ConfigError("this cluster has no certificates, so it was not created by `qd server`")
         port = split_address(endpoints[0])[1]
         chosen = MachineSettings("api", host, port - 1)
         chosen.validate()

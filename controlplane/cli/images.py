@@ -98,7 +98,7 @@ async def _ask_all(context: click.Context, method: str, name: str) -> Iterable[d
         fail("\n".join(sorted(set(found.errors))))
     if not found.values:
         raise ConfigError(
-            f"{folder}: no agent that has images of its own runs here; name its folder with `qd --folder DIR images`"
+            f"{folder}: no agent with an image store runs here; give its folder with `qd --folder DIR images`"
         )
     return sorted(found.values, key=lambda answer: str(answer["node"]))
 

@@ -67,7 +67,7 @@ def read_manifests(paths: Sequence[str | Path], *, recursive: bool = False) -> M
                 where = f", counted from line {line}" if line > 1 else ""
                 faults.append(f"{name}{where}: {error}")
     if not found:
-        raise ConfigError("\n".join(faults) or f"no manifest in {', '.join(map(str, paths))}")
+        raise ConfigError("\n".join(faults) or f"no manifest was found in {', '.join(map(str, paths))}")
     return Manifests(tuple(found), tuple(faults))
 
 

@@ -167,7 +167,7 @@ async def _evict_all(client: Client, node: str, pods: list[Pod], grace_period_s:
                 refused[uid] = time.monotonic() + _REFUSED_S
         pods = [pod for pod in await _pods_of(client, node) if not _is_daemon(pod)]
         if pods and time.monotonic() >= deadline:
-            fail(f"still on {node} after {timeout_s:g} s: {', '.join(_label(pod) for pod in pods)}")
+            fail(f"these pods are still on {node} after {timeout_s:g} s: {', '.join(_label(pod) for pod in pods)}")
         if pods:
             await asyncio.sleep(_POLL_S)
 

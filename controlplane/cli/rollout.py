@@ -41,7 +41,7 @@ def _name(what: Sequence[str]) -> str:
     words = what if len(what) > 1 or "/" in what[0] else ("deployment", what[0])
     found = targets(words)
     if len(found) > 1:
-        raise ConfigError("one deployment at a time")
+        raise ConfigError("give exactly one deployment")
     info, name = found[0]
     if info is not kind_of("deployment"):
         raise ConfigError(f"{' '.join(what)}: only deployments have rollouts")

@@ -94,8 +94,8 @@ async def upgrade(context: click.Context, dry_run: bool, timeout_s: float) -> No
     machine = MachineSettings.load(folder)
     if machine is None:
         raise ConfigError(
-            f"{folder} contains no machine of `qd server` or `qd join`; if its folder is another one: qd --folder "
-            "DIR upgrade"
+            f"{folder} contains no machine of `qd server` or `qd join`; if the machine is in another folder, run: "
+            "qd --folder DIR upgrade"
         )
     with _alone(folder):
         if machine.replica:

@@ -116,7 +116,8 @@ def _parsed(text: str) -> tuple[int, str, bool]:
 
 def _malformed(text: str) -> QuantityError:
     return QuantityError(
-        f"{text[:64]!r} is not a quantity: a number and a suffix of n u m k M G T P E, Ki Mi Gi Ti Pi Ei, or eN"
+        f"{text[:64]!r} is not a quantity: want a number with an optional suffix of n u m k M G T P E, "
+        "Ki Mi Gi Ti Pi Ei, or eN"
     )
 
 

@@ -54,7 +54,7 @@ def label_requirements(text: str) -> Iterator[LabelRequirement]:
         )
         _check(found.key, found.values, text)
         if operator in ("<", ">") and not _NUMBER.fullmatch(listed[0]):
-            why = f"{listed[0]!r}: '<' and '>' compare with an integer"
+            why = f"{listed[0]!r}: '<' and '>' need an integer"
             raise bad_request(f"unable to parse label selector {quoted_selector(text)}: {why}")
         yield found
 

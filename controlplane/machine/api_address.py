@@ -165,7 +165,7 @@ def _link_for(host: str) -> tuple[str, IPv4Network]:
     for device, network in _links():
         if network.network_address < wanted < network.broadcast_address and not wanted.is_loopback:
             return device, network
-    raise ConfigError(f"{host} is in no network of this machine: choose a free address in the replicas' network")
+    raise ConfigError(f"{host} is not in a network of this machine: choose a free address in the replicas' network")
 
 
 class AddressHolder:

@@ -254,7 +254,8 @@ class JoinServer:
         machine = newcomer.machine
         if is_loopback(machine.address) and not is_loopback(remote):
             raise RefusedError(
-                f"{machine.address} is a different machine on each machine: use another address with --address"
+                f"{machine.address} is a loopback address, which other machines cannot reach: "
+                "use another address with --address"
             )
         for address in machine.serving:
             if why := await obstacle(address, newcomer.word):

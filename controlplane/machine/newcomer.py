@@ -283,7 +283,7 @@ async def _call(
             status = first.split()[1]
             length = int(next((field for field in fields if field.startswith("content-length:")), "").partition(":")[2])
             if length > _ANSWER_BYTES_MAX:
-                raise ValueError(f"a response of {length} bytes")
+                raise ValueError(f"the response is too large: {length} bytes")
             answer = json.loads(await reader.readexactly(length))
     except (ssl.SSLError, ConnectionResetError, asyncio.IncompleteReadError) as error:
         raise JoinError(

@@ -184,7 +184,7 @@ def _decode(kind: int, body: memoryview) -> Record:
         # The version comes first and defines the rest of the record. Nothing else of a newer version is read.
         (version,) = _VERSION.unpack_from(body)
         if version > FORMAT_VERSION:
-            raise UnknownRecordError(f"is of log format {version}, this version reads up to {FORMAT_VERSION}")
+            raise UnknownRecordError(f"has log format {version}, and this version reads up to {FORMAT_VERSION}")
         return SegmentHeader(*_SEGMENT.unpack(body))
     raise UnknownRecordError(f"has a record of type {kind}, this version knows up to {max(RecordType)}")
 

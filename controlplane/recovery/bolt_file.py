@@ -71,7 +71,7 @@ class BoltReader:
         metas = (_META.unpack_from(data, page * self._page_bytes + _PAGE_HEAD.size) for page in (0, 1))
         _, _, _, self._root, _, _, pages, _ = max(metas, key=lambda meta: (meta[0] == _MAGIC, meta[-1]))
         if pages * self._page_bytes > len(data):
-            raise ValueError("it is cut short")
+            raise ValueError("it is truncated")
 
     def bucket(self, name: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The keys and values of a bucket at the top level, in the order of the keys."""
@@ -94,7 +94,7 @@ class BoltReader:
         at = page * self._page_bytes
         number, flags, count, _ = _PAGE_HEAD.unpack_from(self._data, at)
         if number != page or flags not in (_BRANCH, _LEAF) or page in visited or depth > _DEPTH_MAX:
-            raise ValueError(f"page {page} is no part of a tree")
+            raise ValueError(f"page {page} is not part of a tree")
         visited.add(page)
         if flags == _LEAF:
             yield from _leaf(self._data, at)

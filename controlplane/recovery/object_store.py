@@ -430,8 +430,8 @@ def check_reserve(folder: Path) -> None:
     free_bytes = _free_bytes(folder)
     if free_bytes < RESERVE_BYTES:
         raise StorageError(
-            f"{folder} is not written: its disk has {free_bytes} free bytes, and {RESERVE_BYTES} are reserved for the "
-            "replicas",
+            f"{folder} cannot be written: its disk has {free_bytes} free bytes, and {RESERVE_BYTES} are reserved "
+            "for the replicas",
             errno=errno.ENOSPC,
         )
 

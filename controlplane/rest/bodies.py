@@ -87,7 +87,7 @@ def _object_of(said: Any, request: web.Request, target: RequestTarget) -> api_pb
             faults.invalid("kind", given[:64], f"must be {wanted}")
             raise invalid(Kind(kind.api_version, given[:64], kind.resource), request.get(NAMED, ""), faults)
         if given != wanted and (is_custom or given not in (None, "")):
-            raise bad_request(f"the {field} of the object ({str(given or '')[:64]}) is not that of the path ({wanted})")
+            raise bad_request(f"the {field} of the object ({str(given or '')[:64]}) does not match the path ({wanted})")
     try:
         obj = read_object(kind, said, warnings.unknown, like_go=True)
     except DecodingError as error:

@@ -77,12 +77,14 @@ def resources_text(document: bytes, server: ExtensionServer) -> bytes:
     one value of a wrong type would make clients refuse the discovery of all groups.
 
     Raises:
-        ApiError: the document is no APIResourceList.
+        ApiError: the document is not a valid APIResourceList.
     """
     try:
         rows = _rows(load_json(document, []).get("resources") or (), server)
     except (AttributeError, DocumentError, TypeError) as error:
-        raise unavailable(f"the answer to /apis/{server.api_version} is no APIResourceList: {error}") from error
+        raise unavailable(
+            f"the answer to /apis/{server.api_version} is not a valid APIResourceList: {error}"
+        ) from error
     texts = []
     for row, subresources in rows.values():
         let_others_run()

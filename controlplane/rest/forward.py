@@ -86,7 +86,7 @@ class PortForwards:
             ApiError: the client supports none of the protocols, or there are too many clients.
         """
         if self._clients >= _CLIENTS_MAX:
-            text = f"{_CLIENTS_MAX} clients forward ports through this replica; ask another"
+            text = f"{_CLIENTS_MAX} clients already forward ports through this replica; use another replica"
             raise ApiError(Code.RESOURCE_EXHAUSTED, text, reason="TooManyRequests")
         self._clients += 1
         try:
@@ -350,7 +350,7 @@ def _ports(request: web.Request) -> list[int]:
     texts = ",".join(request.query.getall("ports", [])).split(",")
     ports = [int(text) for text in texts if text.isascii() and text.isdigit() and len(text) < 6]
     if len(ports) != len(texts) or len(ports) > _PORTS_MAX or not all(0 < port < 65536 for port in ports):
-        raise bad_request(f"ports: Invalid value: 1 to {_PORTS_MAX} port numbers are wanted, with commas between them")
+        raise bad_request(f"ports: Invalid value: 1 to {_PORTS_MAX} port numbers are required, separated by commas")
     return ports
 
 

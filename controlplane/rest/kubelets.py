@@ -157,7 +157,9 @@ class Kubelets:
 def _refusal(node: str, status: int, body: bytes) -> ApiError:
     text = body.decode(errors="replace").strip()
     if status == 404:
-        return NotFoundError(Code.NOT_FOUND, text or f"node {node} does not have it", reason="NotFound")
+        return NotFoundError(
+            Code.NOT_FOUND, text or f"node {node} has no such pod, container or file", reason="NotFound"
+        )
     if status == 400:
         return bad_request(text)
     advice = "; its clientCAFile must contain the cluster's authority" if status == 401 else ""

@@ -39,7 +39,7 @@ class MessageStream(web.WebSocketResponse):
         #: Called when the client closes the WebSocket before the stream has ended.
         self.on_close: Callable[[], None] | None = None
         if not self.can_prepare(request).ok:
-            raise bad_request("the request for a WebSocket is not complete: see RFC 6455, section 4.1")
+            raise bad_request("the WebSocket handshake is incomplete: see RFC 6455, section 4.1")
 
     async def prepare(self, request: web.BaseRequest) -> Any:
         """Accept the upgrade."""

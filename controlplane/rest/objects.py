@@ -121,12 +121,12 @@ def _api_errors(name: str, request: Request) -> Iterator[None]:
     except StatusError as error:
         raise ApiError(error.code, error.message, unknown_outcome=error.unknown_outcome) from error
     except StoppedError as error:
-        raise ApiError(Code.UNAVAILABLE, "the replica is shutting down: try another") from error
+        raise ApiError(Code.UNAVAILABLE, "the replica is shutting down: try another replica") from error
     except ConnectionError:  # the client has disconnected
         raise
     except Exception as error:
         _log.exception("event=request_failed id=%s operation=%r", request.id, request.description)
-        text = f"internal error; the replica's log has it under the id {request.id}"
+        text = f"internal error; the replica's log has the details under the id {request.id}"
         raise ApiError(Code.INTERNAL, text) from error
 
 

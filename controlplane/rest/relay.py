@@ -123,7 +123,7 @@ class HttpRelay:
             ApiError: ServiceUnavailable, because the server cannot be reached or its answer is invalid.
         """
         if self._http.closed:
-            raise unavailable("the replica is shutting down: try another")
+            raise unavailable("the replica is shutting down: try another replica")
         to = outgoing.destination
         to = replace(to, port=on_host(to.host, to.port)[1])
         try:

@@ -90,7 +90,7 @@ def _read(sent: Any, target: RequestTarget, request: Request) -> Any:
         raise bad_request(f"the body is not a valid {kind.kind}: it must be an object")
     for field, wanted in (("apiVersion", kind.api_version), ("kind", kind.kind)):
         if sent.get(field) not in (None, "", wanted):
-            raise bad_request(f"the {field} of the object is not that of the path ({wanted})")
+            raise bad_request(f"the {field} of the object does not match the path ({wanted})")
     review = getattr(authentication if kind.api_version == _AUTHENTICATION else authorization, kind.kind)()
     reader = MessageReader(unknown=request.warnings.unknown, like_go=True)
     reader.read({name: value for name, value in sent.items() if name not in ("apiVersion", "kind")}, review)

@@ -180,7 +180,7 @@ class KubernetesApi:
     async def _answer_plainly(self, request: web.Request) -> web.StreamResponse:
         try:
             if "Authorization" in request.headers and not request.secure and self._access and self._access.certificates:
-                text = "a token is taken over HTTPS only; this one went over the network for all to read"
+                text = "tokens are accepted only over HTTPS; this one was sent unencrypted, so replace it"
                 raise ApiError(Code.UNAUTHENTICATED, text, reason="Unauthorized")
             if request.body_exists and self._access is not None:  # authenticate the caller before the body is read
                 await self._access.authenticated(request[REQUEST])

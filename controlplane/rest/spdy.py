@@ -161,7 +161,7 @@ class FrameReader:
             if word >> 16 != 0x8000 | _VERSION:
                 raise SpdyError(f"not a frame of SPDY/3: it begins with {word:#010x}")
             if length > _CONTROL_BYTES_MAX:
-                raise SpdyError(f"a control frame of {length} bytes; at most {_CONTROL_BYTES_MAX} are taken")
+                raise SpdyError(f"a control frame of {length} bytes; at most {_CONTROL_BYTES_MAX} are accepted")
             if len(self._buffer) < _HEAD.size + length:
                 return frames
             body = bytes(self._buffer[_HEAD.size : _HEAD.size + length])
@@ -186,7 +186,7 @@ class FrameReader:
                 # Stream ids should also increase, but kubectl opens several streams at once, and these may arrive in
                 # any order.
                 if stream % 2 == 0:
-                    raise SpdyError(f"stream {stream}: a client's streams have odd numbers")
+                    raise SpdyError(f"stream {stream}: the streams of a client must have odd numbers")
                 # The bytes in between are an associated stream, a priority and a slot. port-forward does not use them.
                 return SynStream(stream, self._headers(body[10:]), bool(flags & _FIN))
             case _Type.SYN_REPLY:  # its headers are not decompressed, because no peer sends any

@@ -104,12 +104,16 @@ class RemoteManagers(manager_pb2_grpc.ManagersServicer):
     async def _report(self, call: manager_pb2.ManagerCall) -> bytes:
         # The slash keeps these names apart from the names of replicas.
         if "/" not in call.manager or len(call.manager) > _NAME_CHARS_MAX:
-            raise StatusError(Code.INVALID_ARGUMENT, f"a manager's name is NAME/ID, of at most {_NAME_CHARS_MAX} bytes")
+            raise StatusError(
+                Code.INVALID_ARGUMENT, f"a manager's name must be NAME/ID, with at most {_NAME_CHARS_MAX} bytes"
+            )
         known = self.healthy()
         if self._links is None:
             raise StatusError(Code.UNAVAILABLE, "this replica does not lead")
         if call.manager not in known and len(known) >= _MANAGERS_MAX:
-            raise StatusError(Code.RESOURCE_EXHAUSTED, f"{_MANAGERS_MAX} managers report already; stop one of them")
+            raise StatusError(
+                Code.RESOURCE_EXHAUSTED, f"{_MANAGERS_MAX} managers are already connected; stop one of them"
+            )
         report = manager_pb2.ManagerReport.FromString(call.payload)
         link = self._links.setdefault(call.manager, self._new_link())
         try:

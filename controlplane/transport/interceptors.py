@@ -155,7 +155,7 @@ async def _abort(error: BaseException, context: _Context, path: str) -> None:
         await context.abort(grpc.StatusCode.UNAVAILABLE, "etcdserver: server stopped")
     if isinstance(error, Exception) and not isinstance(error, grpc.aio.AbortError):
         _log.error("event=rpc_failed method=%s error=%s", path, type(error).__name__, exc_info=error)
-        await context.abort(grpc.StatusCode.INTERNAL, f"internal error in {path}; the replica's log has it")
+        await context.abort(grpc.StatusCode.INTERNAL, f"internal error in {path}; see the replica's log")
 
 
 def _trailers(error: StatusError) -> tuple[tuple[str, str | bytes], ...]:

@@ -198,10 +198,10 @@ class PeerConnection:
         ssl_object: ssl.SSLObject | None = self._transport.get_extra_info("ssl_object") if self._transport else None
         certificate = ssl_object.getpeercert(binary_form=True) if ssl_object is not None else None
         if certificate is None:
-            raise IdentityError("no certificate was shown")
+            raise IdentityError("the peer sent no certificate")
         identity = identity_of(certificate)
         if identity.kind is not IdentityKind.MEMBER:
-            raise IdentityError(f"the certificate of {identity} is no member's")
+            raise IdentityError(f"the certificate of {identity} does not belong to a member")
         return identity
 
     @property

@@ -254,7 +254,7 @@ class SocketCaller(_Frames):
                 stream.items.append(payload)
                 stream.arrived.set()
                 if len(stream.items) > _ITEMS_MAX:
-                    _end(stream, ConnectionError(f"{_ITEMS_MAX} items of a stream wait to be read"))
+                    _end(stream, ConnectionError(f"{_ITEMS_MAX} items of a stream have not been read"))
                     self._send(call_id, _CANCEL)
             elif kind == _END:
                 _end(stream, StopAsyncIteration())

@@ -80,7 +80,7 @@ class TlsFiles:
         if ca is None and cert is None and key is None:
             return None
         if ca is None or cert is None or key is None:
-            raise ConfigError("TLS wants three files: the certificate authority, the certificate and its key")
+            raise ConfigError("TLS needs three files: the certificate authority, the certificate and its key")
         return cls(ca, cert, key)
 
     @property
@@ -145,7 +145,7 @@ def _context(context: _C, files: TlsFiles, protocols: Sequence[str]) -> _C:
     except OSError as error:  # this includes ssl.SSLError
         raise ConfigError(
             f"TLS files {files.ca}, {files.cert}, {files.key}: {error.strerror or error}; "
-            "`qd certs show` looks at them, `qd certs renew` makes them anew"
+            "check them with `qd certs show`, or replace them with `qd certs renew`"
         ) from error
     return context
 
@@ -398,8 +398,8 @@ class Reloader:
                 for at_s in (now_s, certificate.not_before_s, certificate.not_after_s)
             )
             raise ConfigError(
-                f"{path}: expired, or not valid yet: it is good from {begin} to {end}, and this machine's clock says "
-                f"{now}. Set the clock if that is wrong, else {remedy}"
+                f"{path}: expired, or not valid yet: it is valid from {begin} to {end}, and this machine's clock says "
+                f"{now}. Set the clock if it is wrong. Otherwise {remedy}"
             )
 
     def _note(self) -> None:

@@ -94,7 +94,9 @@ def main(files: tuple[Path, ...]) -> None:
     python -m node.images app.tar.gz | ctr --namespace k8s.io images import -
     """
     if sys.stdout.isatty():
-        raise click.UsageError("this writes an archive: lead it into a file, or to `ctr images import -`")
+        raise click.UsageError(
+            "this command writes an archive: redirect it to a file, or pipe it to `ctr images import -`"
+        )
     try:
         left_out = write(files, sys.stdout.buffer)
     except OSError as error:

@@ -157,7 +157,7 @@ class DiskRoom:
         """
         self.used += size
         if self._is_stopping():
-            raise ArchiveError("the agent stops")
+            raise ArchiveError("the agent is stopping")
         if self.used > _BYTES_MAX:
             raise ArchiveError(f"it is larger than {_BYTES_MAX >> 30} GiB")
         if self.used >= self._looked:
@@ -189,7 +189,7 @@ class _Folder:
     def _place(self, name: str) -> Path:
         place = Path(os.path.realpath(self._path / name.lstrip("/")))
         if not place.is_relative_to(self._path):
-            raise ArchiveError(f"{name!r} leads out of it")
+            raise ArchiveError(f"{name!r} points outside the archive")
         return place
 
 
@@ -213,7 +213,7 @@ class _Tar:
                     self._links[name] = posixpath.normpath(entry.linkname)
                 elif entry.isreg():
                     self._places[name] = entry.offset_data, entry.size
-        raise ArchiveError(f"it has more than {_FILES_MAX} files, which is no archive of images")
+        raise ArchiveError(f"it has more than {_FILES_MAX} files, too many for an image archive")
 
     def has(self, name: str) -> bool:
         return self._target(name) in self._places
@@ -294,8 +294,8 @@ class Archive:
             manifest = self._json("manifest.json")
             if get(manifest, "layers", list):
                 raise ArchiveError(
-                    "it is a copy of a registry's files (`dir:` of skopeo, `docker-dir` of podman), which does not say "
-                    "whose they are: save the image as `oci:` or `oci-dir`"
+                    "it is a copy of a registry's files (`dir:` of skopeo, `docker-dir` of podman), which has no image "
+                    "name: save the image as `oci:` or `oci-dir`"
                 )
             found = [self._guarded(entry, self._docker_image) for entry in _entries(manifest)]
             digests = self._digests()
@@ -303,7 +303,7 @@ class Archive:
         if self._files.has("index.json"):
             return _told_apart(self._indexed())
         raise ArchiveError(
-            "it has no manifest.json or index.json at its top: it is still being written, or no saved image "
+            "it has no manifest.json or index.json at its top: it is still being written, or is not a saved image "
             "(`docker export` writes a container's files, `docker save` an image)"
         )
 
@@ -431,7 +431,7 @@ def open_archive(path: Path, room: DiskRoom) -> Iterator[Archive]:
     with ExitStack() as opened:
         file = cast("BinaryIO", opened.enter_context(open(path, "rb")))
         if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
-            raise ArchiveError("it is no file")
+            raise ArchiveError("it is not a regular file")
         try:
             plain = decompressed(file)
             if plain is not file:
@@ -446,7 +446,7 @@ def open_archive(path: Path, room: DiskRoom) -> Iterator[Archive]:
                 file = copy
             files = _Tar(file)
         except BROKEN as error:
-            raise ArchiveError(f"it is no archive of images, or is damaged or still being written: {error}") from error
+            raise ArchiveError(f"it is not an image archive, or is damaged or still being written: {error}") from error
         yield Archive(path, files)
 
 
@@ -520,17 +520,17 @@ def _entries(value: Any) -> list[Any]:
 
 def _blob(digest: str) -> str:
     if not DIGEST.fullmatch(digest):
-        raise ArchiveError(f"{digest[:100]!r} is no digest")
+        raise ArchiveError(f"{digest[:100]!r} is not a valid digest")
     return f"blobs/{digest.replace(':', '/')}"
 
 
 def _compare(data: bytes, digest: str, what: str) -> None:
     if f"sha256:{hashlib.sha256(data).hexdigest()}" != digest:
-        raise ArchiveError(f"{what} has another content than its digest says: it is damaged")
+        raise ArchiveError(f"{what} does not match its digest: it is damaged")
 
 
 def _parsed(data: bytes, what: str) -> Any:
     try:
         return json.loads(data)
     except (ValueError, RecursionError) as error:
-        raise ArchiveError(f"{what} is no JSON: {error}") from error
+        raise ArchiveError(f"{what} is not valid JSON: {error}") from error

@@ -419,7 +419,7 @@ def _object(data: bytes, digest: str) -> dict[str, Any]:
     try:
         value = json.loads(data)
     except (ValueError, RecursionError) as error:
-        raise RegistryError(f"the manifest {digest} is no JSON: {error}") from error
+        raise RegistryError(f"the manifest {digest} is not valid JSON: {error}") from error
     if not isinstance(value, dict) or not value.keys() & {"manifests", "config"}:
         raise RegistryError(f"the manifest {digest} has a form that is not supported, such as Docker's schema 1")
     return value

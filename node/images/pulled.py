@@ -150,7 +150,7 @@ class PulledImages:
         found = self.find(name)
         digest = digest or self.digest_of(found)
         if not self.has(digest):
-            raise LookupError(f"{digest or name} is not here")
+            raise LookupError(f"{digest or name} is not stored on this node")
         return open(self._place(digest), "rb")
 
     def has(self, digest: str) -> bool:
@@ -283,7 +283,7 @@ class PartialBlob:
         for part in parts:
             if self.offset + len(part) > self._size:
                 self.restart()
-                raise ArchiveError(f"{self._digest} has more than the {self._size} bytes that its manifest says")
+                raise ArchiveError(f"{self._digest} has more than the {self._size} bytes that its manifest states")
             self._room.take(len(part))
             with _disk_errors(self._path):
                 self._file.write(part)

@@ -291,9 +291,9 @@ class Registry:
         """Get a token from the server that a challenge names."""
         realm = URL(challenge.get("realm", ""))
         if realm.scheme not in ("http", "https") or not realm.host:
-            raise RegistryError(f"{self} names no server for tokens, but {str(realm)[:_REASON_MAX]!r}")
+            raise RegistryError(f"{self} names an invalid token server: {str(realm)[:_REASON_MAX]!r}")
         if auth is not None and self._url.scheme == "https" and realm.scheme != "https":
-            raise RegistryError(f"{self} names a server for tokens without encryption, which gets no password: {realm}")
+            raise RegistryError(f"{self} names a token server without TLS, so the password is not sent: {realm}")
         scopes = list(dict.fromkeys((*challenge.get("scope", "").split(), f"repository:{self._path}:pull")))
         service = {"service": challenge["service"]} if challenge.get("service") else {}
         tls = await self._tls(realm)

@@ -314,7 +314,7 @@ class ImageStore:
     def read(self, name: str, digest: str, offset: int) -> AsyncGenerator[bytes, None]:
         """Read a blob of a pulled image for another node. Raises LookupError: the blob is not stored."""
         if self._registry is None:
-            raise LookupError(f"{name} is not here")
+            raise LookupError(f"{name} is not stored on this node")
         return self._registry.read(name, digest, offset)
 
     async def remove(self, name: str, users: Mapping[str, str]) -> None:
@@ -330,7 +330,7 @@ class ImageStore:
         full = self.check(name)
         await self._shared("", self._look)
         if (archive := _newest(self._known.archives, full)[1]) is not None:
-            raise ImageError("RemoveImageError", f"{full} is in the file {archive.path}: remove that")
+            raise ImageError("RemoveImageError", f"{full} is in the file {archive.path}: remove that file")
         pulled = self._registry.names if self._registry is not None else {}
         digest = pulled.get(full) or next((one.digest for one in self._images.values() if full in one.names), "")
         if not digest:

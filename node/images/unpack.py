@@ -138,7 +138,7 @@ class _Layer:
 
     def seek(self, offset: int) -> None:
         if offset < self._at:
-            raise ValueError("it leads back")
+            raise ValueError("an entry points to an earlier position")
         while self._at < offset and self.read(min(offset - self._at, _CHUNK_BYTES)):
             pass
 
@@ -164,9 +164,7 @@ class _Layer:
         while self.read(_CHUNK_BYTES):
             pass
         if f"sha256:{self._hash.hexdigest()}" != digest:
-            raise ArchiveError(
-                f"a layer is not the one with the digest {digest}: it is damaged, or still being written"
-            )
+            raise ArchiveError(f"a layer does not match the digest {digest}: it is damaged, or still being written")
 
     def close(self) -> None:
         self._file.close()

@@ -112,7 +112,7 @@ def parse_thresholds(text: str, option: str = "--eviction-hard") -> tuple[Thresh
         if threshold.share >= 1:
             raise ConfigError(f"{option} {part!r}: want less than 100%")
         if signal in [one.signal for one in found]:
-            raise ConfigError(f"{option} {part!r}: {signal} is there twice")
+            raise ConfigError(f"{option} {part!r}: {signal} is given twice")
         if threshold.share or threshold.quantity:  # 0 disables the threshold, as in Kubernetes
             found.append(threshold)
     return tuple(found)

@@ -166,7 +166,7 @@ def packed(*groups: Sequence[str]) -> bytes:
     try:
         return "\0".join(texts).encode(errors="surrogateescape")
     except UnicodeEncodeError as error:
-        raise OSError(errno.EINVAL, "a path, argument or variable has a character that is none") from error
+        raise OSError(errno.EINVAL, "a path, argument or variable contains invalid Unicode") from error
 
 
 def _texts(mount: Mount) -> tuple[str, str, str, str]:

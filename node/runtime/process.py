@@ -250,7 +250,9 @@ class ProcessRuntime:
         if self._images is not None and config.image != HOST_IMAGE:
             return await self._create_of_image(self._images, uid, self._with_last_words(uid, config), volume_images)
         if not config.argv:
-            raise CreateError("CreateContainerError", "no command: the image 'host' has none of its own")
+            raise CreateError(
+                "CreateContainerError", "no command: the image 'host' has no default, so set `command` in the container"
+            )
         namespaces = await self._found_namespaces()
         cwd = host_files.prepare(self._layout, uid, config, mounted=namespaces is not None)
         return self._keep(uid, config, str(cwd), namespaces, volume_images)
@@ -490,14 +492,16 @@ class ProcessRuntime:
             if record.helper_pid and not record.tty:
                 marked = procs.environment_of(record.helper_pid).get(procs.COMMAND_MARKER)
                 if marked != record.id:
-                    raise ProcessLookupError("its input has ended")  # another process may have its PID now
+                    raise ProcessLookupError(
+                        "the container's standard input is closed"
+                    )  # another process may have its PID now
             descriptor = os.open(f"/proc/{end}", os.O_WRONLY | os.O_NONBLOCK)
             if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
                 return descriptor
             os.close(descriptor)
         except OSError as error:
             log.info("no stdin container=%s why=%s", record.name, error)
-        why = f'container {record.name} takes no input: only "stdin: true" gives it any'
+        why = f'container {record.name} has no standard input: set "stdin: true" in the container'
         raise ContainerRuntimeError("AttachError", why)
 
     async def end_stdin(self, container_id: str) -> None:

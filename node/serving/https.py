@@ -81,7 +81,10 @@ class HttpsApi:
         credential, now_s = _credential_of(request), self._clock.monotonic()
         if now_s >= self._allowed_until_s.get(credential, now_s):
             if self._reviewing.locked():
-                raise web.HTTPTooManyRequests(text="too many callers await a review\n", headers={"Retry-After": "1"})
+                raise web.HTTPTooManyRequests(
+                    text="too many callers are waiting for authentication or authorization\n",
+                    headers={"Retry-After": "1"},
+                )
             try:
                 async with self._reviewing:
                     await self._review(credential)

@@ -124,7 +124,8 @@ class AgentServer(AgentServicer):
                 self.port = listen_on(self._server, listen, self._tls, accept_tokens=True)
         except (RuntimeError, ConfigError) as error:
             raise ConfigError(
-                f"--listen {listen}: the address cannot be bound; stop what uses the port, or choose another"
+                f"--listen {listen}: the address cannot be bound; "
+                "stop the program that uses the port, or choose another port"
             ) from error
         await self._server.start()
         self._watching = [asyncio.create_task(self._usage.run())]
@@ -210,7 +211,7 @@ class AgentServer(AgentServicer):
         async def send() -> None:
             try:
                 if self._images is None:
-                    raise LookupError("this node has the images of its container runtime")
+                    raise LookupError("the container runtime manages the images of this node")
                 async with aclosing(self._images.read(request.name, request.digest, request.offset)) as parts:
                     async for data in parts:
                         await context.write(ImageChunk(data=data))

@@ -137,7 +137,7 @@ async def _get(http: aiohttp.ClientSession, path: str) -> tuple[int, str]:
 @pytest.mark.parametrize(
     ("changed", "code", "said"),
     [
-        (("--listen", "REPLICA"), 1, "stop what uses the port"),
+        (("--listen", "REPLICA"), 1, "stop the program that uses the port"),
         (("--metrics-listen", "REPLICA"), 1, "cannot serve metrics on"),
         (("--state-dir", "/no/such/place"), 2, "/no/such/place"),
         (("--capacity", "cpu=lots"), 2, "--capacity 'cpu=lots'"),

@@ -286,9 +286,11 @@ class Access:
                 case "group":
                     groups.append(value)
                 case _:
-                    raise bad_request(f"{header}: not served here; Impersonate-User and Impersonate-Group are")
+                    raise bad_request(
+                        f"{header}: only the headers Impersonate-User and Impersonate-Group are supported"
+                    )
         if not name:
-            raise bad_request("Impersonate-Group: Invalid value: comes with an Impersonate-User")
+            raise bad_request("Impersonate-Group: Invalid value: requires the header Impersonate-User")
         namespace, account = service_account(name)
         attributes = Attributes("impersonate", resource="users", name=name)
         if account:
@@ -346,7 +348,7 @@ class Access:
     def _why(self, user: UserInfo, attributes: Attributes) -> str:
         if self._needs_no_role(user):
             return (
-                "roles do not decide yet"
+                "roles are not enforced yet"
                 if "AlwaysAllow" not in self._settings.modes
                 else "every user may do everything"
             )

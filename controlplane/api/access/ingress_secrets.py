@@ -16,7 +16,7 @@ async def why_not_for_ingress(node: str, request: GetRequest, calls: ResourceCal
     The object must be a Secret in ``spec.tls`` of an Ingress of a built-in class, and the node must serve Ingresses.
     """
     if request.resource != "secrets":
-        return "a node reads only Secrets for an Ingress"
+        return "for an Ingress, a node may read only Secrets"
     local = request.serializable
     named = GetRequest(resource="ingresses", namespace=request.namespace, name=request.for_ingress, serializable=local)
     try:

@@ -89,13 +89,13 @@ def why_no_mirror(node: str, pod: Pod) -> str:
     """Return why a node may not create this pod as the mirror pod of a static pod, or an empty string if it may."""
     meta = pod.metadata
     if MIRROR_ANNOTATION not in meta.annotations:
-        return "a node makes no pods but those that stand for its static ones"
+        return "a node may create only the mirror pods of its static pods"
     if pod.spec.nodeName != node:
-        return f"the pod is of node {pod.spec.nodeName[:64]!r}"
+        return f"the pod is bound to node {pod.spec.nodeName[:64]!r}"
     if meta.finalizers or any((one.kind, one.name) != ("Node", node) for one in meta.ownerReferences):
-        return "a pod of a node has no finalizers, and no owner but its Node"
+        return "a mirror pod may have no finalizers, and no owner except its Node"
     if pod.spec.serviceAccountName or claims_of(pod) or any(_secrets_of(pod.spec)) or any(_config_maps_of(pod.spec)):
-        return "a static pod names no other objects"
+        return "a static pod may not refer to other objects"
     return ""
 
 
@@ -182,7 +182,7 @@ def _why_not(node: str, pod: Pod, request: Any) -> str:
     if pod.spec.nodeName != node:
         return "the pod is not bound to this node"
     if MIRROR_ANNOTATION in pod.metadata.annotations:
-        return "static pods are given nothing of the API: their node says what is in them"
+        return "a static pod gets no objects or tokens from the API, because its node defines it"
     if isinstance(request, api_pb2.CreateTokenRequest):
         if request.service_account != (pod.spec.serviceAccountName or "default"):
             return "the pod has another service account"

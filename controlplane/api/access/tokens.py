@@ -120,7 +120,9 @@ class ServiceAccountTokens:
         if claim == "pod" and (holder.spec.serviceAccountName or "default") != account:
             raise bad_request(f"spec.boundObjectRef: Invalid value: the pod's service account is not {account!r}")
         if bound.get("uid") not in (None, "", holder.metadata.uid):
-            text = f'Operation cannot be fulfilled on {kind.kind} "{name}": the object of that name has another uid'
+            text = (
+                f'Operation cannot be fulfilled on {kind.kind} "{name}": the object with that name has a different uid'
+            )
             raise ConflictError(Code.ABORTED, text, reason="Conflict", subject=ErrorSubject(kind.kind, name))
         return {claim: {"name": name, "uid": holder.metadata.uid}}
 

@@ -118,7 +118,7 @@ class ServiceAddresses:
                 f"service_cidr: {cidr!r} is not an IPv4 network such as {DEFAULT_SERVICE_CIDR}"
             ) from error
         if self._network.num_addresses < 4:
-            raise ConfigError(f"service_cidr: {cidr!r} has no room: at least a /30 is needed")
+            raise ConfigError(f"service_cidr: {cidr!r} is too small: use a /30 or a wider range")
         self._kv = kv
         self._rand = rand
         #: The ports from which Services get their node ports.

@@ -320,7 +320,7 @@ class AdmissionPolicies:
             converter=self._store.converter,
         )
         if len(page.items) == limit:
-            raise ParamsError(f"more than {_PARAMS_MAX} objects have parameters for it")
+            raise ParamsError(f"more than {_PARAMS_MAX} parameter objects match the binding")
         return [as_answered(decode(row, raw, revision)) for raw, revision in page.items]
 
 

@@ -177,7 +177,9 @@ def ip(text: str) -> Any:
         hint = f'parse error during conversion from string: ParseAddr("{text[:100]}"): unable to parse IP'
         raise EvaluationError(f'IP Address "{text[:100]}" {hint}') from error
     if isinstance(found, ipaddress.IPv6Address) and (found.scope_id or found.ipv4_mapped or "." in text):
-        raise EvaluationError(f'IPv4-mapped IPv6 address "{text[:100]}" is not allowed, nor one with a zone')
+        raise EvaluationError(
+            f'IPv4-mapped IPv6 address "{text[:100]}" is not allowed, and neither is an address with a zone'
+        )
     return found
 
 

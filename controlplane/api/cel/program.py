@@ -148,7 +148,7 @@ def compile_expression(
         steps.spend(len(text) * _CHAR_STEPS)
         found = checker.check(parse(text))
     except TooManyStepsError as error:
-        why = "it takes too long to check: its text is too long, or a pattern in it"
+        why = "the expression takes too long to check: shorten it, or its regular expressions"
         raise CelError(text[:40], [CelFault(0, why)]) from error
     except RecursionError as error:
         raise CelError(text[:40], [CelFault(0, "expression recursion limit exceeded")]) from error

@@ -331,7 +331,7 @@ def _patch(response: Mapping[str, Any], version: str, *, mutating: bool) -> Sequ
     try:
         found = load_json(base64.b64decode(patch, validate=True))
     except (ApiError, TypeError, binascii.Error) as error:
-        raise ValueError(f"response.patch is no JSON patch in base64: {error}") from error
+        raise ValueError(f"response.patch is not a JSON patch in base64: {error}") from error
     if not isinstance(found, list):
         raise ValueError("response.patch must be a list of operations")
     return found

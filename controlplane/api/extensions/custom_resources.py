@@ -62,7 +62,7 @@ def parse_path(text: str) -> tuple[Step, ...]:
     while rest:
         match = _STEP.match(rest)
         if match is None or not (steps or rest[0] in ".["):
-            raise JsonPathError(f'cannot be read from {rest[:40]!r} on: fields, indexes, [*] and [?(@.a=="b")] can')
+            raise JsonPathError(f'cannot be parsed at {rest[:40]!r}: use fields, indexes, [*] or [?(@.a=="b")]')
         rest = rest[match.end() :]
         if match["index"] is not None:
             steps.append(_item(int(match["index"])))
@@ -124,7 +124,7 @@ def kinds_of(definition: Unstructured) -> tuple[Kind, ...]:
     spec = fields_of(definition)["spec"]
     names, group = spec["names"], spec["group"]
     if not all(isinstance(text, str) and text for text in (group, names["plural"], names["kind"])):
-        raise ValueError("its names are no text")
+        raise ValueError("group, plural and kind must be non-empty strings")
     is_going = definition.metadata.HasField("deletionTimestamp")
     stored = next(version["name"] for version in spec["versions"] if version.get("storage"))
     text = definition.fields.text

@@ -96,7 +96,7 @@ class Agents:
     async def _stub(self, node: Node) -> AsyncIterator[Any]:
         address, name = agent_address(node), node.metadata.name
         if not address:
-            raise UnavailableError(Code.UNAVAILABLE, f"node {name} does not say where its agent listens")
+            raise UnavailableError(Code.UNAVAILABLE, f"node {name} has not reported the address of its agent")
         # A channel keeps its first certificate, and agents refuse that once it has expired or was revoked.
         credentials = credentials_now(self._credentials)
         line = self._lines.pop((address, name, credentials), None)
@@ -147,7 +147,9 @@ def _translated(error: grpc.aio.AioRpcError, node: str) -> ApiError:
     details = error.details() or ""
     match error.code():
         case grpc.StatusCode.NOT_FOUND:
-            return NotFoundError(Code.NOT_FOUND, details or f"node {node} does not have it", reason="NotFound")
+            return NotFoundError(
+                Code.NOT_FOUND, details or f"node {node} has no such pod, container or file", reason="NotFound"
+            )
         case grpc.StatusCode.INVALID_ARGUMENT:
             return bad_request(details)
         case grpc.StatusCode.UNAVAILABLE | grpc.StatusCode.DEADLINE_EXCEEDED | grpc.StatusCode.CANCELLED:

@@ -167,7 +167,8 @@ class NodeSession:
                     return
                 case other:
                     raise StatusError(
-                        Code.INVALID_ARGUMENT, f"a node session takes heartbeat, statuses and goodbye here, not {other}"
+                        Code.INVALID_ARGUMENT,
+                        f"after the hello, a node session accepts only heartbeat, statuses and goodbye, not {other}",
                     )
 
     def _note_pressures(self, pressures: Sequence[str]) -> None:
@@ -204,7 +205,7 @@ class NodeSession:
         if len(self._batches) >= STATUS_BATCHES_MAX:
             raise StatusError(
                 Code.RESOURCE_EXHAUSTED,
-                f"{STATUS_BATCHES_MAX} status batches wait already; send more when these are acknowledged",
+                f"{STATUS_BATCHES_MAX} status batches are pending; send more when they are acknowledged",
             )
         metrics.STATUSES.inc(len(batch.reports))
         self._batches.append(batch)

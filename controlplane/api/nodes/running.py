@@ -127,7 +127,7 @@ class RunningPods:
 
     def _reachable(self) -> AgentCalls:
         if self._agents is None:
-            raise ApiError(Code.UNIMPLEMENTED, "this replica has no way to the agents", reason="NotImplemented")
+            raise ApiError(Code.UNIMPLEMENTED, "this replica cannot connect to agents", reason="NotImplemented")
         return self._agents
 
 

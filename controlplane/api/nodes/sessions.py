@@ -172,7 +172,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         hello = await self._hello(requests)
         check_node_session(caller, hello.node_name)
         if self._closing:
-            raise StatusError(Code.UNAVAILABLE, "this replica is shutting down: try another")
+            raise StatusError(Code.UNAVAILABLE, "this replica is shutting down: try another replica")
         session = NodeSession(
             hello,
             api=self._api,
@@ -338,7 +338,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         """Send all agents to other replicas and refuse new sessions, because this replica stops. No more reports are
         sent, so the leader grants these agents the same time as those of a dead replica."""
         self._closing = True
-        self._close_all("this replica is shutting down: try another")
+        self._close_all("this replica is shutting down: try another replica")
 
     def _close_all(self, why: str) -> None:
         for session in list(self._sessions.values()):

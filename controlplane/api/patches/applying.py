@@ -100,7 +100,7 @@ def read_configuration(
     else:
         documents = load_yaml_documents(request.patch, repeated=warnings.repeated_in_yaml)
     if len(documents) != 1 or not isinstance(config := documents[0], dict):
-        raise bad_request("error decoding YAML: a configuration to apply is one object, in YAML or JSON")
+        raise bad_request("error decoding YAML: a configuration to apply must be one object, in YAML or JSON")
     given = f"{config.get('apiVersion') or ''}, Kind={config.get('kind') or ''}"
     if given != f"{api_version}, Kind={kind}":
         raise bad_request(f"invalid object type: {given:.200}; expected {api_version}, Kind={kind}")

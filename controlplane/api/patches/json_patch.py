@@ -103,7 +103,7 @@ class _Document:
         value = _copy(_get(*self._find(path)))
         self._copied_bytes += len(json.dumps(value))
         if self._copied_bytes > _COPIED_BYTES_MAX:
-            raise _MismatchError(f"it copies more than {_COPIED_BYTES_MAX} bytes")
+            raise _MismatchError(f"the patch copies more than {_COPIED_BYTES_MAX} bytes")
         return value
 
     def _find(self, path: str | None) -> tuple[_Container, str]:

@@ -128,7 +128,7 @@ class EncryptedStore:
 
     def _seal(self, put: e.PutRequest) -> None:
         if is_closed(put.value):  # a caller that copies values unchanged would destroy the original
-            text = f"the value for {put.key!r} could not be opened, and is not written"
+            text = f"the value for {put.key!r} could not be decrypted, so it cannot be written back"
             raise StatusError(Code.FAILED_PRECONDITION, text)
         if not put.ignore_value:
             put.value = self._encryption.seal(put.key, put.value)

@@ -81,7 +81,7 @@ class _AesGcm:
         try:
             return self._aead.decrypt(sealed[: self._NONCE], sealed[self._NONCE :], place)
         except InvalidTag as error:
-            raise ValueError("the key or the value is not the one it was encrypted with") from error
+            raise ValueError("the key is wrong, or the value was changed") from error
 
 
 class _AesCbc:
@@ -117,7 +117,7 @@ class _SecretBox:
         try:
             return self._box.decrypt(sealed)
         except CryptoError as error:
-            raise ValueError("the key or the value is not the one it was encrypted with") from error
+            raise ValueError("the key is wrong, or the value was changed") from error
 
 
 _AES_KEYS: Final = (16, 24, 32)
@@ -152,7 +152,9 @@ class Encryption:
         top = read_config(file, "apiserver.config.k8s.io/v1", "EncryptionConfiguration")
         top.expect("apiVersion", "kind", "metadata", "resources")
         if top.is_cut:  # a truncated base64 key may still be valid, and values encrypted with it would be lost
-            raise ConfigError(f"{file}: its last line has no end: if the file is complete, add a line break")
+            raise ConfigError(
+                f"{file}: the file may be truncated: if it is complete, end its last line with a line break"
+            )
         rules: dict[tuple[str, str], tuple[_Key, ...]] = {}
         for entry in _some(top, "resources"):
             entry.expect("resources", "providers")
@@ -206,7 +208,7 @@ class Encryption:
                 try:
                     return OpenedValue(cipher.decrypt(place, value[len(prefix) :]), stale=number > 0)
                 except ValueError as error:
-                    why = f"{shown(prefix)} does not open it: {error}"
+                    why = f"{shown(prefix)} cannot decrypt it: {error}"
         if not sealed:
             raise ClosedError("it is not encrypted, and the encryption configuration does not list identity for it")
         raise ClosedError(why or f"it is encrypted by {shown(value)}, which the encryption configuration does not have")

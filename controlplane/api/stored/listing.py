@@ -194,7 +194,7 @@ def _read_token(token: str, places: ObjectKeys) -> tuple[int, bytes]:
         valid = False
     if not valid:
         raise bad_request(
-            "continue_token: not a token of this list: pass the one the last page gave, with the same resource and "
+            "continue_token: not a token of this list: pass the token of the last page, with the same resource and "
             "namespace"
         )
     return max(revision, 0), start

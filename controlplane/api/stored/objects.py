@@ -155,9 +155,9 @@ class ObjectStore:
             ApiError: BadRequest: the name is missing, or the namespace of a namespaced kind.
         """
         if not name:
-            raise bad_request("name: Required value: which object?")
+            raise bad_request("name: Required value: give the name of the object")
         if kind.namespaced and not namespace:
-            raise bad_request(f"namespace: Required value: {kind.resource} live in namespaces")
+            raise bad_request(f"namespace: Required value: {kind.resource} are namespaced")
         stored = await self.get(kind, namespace, name, serializable=serializable)
         if stored is None:
             text, subject = f'{kind.qualified} "{name}" not found', ErrorSubject(kind.resource, name, kind.group)
@@ -229,7 +229,7 @@ def read_listed(kind: Kind, kv: KeyValue) -> bytes | None:
     raw = read_or_skip(kind, kv)
     if raw is None and kv.value.startswith(storage.ENCRYPTED) and kind.acted_on and kind.qualified != "secrets":
         place = kv.key.decode(errors="backslashreplace")
-        text = f"{place} is encrypted, and cannot be read by this replica: all need the same keys"
+        text = f"{place} is encrypted, and this replica cannot read it: all replicas need the same keys"
         raise UnavailableError(Code.UNAVAILABLE, text, reason="ServiceUnavailable")
     return raw
 
@@ -270,7 +270,9 @@ def fenced(fence: api_pb2.Fence) -> FencedError:
         f"{key.decode(errors='replace')} at revision {revision}" for key, revision in fence_revisions(fence).items()
     )
     return FencedError(
-        Code.FAILED_PRECONDITION, f"the writer is fenced off: it expects {expected}; another one leads", reason="Fenced"
+        Code.FAILED_PRECONDITION,
+        f"the writer is fenced off: it expects {expected}, but the leader has changed",
+        reason="Fenced",
     )
 
 

@@ -118,7 +118,7 @@ class Relocation:
             moved -= len(stuck)
             closed += [key for key, why in stuck.items() if why == _CLOSED]
         if closed:  # with the right keys, these values are objects again; until then, readers look at both keys
-            raise StatusError(Code.FAILED_PRECONDITION, f"{len(closed)} encrypted values cannot be opened")
+            raise StatusError(Code.FAILED_PRECONDITION, f"{len(closed)} encrypted values cannot be decrypted")
         if not all_had_moved:
             await self._write([put_op(LAYOUT_KEY, MOVED)], fence)
         if moved or not all_had_moved:

@@ -51,7 +51,9 @@ def parse_resource_version(text: str) -> int:
     if not text:
         return 0
     if not (text.isascii() and text.isdigit()) or len(text) > 19 or int(text) >= 1 << 62:
-        raise bad_request(f"resource_version: Invalid value: {text[:64]!r}: must be one that a get, list or watch gave")
+        raise bad_request(
+            f"resource_version: Invalid value: {text[:64]!r}: must be a version from a get, list or watch"
+        )
     return int(text)
 
 

@@ -99,7 +99,10 @@ async def move(context: click.Context, nodes: Sequence[str], dry_run: bool, yes:
                 await give_order(client, volume, RestoreOrder(backup=backup.name, lost=True))
             await follow_orders(client, [volume.metadata.name for volume, _ in chosen])
     if without:
-        fail(f"without a backup, and so not moved: {', '.join(without)}. To start one empty, delete its claim and pod")
+        fail(
+            f"these volumes have no backup, so they were not moved: {', '.join(without)}. "
+            "To start one empty, delete its claim and pod"
+        )
 
 
 async def check_movable(client: Client, node: str) -> None:

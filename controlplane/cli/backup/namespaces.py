@@ -103,7 +103,9 @@ def read_namespace(
         times = sorted([*hints, *(saved_ms for saved_ms, _ in snapshots[:_SNAPSHOTS_MAX])], reverse=True)
         state = _last_with(namespace, state, [one for one in times if one >= snapshots[-1][0]], state_at)
     if not state.has(namespace):
-        raise NotCoveredError(f"the backups have no namespace {namespace!r} at that time; give another with --to-time")
+        raise NotCoveredError(
+            f"the backups have no namespace {namespace!r} at that time; give another time with --to-time"
+        )
     for note in state.notes:
         err.print(note)
     if lost := [key for key in state.contents.unreadable if f"/{namespace}/" in key]:

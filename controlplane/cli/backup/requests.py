@@ -61,7 +61,7 @@ async def _wait(client: Client, is_done: Callable[[BackupStatus], bool], timeout
         if not status.plan.enabled:
             fail("backups were disabled meanwhile")
         if time.monotonic() >= deadline:
-            fail(f"not done after {timeout_s:g} s. The cluster goes on; see `qd backup status`")
+            fail(f"not done after {timeout_s:g} s. The work continues; see `qd backup status`")
         await asyncio.sleep(POLL_S)
     return status
 
@@ -129,4 +129,4 @@ async def trial(context: click.Context, timeout_s: float) -> None:
     for part, result in status.trials.items():
         click.echo(printable(f"{part}: {result.outcome} in {span_text(result.took_ms)}: {result.result}"))
     if not all(one.passed for one in status.trials.values()):
-        fail("the trial failed, so a restore would fail too")
+        fail("the trial restore failed, so a real restore would fail too")

@@ -201,7 +201,7 @@ class _Loader(yaml.CSafeLoader):
             elif key.value in seen:
                 raise yaml.constructor.ConstructorError(None, None, f"duplicate key {key.value!r}", key.start_mark)
             if key.value != key.value.strip("\xa0"):
-                said = f"a no-break space (U+00A0) beside the key {key.value.strip()!r}: use blanks"
+                said = f"a no-break space (U+00A0) beside the key {key.value.strip()!r}: use ordinary spaces"
                 raise yaml.constructor.ConstructorError(None, None, said, key.start_mark)
             seen.add(key.value)
             # JSON keys are strings, so `1: x` has the key "1", and `yes: x` has the key "yes"

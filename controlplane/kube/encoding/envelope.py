@@ -61,22 +61,22 @@ def unpacked(data: bytes, *, drops_unknown: bool = False) -> dict[str, Any]:
     """
     envelope = parse_utf8(Unknown, data[len(ENVELOPE) :]) if data.startswith(ENVELOPE) else None
     if envelope is None:
-        raise bad_request("this is no object in protobuf: it has not Kubernetes' envelope")
+        raise bad_request("the body is not a protobuf object: Kubernetes' envelope is missing")
     said = envelope.typeMeta
     found = wire_message_of(said.apiVersion, said.kind)
     if found is None:
-        text = f'"{said.kind[:64]}" in version "{said.apiVersion[:64]}" is not read in protobuf here: send JSON'
+        text = f'"{said.kind[:64]}" in version "{said.apiVersion[:64]}" is not supported in protobuf: send JSON'
         raise ApiError(Code.INVALID_ARGUMENT, text, reason="UnsupportedMediaType")
     known: type[Message] = GetMessageClass(found)
     message = parse_utf8(known, envelope.raw)
     if message is None:
-        raise bad_request(f"this is no {said.kind} in protobuf: its bytes are damaged, or its text is not UTF-8")
+        raise bad_request(f"the body is not a valid {said.kind} in protobuf: it is damaged, or its text is not UTF-8")
     size = message.ByteSize()
     message.DiscardUnknownFields()
     if not drops_unknown and message.ByteSize() != size:
         unknown = _unknown(parse_utf8(known, envelope.raw))
         if unknown:
-            raise bad_request(f"the {said.kind} has {unknown}, which is not known here")
+            raise bad_request(f"the {said.kind} has {unknown}, which this server does not know")
     if leave_out_empty(message, VALUES_MAX) < 0:
         raise bad_request(f"the object has more than {VALUES_MAX} values")
     return {"apiVersion": said.apiVersion, "kind": said.kind, **to_json(message)}

@@ -72,7 +72,7 @@ def _date_time(text: str) -> object:
 def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     """Parse an IP address. The numbers of an IPv4 address can have leading zeros."""
     if "%" in text:
-        raise ValueError("an address has no zone")
+        raise ValueError("an IP address must not have a zone")
     return ipaddress.ip_address(text if ":" in text else re.sub(r"(?<!\d)0+(?=\d)", "", text))
 
 

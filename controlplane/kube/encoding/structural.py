@@ -50,7 +50,7 @@ STEPS_MAX: Final = 200_000
 #: The limit for large objects, which are checked while other tasks also run. An object of the maximum size can have
 #: 100,000 values.
 _COOPERATIVE_STEPS_MAX: Final = 2_000_000
-_TOO_MUCH: Final = f"it takes too long to check: too many values, too long ones, or more than {DEPTH_MAX} in each other"
+_TOO_MUCH: Final = f"it takes too long to check: too many or too long values, or more than {DEPTH_MAX} levels"
 #: Field name in errors that do not concern a single field, as in kube-apiserver.
 WHOLE: Final = "<nil>"
 #: Cost of checking one value against one schema.

@@ -51,7 +51,7 @@ def _text(values: Mapping[str, Any]) -> bytes:
     except UnicodeEncodeError as error:
         raise bad_request(f"a string in the object is not valid Unicode: {error.reason}") from error
     except ValueError as error:
-        raise bad_request(f"a number in the object is none that JSON has: {error}") from error
+        raise bad_request(f"the object has a number that JSON cannot represent: {error}") from error
 
 
 def go_json(values: Mapping[str, Any]) -> bytes:
@@ -180,7 +180,7 @@ def from_stored(value: bytes, api_version: str, kind: str) -> api_pb2.Unstructur
 def from_values(values: Any, api_version: str, kind: str) -> api_pb2.Unstructured:
     """Convert plain values to an object of ``api_version``. Raises ValueError as :func:`from_stored` does."""
     if not isinstance(values, dict) or values.get("kind") != kind or not isinstance(values.get("metadata"), dict):
-        raise ValueError("no such object in JSON")
+        raise ValueError("the JSON value is not an object of this kind with metadata")
     obj = api_pb2.Unstructured(api_version=api_version, kind=kind)
     reader = MessageReader()
     try:

@@ -378,7 +378,7 @@ class Connection(StreamConnection):
             self.write(_BANDWIDTH_ACK)
         if not self.settings_seen:
             if now_s - self.opened_at_s > handshake_s:
-                self._break_off(H2Error(ErrorCode.SETTINGS_TIMEOUT, "no preface and settings in time"))
+                self._break_off(H2Error(ErrorCode.SETTINGS_TIMEOUT, "the preface and SETTINGS did not arrive in time"))
         elif self._pinged_at_s is not None and self.heard_at_s <= self._pinged_at_s:
             if now_s - self._pinged_at_s > answer_s:
                 _log.info("event=connection_silent peer=%s", self.peer)
@@ -730,14 +730,14 @@ class Connection(StreamConnection):
 
     def _count_useless(self) -> None:
         if not self._useless.take(self.heard_at_s):
-            raise H2Error(ErrorCode.ENHANCE_YOUR_CALM, "too many frames that mean nothing")
+            raise H2Error(ErrorCode.ENHANCE_YOUR_CALM, "too many frames without effect")
 
     def _control(self, data: bytes) -> None:
         """Send an answer to a control frame. If the peer does not read these answers, the connection ends."""
         if self.paused:
             self._unread_control += 1
             if self._unread_control > _UNREAD_CONTROL_MAX:
-                raise H2Error(ErrorCode.ENHANCE_YOUR_CALM, "answers are not read")
+                raise H2Error(ErrorCode.ENHANCE_YOUR_CALM, "the client does not read the responses")
         self.write(data)
 
     # -- closing

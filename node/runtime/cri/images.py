@@ -75,7 +75,7 @@ class Images:
             await self._attempts.run(uid, image, partial(self._pull, image, secrets, sandbox), tell)
             there = await self._status(image)
             if there is None:
-                raise ImageError("ErrImagePull", f'image "{image}" was pulled, and is not there')
+                raise ImageError("ErrImagePull", f'image "{image}" was pulled, but the runtime does not have it')
         else:
             tell_present(image, tell)
         self._used_s[there.id] = self._clock.monotonic()
@@ -110,7 +110,7 @@ class Images:
             else:
                 there = await self._status(image)
                 if there is None:
-                    raise NotPulledError(f'image "{image}" was pulled, and is not there')
+                    raise NotPulledError(f'image "{image}" was pulled, but the runtime does not have it')
                 return there.size
         raise NotPulledError(why)
 

@@ -240,7 +240,7 @@ class CriRuntime:
         if image == "host":
             raise ImageError(
                 "ErrImageNeverPull",
-                "image 'host' is a command of the node's own, for agents with --runtime process: this one runs images",
+                "image 'host' needs an agent with --runtime process; this node runs only container images",
             )
 
     # -- pods ----------------------------------------------------------------------------------------------------
@@ -276,7 +276,7 @@ class CriRuntime:
         sandbox.id = (await self._to_its_end(uid, making)).pod_sandbox_id
         status = await self._sandbox_status(sandbox.id)
         if status is None:
-            raise ContainerRuntimeError(NO_SANDBOX, "the sandbox was made, and is gone")
+            raise ContainerRuntimeError(NO_SANDBOX, "the sandbox disappeared right after its creation")
         return self._note_address(config, status)
 
     async def _stop_old_sandboxes(self, uid: str) -> None:
@@ -574,7 +574,7 @@ class CriRuntime:
         return await StreamedCommand.open(answer.url, stdin=stdin, tty=tty)
 
     def open_stdin(self, container_id: str) -> int:
-        raise ContainerRuntimeError("AttachError", "the runtime carries the input of its containers: attach to them")
+        raise ContainerRuntimeError("AttachError", "with a CRI runtime, use attach to send input to a container")
 
     async def end_stdin(self, container_id: str) -> None:
         """Do nothing, because the container runtime implements ``stdinOnce`` itself."""

@@ -102,7 +102,7 @@ class StreamedCommand:
                 if frames := self._frame_reader.feed(received):
                     return frames
         except (OSError, SpdyError) as error:
-            raise ContainerRuntimeError("ExecError", f"the runtime broke the connection off: {error}") from error
+            raise ContainerRuntimeError("ExecError", f"the runtime closed the connection: {error}") from error
         return ()
 
     async def output(self) -> AsyncIterator[tuple[int, bytes]]:
@@ -162,5 +162,5 @@ def _exit_code(result: bytes) -> int:
             return int(next(one["message"] for one in status["details"]["causes"] if one["reason"] == "ExitCode"))
         message = str(status["message"])
     except (ValueError, KeyError, TypeError, AttributeError, StopIteration):
-        message = "the runtime did not say how the command ended"
+        message = "the runtime did not report the exit status of the command"
     raise ContainerRuntimeError("ExecError", message)

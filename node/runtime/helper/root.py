@@ -84,7 +84,11 @@ class Root:
             descriptor = self._step(parent, place or "/", part, wants_dir=wants_dir)
             os.close(parent)
             if stat.S_ISDIR(os.fstat(descriptor).st_mode) != wants_dir:
-                raise OSError(errno.ENOTDIR if wants_dir else errno.EISDIR, "the volume does not fit there", path)
+                raise OSError(
+                    errno.ENOTDIR if wants_dir else errno.EISDIR,
+                    "a directory cannot be mounted on a file, nor a file on a directory",
+                    path,
+                )
             place += "/" + part
         return descriptor
 

@@ -55,4 +55,4 @@ def test_the_old_address_stays_unless_the_new_one_is_served(store, monkeypatch, 
 def test_removing_the_address_says_what_happens_to_kubeconfigs(store: Store) -> None:
     assert f"kubeconfigs that use {BEFORE}" in qd("api-address", "--remove").output
     assert asyncio.run(load_address(store)) == ""
-    assert "has no address" in qd("api-address", "--remove").output
+    assert "has no API address" in qd("api-address", "--remove").output

@@ -70,7 +70,7 @@ def test_status_gives_up_after_its_time_with_exit_code_1(rig: Rig) -> None:
     ("words", "code", "said"),
     [
         (("status", "svc/web"), 2, "only deployments have rollouts"),
-        (("status", "deploy/a", "deploy/b"), 2, "one deployment at a time"),
+        (("status", "deploy/a", "deploy/b"), 2, "give exactly one deployment"),
         (("status",), 2, "Missing argument"),
         (("status", "web", "--timeout", "soon"), 2, "not a duration"),
         (("status", "nope"), 1, 'deployments.apps "nope" not found'),

@@ -85,7 +85,7 @@ def test_a_dry_run_is_checked_and_changes_nothing(rig: Rig, words: tuple[str, ..
         ("a: [", "web.yaml: not valid YAML: line 2, column 1"),
         ("a: 1\na: 2", "duplicate key 'a'"),
         ("- 1", "must be a mapping"),
-        ("", "no manifest in"),
+        ("", "no manifest was found in"),
     ],
 )
 def test_what_is_no_manifest_is_wrong_usage_with_its_place(rig: Rig, tmp_path: Path, text: str, said: str) -> None:
@@ -106,7 +106,7 @@ def test_a_file_that_cannot_be_read_is_named(rig: Rig, tmp_path: Path) -> None:
 def test_folders_in_a_folder_are_read_when_told(rig: Rig, tmp_path: Path) -> None:
     (tmp_path / "a" / "b").mkdir(parents=True)
     (tmp_path / "a" / "b" / "CM.YAML").write_text(CONFIG)
-    assert "no manifest in" in rig.run("apply", "-f", str(tmp_path)).stderr
+    assert "no manifest was found in" in rig.run("apply", "-f", str(tmp_path)).stderr
     assert rig.ok("apply", "-R", "-f", str(tmp_path)) == "configmap/settings created\n"
     assert rig.ok("delete", "-R", "-f", str(tmp_path)) == 'configmap "settings" deleted\n'
 

@@ -151,7 +151,7 @@ def test_a_provider_that_does_not_exist_is_refused(name: str) -> None:
     [
         (["--provider", "aws"], "want local, or MODULE:CLASS"),
         (["--provider", "local", "--config", "/no/such/file"], "/no/such/file"),
-        (["--provider", "local", "--tls-ca", "ca.crt"], "TLS wants three files"),
+        (["--provider", "local", "--tls-ca", "ca.crt"], "TLS needs three files"),
     ],
 )
 def test_the_command_says_what_is_wrong_and_does_not_start(arguments: list[str], said: str) -> None:

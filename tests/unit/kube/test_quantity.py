@@ -45,7 +45,7 @@ def test_the_canonical_text_is_kubernetes_own(text: str, expected: str) -> None:
 
 @pytest.mark.parametrize("text", ["", "Ei", "1 Gi", "1gi", "1KI", "1Kib", "1e", "0x1", "1_000", "1,5", "٣", "1e3m"])
 def test_what_is_no_quantity_says_what_one_is(text: str) -> None:
-    with pytest.raises(QuantityError, match="is not a quantity: a number and a suffix of"):
+    with pytest.raises(QuantityError, match="is not a quantity: want a number with an optional suffix of"):
         canonical(text)
 
 

@@ -77,7 +77,7 @@ async def test_a_restored_cluster_does_not_take_the_address_of_the_original() ->
 
 
 def test_a_loopback_address_cannot_move() -> None:
-    with pytest.raises(ConfigError, match="is in no network of this machine"):
+    with pytest.raises(ConfigError, match="is not in a network of this machine"):
         device_for("127.0.0.9")
 
 

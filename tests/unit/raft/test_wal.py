@@ -203,7 +203,7 @@ def test_a_newer_format_is_refused_by_name() -> None:
     new_log(disk).wal.close()
     header = fmt.encode_segment_header(fmt.SegmentHeader(fmt.FORMAT_VERSION + 1, ME.cluster_id, ME.member_id, 1, 1))
     disk.replace(last_segment(disk), fmt.encode_frame(1, 1, [header]))
-    with pytest.raises(ConfigError, match="log format 2, this version reads up to 1"):
+    with pytest.raises(ConfigError, match="log format 2, and this version reads up to 1"):
         Wal.open(disk, ME)
 
 
@@ -213,7 +213,7 @@ def test_a_longer_header_of_a_newer_format_is_refused_by_its_version_alone() -> 
     body = struct.pack("<I", fmt.FORMAT_VERSION + 1) + b"what a later version has to say" * 3
     record = struct.pack("<BI", fmt.RecordType.SEGMENT, len(body)) + body
     disk.replace(last_segment(disk), fmt.encode_frame(1, 1, [record]))
-    with pytest.raises(ConfigError, match="log format 2, this version reads up to 1; start the newer version"):
+    with pytest.raises(ConfigError, match="log format 2, and this version reads up to 1; start the newer version"):
         Wal.open(disk, ME)
 
 

@@ -114,8 +114,8 @@ def test_a_snapshot_without_kubernetes_objects_is_refused(tmp_path: Path) -> Non
     ("damage", "why"),
     [
         (lambda data: data.replace(b"value", b"VALUE"), "checksum"),
-        (lambda data: data[:8192], "cut short"),
-        (lambda data: data[:8192] + bytes(len(data) - 8192 - 32), "no part of a tree"),
+        (lambda data: data[:8192], "truncated"),
+        (lambda data: data[:8192] + bytes(len(data) - 8192 - 32), "not part of a tree"),
         (lambda data: data[:-32].replace(bytes(7) + b"\x02_", b"\xff" * 8 + b"_"), "impossible revision"),
         (lambda data: data[:-32].replace(b"\x18\x02\x20\x01", b"\x18\x7f\x20\x01"), "impossible revisions"),
     ],

@@ -176,7 +176,7 @@ async def test_a_token_is_made_and_reviewed(site: Site) -> None:
     assert me["status"]["userInfo"]["username"] == "system:serviceaccount:default:robot"
     site.gate.cluster.api.access.certificates = True
     status, refused = await site.ask(admin, "POST", WHO, {}, Authorization=f"Bearer {token}")
-    assert (status, "HTTPS only" in refused["message"]) == (401, True)
+    assert (status, "only over HTTPS" in refused["message"]) == (401, True)
 
 
 async def test_no_body_is_read_before_its_sender_is_known(site: Site) -> None:

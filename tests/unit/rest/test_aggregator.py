@@ -221,7 +221,7 @@ async def test_a_server_replaces_the_metrics_api_but_no_other_built_in_api(front
     "document", [b"<html>", b"[]", b'{"resources": 1}', b'{"resources": [1]}', b'{"resources": [{"verbs": [1]}]}']
 )
 def test_invalid_resources_never_reach_discovery(document: bytes) -> None:
-    with pytest.raises(ApiError, match="is no APIResourceList"):
+    with pytest.raises(ApiError, match="is not a valid APIResourceList"):
         resources_text(document, SERVER)
 
 

@@ -295,7 +295,7 @@ async def test_only_the_leader_accepts_reports_and_only_of_a_limited_number_of_m
         with pytest.raises(StatusError, match="NAME/ID"):
             await Alone(site, "r2").task
         accepted = [Alone(site, f"m/{n}") for n in range(16)]
-        with pytest.raises(StatusError, match="16 managers report already"):
+        with pytest.raises(StatusError, match="16 managers are already connected"):
             await Alone(site, "m/last").task
         for manager in accepted:
             manager.task.cancel()

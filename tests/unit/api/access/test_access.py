@@ -311,7 +311,7 @@ async def test_a_user_may_impersonate_another_if_a_role_allows_it(gate: Gate) ->
     with pytest.raises(RefusedError, match='User "alice" cannot list'):
         await gate.ask(admin, "List", everywhere, impersonate_user="alice")
     await gate.ask(admin, "List", everywhere, impersonate_user="alice", impersonate_group=ADMINS)
-    with pytest.raises(RefusedError, match="comes with an Impersonate-User"):
+    with pytest.raises(RefusedError, match="requires the header Impersonate-User"):
         await gate.ask(admin, "List", PODS, impersonate_group="devs")
 
 

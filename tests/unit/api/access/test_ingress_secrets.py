@@ -30,7 +30,7 @@ async def cluster_with_ingresses() -> Cluster:
         ("n1", {"name": "password"}, "the Ingress does not name that secret"),
         ("n1", {"namespace": "kube-system"}, 'ingresses.networking.k8s.io "shop" not found'),
         ("n1", {"for_ingress": "blog"}, "another controller serves the Ingress"),
-        ("n1", {"resource": "configmaps"}, "a node reads only Secrets for an Ingress"),
+        ("n1", {"resource": "configmaps"}, "for an Ingress, a node may read only Secrets"),
         ("excluded", {}, "the node serves no Ingresses"),
         ("kubelet", {}, "the node serves no Ingresses"),
     ],

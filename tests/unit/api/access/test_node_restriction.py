@@ -250,11 +250,11 @@ def test_a_node_may_create_only_mirror_pods() -> None:
     secretive.spec.volumes.add(name="s").volumeSource.secret.secretName = "of-others"
     owned.metadata.ownerReferences.add(kind="Node", name="n2", uid="1")
     for wanted, why in (
-        (pod("web", node="n1"), "makes no pods but those"),
-        (_mirror(nodeName="n2"), "is of node 'n2'"),
-        (_mirror(serviceAccountName="admin"), "names no other objects"),
-        (secretive, "names no other objects"),
-        (owned, "no owner but its Node"),
+        (pod("web", node="n1"), "may create only the mirror pods"),
+        (_mirror(nodeName="n2"), "is bound to node 'n2'"),
+        (_mirror(serviceAccountName="admin"), "may not refer to other objects"),
+        (secretive, "may not refer to other objects"),
+        (owned, "no owner except its Node"),
     ):
         with pytest.raises(StatusError, match=why):
             create(wanted)
@@ -269,5 +269,5 @@ async def test_a_static_pod_gets_no_token_and_no_secret(tmp_path: Path) -> None:
     stored = api_pb2.Object.FromString(created).pod if isinstance(created, bytes) else created.pod
     assert (stored.spec.serviceAccountName, len(stored.spec.volumes)) == ("", 0)
     token = api_pb2.CreateTokenRequest(namespace="default", service_account="default", for_pod="web-n1")
-    with pytest.raises(StatusError, match="static pods are given nothing"):
+    with pytest.raises(StatusError, match="a static pod gets no objects"):
         await check_pod_of_node(node("n1"), "POST token", token, cluster.api)

@@ -206,7 +206,7 @@ async def test_policies_do_not_apply_to_policies(cluster: Cluster) -> None:
         (policy("true", rules=[]), "spec.matchConstraints.resourceRules: Required value"),
         ({**policy("true"), "spec": None}, "spec.matchConstraints: Required value"),
         (policy("true", failurePolicy="No"), 'spec.failurePolicy: Unsupported value: "No"'),
-        (policy("1 == 1 && " * 5_000 + "true"), "it takes too long to check"),
+        (policy("1 == 1 && " * 5_000 + "true"), "the expression takes too long to check"),
         (
             binding("No"),
             'spec.validationActions[0]: Unsupported value: "No": supported values: "Audit", "Deny", "Warn"',

@@ -176,8 +176,8 @@ def test_all_faults_are_reported_together_up_to_a_bound() -> None:
     ("manifest", "said"),
     [
         ([], "a manifest must be a mapping"),
-        ({"kind": "Pod"}, "the manifest names no apiVersion"),
-        ({"apiVersion": "v1"}, "the manifest names no kind"),
+        ({"kind": "Pod"}, "the manifest has no apiVersion"),
+        ({"apiVersion": "v1"}, "the manifest has no kind"),
         ({"apiVersion": "v1", "kind": "Deployment"}, "Deployment is served in version apps/v1"),
         ({"apiVersion": "apps/v1", "kind": "Deploymnt"}, 'did you mean "Deployment"?'),
         ({"apiVersion": "batch/v1", "kind": "CronJob"}, "kinds served here: Namespace, Node, Pod"),

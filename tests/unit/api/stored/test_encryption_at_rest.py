@@ -95,7 +95,7 @@ def test_a_value_round_trips_and_damage_raises_only_the_expected_error(
 
 def test_a_value_moved_to_another_key_is_not_read(folder: Path) -> None:
     ours = encryption(folder, rule("secrets", provider("aesgcm", key1=KEY)))
-    with pytest.raises(ClosedError, match="'aesgcm', key 'key1' does not open it"):
+    with pytest.raises(ClosedError, match="'aesgcm', key 'key1' cannot decrypt it"):
         ours.open(PLACE + b"b", ours.seal(PLACE, b"x"))
 
 
@@ -301,7 +301,7 @@ async def test_a_replica_without_the_key_of_a_pod_does_not_treat_it_as_deleted(c
     await with_key.patch("pods", "p", {"metadata": {"labels": {"a": "b"}}})
     if configured:  # the two replicas have different keys
         restarted(cluster, encryption(folder, rule("*.*", provider("aesgcm", key1=OTHER), IDENTITY)))
-    with pytest.raises(UnavailableError, match="all need the same keys"):
+    with pytest.raises(UnavailableError, match="all replicas need the same keys"):
         await cluster.names("pods")
     async with watch(cluster, "pods", resource_version=start) as events:
         with pytest.raises(ExpiredError, match=r"default/p.*: list again"):
@@ -317,5 +317,5 @@ async def test_the_placeholder_of_an_undecrypted_value_cannot_be_written_back(fo
     await cluster.put_raw(PLACE, encryption(folder, rule("secrets", provider("aesgcm", lost=OTHER))).seal(PLACE, b"x"))
     store = EncryptedStore(cluster.kv, encryption(folder, rule("*.*", provider("aesgcm", key1=KEY), IDENTITY)))
     found = (await store.range(etcd.RangeRequest(key=PLACE))).kvs[0]
-    with pytest.raises(StatusError, match="could not be opened, and is not written"):
+    with pytest.raises(StatusError, match="could not be decrypted, so it cannot be written back"):
         await store.put(etcd.PutRequest(key=PLACE, value=found.value))

@@ -398,7 +398,7 @@ async def test_encrypted_objects_are_encrypted_again_and_wait_for_their_keys(tmp
     other_key = EncryptedStore(inner, encryption(tmp_path, rule("nodes", provider("aesgcm", k=OTHER), IDENTITY)))
     # the second store has no encryption configuration at all
     for term, without_key in enumerate((other_key, inner), 1):
-        with pytest.raises(StatusError, match="1 encrypted values cannot be opened"):
+        with pytest.raises(StatusError, match="1 encrypted values cannot be decrypted"):
             await relocate(cluster, without_key, term=term)
         assert [key for key in await keys(cluster) if key in OLD_KEYS] == ["nodes/n1"]
     await relocate(cluster, sealing, term=3)

@@ -156,7 +156,7 @@ async def test_the_quorum_is_not_lost_unless_the_experiment_says_so(tmp_path: Pa
     rig = Rig(tmp_path)
     log = await rig.play(act("kill", target="majority"))
     assert rig.names() == ["begin", "impossible", "recovered", "observed"]
-    assert "this would cost the majority" in log.impossible
+    assert "the cluster would lose its majority" in log.impossible
     assert rig.local.calls == []
     (tmp_path / "again").mkdir()
     allowed = Rig(tmp_path / "again", allow=True)

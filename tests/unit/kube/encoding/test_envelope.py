@@ -89,10 +89,10 @@ def _volume_of_field_99() -> bytes:
 @pytest.mark.parametrize(
     ("body", "reason", "said"),
     [
-        (b"", "BadRequest", "no object in protobuf"),
-        (b'{"kind":"Pod"}', "BadRequest", "no object in protobuf"),
-        (b"k8s\0\xff", "BadRequest", "no object in protobuf"),
-        (envelope("v1", "Pod", b"\xff"), "BadRequest", "no Pod in protobuf"),
+        (b"", "BadRequest", "not a protobuf object"),
+        (b'{"kind":"Pod"}', "BadRequest", "not a protobuf object"),
+        (b"k8s\0\xff", "BadRequest", "not a protobuf object"),
+        (envelope("v1", "Pod", b"\xff"), "BadRequest", "not a valid Pod in protobuf"),
         (envelope("v1", "Secret", b"\x0a\x03\x0a\x01\xff"), "BadRequest", "not UTF-8"),
         (envelope("", "", b""), "UnsupportedMediaType", "send JSON"),
         (envelope("example.com/v1", "Ship", b""), "UnsupportedMediaType", '"Ship" in version "example.com/v1"'),
@@ -104,7 +104,7 @@ def _volume_of_field_99() -> bytes:
             f"more than {VALUES_MAX} values",
         ),
         # groups that are nested ever deeper
-        (envelope("v1", "Pod", b"\x0b" * 1000), "BadRequest", "no Pod in protobuf"),
+        (envelope("v1", "Pod", b"\x0b" * 1000), "BadRequest", "not a valid Pod in protobuf"),
     ],
 )
 def test_what_cannot_be_read_is_refused(body: bytes, reason: str, said: str) -> None:

@@ -323,7 +323,7 @@ def layer_without_its_directories(s):
     s.image(tar({"./file": b"right", "/deep/below/x": b"x"}))
 
 
-@case("is not the one with the digest")
+@case("does not match the digest")
 def layer_differs_from_the_configuration(s):
     s.manifest(MANIFEST, config=s.config(layer(file=b"promised")), layers=[s.blob(RIGHT, LAYER)])
 

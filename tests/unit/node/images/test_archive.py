@@ -140,14 +140,14 @@ def test_a_broken_image_leaves_the_others_of_its_archive_alone(tmp_path: Path) -
     path.write_bytes(tar({**damaged, **files, "manifest.json": json.dumps(manifest).encode()}))
     found = images(path)
     assert [bool(one.fault) for one in found] == [False, True, True, True]
-    assert "another content than its digest says" in found[1].fault
+    assert "does not match its digest" in found[1].fault
 
 
 @pytest.mark.parametrize(
     ("data", "why"),
     [
         (b"", "damaged"),
-        (b"text\n" * 1000, "no archive of images"),
+        (b"text\n" * 1000, "not an image archive"),
         (tar({"README": b"hello"}), "no manifest.json"),
         (tar({"bin/sh": b"of a container"}), "`docker save` an image"),
         (tar({"manifest.json": b'{"schemaVersion": 2, "layers": [{}]}'}), "save the image as `oci:`"),
@@ -183,7 +183,7 @@ def test_names_in_a_layout_do_not_lead_out_of_it(tmp_path: Path) -> None:
     entries = [{"Config": name, "Layers": ["x"]} for name in ("../secret.json", "link.json")]
     (folder / "manifest.json").write_text(json.dumps(entries))
     (folder / "link.json").symlink_to(tmp_path / "secret.json")
-    assert ["leads out of it" in one.fault for one in images(folder)] == [True, True]
+    assert ["points outside the archive" in one.fault for one in images(folder)] == [True, True]
 
 
 def test_a_manifest_that_is_no_object_is_refused(tmp_path: Path) -> None:
@@ -216,7 +216,7 @@ def test_what_is_no_archive_is_not_decompressed_whole(tmp_path: Path) -> None:
     taken: list[int] = []
     room = DiskRoom(tmp_path)
     room.take = taken.append  # type: ignore[method-assign]
-    with pytest.raises(ArchiveError, match="no archive of images"), open_archive(path, room):
+    with pytest.raises(ArchiveError, match="an image archive"), open_archive(path, room):
         pass
     assert sum(taken) <= 1 << 20
 

@@ -48,7 +48,7 @@ def test_what_cannot_be_had_is_told_and_the_rest_is_written(tmp_path: Path) -> N
     done = CliRunner().invoke(main, [str(other), str(cut), str(good)])
     assert done.exit_code == 1
     assert f"Left out: {other}: docker.io/library/other:1: it is for linux/other" in done.stderr
-    assert f"Left out: {cut}: it is no archive of images, or is damaged or still being written" in done.stderr
+    assert f"Left out: {cut}: it is not an image archive, or is damaged or still being written" in done.stderr
     (tmp_path / "made").write_bytes(done.stdout_bytes)
     with open_archive(tmp_path / "made", DiskRoom(tmp_path)) as archive:
         assert ["docker.io/library/good:1" in one.names for one in archive.images()] == [True]

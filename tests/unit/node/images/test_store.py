@@ -189,7 +189,7 @@ async def test_a_damaged_image_is_told_and_tried_again_after_a_while(
     store = await opened(tmp_path, clock)
     reason, why = await refused(store, "a:1")
     assert reason == "ErrImagePull"
-    assert f"{folder / 'a.tar'}: a layer is not the one with the digest" in why
+    assert f"{folder / 'a.tar'}: a layer does not match the digest" in why
     assert unpacked(tmp_path) == [], "nothing half done is left"
     asked: list[str] = []
     store._make = lambda *_: asked.append("again")  # type: ignore[assignment, method-assign, func-returns-value]

@@ -162,7 +162,7 @@ def test_a_damaged_layer_is_refused(tmp_path: Path, layer: bytes, why: str) -> N
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 def test_a_layer_with_another_digest_is_refused(tmp_path: Path, pack: Any) -> None:
-    with pytest.raises(ArchiveError, match="is not the one with the digest"):
+    with pytest.raises(ArchiveError, match="does not match the digest"):
         unpack([(partial(io.BytesIO, pack(tar({"a": b""}))), digest(b""))], tmp_path, DiskRoom(tmp_path))
 
 
@@ -170,7 +170,7 @@ def test_an_image_may_not_fill_the_disk(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr("node.images.archive._BYTES_MAX", 5000)
     with pytest.raises(ArchiveError, match="larger than"):
         unpacked(tmp_path, tar({"a": bytes(10_000)}))
-    with pytest.raises(ArchiveError, match="the agent stops"):
+    with pytest.raises(ArchiveError, match="the agent is stopping"):
         DiskRoom(tmp_path, lambda: True).take(1)
 
 

@@ -255,7 +255,7 @@ async def test_what_is_typed_does_not_go_to_who_has_the_number_of_an_ended_helpe
     ]
     own = one.record
     one.record = dataclasses.replace(own, helper_pid=other.record.helper_pid)
-    with pytest.raises(ContainerRuntimeError, match="takes no input"):
+    with pytest.raises(ContainerRuntimeError, match="has no standard input"):
         os.close(process_runtime.open_stdin(own.id))
     one.record = own
     os.close(process_runtime.open_stdin(own.id))

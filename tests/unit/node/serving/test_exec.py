@@ -291,7 +291,7 @@ async def test_an_attached_client_learns_that_too_when_the_pod_has_gone_by_then(
 
 
 @pytest.mark.parametrize(
-    ("asked", "why"), [({"stdin": True}, 'only "stdin: true" gives it any'), ({"tty": True}, "no terminal")]
+    ("asked", "why"), [({"stdin": True}, 'set "stdin: true" in the container'), ({"tty": True}, "no terminal")]
 )
 async def test_what_a_container_does_not_have_is_refused_to_the_attached(
     container: Container, asked: dict[str, bool], why: str
