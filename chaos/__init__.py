@@ -8,6 +8,10 @@
 
 The verdict is computed only from the ``history`` file, so it can be computed again (``qd chaos verify``). This package
 uses only the client and the processes of a local cluster; it does not depend on the internals of a replica or an agent.
+
+Start with ``cli``, and then ``run``. ``experiment`` reads what a run does, ``faults`` has what it can inject into the
+``cluster``, and ``flood`` the load generators. ``agent`` injects faults on other machines, and ``ctk`` offers them to
+Chaos Toolkit.
 """
 
 import controlplane  # noqa: F401 - makes the old names of moved modules importable

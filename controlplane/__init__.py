@@ -1,4 +1,19 @@
-"""The control plane. ``docs/internals/architecture.md`` describes its packages."""
+"""The control plane. ``docs/internals/architecture.md`` describes the layers, the path of a write and the invariants.
+
+Start with ``server.app``, which connects all parts of one replica. A package imports only those in the lines below it.
+
+- Clusters for tests: ``envtest``, ``testing``.
+- Programs for people: ``cli``, ``console``, ``doctor``.
+- Processes on a machine: ``machine`` (a cluster of several machines), ``local`` (a cluster on one machine).
+- One replica: ``server``; its backups: ``recovery``.
+- Acting on objects: ``manager``, ``controllers``, ``scheduler``, ``cloud``, ``network``.
+- An external etcd as the store: ``external``. Finding problems: ``diagnosis``.
+- Kubernetes' API: ``client``, ``rest`` (HTTP), ``api`` (the meaning of requests).
+- etcd's API: ``etcd``; below it consensus (``raft``) and the state machine (``store``).
+- Shared parts: ``transport``, ``kube``, ``base``, and the generated messages in ``pb``.
+
+``config`` has the settings of a replica, and ``moved`` keeps the old names of modules importable.
+"""
 
 from controlplane import moved
 

@@ -1,4 +1,11 @@
-"""The registry of all faults, by the name that experiments use. Each module of faults defines its own in ``FAULTS``."""
+"""The registry of all faults, by the name that experiments use. Each module of faults defines its own in ``FAULTS``.
+
+Start with ``fault``, which has their base class.
+
+- Processes and machines: ``process``, ``managers``, ``kubelets``, ``resources``, ``clocks``, ``network``.
+- Disks and state: ``disks``, ``small_disk``, ``moments``, ``state``.
+- The cluster and its clients: ``members``, ``objects``, ``poison``, ``floods``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Writes the report of a run as text, JSON, JUnit XML and one self-contained HTML page."""
+"""Writes the report of a run as text, JSON, JUnit XML and one self-contained HTML page.
+
+Start with ``write``. ``text`` has the text and the JSON, and ``page`` the HTML, with ``plots``, ``chart`` and ``logs``.
+"""
 
 from chaos.report.text import as_dict, line, matrix, render, render_repeats, targets_met
 from chaos.report.write import junit, write_all

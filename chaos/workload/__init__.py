@@ -1,6 +1,12 @@
 """The parts of the load, one module for each. They send requests to the cluster at a given rate and record the results.
 
 The record is complete: the time of an operation includes its retries, and failed operations are recorded as failed.
+
+Start with ``load``, which runs all parts. ``pace`` decides when a client acts.
+
+- The key-value API: ``fresh``, ``shared``, ``watchers``, ``leases``.
+- Pods: ``deploy``, ``stateful``, ``stateful_pod``.
+- ``bystanders`` are programs that must not notice an overload.
 """
 
 from chaos.workload.fresh import (

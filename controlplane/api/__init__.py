@@ -14,6 +14,7 @@ subresource (``binding``, ``eviction``, ``scale``) or another version of a kind 
     admission/    built-in admission plugins, webhooks and policies
     cel/          the Common Expression Language
     extensions/   custom resources
+    flow/         priority and fairness of requests
     groups/       the declarations of the built-in kinds
     nodes/        the sessions of the nodes' agents
     ownership/    the owners of fields (``metadata.managedFields``)

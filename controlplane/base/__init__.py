@@ -1,0 +1,17 @@
+"""The lowest layer: parts that several packages need, and that know neither Raft nor Kubernetes' objects.
+
+Start with ``errors``, ``clock``, ``rand`` and ``limits``, which nearly every module uses.
+
+- A process: ``process``, ``signals``, ``options``, ``controller_choice``, ``packages``, ``failpoints``.
+- Sharing the event loop: ``cooperative``, ``loop_share``, ``gaps``, ``pacing``, ``rate``; finding slow steps:
+  ``long_steps``, ``work_marks``.
+- Ports and HTTP: ``listener``, ``paced_port``, ``paced_transport``, ``low_ports``, ``http``, ``https``,
+  ``http_forwarding``.
+- Metrics: ``exposition``, ``plain_metrics``.
+- Certificates: ``pki``, ``identity``.
+- Data: ``encoding``, ``compression``, ``text``, ``markup``, ``regex``, ``yaml_limits``, ``byte_limited_cache``.
+- Files and other programs: ``directories``, ``private_files``, ``programs``, ``tether``, ``restic``.
+- Users without root: ``user_namespaces``, ``subordinate_ids``.
+
+Modules whose names end in "_helper" are small programs that run in their own process.
+"""

@@ -5,4 +5,7 @@ It accesses a cluster only through ``controlplane.client``, and the processes of
 
 Exit codes: 0 success; 1 the cluster refused, or the answer to the question is no; 2 wrong usage or configuration; 3 no
 replica could be reached, or the outcome of a write is unknown; 130 interrupted.
+
+Start with ``main``, which lists the commands. Most commands have a module or a package with their name. ``common`` has
+the settings and the error handling that all of them share.
 """

@@ -1,6 +1,13 @@
 """The client of the API, for all other packages. ``interface.py`` has the protocol that all clients implement.
 
 Processes that run an API server import the in-process client (``controlplane.client.inprocess``) explicitly.
+
+- Clients of the resource API: ``grpc_client``, ``socket_client`` and ``inprocess``, all built on ``typed``;
+  ``http_client`` for plain JSON.
+- Other clients: ``etcd_client``, ``members_client``, ``operator_client``, ``reviews``.
+- Fail-over: ``endpoints``, ``replicas``, ``retry``, ``backoff``, ``status``.
+- For controllers: ``informer``, ``shared``, ``caches``, ``workqueue``, ``events``; for leaders: ``fence``, ``fenced``.
+- Particular objects: ``storage_objects``, ``backup_objects``.
 """
 
 from __future__ import annotations

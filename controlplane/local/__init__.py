@@ -3,4 +3,13 @@ folder.
 
 The folder is `.quarterdeck/` by default, and nothing outside of it is written. A recorded pid is signalled only if the
 process has the recorded start time. A second ``up`` finds the running processes instead of starting more.
+
+Start with ``cluster``. ``spec`` has its names and addresses, and ``programs`` the command lines of its processes.
+
+- Processes: ``processes``, ``procfs``, ``ports``, ``native``.
+- Access: ``pki``, ``kubeconfig``, ``etcdctl``.
+- Other programs: ``etcd``, ``containerd``, ``containerd_image``.
+- Restores: ``restore``, ``etcd_restore``, ``snapshot_file``, ``trial``.
+- Faults: ``relay``, ``hosts``, ``clocks``, ``damage``, ``pods``, ``unhealed``.
+- Messages: ``hints``, ``facts``.
 """

@@ -4,4 +4,10 @@ machine to it.
 The settings and data of a machine are in one folder (``settings``). Its replica and its agent are separate processes
 (``running``). A new machine shows a token (``tokens``) to a machine that has a replica (``join_server``), and receives
 what it needs to start (``newcomer``). ``life`` combines these parts, and ``upkeep`` has the periodic work.
+
+- The first start: ``founding``, ``restored``, ``requirements``, ``cluster_settings``, ``names``.
+- A running machine: ``cluster``, ``discovery``, ``routes``, ``backups``, ``contexts``, ``api_address``,
+  ``address_watch``.
+- systemd: ``unit``, ``leftovers``.
+- Upgrades and removal: ``upgrade``, ``upgrade_lock``, ``uninstall``, ``removed``.
 """

@@ -1,0 +1,11 @@
+"""Raft consensus: a replicated log on disk, whose committed entries are applied to a state machine.
+
+Other packages use the interface in ``types``. To learn how it works, start with ``core``: it has the state of a replica
+as a step function without I/O. ``replica`` runs these steps with real disks, links and time.
+
+- The protocol: ``engine`` combines pysyncobj's Raft object (``library``) with our ``elections``, ``replication`` and
+  ``membership``.
+- Durable state: ``storage`` recovers it from the write-ahead ``log`` and the ``snapshots``, which use the ``disk``.
+- ``snapshot_transfer`` creates snapshots, and sends them to followers that lag behind the log.
+- ``config`` has the settings, and ``metrics`` the metrics.
+"""

@@ -14,4 +14,7 @@ Getting a state back, from the command line::
 
 After the loss of a majority, ``lost_quorum`` rebuilds a cluster from a survivor, without a backup. ``quarantine`` keeps
 a replica from starting if its state is not trusted.
+
+``place`` and ``place_archive`` write to the place of ``qd backup enable``, and ``audit`` verifies backups.
+``etcd_snapshot`` and ``bolt_file`` convert a snapshot of etcd.
 """

@@ -2,4 +2,14 @@
 
 This package only translates. It turns each request into a call of the gRPC service ``quarterdeck.v1.Resources``, which
 applies the same checks, and converts the answer to JSON. ``controlplane.api`` validates and changes objects.
+
+Start with ``server``, which has the routes, and ``objects``, which serves the requests for objects.
+
+- Requests: ``parameters``, ``options``, ``bodies``, ``deletion``, ``log_options``; their wait for a seat: ``flow``.
+- Answers: ``negotiation``, ``tables``, ``watches``, ``messages``, ``status``.
+- Descriptions of the API: ``discovery``, ``openapi``, ``openapi_v2``, ``issuer``.
+- Special resources: ``scale``, ``special_writes``, ``reviews``, ``usage``.
+- Streams to containers: ``exec``, ``forward``, ``upgrade``, ``spdy``, ``kubelets``, ``kubelet_streams``.
+- Other servers: ``proxy``, ``links``, ``aggregator``, ``extension_discovery``, ``relay``.
+- The audit log: ``audit``, ``audit_policy``, ``audit_log``.
 """

@@ -1,0 +1,14 @@
+"""One replica as a process: it connects Raft, the store and the APIs, and starts the manager.
+
+Start with ``app``, which runs a replica from its start to its end. ``supervision`` restarts it after disk errors.
+
+- The store: ``backend`` is the built-in store or an external etcd. ``member`` finds this replica's identity, and
+  ``slow_leader`` hands leadership over if a follower is much faster.
+- The start: ``pending_connections`` holds early clients, and ``leader_tasks`` has the parts that are loaded late.
+- Stored objects that configure the API: ``custom_kinds``, ``webhooks``, ``flow_schemas``, ``presence``.
+- Other servers: ``forwarding``, ``api_replicas``.
+- Managers: ``manager_process``, ``remote_managers``, ``manager_link``, ``appointment``, ``standby_metrics``. Objects
+  that make managers fail: ``quarantine_decide``, ``quarantined_objects``.
+- Reports: ``diagnosis``, ``backup_status``.
+- ``stand_in`` has the differences of a replica that replaces kube-apiserver in a test.
+"""

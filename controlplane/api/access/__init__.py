@@ -1,0 +1,12 @@
+"""Authentication and authorization of the resource API.
+
+Start with ``gate``, which every request passes. ``settings`` has its options.
+
+- Roles: ``permissions`` caches roles and bindings, and ``default_roles`` has those of every cluster. ``signers`` has
+  the permissions for signers of certificates.
+- Tokens: ``tokens``, ``token_keys`` and ``token_algorithm`` for service accounts, and ``bootstrap_tokens`` for new
+  kubelets.
+- Kubelets: ``node_authorizer`` decides which requests they may make, and ``node_restriction`` what they may write.
+- Our agents: ``node_access``, with ``ingress_secrets``, ``node_certificates`` and ``pod_peers``.
+- Extension API servers: ``front_proxy``.
+"""

@@ -1,0 +1,9 @@
+"""The replica's side of the nodes: their sessions, their objects, and calls to their agents.
+
+Start with ``sessions``, which accepts the stream of each agent. ``node_session`` serves one of them.
+
+- The Node object: ``node_registration``, ``podcidr``, ``node_pressure`` and ``node_leases``.
+- Pods: ``assignments`` sends them to the agent, and ``pod_status`` and ``reported_status`` store their statuses.
+- Liveness: ``session_table`` has the leader's last contact with each node, and ``metrics_sessions`` the metrics.
+- Logs, commands and port forwarding: ``running`` finds the node, and ``agents`` calls it.
+"""

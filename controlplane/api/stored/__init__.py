@@ -7,7 +7,7 @@ Start with ``objects``, which reads an object and commits a transaction.
     encrypted_store      a store that encrypts its values; ``encryption_at_rest`` has the ciphers and the configuration
     listing, watching    lists in pages, and watches
     selectors            label and field selectors
-    pods_by_node         the list of one node's pods
+    selector_index       lists that read only the matching objects; ``postings`` is its inverted index
     shared_watches       watches of one name, label or node
     places, relocation   objects under the keys of earlier releases, and their move to Kubernetes' keys
 """

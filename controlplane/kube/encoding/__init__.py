@@ -1,0 +1,11 @@
+"""Conversions between the forms of an object: YAML and JSON text, plain values, and protobuf messages.
+
+Start with ``documents``, which parses text into plain values, and ``jsonpb``, which converts these to messages.
+
+- Plain values: ``values``. Settings files: ``config_file``.
+- Typed messages: ``answers`` writes them as Kubernetes does, ``presence`` compares them, and ``utf8`` checks their
+  strings.
+- Objects that are stored as JSON: ``unstructured``; their protobuf form: ``messages``, ``envelope``.
+- Schemas: ``schema`` reads them, and ``structural`` and ``formats`` apply them. Kubernetes' own are in the archive
+  kubernetes.zip.
+"""

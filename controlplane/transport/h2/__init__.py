@@ -9,6 +9,7 @@ time of a write.
     stream.py      a call: its messages, its state, its send queue
     http_stream.py an HTTP request that is not a gRPC call
     calls.py       runs the handler of a call, and the context that the handler gets
+    shares.py      divides calls and memory among the callers
     headers.py     decodes requests from header blocks, and encodes responses
     frames.py      frame layout, settings, error codes
 
