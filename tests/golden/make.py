@@ -36,6 +36,7 @@ FOLDER_HERE = Path(__file__).parent
 ROOT, PYTHON = "/var/lib/quarterdeck-golden", "/usr/bin/python3"
 PORT_BASE = int(os.environ.get("PORT_BASE", "13000"))
 _TIMEOUT_S = 60.0
+_LEFT_OUT = ("lock", "LOCK", "*.log", "*.sock", ".volumes", ".etc", "main")
 _RESTORE_ID = b"golden restore 1"
 
 #: A script that runs with the release's own source tree first in the path. It writes the plan of a local cluster, a
@@ -203,7 +204,7 @@ def _keep(root: Path, into: Path, folder: str) -> None:
             continue
         target.parent.mkdir(parents=True, exist_ok=True)
         if source.is_dir():
-            shutil.copytree(source, target, ignore=shutil.ignore_patterns("lock", "LOCK", "*.log", ".volumes", "main"))
+            shutil.copytree(source, target, ignore=shutil.ignore_patterns(*_LEFT_OUT))
         else:
             shutil.copy(source, target)
     for path in into.rglob("*.json"):
@@ -214,4 +215,5 @@ if __name__ == "__main__":
     target = FOLDER_HERE / sys.argv[1]
     if target.exists():
         sys.exit(f"{target} is there: a release's files are made once")
+    os.environ["PATH"] = "/usr/sbin:/usr/bin:/sbin:/bin"  # the record of a container includes this variable
     asyncio.run(make(sys.argv[1], target))

@@ -163,7 +163,7 @@ async def test_the_log_and_the_snapshots_of_a_replica(version: str, root: Path, 
         # The replica continues from this state, and new writes use this version's format.
         put = await kv.Put(e.PutRequest(key=b"g/new", value=b"new"), timeout=60)
         assert put.header.revision > whole.header.revision - 1
-        async with OperatorClient(replica.client) as operator:
+        async with OperatorClient(replica.client, timeout_ms=60_000) as operator:
             assert (await operator.status()).state_hash
     finally:
         await channel.close()
