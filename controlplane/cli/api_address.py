@@ -47,7 +47,9 @@ async def api_address(context: click.Context, host: str | None, remove: bool) ->
         before = await load_address(client)
         if remove:
             await store_address(client, "")
-            err.print(f"removed; replace the kubeconfigs that use {before}" if before else "the cluster has no address")
+            err.print(
+                f"removed; replace the kubeconfigs that use {before}" if before else "the cluster has no API address"
+            )
             _warn_of_kubelets(before)
             return
         if host is None:

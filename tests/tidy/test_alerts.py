@@ -9,8 +9,8 @@ import subprocess
 import pytest
 import yaml
 
+from tests.manual.metrics import declarations
 from tests.tidy.sources import ROOT
-from tests.tidy.test_metrics import declared
 
 RULES, CASES = ROOT / "deploy" / "alerts.yml", ROOT / "deploy" / "alerts.test.yml"
 
@@ -25,12 +25,12 @@ def test_each_alert_fires_rightly_and_none_after_a_start() -> None:
 def test_each_alert_has_a_case_a_way_out_and_metrics_that_exist() -> None:
     rules = [rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]]
     cases = {case["name"] for case in yaml.safe_load(CASES.read_text())["tests"]}
-    made = declared()
+    made = {one.name for one in declarations()}
     for rule in rules:
         assert rule["alert"] in cases
         assert rule["annotations"].keys() == {"summary", "action"}
         named = set(re.findall(r"quarterdeck_[a-z_]+", rule["expr"]))
-        assert {name.removesuffix("_bucket") for name in named} <= made.keys()
+        assert {name.removesuffix("_bucket") for name in named} <= made
 
 
 def test_every_cause_of_the_diagnosis_has_an_alert() -> None:

@@ -153,7 +153,7 @@ def test_a_broken_image_leaves_the_others_of_its_archive_alone(tmp_path: Path) -
         (tar({"manifest.json": b'{"schemaVersion": 2, "layers": [{}]}'}), "save the image as `oci:`"),
         (bz2.compress(tar({"manifest.json": b"[]"})), "use `bunzip2` first"),
         (b"\xfd7zXZ\x00 and more", "use `unxz` first"),
-        (tar({"manifest.json": b"[" * 100_000}), "no JSON"),
+        (tar({"manifest.json": b"[" * 100_000}), "not valid JSON"),
         (tar({"manifest.json": b"{}"}), "lists no images"),
         (tar({"manifest.json": json.dumps([{}] * 1001).encode()}), "more than 1000 images"),
         (tar({"manifest.json": b"[]" + b" " * (5 << 20)}), "more than 4 MiB"),
