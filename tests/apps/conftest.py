@@ -18,8 +18,8 @@ from controlplane.local.containerd import missing
 from tests.apps.images import build_images, import_images
 from tests.apps.public_images import IMAGES
 from tests.conftest import not_run
+from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.support import QD, REPOSITORY, Qd, wait_until
-from tests.e2e.test_kubectl import Kubectl
 
 PORT_BASE = 27_000
 #: A limit that only detects hangs, because the machine may be busy.

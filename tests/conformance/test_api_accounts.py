@@ -3,9 +3,9 @@
 import base64
 import json
 
+from tests.conformance.api_operations_support import found_in_discovery
 from tests.conformance.pods import logs, ready
 from tests.conformance.support import Watching, pod, unique
-from tests.conformance.test_api_operations import found_in_discovery
 
 MOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 MERGE = {"content": "application/merge-patch+json"}

@@ -4,8 +4,8 @@ import json
 import re
 import time
 
+from tests.conformance.api_operations_support import CONDITION
 from tests.conformance.support import Watching, unique
-from tests.conformance.test_api_operations import CONDITION
 
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 ANYTHING = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}

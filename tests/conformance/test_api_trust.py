@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
+from tests.conformance.api_operations_support import operations
 from tests.conformance.support import pod, unique
-from tests.conformance.test_api_operations import operations
 
 KINDS = "[sig-auth] ClusterTrustBundle "
 

@@ -2,6 +2,7 @@
 
 import time
 
+from tests.conformance.apps_sets_support import nodes
 from tests.conformance.objects import (
     Space,
     condition,
@@ -253,15 +254,6 @@ def test_statefulset_status(at):
     at.ready("app=app", 1)
     at.api.wait(lambda: at.get("statefulsets", "app")["status"].get("availableReplicas") == 1, 30)
     status_works(at, "statefulsets")
-
-
-def nodes(at):
-    """The names of the nodes that take pods."""
-    return {
-        n["metadata"]["name"]
-        for n in at.api.ok("GET", "/api/v1/nodes")["items"]
-        if is_ready(n) and not n["spec"].get("unschedulable") and not n["spec"].get("taints")
-    }
 
 
 def everywhere(at, on=None, selector="app=app"):

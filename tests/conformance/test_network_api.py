@@ -3,6 +3,7 @@
 import random
 import time
 
+from tests.conformance.network_api_support import addresses, slices
 from tests.conformance.objects import (
     Space,
     client,
@@ -16,7 +17,6 @@ from tests.conformance.objects import (
 )
 from tests.conformance.support import pod, unique
 
-SERVICE = "kubernetes.io/service-name"
 MANAGER = "endpointslice.kubernetes.io/managed-by"
 
 
@@ -101,22 +101,6 @@ def test_servicecidr_api(api):
         status_works(at, "servicecidrs", f"{name}-0")
     finally:
         at.delete("servicecidrs", f"{name}-0")
-
-
-def addresses(objects):
-    """(address, port) of Endpoints or EndpointSlices."""
-    found = set()
-    for one in objects:
-        for part in one.get("subsets") or ():
-            found |= {(a["ip"], p["port"]) for a in part.get("addresses", ()) for p in part.get("ports", ())}
-        found |= {
-            (a, p["port"]) for e in one.get("endpoints") or () for a in e["addresses"] for p in one.get("ports") or ()
-        }
-    return found
-
-
-def slices(at, name="web"):
-    return at.list("endpointslices", f"{SERVICE}={name}")
 
 
 def test_endpoints_lifecycle(at):

@@ -2,11 +2,11 @@
 
 import time
 
+from tests.conformance.apps_sets_support import nodes
+from tests.conformance.network_api_support import SERVICE, addresses, slices
 from tests.conformance.objects import Space, client, names, service, serving, workload
 from tests.conformance.pods import named
 from tests.conformance.support import pod
-from tests.conformance.test_apps_sets import nodes
-from tests.conformance.test_network_api import SERVICE, addresses, slices
 
 #: Shell commands that print the answer of a host and a port.
 DIAL = {

@@ -1,7 +1,6 @@
 """Environment variables of containers, and their expansion in commands and paths."""
 
-import math
-
+from tests.conformance.node_env_support import between
 from tests.conformance.pods import container, logs, look, named, place, reach, ready, run, shell
 from tests.conformance.support import pod
 
@@ -104,19 +103,6 @@ def test_downward_resources(api, ns):
         resources={"requests": {"cpu": "20m", "memory": "32Mi"}, "limits": {"cpu": "1250m", "memory": "64Mi"}},
     )
     assert {"CPU_LIMIT=2", "MEMORY_LIMIT=67108864", "CPU_REQUEST=1", "MEMORY_REQUEST=33554432"} <= seen
-
-
-def amount(quantity):
-    """Parse a quantity of a node's CPU or memory."""
-    units = {"m": 0.001, "Ki": 1024, "Mi": 1024**2, "Gi": 1024**3}
-    unit = next((unit for unit in units if quantity.endswith(unit)), "")
-    return float(quantity.removesuffix(unit)) * units.get(unit, 1)
-
-
-def between(api, node, what, value):
-    """Check that a container's default limit is between the node's allocatable amount and its capacity."""
-    status = api.get("node", node)["status"]
-    return math.ceil(amount(status["allocatable"][what])) <= int(value) <= math.ceil(amount(status["capacity"][what]))
 
 
 def test_downward_default_limits(api, ns):

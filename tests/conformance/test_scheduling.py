@@ -2,9 +2,9 @@
 
 import pytest
 
+from tests.conformance.apps_sets_support import nodes
 from tests.conformance.objects import Space, condition, is_ready, names, workload
 from tests.conformance.support import pod, unique
-from tests.conformance.test_apps_sets import nodes
 
 SLEEP = "exec sleep 100000"
 

@@ -1,8 +1,8 @@
 """Volumes of type emptyDir, and subPath."""
 
 from tests.conformance.pods import logs, named, place, ready, run
+from tests.conformance.storage_volumes_support import MOUNTED, NAME, downward, made, volume
 from tests.conformance.support import BUSYBOX, pod
-from tests.conformance.test_storage_volumes import MOUNTED, NAME, downward, made, volume
 
 MODES = {"0644": "-rw-r--r--", "0666": "-rw-rw-rw-", "0777": "-rwxrwxrwx"}
 

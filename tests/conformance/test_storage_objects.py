@@ -1,10 +1,10 @@
 """The API of volumes, claims and the kinds for CSI drivers."""
 
+from tests.conformance.api_operations_support import CONDITION
+from tests.conformance.node_objects_support import discovered, lifecycle
 from tests.conformance.objects import Space, condition, names
 from tests.conformance.pods import named
 from tests.conformance.support import BUSYBOX, pod, unique
-from tests.conformance.test_api_operations import CONDITION
-from tests.conformance.test_node_objects import discovered, lifecycle
 
 STORAGE = "/apis/storage.k8s.io/v1"
 DRIVER = "csi.conf.example"

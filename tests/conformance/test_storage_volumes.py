@@ -2,36 +2,12 @@
 
 import base64
 
+from tests.conformance.node_env_support import between
 from tests.conformance.pods import named, place, ready, run, shell
+from tests.conformance.storage_volumes_support import MOUNTED, NAME, downward, made, volume
 from tests.conformance.support import pod, unique
-from tests.conformance.test_node_env import between
 
 MERGE = "application/merge-patch+json"
-#: What a volume calls the object that it is made of, alone and in a projected one.
-REFERENCE = {"configMap": "name", "secret": "secretName"}
-
-
-def volume(kind, projected, source="source", mode=None, items=None, **more):
-    """The volume v, made of an object."""
-    default = {} if mode is None else {"defaultMode": mode}
-    chosen = {"items": items} if items else {}
-    if projected:
-        return {"name": "v", "projected": {"sources": [{kind: {"name": source, **chosen, **more}}], **default}}
-    return {"name": "v", kind: {REFERENCE[kind]: source, **chosen, **default, **more}}
-
-
-def made(kind, name="source", **data):
-    """A ConfigMap or a Secret with the keys data-1, …"""
-    encode = (lambda text: text) if kind == "configMap" else (lambda text: base64.b64encode(text.encode()).decode())
-    return {
-        "apiVersion": "v1",
-        "kind": kind[0].upper() + kind[1:],
-        "metadata": {"name": name},
-        "data": {key.replace("_", "-"): encode(value) for key, value in data.items()},
-    }
-
-
-MOUNTED = {"volumeMounts": [{"name": "v", "mountPath": "/v"}]}
 MAPPED, MAPPED_0400 = (
     [{"key": "data-2", "path": "path/to/two"}],
     [{"key": "data-2", "path": "path/to/two", "mode": 0o400}],
@@ -341,18 +317,10 @@ def test_immutable(api, ns, kind):
     api.ok("DELETE", path)
 
 
-def downward(projected, *items, mode=None):
-    default = {} if mode is None else {"defaultMode": mode}
-    if projected:
-        return {"name": "v", "projected": {"sources": [{"downwardAPI": {"items": items}}], **default}}
-    return {"name": "v", "downwardAPI": {"items": items, **default}}
-
-
 def amount_of(what, **more):
     return {"path": "f", "resourceFieldRef": {"containerName": "c", "resource": what, **more}}
 
 
-NAME = {"path": "f", "fieldRef": {"fieldPath": "metadata.name"}}
 SIZE = {"resources": {"requests": {"cpu": "25m", "memory": "32Mi"}, "limits": {"cpu": "1250m", "memory": "64Mi"}}}
 DOWNWARD = {
     "should provide container's cpu limit": (amount_of("limits.cpu"), None, "2 644"),

@@ -13,8 +13,8 @@ from typing import Any
 
 from controlplane.local.ports import is_free
 from controlplane.local.spec import PORT_BASE_MAX
+from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.support import Qd, wait_until
-from tests.e2e.test_kubectl import Kubectl
 
 #: Stock programs and their caches need long to start on a busy machine.
 WAIT_S = 300.0

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.machine_network_support import ECHO, Cluster, network_pod
 from tests.e2e.machines import PATIENCE_S, Machines, release
 from tests.e2e.subnets import subnets
 from tests.e2e.support import REPOSITORY, wait_until
-from tests.e2e.test_machine_network import _ECHO, Cluster, _pod
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.hosts, pytest.mark.timeout(600)]
 
@@ -49,9 +49,9 @@ def test_an_upgrade_and_the_way_back_refuse_no_connection(tmp_path: Path) -> Non
             machines.install("m1", earlier)
             cluster.found("--proxy-mode", "userspace")
             wait_until(lambda: "m1" in machines.qd("m1", "get", "nodes"), PATIENCE_S)
-            service = cluster.serve(["m1"], "host", sys.executable, "-Ic", _ECHO)
+            service = cluster.serve(["m1"], "host", sys.executable, "-Ic", ECHO)
             cluster.visit("m1", service["clusterIP"], 80, 1)
-            cluster.apply(_pod("load", "m1", "host", sys.executable, "-Ic", _LOAD, f"{service['clusterIP']}:80"))
+            cluster.apply(network_pod("load", "m1", "host", sys.executable, "-Ic", _LOAD, f"{service['clusterIP']}:80"))
             wait_until(lambda: "answered" in last_round(), PATIENCE_S)
             for code in (REPOSITORY, earlier):
                 machines.install("m1", code)

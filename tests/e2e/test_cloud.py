@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from controlplane.local.cluster import LocalCluster
+from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.support import PATIENCE_S, Qd, wait_until
-from tests.e2e.test_kubectl import Kubectl
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.needs("kubectl", "kubernetes-client")]
 

@@ -12,8 +12,8 @@ import pytest
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.etcdctl import environment as etcdctl_environment
 from tests.conftest import find_program
+from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.support import PATIENCE_S, WEB, Qd
-from tests.e2e.test_kubectl import Kubectl
 
 pytestmark = [
     pytest.mark.quick,

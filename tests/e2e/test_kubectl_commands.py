@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.support import PATIENCE_S, WEB, Qd, wait_until
-from tests.e2e.test_kubectl import Kubectl
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.needs("kubectl", "kubernetes-client")]
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.stock_parts import (
     CONTROLLER_FLAGS,
     WORKLOADS,
@@ -23,7 +24,6 @@ from tests.e2e.stock_parts import (
     running_pods,
 )
 from tests.e2e.support import Qd
-from tests.e2e.test_kubectl import Kubectl
 from tests.ports import free_port
 
 pytestmark = [

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from controlplane.local.containerd_image import IMAGE
+from tests.e2e.machine_network_support import ECHO, Cluster, network_pod, running_containerd
 from tests.e2e.machines import PATIENCE_S, Machines
 from tests.e2e.subnets import subnets
 from tests.e2e.support import wait_until
-from tests.e2e.test_machine_network import _ECHO, Cluster, _containerd, _pod
 from tests.unit.node.policy.support import app, manifest
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.hosts, pytest.mark.timeout(1200)]
@@ -46,13 +46,15 @@ def test_only_the_selected_containers_reach_an_isolated_one(cluster: Cluster) ->
                 wanted = "0 0" if passes else "1 1"
                 wait_until(lambda: machines.ask("m1", *logs).stdout.strip() == wanted, PATIENCE_S)  # noqa: B023
 
-    with _containerd(cluster, "m1") as first, _containerd(cluster, "m2") as second:
+    with running_containerd(cluster, "m1") as first, running_containerd(cluster, "m2") as second:
         cluster.found(*first)
         cluster.join("m2", "--node", *second)
         cluster.serve(("m2",), IMAGE, "nc", "-ll", "-p", "8080", "-e", "true")
         wait_until(lambda: cluster.get("pod", "echo-m2")["status"].get("podIP"), PATIENCE_S)
         knock = _KNOCK.format(cluster.get("pod", "echo-m2")["status"]["podIP"])
-        cluster.apply(*(_pod(name, node, IMAGE, "sh", "-c", knock) for name in ("web", "job") for node in ("m1", "m2")))
+        cluster.apply(
+            *(network_pod(name, node, IMAGE, "sh", "-c", knock) for name in ("web", "job") for node in ("m1", "m2"))
+        )
         expect(web=True, job=True)
 
         cluster.apply(manifest("echo", ingress=[{"from": [app("web")], "ports": [{"port": 8080}]}]))
@@ -81,11 +83,13 @@ def test_policies_are_right_for_processes_behind_dockers_firewall(cluster: Clust
         hosts.run(name, "iptables", "-P", "FORWARD", "DROP")
     cluster.found()
     cluster.join("m2", "--node")
-    service = cluster.serve(("m2",), "host", sys.executable, "-Ic", _ECHO)
+    service = cluster.serve(("m2",), "host", sys.executable, "-Ic", ECHO)
     cluster.visit("m1", hosts.address("m2"), service["ports"][0]["nodePort"], 1)
     cluster.visit("m2", hosts.address("m1"), service["ports"][0]["nodePort"], 1)
     knock = _KNOCK.format(cluster.get("pod", "echo-m2")["status"]["podIP"]).replace("nc ", "busybox nc ")
-    cluster.apply(*(_pod(name, node, "host", "sh", "-c", knock) for name in ("web", "job") for node in ("m1", "m2")))
+    cluster.apply(
+        *(network_pod(name, node, "host", "sh", "-c", knock) for name in ("web", "job") for node in ("m1", "m2"))
+    )
     expect(web=True, job=True)
 
     cluster.apply(manifest("echo", ingress=[{"from": [app("web")], "ports": [{"port": 8080}]}]))

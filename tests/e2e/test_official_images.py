@@ -21,10 +21,10 @@ import pytest
 from controlplane.base.low_ports import OFFSET
 from controlplane.local.containerd_image import find_busybox
 from tests.conftest import not_run
+from tests.e2e.images_support import PrivateRegistry
+from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.official_images import official_images
 from tests.e2e.support import PATIENCE_S, QD, Qd, wait_until
-from tests.e2e.test_images import PrivateRegistry
-from tests.e2e.test_kubectl import Kubectl
 from tests.plain_user import FIRST_SUBORDINATE_ID, UID, as_plain_user
 
 pytestmark = [

@@ -15,8 +15,8 @@ from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
 import pytest
 import yaml
 
+from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.support import PATIENCE_S, REPOSITORY, SLACK, WEB, Qd, wait_until
-from tests.e2e.test_kubectl import Kubectl
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400), pytest.mark.needs("kubectl", "kubernetes-client")]
 

@@ -19,8 +19,8 @@ import pytest
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.raft import snapshots
 from controlplane.raft.snapshots import encode_snapshot_file, read_snapshot_file
+from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.support import PATIENCE_S, QD, Qd, wait_until
-from tests.e2e.test_kubectl import Kubectl
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.stock_parts import (
     CONTROLLER_FLAGS,
     WORKLOADS,
@@ -22,7 +23,6 @@ from tests.e2e.stock_parts import (
     workload,
 )
 from tests.e2e.support import Qd
-from tests.e2e.test_kubectl import Kubectl
 
 pytestmark = [
     pytest.mark.long,

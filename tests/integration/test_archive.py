@@ -26,7 +26,7 @@ from controlplane.recovery.object_store import open_objects
 from controlplane.recovery.point_in_time import RestoredState, materialize
 from controlplane.recovery.repository import Repository, clusters
 from controlplane.store.store import Store
-from tests.integration.test_rolling_upgrade import Fleet, running
+from tests.integration.rolling_upgrade_support import Fleet, running
 
 log = logging.getLogger(__name__)
 

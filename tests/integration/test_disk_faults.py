@@ -21,8 +21,8 @@ import pytest
 
 from controlplane.base.failpoints import FILE_VARIABLE
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
+from tests.integration.crash_points_support import patience
 from tests.integration.etcd_rig import free_port
-from tests.integration.test_crash_points import patience
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 _DISK_MB = 100

@@ -18,8 +18,8 @@ import pytest
 from controlplane.pb.etcd import auth_pb2, rpc_pb2_grpc
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.transport.channel import new_channel
+from tests.integration.etcd_differential_support import comparable
 from tests.integration.etcd_rig import ours, real_etcd
-from tests.integration.test_etcd_differential import comparable
 
 pytestmark = [pytest.mark.needs("etcd", "etcd-server"), pytest.mark.slow]
 

@@ -17,6 +17,7 @@ import pytest
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd import rpc_pb2_grpc
 from controlplane.transport.channel import new_channel
+from tests.integration.etcd_differential_support import comparable
 from tests.integration.etcd_rig import ours, real_etcd
 
 pytestmark = [pytest.mark.needs("etcd", "etcd-server"), pytest.mark.slow]
@@ -45,17 +46,6 @@ class Client:
         except grpc.aio.AioRpcError as error:
             return f"{error.code().name}: {error.details()}"
         return f"{comparable(response)}"
-
-
-def comparable(message: Any) -> Any:
-    """The message without values that may differ between two clusters."""
-    for field, value in message.ListFields():
-        if field.name == "header":
-            value.cluster_id = value.member_id = value.raft_term = 0
-        elif field.type == field.TYPE_MESSAGE:
-            for item in value if field.is_repeated else [value]:
-                comparable(item)
-    return message
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.etcd_rig import Ours, ours, real_etcd
-from tests.integration.test_etcdctl import PATIENCE_S, Etcdctl, comparable, lines, stopped
+from tests.integration.etcdctl_support import PATIENCE_S, Etcdctl, comparable, lines, stopped
 
 pytestmark = [pytest.mark.needs("etcdctl", "etcd-client"), pytest.mark.slow]
 

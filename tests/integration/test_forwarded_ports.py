@@ -13,9 +13,9 @@ from controlplane.base.clock import SystemClock
 from node.serving.server import AgentServer
 from tests.ports import free_port
 from tests.unit.api.support import Cluster, node, pod
-from tests.unit.node.serving.test_forward import listening
-from tests.unit.rest.test_forward import Kubectl, connected
-from tests.unit.rest.test_server import Site
+from tests.unit.node.serving.forward_support import listening
+from tests.unit.rest.forward_support import Kubectl, connected
+from tests.unit.rest.server_support import Site
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.failpoints import FAILPOINTS, VARIABLE
 from controlplane.recovery import quarantine
 from controlplane.recovery.lost_quorum import TERM_BUMP, inspect, plan, recover
-from tests.integration.test_crash_points import REPOSITORY, Cluster, patience
+from tests.integration.crash_points_support import REPOSITORY, Cluster, patience
 
 
 @pytest.mark.slow

@@ -6,7 +6,6 @@ import asyncio
 import os
 import signal
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import grpc
@@ -24,36 +23,9 @@ from node.config import AgentConfig
 from node.link.session import AgentSession, SessionEndedError
 from node.runtime import procs
 from node.runtime.base import ContainerState
+from tests.integration.node_agent_support import an_agent
 from tests.ports import free_port
 from tests.unit.node.support import FakeReplica, eventually, make_pod, python
-
-
-@asynccontextmanager
-async def an_agent(
-    tmp_path: Path,
-    *replicas: FakeReplica,
-    leave_pods: bool = False,
-    shutdown_grace_s: float = 2.0,
-    manifests: Path | None = None,
-) -> AsyncIterator[Agent]:
-    """A running agent that is stopped in order at the end."""
-    config = AgentConfig(
-        name="node-1",
-        endpoints=tuple(replica.endpoint for replica in replicas),
-        state_dir=tmp_path / "node-1",
-        proxy=False,
-        leave_pods=leave_pods,
-        shutdown_grace_s=shutdown_grace_s,
-        manifests=manifests,
-    )
-    config.validate()
-    agent = Agent(config, clock=SystemClock(), rand=SystemRand())
-    running = asyncio.get_running_loop().create_task(agent.run())
-    try:
-        yield agent
-    finally:
-        agent.stop()
-        await running
 
 
 @pytest.fixture(autouse=True)

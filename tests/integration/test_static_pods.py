@@ -14,7 +14,7 @@ from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.interface import NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.testing.cluster import Cluster, cluster
-from tests.integration.test_node_agent import an_agent
+from tests.integration.node_agent_support import an_agent
 from tests.unit.node.support import FakeReplica, eventually
 
 MANIFEST = """

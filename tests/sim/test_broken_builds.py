@@ -19,6 +19,7 @@ from controlplane.pb.etcd.rpc_pb2 import RangeRequest, WatchRequest, WatchRespon
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command
 from controlplane.store.leases import LeaseChangeKind
 from controlplane.store.watch import Watcher
+from tests.sim.broken_builds_support import every_request_is_new, syncs_do_nothing
 from tests.sim.node import Breakage, SimNode
 from tests.sim.options import Options, draw
 from tests.sim.violation import ViolationError
@@ -27,18 +28,9 @@ from tests.sim.world import World
 pytestmark = pytest.mark.slow
 
 
-def syncs_do_nothing(node: SimNode) -> None:
-    node.disk.loses_syncs = True
-
-
 def term_and_vote_stay_in_memory(node: SimNode) -> None:
     log: Any = node.core.engine._log
     log.setCurrentTerm = lambda term, voted_for: None
-
-
-def every_request_is_new(node: SimNode) -> None:
-    dedup: Any = node.machine.store._dedup
-    dedup.reply = lambda request_id: None
 
 
 def a_snapshot_forgets_requests(node: SimNode) -> None:

@@ -19,7 +19,7 @@ from controlplane.raft.log import LogOwner
 from controlplane.raft.storage import open_storage
 from controlplane.raft.types import AddMember, Applied, Member, MemberChange, RemoveMember
 from controlplane.store.store import Store
-from tests.sim import test_broken_builds as broken
+from tests.sim.broken_builds_support import every_request_is_new, syncs_do_nothing
 from tests.sim.checks import ViolationError
 from tests.sim.node import CLUSTER_ID, Breakage, SimNode
 from tests.sim.stage import Stage
@@ -100,7 +100,7 @@ def test_02_term_never_goes_back_over_power_loss() -> None:
 
 def test_02_fails_when_nothing_is_synced() -> None:
     with pytest.raises((ViolationError, CorruptStateError, AssertionError)):
-        term_survives(_inside(broken.syncs_do_nothing))
+        term_survives(_inside(syncs_do_nothing))
 
 
 def acks_are_durable(breakage: Breakage | None = None) -> None:
@@ -726,7 +726,7 @@ def test_22_retried_increments_count_once_each() -> None:
 
 def test_22_fails_when_retries_are_new() -> None:
     with pytest.raises(ViolationError):
-        counted(_inside(broken.every_request_is_new))
+        counted(_inside(every_request_is_new))
 
 
 def disk_refuses(breakage: Breakage | None = None, *, full: bool) -> None:

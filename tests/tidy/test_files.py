@@ -88,3 +88,9 @@ def test_a_package_has_its_tests_where_they_are_looked_for(package: str) -> None
 def test_every_folder_of_tests_is_a_package() -> None:
     folders = {Path(name).parent for name in modules("tests")}
     assert [str(folder) for folder in sorted(folders) if not (ROOT / folder / "__init__.py").is_file()] == []
+
+
+def test_no_file_imports_from_a_test_file() -> None:
+    """Helpers that several test files use belong in a support module."""
+    imports = re.compile(r"^\s*(from|import) tests[\w.]*(\.| import [\w, ]*\b)test_\w+", re.MULTILINE)
+    assert [name for name in modules("tests") if imports.search((ROOT / name).read_text())] == []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from tests.clients.transcripts import PLAIN, SECTIONS, Names
-from tests.integration.test_etcdctl import COVERED
+from tests.integration.etcdctl_support import COVERED
 
 
 def test_ports_and_ids_are_shown_by_name_and_a_word_keeps_its_name() -> None:

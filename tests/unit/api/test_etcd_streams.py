@@ -13,7 +13,7 @@ from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd import rpc_pb2_grpc
 from controlplane.transport.authorization import AuthorizationInterceptor
 from controlplane.transport.handlers import HandlerTable, LocalContext
-from tests.unit.api.access.test_access import ALICE, Gate
+from tests.unit.api.access.access_support import ALICE, Gate
 
 
 class Watching(rpc_pb2_grpc.WatchServicer):

@@ -10,22 +10,13 @@ import pytest
 from controlplane.api.binding import _COMMITS_MAX
 from controlplane.kube.errors import ApiError, InvalidError, UnavailableError
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from tests.unit.api.server_bind_support import bind, binding
 from tests.unit.api.support import Cluster, node, pod
 
 
 @pytest.fixture
 async def cluster() -> Cluster:
     return await Cluster().start()
-
-
-def binding(name: str, node: str = "n1", **fields: str) -> api_pb2.Binding:
-    return api_pb2.Binding(namespace="default", name=name, node_name=node, **fields)
-
-
-async def bind(cluster: Cluster, *bindings: api_pb2.Binding) -> list[str]:
-    """Return the result of each binding: ``bound`` or the reason."""
-    response = await cluster.api.bind(api_pb2.BindRequest(bindings=bindings))
-    return ["bound" if r.bound else r.reason for r in response.results]
 
 
 async def test_a_bound_pod_has_its_node_and_the_condition(cluster: Cluster) -> None:

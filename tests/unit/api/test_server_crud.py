@@ -12,7 +12,7 @@ from controlplane.kube.errors import AlreadyExistsError, ApiError, ConflictError
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from tests.unit.api.extensions.test_custom_resources import created, definition
+from tests.unit.api.extensions.custom_resources_support import created, definition
 from tests.unit.api.support import Cluster, config_map, node, pod
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from controlplane.kube.errors import ConflictError, InvalidError
+from tests.unit.api.server_bind_support import bind, binding
 from tests.unit.api.support import Cluster, pod
-from tests.unit.api.test_server_bind import bind, binding
 
 
 @pytest.mark.parametrize("options", [{}, {"request_id": b"r" * 16}, {"dry_run": True}])

@@ -6,14 +6,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path, PurePath
 from typing import Any
 
 import pytest
 
 from controlplane.base.directories import disk_bytes, make_directory, put_link, remove_tree
+from tests.unit.base.directories_support import deep_tree
 
 REMOVE = "import sys; from controlplane.base.directories import remove_tree; remove_tree(sys.argv[1])"
 
@@ -89,29 +88,6 @@ def test_what_two_remove_at_once_is_gone_in_the_end(tmp_path: Path, monkeypatch:
     assert not directory.exists()
     with pytest.raises(FileNotFoundError):
         remove_tree(directory)
-
-
-@contextmanager
-def deep_tree(place: Path) -> Iterator[None]:
-    """A tree that is deeper than Python's recursion limit. Each directory has a file, and the last one has 10,000
-    bytes.
-
-    The fixture removes the tree at the end, because pytest cannot."""
-    top = place.resolve()
-    descriptor = os.open(top, os.O_RDONLY)
-    for _ in range(1100):
-        os.mkdir("d", dir_fd=descriptor)
-        inner = os.open("d", os.O_RDONLY, dir_fd=descriptor)
-        os.close(os.open("file", os.O_CREAT | os.O_WRONLY, dir_fd=inner))
-        os.close(descriptor)
-        descriptor = inner
-    os.write(file := os.open("file", os.O_WRONLY, dir_fd=descriptor), b"x" * 10_000)
-    os.close(file)
-    os.close(descriptor)
-    try:
-        yield
-    finally:
-        subprocess.run(["rm", "-rf", str(top / "d")], check=True)
 
 
 def test_no_tree_is_too_deep(tmp_path: Path) -> None:

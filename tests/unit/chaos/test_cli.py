@@ -11,37 +11,19 @@ from click.testing import CliRunner, Result
 
 from chaos import cli as cli_module
 from chaos.experiment import file as experiment
-from chaos.history import Header, History, Recorder
 from chaos.judge.findings import Verdict
 from chaos.judge.verdict import judge_history
 from chaos.run.actions import catalogue
 from chaos.run.runner import RunResult
 from chaos.workload.load import Rates
-from controlplane.base.clock import ManualClock
 from controlplane.cli.main import cli
-from tests.unit.chaos.judge.test_verdict import played
+from tests.unit.chaos.cli_support import write
+from tests.unit.chaos.judge.verdict_support import played
 from tests.unit.chaos.stories import Story, change_row
 
 
 def qd(folder: Path, *argv: str) -> Result:
     return CliRunner().invoke(cli, ["--folder", str(folder / ".quarterdeck"), "chaos", *argv])
-
-
-def write(path: Path, history: History) -> Path:
-    """Write the history to a file."""
-    header = Header("test", history.header.prefix, history.header.started_at, ["e1"])
-    clock = ManualClock()
-    with Recorder(path, header, clock) as recorder:
-        for listing in history.listings:
-            recorder.listing(listing)
-        for op in history.ops:
-            recorder.op(op)
-        for event in history.events:
-            recorder.event(event)
-        for mark in history.marks:
-            clock.advance(mark.at_ns / 1e9 - clock.monotonic())
-            recorder.mark(mark.act, mark.n, mark.name, **mark.detail)
-    return path
 
 
 def test_a_history_that_holds_ends_0(tmp_path: Path) -> None:

@@ -17,8 +17,8 @@ from chaos.verify import judge_plain
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import ConfigError
 from controlplane.cli.main import cli
-from tests.unit.chaos.judge.test_verdict import played
-from tests.unit.chaos.test_cli import write
+from tests.unit.chaos.cli_support import write
+from tests.unit.chaos.judge.verdict_support import played
 
 EXAMPLES = Path(__file__).parents[3] / "examples" / "histories"
 REVISIONS = "shared keys: answers show the state of their revision"

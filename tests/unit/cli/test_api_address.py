@@ -12,7 +12,7 @@ import pytest
 from controlplane.cli import api_address as command
 from controlplane.machine.api_address import load_address, store_address
 from tests.unit.cli.commands import qd
-from tests.unit.machine.test_api_address import Store
+from tests.unit.machine.api_address_support import Store
 
 BEFORE = "api.example:7410"
 

@@ -8,7 +8,7 @@ from controlplane.cli.common import CommandError
 from controlplane.cli.member import _find
 from controlplane.client.members_client import MembersClient
 from controlplane.pb.etcd import rpc_pb2
-from tests.unit.client.test_members_client import Impatient
+from tests.unit.client.members_client_support import Impatient
 
 R1, NEW, STARTED = rpc_pb2.Member(ID=1, name="r1"), rpc_pb2.Member(ID=4), rpc_pb2.Member(ID=4, name="r4")
 

@@ -18,7 +18,7 @@ from controlplane.machine.api_address import store_address, uncertified
 from controlplane.transport.tls import Reloader
 from tests.unit.chaos.fakes import JumpingClock
 from tests.unit.cli.commands import qd
-from tests.unit.machine.test_api_address import Store
+from tests.unit.machine.api_address_support import Store
 
 
 class Cluster:

@@ -12,8 +12,8 @@ from controlplane.client.etcd_client import Acknowledged, EtcdClient, Failed, Un
 from controlplane.client.interface import ApiError, UnavailableError
 from controlplane.pb.etcd import rpc_pb2
 from tests.unit.client.fakes import SlowClock
+from tests.unit.client.grpc_client_support import FirstRand
 from tests.unit.client.replicas import Replica, unavailable
-from tests.unit.client.test_grpc_client import FirstRand
 
 Start = Callable[..., Awaitable[Replica]]
 

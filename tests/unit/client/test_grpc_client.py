@@ -31,17 +31,11 @@ from controlplane.kube.kinds import wrap
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.client.fakes import SlowClock, pod
+from tests.unit.client.grpc_client_support import FirstRand
 from tests.unit.client.replicas import DeafProxy, Replica, Silent, detailed, unavailable
 
 Connect = Callable[..., GrpcClient]
 Start = Callable[..., Awaitable[Replica]]
-
-
-class FirstRand(SeededRand):
-    """A random source that chooses the first endpoint and a minimal jitter."""
-
-    def randint(self, low: int, high: int) -> int:
-        return low
 
 
 @pytest.fixture

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
 from controlplane.client.members_client import MembersClient
 from controlplane.kube.errors import ApiError, UnavailableError
+from tests.unit.client.members_client_support import Impatient
 
 BEHIND = "etcdserver: can only promote a learner member which is in sync with leader"
 UNSTARTED = "etcdserver: re-configuration failed due to not enough started members"
@@ -25,13 +25,6 @@ class Asked(MembersClient):
         assert member_id == 7
         if (answer := self.answers.pop(0)) is not None:
             raise answer
-
-
-class Impatient(ManualClock):
-    """A clock whose sleeps return at once and advance the time."""
-
-    async def sleep(self, seconds: float) -> None:
-        self.advance(seconds)
 
 
 def refused(text: str, code: Code = Code.FAILED_PRECONDITION) -> ApiError:

@@ -14,7 +14,7 @@ from controlplane.cloud.leader import CloudOfLeader
 from controlplane.cloud.provider import CloudProvider
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from tests.unit.cloud.test_manager import World, shown
+from tests.unit.cloud.manager_support import World, shown
 from tests.unit.controllers.objects import node
 
 

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from controlplane.cloud.node_groups import (
-    REMOVAL_TAINT,
     GroupPlan,
     StableSince,
     decide,
@@ -18,7 +17,8 @@ from controlplane.cloud.node_groups import (
 from controlplane.cloud.provider import NodeGroup
 from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
-from tests.unit.controllers.objects import node, pod
+from tests.unit.cloud.node_groups_support import machine, waiting
+from tests.unit.controllers.objects import pod
 
 NAMES = ("node-1", "node-2", "node-3")
 
@@ -34,23 +34,6 @@ def test_a_machine_that_has_the_data_of_a_volume_is_needed() -> None:
     remote.spec.persistentVolumeSource.csi.driver = "disks.example.com"
     there = {name: machine(name) for name in NAMES}
     assert nodes_with_data([made, by_hand, remote], there) == {"node-1", "node-2"}
-
-
-def machine(name: str, *, ready: bool = True, closed: bool = False) -> Node:
-    made = node(name, ready=ready)
-    made.status.allocatable["cpu"].string = "4"
-    made.metadata.labels["disk"] = "fast"
-    if closed:
-        made.spec.taints.add(key=REMOVAL_TAINT, effect="NoSchedule")
-    return made
-
-
-def waiting(cpu: str = "2", **selector: str) -> Pod:
-    made = pod("waiting", node="", phase="Pending")
-    made.spec.containers.add().resources.requests["cpu"].string = cpu
-    made.spec.nodeSelector.update(selector)
-    made.status.conditions.add(type="PodScheduled", status="False", reason="Unschedulable")
-    return made
 
 
 def plan(

@@ -6,7 +6,7 @@ import pytest
 
 from controlplane.client.inprocess import InProcessClient
 from tests.fakes.socket_pair import socket_client
-from tests.unit.controllers import test_on_real_api
+from tests.unit.controllers import real_api_support
 
 
 @pytest.fixture(params=["in-process", "socket"])
@@ -14,5 +14,5 @@ def each_client(request, monkeypatch):
     """First the client of controllers that run inside a replica (tests, notebooks), and then that of a manager
     process."""
     makes = {"in-process": InProcessClient, "socket": socket_client}
-    monkeypatch.setattr(test_on_real_api, "make_client", makes[request.param])
+    monkeypatch.setattr(real_api_support, "make_client", makes[request.param])
     return request.param

@@ -6,8 +6,8 @@ from __future__ import annotations
 from controlplane.api.admission.reviews import WebhookError
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from tests.unit.api.admission.test_admission import YES, Hooks, Request, Response, patch, rule
-from tests.unit.controllers.test_on_real_api import replica, web
+from tests.unit.api.admission.admission_support import YES, Hooks, Request, Response, patch, rule
+from tests.unit.controllers.real_api_support import replica, web
 
 SIDECAR = {"name": "side", "image": "host", "command": ["sleep", "60"]}
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from tests.unit.controllers.test_on_real_api import replica, web
-from tests.unit.kube.encoding.test_presence import written_out
+from tests.unit.controllers.real_api_support import replica, web
+from tests.unit.kube.encoding.presence_support import written_out
 
 
 async def test_a_deployment_that_a_client_in_go_sends_back_rolls_nothing_out() -> None:

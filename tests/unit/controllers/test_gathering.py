@@ -12,8 +12,8 @@ from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from tests.fakes.world import World, world
+from tests.unit.controllers.loops_support import service
 from tests.unit.controllers.objects import replica_set
-from tests.unit.controllers.test_loops import service
 
 #: Enough pods for a delay of 12 ms.
 PODS = 60

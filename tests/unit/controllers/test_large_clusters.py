@@ -16,7 +16,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from tests.fakes.socket_pair import socket_client
 from tests.fakes.world import world
 from tests.unit.api.support import Cluster, config_map
-from tests.unit.controllers.nodes.test_node_leases import leader
+from tests.unit.controllers.nodes.node_leases_support import leader
 from tests.unit.controllers.objects import replica_set
 
 

@@ -11,10 +11,11 @@ from controlplane.controllers.network.endpointslice import EndpointSliceControll
 from controlplane.controllers.workloads.deployment_decide import REVISION
 from controlplane.controllers.workloads.replicaset import ReplicaSetController
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
-from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace, Node, Pod, Service
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace, Node, Pod
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from tests.fakes.world import World, world
+from tests.unit.controllers.loops_support import service
 from tests.unit.controllers.objects import node, pod
 
 
@@ -26,14 +27,6 @@ def deployment(replicas: int, image: str = "v1", **labels: str) -> Deployment:
     made.spec.template.metadata.labels["app"] = "web"
     made.spec.template.metadata.labels.update(labels)
     made.spec.template.spec.containers.add(name="web", image=image).resources.requests["cpu"].string = "100m"
-    return made
-
-
-def service() -> Service:
-    made = Service()
-    made.metadata.name, made.metadata.namespace = "web", "default"
-    made.spec.selector["app"] = "web"
-    made.spec.ports.add(name="http", port=80).targetPort.intVal = 8080
     return made
 
 

@@ -8,7 +8,7 @@ from controlplane.controllers.workloads.deployment_status_decide import conditio
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from tests.unit.controllers.test_on_real_api import Replica, replica, web
+from tests.unit.controllers.real_api_support import Replica, replica, web
 
 
 async def scale(r: Replica, replicas: int) -> int:

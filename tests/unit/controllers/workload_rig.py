@@ -35,7 +35,7 @@ from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import OpenSession, Se
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.pb.quarterdeck.v1.node_pb2 import VolumeRequest, VolumeResponse
 from tests.unit.api.support import Cluster
-from tests.unit.controllers.test_on_real_api import Replica
+from tests.unit.controllers.real_api_support import Replica
 
 __all__ = ["Disks", "Fleet", "fleet"]
 

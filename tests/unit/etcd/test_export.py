@@ -12,29 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controlplane.base.errors import StatusError
-from controlplane.etcd.database import PAGE_BYTES, BoltFile, BucketPlan, Export, hash_kv
+from controlplane.etcd.database import PAGE_BYTES, Export, hash_kv
 from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.etcd import rpc_pb2 as e
+from tests.unit.etcd.export_support import Buckets, bolt
 from tests.unit.etcd.fakes import Replica, put
-
-Buckets = dict[bytes, dict[bytes, bytes]]
-
-
-def bolt(buckets: Buckets) -> bytes:
-    plans = []
-    for name, entries in sorted(buckets.items()):
-        plan = BucketPlan(name)
-        for key in sorted(entries):
-            plan.add(key, len(entries[key]))
-        plans.append(plan)
-    file = BoltFile(plans)
-    pages = [file.head()]
-    for name, entries in sorted(buckets.items()):
-        pages += file.bucket(name, sorted(entries.items()))
-    pages.append(file.tail())
-    data = b"".join(pages)
-    assert len(data) == file.size_bytes
-    return data
 
 
 def read(data: bytes) -> Buckets:

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import pytest
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, ConfigError, StatusError
-from controlplane.client.etcd_client import Acknowledged, Outcome
 from controlplane.machine.api_address import device_for, follow_leader, load_address, store_address
 from controlplane.machine.cluster import JoinedReplica
 from controlplane.machine.contexts import contexts_of
-from controlplane.pb.etcd import kv_pb2, rpc_pb2
+from tests.unit.machine.api_address_support import Store
 
 ADDRESS = "192.0.2.100:7410"
 LOST = StatusError(Code.UNAVAILABLE, "no leader")
@@ -50,19 +48,6 @@ async def test_only_a_leader_with_a_quorum_holds_the_address_and_never_a_name() 
     with pytest.raises(asyncio.CancelledError):
         await follow_leader(script, script.address, script.leads, script)
     assert script.held == ["", ADDRESS, "", ADDRESS, "", ""]
-
-
-class Store:
-    cluster_id = 1
-    value = b""
-
-    async def put(self, key: bytes, value: bytes) -> Outcome[Any]:
-        self.value = value
-        return Acknowledged(1, rpc_pb2.PutResponse())
-
-    async def get_prefix(self, prefix: bytes) -> rpc_pb2.RangeResponse:
-        found = [kv_pb2.KeyValue(key=prefix, value=self.value)] if self.value else []
-        return rpc_pb2.RangeResponse(header=rpc_pb2.ResponseHeader(cluster_id=self.cluster_id), kvs=found)
 
 
 async def test_a_restored_cluster_does_not_take_the_address_of_the_original() -> None:

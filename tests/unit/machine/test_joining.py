@@ -4,10 +4,9 @@ fake."""
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 import ssl
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from ipaddress import IPv4Network
 from pathlib import Path
@@ -30,50 +29,12 @@ from controlplane.machine.life import votes
 from controlplane.machine.newcomer import JoinError, join, renew, verify_machine
 from controlplane.machine.requirements import HostFacts
 from controlplane.machine.settings import PORT, MachineSettings, has_authority_key, pki_of
-from controlplane.machine.tokens import NODE, REPLICA, JoinToken, StoredToken, authority_digest
+from controlplane.machine.tokens import NODE, REPLICA, JoinToken, authority_digest
 from controlplane.transport.tls import TlsFiles, identity_of
+from tests.unit.machine.joining_support import FIRST, SECOND, THIRD, Cluster
 
-#: Loopback addresses that no other test process uses.
-_OURS = f"{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
-FIRST, SECOND, THIRD = f"127.71.{_OURS}", f"127.72.{_OURS}", f"127.73.{_OURS}"
 ROOT = HostFacts(root=True)
 SHARED = ClusterSettings(proxy_mode="nftables", accept_tokens=True)
-
-
-class Cluster:
-    """A cluster with members, nodes and one join token."""
-
-    def __init__(self) -> None:
-        self.members = [JoinedReplica("m1", f"{FIRST}:{PORT + 3}", f"{FIRST}:{PORT + 1}")]
-        self.nodes = {"m1"}
-        self.allows: tuple[str, ...] | None = (REPLICA,)
-        self.added: list[str] = []
-        self.claimed: dict[str, str] = {}
-        self.shown: list[JoinToken] = []
-        self.address = ""
-
-    async def api_address(self) -> str:
-        return self.address
-
-    async def known(self, token: JoinToken) -> StoredToken | None:
-        self.shown.append(token)
-        return StoredToken(token.id, "", self.allows, 0) if self.allows is not None else None
-
-    async def replicas(self) -> Sequence[JoinedReplica]:
-        return self.members
-
-    async def has_node(self, name: str) -> bool:
-        return name in self.nodes
-
-    async def claim(self, name: str, peer: str) -> bool:
-        return self.claimed.setdefault(name, peer) == peer
-
-    async def add(self, peer: str) -> None:
-        self.added.append(peer)
-        self.members.append(JoinedReplica("", peer, "", votes=False))
-
-    async def flags(self) -> Sequence[str]:
-        return ["--heartbeat-ms", "50"]
 
 
 class Ahead(SystemClock):

@@ -24,7 +24,7 @@ from controlplane.machine.newcomer import JoinError, ask_replicas, renew
 from controlplane.machine.running import MachineProcesses, replica_argv
 from controlplane.machine.settings import MachineSettings, pki_of
 from controlplane.machine.tokens import JoinToken, authority_digest
-from tests.unit.machine.test_joining import Cluster
+from tests.unit.machine.joining_support import Cluster
 
 
 class NoWait(SystemClock):

@@ -13,7 +13,7 @@ from controlplane.machine.routes import check_tunnel, network_flags, watch_netwo
 from controlplane.machine.settings import MachineSettings
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
 from tests.unit.api.session_rig import settle
-from tests.unit.network.test_plan import UPLINK
+from tests.unit.network.plan_support import UPLINK
 
 
 @pytest.mark.parametrize(

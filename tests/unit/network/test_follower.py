@@ -13,27 +13,11 @@ import pytest
 from controlplane.base.clock import ManualClock
 from controlplane.base.rand import SeededRand
 from controlplane.network.follower import PodNetwork
-from controlplane.network.kernel import MachineNetwork
-from controlplane.network.plan import ADDRESS_ANNOTATION, NetworkPlan, Uplink
+from controlplane.network.plan import ADDRESS_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from tests.fakes.api import FakeApi
-from tests.unit.network.test_plan import CLUSTER, UPLINK, node
-
-
-class FakeMachine(MachineNetwork):
-    """Records the plans instead of applying them."""
-
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
-        self.plans: list[NetworkPlan] = []
-        self.problems: list[str] = []
-
-    def uplink(self, host: str) -> Uplink:
-        return UPLINK
-
-    def apply(self, plan: NetworkPlan) -> list[str]:
-        self.plans.append(plan)
-        return self.problems
+from tests.unit.network.follower_support import FakeMachine
+from tests.unit.network.plan_support import CLUSTER, node
 
 
 class Rig:

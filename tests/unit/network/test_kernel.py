@@ -18,7 +18,7 @@ from controlplane.network.plan import FILTER_TABLE, TUNNEL, NetworkPlan, peers_o
 from node.proxy import nft_rules
 from node.proxy.table import Frontend, ServicePort
 from tests.e2e.subnets import Subnets, subnets
-from tests.unit.network.test_plan import CLUSTER, node
+from tests.unit.network.plan_support import CLUSTER, node
 
 pytestmark = [pytest.mark.hosts, pytest.mark.slow]
 

@@ -4,34 +4,20 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
 import pytest
 
 from controlplane.network.plan import (
-    ADDRESS_ANNOTATION,
     NetworkPlan,
-    Uplink,
     cni_config,
     filter_rules,
     peers_of,
     routes_of,
 )
 from controlplane.pb.k8s.core_v1_pb2 import Node
-
-CLUSTER = IPv4Network("240.42.0.0/16")
-UPLINK = Uplink("eth0", IPv4Interface("10.0.1.1/24"), 1500)
-
-
-def node(number: int, address: str, *, pods: str = "") -> Node:
-    """Return a Ready node. An address without a subnet belongs to an agent of an earlier release."""
-    made = Node(metadata={"name": f"m{number}"}, spec={"podCIDR": pods or f"240.42.{number}.0/24"})
-    made.status.addresses.add(type="InternalIP", address=address.partition("/")[0])
-    made.status.conditions.add(type="Ready", status="True")
-    if "/" in address:
-        made.metadata.annotations[ADDRESS_ANNOTATION] = address
-    return made
+from tests.unit.network.plan_support import CLUSTER, UPLINK, node
 
 
 def plan_for(*nodes: Node, replicas: tuple[str, ...] = ()) -> NetworkPlan:

@@ -8,7 +8,7 @@ from node.cleanup import remove_pods
 from node.layout import Layout
 from node.runtime import procs
 from node.runtime.process import ProcessRuntime
-from tests.unit.node.runtime.test_process import alive, run
+from tests.unit.node.runtime.process_support import alive, run
 
 
 async def test_a_pod_that_outlived_its_agent_is_killed_and_removed(layout: Layout) -> None:

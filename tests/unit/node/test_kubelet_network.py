@@ -19,9 +19,9 @@ from controlplane.network.plan import filter_rules
 from node.dns.dns_server import DnsServer
 from node.kubelet_network import KubeletNetwork, KubeletNetworkSettings, follow_kubelet, main
 from tests.fakes.api import FakeApi
-from tests.unit.network.test_follower import FakeMachine
-from tests.unit.network.test_plan import CLUSTER, node
-from tests.unit.node.proxy.test_table import endpoint_slice
+from tests.unit.network.follower_support import FakeMachine
+from tests.unit.network.plan_support import CLUSTER, node
+from tests.unit.node.proxy.table_support import endpoint_slice
 from tests.unit.node.support import eventually
 
 

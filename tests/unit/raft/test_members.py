@@ -12,7 +12,7 @@ from controlplane.base.errors import Code, RemovedError, StatusError
 from controlplane.raft.replica import Replica
 from controlplane.raft.types import AddMember, Member, PromoteMember, RemoveMember, UpdateMember
 from controlplane.transport import peer
-from tests.unit.raft.test_replica import CONFIG, Cluster, free_ports
+from tests.unit.raft.replica_support import CONFIG, Cluster, free_ports
 from tests.unit.raft.toy import ToyMachine
 
 

@@ -11,8 +11,8 @@ from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.raft.core import Core
 from controlplane.raft.membership import Membership, Memberships, membership_of, to_wire
 from controlplane.raft.types import AddMember, Applied, Member, Outcome, PromoteMember, RemoveMember, UpdateMember
+from tests.unit.raft.engine_support import Bench
 from tests.unit.raft.fleet import Fleet, member
-from tests.unit.raft.test_engine import Bench
 
 FOUNDERS = Membership(tuple(member(n) for n in (1, 2, 3)))
 ATTEMPT = b"a" * 16

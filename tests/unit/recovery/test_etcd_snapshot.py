@@ -26,7 +26,7 @@ from controlplane.recovery.etcd_snapshot import convert_etcd_snapshot
 from controlplane.recovery.restore import plan_of
 from controlplane.recovery.snapshot_file import contents
 from tests.unit.api.support import Cluster
-from tests.unit.etcd.test_export import bolt
+from tests.unit.etcd.export_support import bolt
 
 LEASE = 7
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
-from typing import Any
 
 from click.testing import CliRunner
 
@@ -12,18 +10,9 @@ from controlplane.cli.snapshot.export import export
 from controlplane.cli.snapshot.import_ import _read
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.recovery.resources import Contents, ObjectId, contents_of, differences, of_namespace
-from tests.unit.recovery.test_resources import config, file_of, stored, team
+from tests.unit.recovery.other_kinds_support import SECRET, other
+from tests.unit.recovery.resources_support import config, file_of, stored, team
 
-
-def other(place: str, api_version: str, kind: str, **fields: Any) -> KeyValue:
-    """An object in the form in which the API stores it."""
-    *_, namespace, name = f"/{place}".split("/")
-    meta = {"name": name, "namespace": namespace, "uid": "u"}
-    value = {"apiVersion": api_version, "kind": kind, "metadata": meta, **fields}
-    return KeyValue(key=f"/registry/{place}".encode(), value=json.dumps(value).encode(), mod_revision=7)
-
-
-SECRET = other("secrets/team/key", "v1", "Secret", data={"a": "eA=="}, type="Opaque")
 SHIP = other("sea.dev/ships/team/ahoy", "sea.dev/v1", "Ship", spec={"crew": 3})
 LEASE = other("leases/team/lock", "coordination.k8s.io/v1", "Lease", spec={})
 

@@ -8,21 +8,15 @@ from typing import Any
 
 from click.testing import CliRunner
 
-from controlplane.api.registry import KINDS
 from controlplane.api.stored.encryption_at_rest import Encryption
-from controlplane.api.stored.storage import encode, storage_key
 from controlplane.base.errors import Code
 from controlplane.cli.diff import diff
 from controlplane.cli.snapshot.export import export
 from controlplane.cli.snapshot.import_ import _read
 from controlplane.client.interface import NotFoundError
 from controlplane.pb.etcd.kv_pb2 import KeyValue
-from controlplane.pb.etcd.rpc_pb2 import PutRequest
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
-from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Event, Namespace, Node, Pod
-from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command, Proposal
-from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
-from controlplane.raft.snapshots import encode_snapshot_file
+from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod
 from controlplane.recovery.resources import (
     LAST_APPLIED,
     Contents,
@@ -34,24 +28,7 @@ from controlplane.recovery.resources import (
     put_back,
     without_server_fields,
 )
-from controlplane.store.store import Store
-
-_BY_MESSAGE = {kind.message: kind for kind in KINDS}
-
-
-def stored(obj: Any, revision: int = 7) -> KeyValue:
-    kind = _BY_MESSAGE[type(obj)]
-    value, _ = encode(kind, obj)
-    return KeyValue(
-        key=storage_key(kind, obj.metadata.namespace, obj.metadata.name), value=value, mod_revision=revision
-    )
-
-
-def config(name: str, uid: str = "u1", **data: str) -> ConfigMap:
-    obj = ConfigMap()
-    obj.metadata.name, obj.metadata.namespace, obj.metadata.uid = name, "team", uid
-    obj.data.update(data)
-    return obj
+from tests.unit.recovery.resources_support import config, file_of, stored, team
 
 
 def deployment(replicas: int, ready: int = 0) -> Deployment:
@@ -71,22 +48,6 @@ def pod(name: str, *, owned: bool) -> Pod:
         reference = obj.metadata.ownerReferences.add()
         reference.kind, reference.controller = "ReplicaSet", True
     return obj
-
-
-def team() -> Namespace:
-    obj = Namespace()
-    obj.metadata.name = "team"
-    return obj
-
-
-def file_of(path: Path, *kvs: KeyValue) -> Path:
-    store = Store(cluster_id=1)
-    for index, kv in enumerate(kvs, start=1):
-        command = Command(put=PutRequest(key=kv.key, value=kv.value))
-        store.apply(index, 1, [Proposal(payload=command.SerializeToString())])
-    header = SnapshotHeader(cluster_id=1, index=len(kvs), term=1, revision=store.revision)
-    path.write_bytes(b"".join(encode_snapshot_file(header, store.snapshot())))
-    return path
 
 
 def test_of_an_object_that_is_at_its_old_place_too_the_one_that_the_api_shows_counts() -> None:

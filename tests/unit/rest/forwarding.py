@@ -24,7 +24,7 @@ from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.rest.aggregator import Aggregator
 from controlplane.rest.proxy import Proxy
 from controlplane.rest.server import KubernetesApi
-from tests.unit.api.access.test_access import Gate
+from tests.unit.api.access.access_support import Gate
 
 ROOT = user("root", (ADMINS,))
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]

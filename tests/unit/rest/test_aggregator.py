@@ -19,10 +19,10 @@ from controlplane.api.extension_servers import ExtensionServer
 from controlplane.kube.errors import ApiError, NotFoundError
 from controlplane.rest import aggregator
 from controlplane.rest.extension_discovery import resources_text
-from tests.unit.api.access.test_access import ALICE, binding
+from tests.unit.api.access.access_support import ALICE, binding
 from tests.unit.api.support import Cluster
 from tests.unit.rest.forwarding import Front, Handler, echo, server_context, shout, started
-from tests.unit.rest.test_server import AGGREGATED
+from tests.unit.rest.server_support import AGGREGATED
 
 API = "/apis/tides.example.com/v1"
 TIDES = f"{API}/namespaces/default/tides"

@@ -7,19 +7,12 @@ from typing import Any
 
 import pytest
 
-from tests.unit.rest.test_server import TABLE, Site
+from tests.unit.rest.api_services_support import SPEC, tides
+from tests.unit.rest.server_support import TABLE, Site
 
 GROUP = "/apis/apiregistration.k8s.io/v1"
 SERVICES = f"{GROUP}/apiservices"
-SPEC = {
-    "group": "tides.example.com", "version": "v1", "groupPriorityMinimum": 100, "versionPriority": 100,
-    "service": {"name": "tides", "namespace": "default"}, "insecureSkipTLSVerify": True,
-}  # fmt: skip
 LOCAL = {key: value for key, value in SPEC.items() if key not in ("service", "insecureSkipTLSVerify")}
-
-
-def tides(name: str = "v1.tides.example.com", **spec: Any) -> dict[str, Any]:
-    return {"metadata": {"name": name}, "spec": {**SPEC, **spec}}
 
 
 @pytest.fixture

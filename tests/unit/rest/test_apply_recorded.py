@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.unit.rest.record_apply import RECORD, asked, outline
-from tests.unit.rest.test_server import Site
+from tests.unit.rest.server_support import Site
 
 
 @pytest.mark.parametrize("steps", json.loads(RECORD.read_text()), ids=range(8))

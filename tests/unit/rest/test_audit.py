@@ -28,7 +28,7 @@ from controlplane.rest.audit_policy import AuditPolicy
 from controlplane.rest.bodies import PROTOBUF
 from controlplane.transport.server import ServerOptions, listen, new_server
 from tests.unit.api.support import config_map, pod
-from tests.unit.rest.test_server import MAPS, Site
+from tests.unit.rest.server_support import MAPS, Site
 
 POLICY = """
 apiVersion: audit.k8s.io/v1

@@ -16,9 +16,9 @@ from controlplane.pb.k8s.meta_v1_pb2 import DeleteOptions
 from controlplane.pb.k8s.runtime_pb2 import RawExtension
 from controlplane.pb.k8s.storage_v1_pb2 import CSINode, CSINodeDriver, CSINodeSpec
 from controlplane.rest.bodies import JSON, PROTOBUF
-from tests.unit.kube.encoding.test_envelope import RECORDED, envelope
-from tests.unit.rest.test_server import MAPS, Site, config_map
-from tests.unit.rest.test_special_writes import PEM
+from tests.unit.kube.encoding.envelope_support import RECORDED, envelope
+from tests.unit.rest.server_support import MAPS, Site, config_map
+from tests.unit.rest.special_writes_support import PEM
 
 
 @pytest.fixture

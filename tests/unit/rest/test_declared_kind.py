@@ -29,7 +29,7 @@ async def _use() -> None:
     from controlplane.api.registry import built_in
     from controlplane.client.inprocess import InProcessClient
     from controlplane.kube.kinds import KindInfo
-    from tests.unit.rest.test_server import TABLE, Site
+    from tests.unit.rest.server_support import TABLE, Site
 
     async with Site() as site:
         _, found = await site.ask("GET", "/apis/toys.example.com/v1")

@@ -12,11 +12,11 @@ from controlplane.api.extensions.admission_match import Webhook
 from controlplane.pb.k8s.meta_v1_pb2 import DeleteOptions
 from controlplane.pb.k8s.policy_v1_pb2 import Eviction
 from controlplane.rest.bodies import PROTOBUF
-from tests.unit.api.admission.test_admission import YES, Hooks, rule
+from tests.unit.api.admission.admission_support import YES, Hooks, rule
 from tests.unit.api.support import pod
-from tests.unit.kube.encoding.test_envelope import envelope
-from tests.unit.rest.test_server import DEPLOYMENTS, MAPS, WEB, Site, config_map
-from tests.unit.rest.test_stored_kinds import JOB, JOBS
+from tests.unit.kube.encoding.envelope_support import envelope
+from tests.unit.rest.server_support import DEPLOYMENTS, MAPS, WEB, Site, config_map
+from tests.unit.rest.stored_kinds_support import JOB, JOBS
 
 PODS = "/api/v1/namespaces/default/pods"
 

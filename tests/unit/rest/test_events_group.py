@@ -11,7 +11,7 @@ import pytest
 
 from controlplane.pb.k8s.events_v1_pb2 import Event
 from controlplane.pb.k8s.runtime_pb2 import TypeMeta, Unknown
-from tests.unit.rest.test_server import TABLE, Site
+from tests.unit.rest.server_support import TABLE, Site
 
 NEW = "/apis/events.k8s.io/v1/namespaces/default/events"
 CORE = "/api/v1/namespaces/default/events"

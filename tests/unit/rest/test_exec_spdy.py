@@ -11,11 +11,10 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.unit.rest import test_exec
-from tests.unit.rest.test_exec import Site
-from tests.unit.rest.test_spdy import ZLIB, stored, syn_stream
+from tests.unit.rest.exec_support import Site, site
+from tests.unit.rest.spdy_support import ZLIB, stored, syn_stream
 
-site = test_exec.site
+__all__ = ["site"]
 
 OFFERED = "v4.channel.k8s.io, v3.channel.k8s.io, v2.channel.k8s.io, channel.k8s.io"
 

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from tests.unit.api.support import config_map
-from tests.unit.rest.test_server import MAPS, Site
+from tests.unit.rest.server_support import MAPS, Site
 
 
 @pytest.mark.parametrize("yes", ["true", "True", "1"])

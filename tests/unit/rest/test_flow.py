@@ -8,7 +8,7 @@ from dataclasses import replace
 from controlplane.api.flow.report import DUMP_PREFIX, CallerLoads
 from controlplane.base.clock import ManualClock
 from controlplane.rest import flow
-from tests.unit.rest.test_server import Site
+from tests.unit.rest.server_support import Site
 
 MAPS = "/api/v1/namespaces/default/configmaps"
 

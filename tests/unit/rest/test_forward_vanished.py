@@ -13,9 +13,9 @@ from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest import forward
 from tests.unit.api.support import Cluster, node, pod
-from tests.unit.rest.test_exec import _vanish
-from tests.unit.rest.test_forward import PATH, TUNNEL, Kubectl
-from tests.unit.rest.test_server import Site
+from tests.unit.rest.exec_support import vanish
+from tests.unit.rest.forward_support import PATH, TUNNEL, Kubectl
+from tests.unit.rest.server_support import Site
 
 
 class DeafAgents:
@@ -70,7 +70,7 @@ async def test_its_connections_end(site: Site, agents: DeafAgents, path: str) ->
         uploading = asyncio.create_task(upload())
         await asyncio.sleep(0.3)
         assert not agents.ended.is_set()
-        await _vanish(socket)
+        await vanish(socket)
         await asyncio.wait_for(agents.ended.wait(), 60)
         uploading.cancel()
         await asyncio.wait({uploading})

@@ -21,7 +21,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest, RangeRequest
 from controlplane.pb.quarterdeck.v1.api_pb2 import Fence
-from tests.unit.api.access.test_access import ALICE
+from tests.unit.api.access.access_support import ALICE
 from tests.unit.api.support import Cluster
 from tests.unit.rest.forwarding import Front, started
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.rest.test_server import WEB, Site
+from tests.unit.rest.server_support import WEB, Site
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("kubectl", "kubernetes-client")]
 

@@ -3,26 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncGenerator
-from typing import Any
 
-from controlplane.pb.k8s.core_v1_pb2 import Node
-from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, node, pod
-from tests.unit.rest.test_server import Site
-
-PATH = "/api/v1/namespaces/default/pods/web/log"
-
-
-class NotingAgents:
-    """Agents without logs that record their requests."""
-
-    def __init__(self) -> None:
-        self.asked: list[api_pb2.LogsRequest] = []
-
-    async def stream(self, node: Node, method: str, request: Any) -> AsyncGenerator[Any, None]:
-        self.asked.append(request)
-        yield api_pb2.LogChunk(data=b"{}")
+from tests.unit.rest.logs_support import PATH, NotingAgents
+from tests.unit.rest.server_support import Site
 
 
 async def test_times_and_lengths_reach_the_node_and_nonsense_does_not() -> None:

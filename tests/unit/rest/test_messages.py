@@ -14,9 +14,9 @@ from aiohttp import WSMsgType
 from controlplane.pb.k8s.meta_v1_pb2 import WatchEvent
 from controlplane.rest.bodies import PROTOBUF
 from tests.unit.api.support import Cluster, node, pod
-from tests.unit.rest.test_exec import _leave, _vanish
-from tests.unit.rest.test_logs import PATH, NotingAgents
-from tests.unit.rest.test_server import MAPS, Site, config_map
+from tests.unit.rest.exec_support import leave_cleanly, vanish
+from tests.unit.rest.logs_support import PATH, NotingAgents
+from tests.unit.rest.server_support import MAPS, Site, config_map
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ async def test_each_event_of_a_watch_is_a_message(site: Site) -> None:
         assert (answer.type, answer.data) == (WSMsgType.PONG, b"there?")
 
 
-@pytest.mark.parametrize("leave", [_leave, _vanish])
+@pytest.mark.parametrize("leave", [leave_cleanly, vanish])
 async def test_a_watch_ends_when_its_client_goes(site: Site, leave: Callable[..., Any]) -> None:
     await site.ask("POST", MAPS, config_map("x"))
     async with connected(site, f"{MAPS}?watch=true") as socket:

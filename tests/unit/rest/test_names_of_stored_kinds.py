@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.rest.test_server import Site
+from tests.unit.rest.server_support import Site
 
 RBAC = "/apis/rbac.authorization.k8s.io/v1"
 

@@ -13,9 +13,10 @@ from controlplane.pb.k8s.meta_v1_pb2 import PartialObjectMetadata, PartialObject
 from controlplane.pb.k8s.runtime_pb2 import Unknown
 from controlplane.rest.bodies import PROTOBUF
 from controlplane.rest.negotiation import METADATA
-from tests.unit.rest.test_access import MAY_I
-from tests.unit.rest.test_access import site as guarded
-from tests.unit.rest.test_server import MAPS, TABLE, Site, config_map
+from tests.unit.rest.access_support import MAY_I
+from tests.unit.rest.access_support import site as guarded
+from tests.unit.rest.negotiation_support import opened, raw
+from tests.unit.rest.server_support import MAPS, TABLE, Site, config_map
 
 __all__ = ["guarded"]
 
@@ -34,19 +35,6 @@ async def site() -> AsyncIterator[Site]:
     async with Site() as site:
         await site.ask("POST", MAPS, {**config_map("a", k="v"), "metadata": {"name": "a", "labels": {"x": "y"}}})
         yield site
-
-
-def opened(data: bytes, kind: str, form: Any) -> Any:
-    """Unpack a message from Kubernetes' protobuf envelope."""
-    assert data.startswith(b"k8s\0")
-    envelope = Unknown.FromString(data[4:])
-    assert envelope.typeMeta.kind == kind
-    return form.FromString(envelope.raw)
-
-
-async def raw(site: Site, path: str, accept: str) -> tuple[str, bytes]:
-    async with site.http.get(site.url(path), headers={"Accept": accept}) as answer:
-        return answer.headers["Content-Type"], await answer.read()
 
 
 async def test_metadata_comes_without_the_rest_of_the_object(site: Site) -> None:

@@ -20,9 +20,9 @@ from controlplane.kube.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.kube.users import Attributes
 from controlplane.transport.authorization import authorize
-from tests.unit.api.access.test_access import Gate
+from tests.unit.api.access.access_support import Gate
 from tests.unit.api.support import config_map, pod
-from tests.unit.rest.test_access import MAY_THEY, PODS, WHO, Site
+from tests.unit.rest.access_support import MAY_THEY, PODS, WHO, Site
 
 CORE = "/api/v1/namespaces/default"
 NODES = "/api/v1/nodes"

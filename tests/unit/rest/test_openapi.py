@@ -14,7 +14,7 @@ from controlplane.kube.encoding.schema import REFERENCE, custom
 from controlplane.pb.k8s.openapi_v2_pb2 import Document
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.openapi import _references, digest, document, document_text, schemas, v2_document
-from tests.unit.rest.test_server import Site
+from tests.unit.rest.server_support import Site
 
 
 def tab(**fields: Any) -> Kind:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.unit.api.support import Cluster, pod
-from tests.unit.rest.test_server import Site
+from tests.unit.rest.server_support import Site
 
 PATH = "/api/v1/namespaces/default/pods/web"
 RESIZE = f"{PATH}/resize"

@@ -18,7 +18,7 @@ from controlplane.base.rand import SeededRand
 from controlplane.kube.errors import ApiError
 from controlplane.rest import proxy, relay
 from controlplane.rest.links import LinkRewriter
-from tests.unit.api.access.test_access import ALICE
+from tests.unit.api.access.access_support import ALICE
 from tests.unit.api.support import Cluster, node, pod, within
 from tests.unit.rest.forwarding import Front, echo, server_context, shout, started
 

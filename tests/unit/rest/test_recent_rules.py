@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from controlplane.kube.encoding.jsonpb import time_text
-from tests.unit.rest.test_server import Site
-from tests.unit.rest.test_stored_kinds import JOB, JOBS
+from tests.unit.rest.server_support import Site
+from tests.unit.rest.stored_kinds_support import JOB, JOBS
 
 MERGE = "application/merge-patch+json"
 SERVICES = "/api/v1/namespaces/default/services"

@@ -13,7 +13,7 @@ from controlplane.kube.encoding import schema
 from controlplane.kube.encoding.unstructured import set_fields
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.rest.openapi import digest
-from tests.unit.api.extensions.test_custom_resources import definition, version
+from tests.unit.api.extensions.custom_resources_support import definition, version
 
 
 def serving(**changed: Any) -> ServedKinds:

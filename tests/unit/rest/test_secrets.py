@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.unit.rest.test_server import Site
+from tests.unit.rest.server_support import Site
 
 SECRETS = "/api/v1/namespaces/default/secrets"
 MERGE = "application/merge-patch+json"

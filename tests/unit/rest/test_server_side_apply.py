@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.rest.test_server import DEPLOYMENTS, MAPS, WEB, Site, config_map
+from tests.unit.rest.server_support import DEPLOYMENTS, MAPS, WEB, Site, config_map
 
 PODS = "/api/v1/namespaces/default/pods"
 APPLY = "application/apply-patch+yaml"

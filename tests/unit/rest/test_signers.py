@@ -7,8 +7,20 @@ from typing import Any
 import pytest
 
 from tests.unit.api.signing_support import SIGNING_SPEC
-from tests.unit.rest.test_access import Site, site  # noqa: F401 - a fixture
-from tests.unit.rest.test_certificate_kinds import ANCHOR, BUNDLES, GROUP, REQUESTS, bundle, encoded, outcome, request
+from tests.unit.rest.access_support import (
+    Site,
+    site,  # noqa: F401 - a fixture
+)
+from tests.unit.rest.certificate_kinds_support import (
+    ANCHOR,
+    BUNDLES,
+    GROUP,
+    REQUESTS,
+    bundle,
+    encoded,
+    outcome,
+    request,
+)
 
 SIGNING = f"/apis/{GROUP}/certificatesigningrequests"
 CSR = {"metadata": {"name": "r"}, "spec": SIGNING_SPEC}

@@ -6,9 +6,9 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 
-from tests.unit.api.extensions.test_custom_resources import definition, version
-from tests.unit.rest.test_custom_kinds import DEFINITIONS, SHIP, SHIPS, site
-from tests.unit.rest.test_server import Site
+from tests.unit.api.extensions.custom_resources_support import definition, version
+from tests.unit.rest.custom_kinds_support import DEFINITIONS, SHIP, SHIPS, site
+from tests.unit.rest.server_support import Site
 
 __all__ = ["site"]
 

@@ -17,8 +17,8 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.pb.quarterdeck.v1.api_pb2_grpc import ResourcesStub
 from controlplane.transport.server import listen, new_server
 from tests.unit.api import support
-from tests.unit.api.admission.test_admission import Hooks, no
-from tests.unit.rest.test_server import MAPS, Site, config_map
+from tests.unit.api.admission.admission_support import Hooks, no
+from tests.unit.rest.server_support import MAPS, Site, config_map
 
 
 @pytest.fixture

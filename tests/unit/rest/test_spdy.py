@@ -18,23 +18,10 @@ from controlplane.rest.spdy import (
     StreamData,
     SynStream,
 )
+from tests.unit.rest.spdy_support import ZLIB, stored, syn_stream
 
 #: Two uncompressed headers: their number, and then each name and value with its length.
 HEADERS = b"\0\0\0\2\0\0\0\4port\0\0\0\x0280\0\0\0\nstreamtype\0\0\0\5error"
-#: The start of a zlib stream (RFC 1950). It names a dictionary by its checksum, here that of the specification's
-#: dictionary.
-ZLIB = bytes.fromhex("78bb e3c6a7c2")
-
-
-def stored(content: bytes) -> bytes:
-    """A stored deflate block that is not the last (RFC 1951, 3.2.4), and the empty block that flushes it."""
-    size = len(content)
-    return b"\0" + struct.pack("<HH", size, size ^ 0xFFFF) + content + bytes.fromhex("00 0000 ffff")
-
-
-def syn_stream(stream: int, block: bytes, flags: int = 0) -> bytes:
-    body = struct.pack(">IIBB", stream, 0, 0, 0) + block
-    return bytes.fromhex("8003 0001") + struct.pack(">I", flags << 24 | len(body)) + body
 
 
 def test_a_stream_is_opened_with_headers_that_are_one_compressed_stream() -> None:

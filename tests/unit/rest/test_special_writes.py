@@ -6,22 +6,14 @@ import base64
 from typing import Any
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding
 
 from controlplane.kube.encoding.jsonpb import time_text
 from tests.unit.api.support import pod
-from tests.unit.rest.test_server import Site
+from tests.unit.rest.server_support import Site
+from tests.unit.rest.special_writes_support import PEM
 
 PODS = "/api/v1/namespaces/default/pods"
 REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
-PEM = (
-    x509.CertificateSigningRequestBuilder(x509.Name.from_rfc4514_string("CN=mary"))
-    .sign(ec.generate_private_key(ec.SECP256R1()), hashes.SHA256())
-    .public_bytes(Encoding.PEM)
-)
 
 
 @pytest.fixture

@@ -8,15 +8,11 @@ from collections.abc import AsyncIterator
 import pytest
 
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest
-from tests.unit.rest.test_server import TABLE, Site
+from tests.unit.rest.server_support import TABLE, Site
+from tests.unit.rest.stored_kinds_support import JOB, JOBS
 
 SECRETS = "/api/v1/namespaces/default/secrets"
 SECRET = {"metadata": {"name": "token", "labels": {"a": "b"}}, "type": "Opaque", "data": {"key": "dmFsdWU="}}
-JOBS = "/apis/batch/v1/namespaces/default/jobs"
-JOB = {
-    "metadata": {"name": "once"},
-    "spec": {"template": {"spec": {"restartPolicy": "Never", "containers": [{"name": "a", "image": "host"}]}}},
-}
 
 
 @pytest.fixture

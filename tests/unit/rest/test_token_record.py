@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from tests.unit.rest.test_server import Site
+from tests.unit.rest.server_support import Site
 
 ACCOUNTS = "/api/v1/namespaces/default/serviceaccounts"
 

@@ -9,8 +9,8 @@ from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, node
-from tests.unit.rest.test_server import Site
-from tests.unit.rest.test_usage import METRICS, MeasuringAgents
+from tests.unit.rest.server_support import Site
+from tests.unit.rest.usage_support import METRICS, MeasuringAgents
 
 
 class MixedAgents(MeasuringAgents):

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.unit.api.extensions.test_conversion import GROUP, Things, definition, thing
-from tests.unit.rest.test_server import Site
+from tests.unit.api.extensions.conversion_support import GROUP, Things, definition, thing
+from tests.unit.rest.server_support import Site
 
 THINGS = f"/apis/{GROUP}/v2/namespaces/default/things"
 

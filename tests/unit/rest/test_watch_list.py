@@ -6,7 +6,7 @@ from __future__ import annotations
 import json
 
 from tests.unit.api.support import config_map
-from tests.unit.rest.test_server import MAPS, Site
+from tests.unit.rest.server_support import MAPS, Site
 
 STREAMED = "watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=60"
 

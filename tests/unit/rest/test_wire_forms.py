@@ -14,8 +14,8 @@ from controlplane.pb.k8s.apiextensions_v1_pb2 import CustomResourceDefinition
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.rest.bodies import PROTOBUF
-from tests.unit.rest.test_negotiation import opened, raw
-from tests.unit.rest.test_server import DEPLOYMENTS, MAPS, WEB, Site, config_map
+from tests.unit.rest.negotiation_support import opened, raw
+from tests.unit.rest.server_support import DEPLOYMENTS, MAPS, WEB, Site, config_map
 
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 

@@ -10,18 +10,13 @@ from controlplane.kube.agent_support import unsupported_in_claim, unsupported_in
 from controlplane.kube.node_kinds import runs_our_agent
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, PersistentVolumeClaim, PodSpec
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
-from tests.unit.scheduler.objects import node, pod, table
-from tests.unit.scheduler.test_mixed_nodes import with_kubelet
-from tests.unit.scheduler.test_plan import run, where, why
+from tests.unit.scheduler.agent_support_support import with_runtime
+from tests.unit.scheduler.mixed_nodes_support import with_kubelet
+from tests.unit.scheduler.objects import pod, table
+from tests.unit.scheduler.plan_support import run, where, why
 
 CSI = {"name": "v", "volumeSource": {"csi": {"driver": "d.example.com"}}}
 BLOCK = {"ephemeral": {"volumeClaimTemplate": {"spec": {"volumeMode": "Block"}}}}
-
-
-def with_runtime(name, runtime="process://1", version="v0.5.0+0123456789"):
-    made = node(name)
-    made.status.nodeInfo.containerRuntimeVersion, made.status.nodeInfo.kubeletVersion = runtime, version
-    return made
 
 
 def with_csi(name):

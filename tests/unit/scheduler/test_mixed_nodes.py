@@ -8,14 +8,9 @@ from controlplane.controllers.storage.volumes_decide import new_volume
 from controlplane.controllers.workloads.daemonset_decide import fits
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolumeClaim, Pod
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
+from tests.unit.scheduler.mixed_nodes_support import with_kubelet
 from tests.unit.scheduler.objects import node, pod, table
-from tests.unit.scheduler.test_plan import run, where, why
-
-
-def with_kubelet() -> Node:
-    made = node("k")
-    made.metadata.annotations["volumes.kubernetes.io/controller-managed-attach-detach"] = "true"
-    return made
+from tests.unit.scheduler.plan_support import run, where, why
 
 
 def with_containerd() -> Node:

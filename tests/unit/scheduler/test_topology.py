@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.scheduler.objects import node, pod, table
-from tests.unit.scheduler.test_plan import run
+from tests.unit.scheduler.plan_support import run
 
 APP = {"app": "web"}
 

@@ -16,8 +16,8 @@ from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, PersistentVolumeCl
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 from controlplane.scheduler.plan import Candidate, Placement, plan
 from controlplane.scheduler.volumes import PodClaims
+from tests.unit.scheduler.agent_support_support import with_runtime
 from tests.unit.scheduler.objects import node, pod, table
-from tests.unit.scheduler.test_agent_support import with_runtime
 
 CLASS = StorageClass(provisioner="local.quarterdeck.dev", volumeBindingMode="WaitForFirstConsumer")
 CLASS.metadata.name = "local"

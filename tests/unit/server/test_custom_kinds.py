@@ -15,9 +15,9 @@ from controlplane.kube.kinds import DEFINITIONS
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.server import custom_kinds
 from controlplane.server.custom_kinds import CustomKinds
-from tests.unit.api.extensions.test_custom_resources import definition, version
+from tests.unit.api.extensions.custom_resources_support import definition, version
 from tests.unit.api.support import Cluster
-from tests.unit.controllers.test_on_real_api import Replica, replica
+from tests.unit.controllers.real_api_support import Replica, replica
 
 KEY = "/registry/apiextensions.k8s.io/customresourcedefinitions/"
 

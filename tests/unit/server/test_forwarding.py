@@ -7,8 +7,8 @@ from controlplane.controllers.cluster.aggregation import API_SERVICE
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.server.forwarding import Forwarding
 from tests.unit.api.support import Cluster
-from tests.unit.controllers.test_on_real_api import Replica
-from tests.unit.rest.test_api_services import tides
+from tests.unit.controllers.real_api_support import Replica
+from tests.unit.rest.api_services_support import tides
 
 
 async def test_a_replica_registers_its_own_apis_and_follows_those_of_others() -> None:

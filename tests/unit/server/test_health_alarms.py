@@ -9,7 +9,7 @@ from asyncio import to_thread
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.limits import MIB
 from controlplane.server import backend
-from tests.unit.server.test_problems import raised
+from tests.unit.server.problems_support import raised
 
 
 def get(url: str) -> tuple[int, str]:

@@ -23,7 +23,7 @@ from controlplane.kube.kinds import DEFINITIONS
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.server.custom_kinds import CustomKinds
 from tests.unit.api.support import Cluster
-from tests.unit.controllers.test_on_real_api import replica
+from tests.unit.controllers.real_api_support import replica
 from tools.bench.definitions import GROUP, definition
 from tools.bench.steps import StepTimer
 

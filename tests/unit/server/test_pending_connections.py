@@ -13,8 +13,8 @@ from controlplane.base.http import ObservabilityServer
 from controlplane.server.pending_connections import PendingConnections
 from controlplane.transport.h2.server import H2Server
 from controlplane.transport.server import ServerOptions, listen
+from tests.unit.transport.h2.opening_support import answered, http
 from tests.unit.transport.h2.support import Client
-from tests.unit.transport.h2.test_opening import answered, http
 
 
 class Starting:

@@ -11,7 +11,6 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.limits import MIB
 from controlplane.base.rand import SeededRand
 from controlplane.config import ReplicaConfig, parse_initial_cluster
-from controlplane.etcd.kv import LocalKV
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 from controlplane.recovery.config import BackupConfig
@@ -19,20 +18,7 @@ from controlplane.recovery.metrics import ARCHIVE_LAG_S
 from controlplane.server import backend
 from controlplane.server.backend import EmbeddedBackend
 from controlplane.store.store import Store
-from tests.fakes.raft import FakeRaft
-
-
-class Full(Store):
-    """A store of this size, whose alarm is raised."""
-
-    size_bytes = 15 * MIB
-
-
-async def raised() -> Store:
-    store = Full()
-    kv = LocalKV(FakeRaft(store), store, clock=SystemClock(), rand=SeededRand(1))
-    await kv.alarm(e.AlarmRequest.ACTIVATE, 1, e.NOSPACE)
-    return store
+from tests.unit.server.problems_support import raised
 
 
 async def test_a_full_store_says_so_and_what_to_do() -> None:

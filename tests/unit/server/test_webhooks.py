@@ -22,7 +22,7 @@ from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.server.webhooks import WebhookConfigurations
 from tests.fakes.pki import TestPki
 from tests.unit.api.support import service
-from tests.unit.rest.test_server import DEPLOYMENTS, MAPS, WEB, Site, config_map
+from tests.unit.rest.server_support import DEPLOYMENTS, MAPS, WEB, Site, config_map
 
 Answer = Callable[[dict[str, Any]], dict[str, Any]]
 CONFIGURATIONS = "/apis/admissionregistration.k8s.io/v1"

@@ -6,10 +6,8 @@ import base64
 import json
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,18 +17,9 @@ from controlplane.client import EtcdClient, GrpcClient
 from controlplane.local.procfs import stat_of
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.testing.cluster import Cluster, cluster
+from tests.unit.testing.clusters_support import PODS, ask, until
 
-PODS = "/api/v1/namespaces/default/pods"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
-
-
-def ask(of: Cluster, path: str, body: dict[str, Any] | None = None, method: str = "") -> Any:
-    data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(
-        of.url + path, data, {"Content-Type": "application/json"}, method=method or ("GET" if body is None else "POST")
-    )
-    with urllib.request.urlopen(request, timeout=30) as answer:
-        return json.loads(answer.read())
 
 
 def read(of: Cluster, path: str) -> Any:
@@ -43,14 +32,6 @@ def read(of: Cluster, path: str) -> Any:
             if error.code not in (503, 504):
                 raise
     return None
-
-
-def until(condition: Callable[[], Any]) -> Any:
-    deadline = time.monotonic() + 60
-    while not (found := condition()):
-        assert time.monotonic() < deadline, "not within a minute"
-        time.sleep(0.01)
-    return found
 
 
 def deploy(to: Cluster, replicas: int = 2) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controlplane.testing.cluster import cluster
-from tests.unit.testing.test_clusters import PODS, ask, until
+from tests.unit.testing.clusters_support import PODS, ask, until
 
 
 @pytest.mark.slow

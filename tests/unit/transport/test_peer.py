@@ -4,52 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import pickle
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 
 import pytest
 
 from controlplane.base.clock import Clock, SystemClock
-from controlplane.base.encoding import record_of
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.rand import SeededRand
-from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import Forward, Frame, HelloAck, Ping, RaftMessage
+from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import Frame, HelloAck, Ping
 from controlplane.transport.peer import _PING_PERIOD_S, PeerAddress, PeerLinks
 from controlplane.transport.peer_connection import HEADER_BYTES, decode, encode, frame_length
-from tests.unit.raft.test_replica import free_ports
+from tests.unit.raft.replica_support import free_ports
 from tests.unit.transport.hellos import hello
-
-
-class Events:
-    """Records the events of a link. ``changed`` is set each time."""
-
-    def __init__(self) -> None:
-        self.received: list[tuple[int, RaftMessage]] = []
-        self.up: list[int] = []
-        self.down: list[int] = []
-        self.died: list[int] = []
-        self.changed = asyncio.Event()
-
-    def receive(self, peer_id: int, message: RaftMessage, size_bytes: int) -> None:
-        self.received.append((peer_id, message))
-        self.changed.set()
-
-    def link_up(self, peer_id: int) -> None:
-        self.up.append(peer_id)
-        self.changed.set()
-
-    def link_down(self, peer_id: int) -> None:
-        self.down.append(peer_id)
-        self.changed.set()
-
-    def peer_died(self, peer_id: int) -> None:
-        self.died.append(peer_id)
-        self.changed.set()
-
-    async def until(self, condition: Callable[[], object]) -> None:
-        async with asyncio.timeout(60):
-            while not condition():
-                self.changed.clear()
-                await self.changed.wait()
+from tests.unit.transport.peer_support import Events, forward
 
 
 class Pair:
@@ -93,12 +60,6 @@ async def both(pair: Pair) -> None:
     await pair.start(2)
     await pair.events[1].until(lambda: pair.events[1].up)
     await pair.events[2].until(lambda: pair.events[2].up)
-
-
-def forward(size: int, term: int = 1) -> RaftMessage:
-    message = RaftMessage(term=term, forward=Forward())
-    message.forward.proposals.append(record_of(b"id", 0, b"x" * size))
-    return message
 
 
 async def test_messages_arrive_in_order_whatever_their_size(pair: Pair) -> None:

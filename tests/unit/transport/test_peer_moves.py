@@ -10,8 +10,8 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SeededRand
 from controlplane.transport.peer import PeerAddress, PeerLinks
-from tests.unit.raft.test_replica import free_ports
-from tests.unit.transport.test_peer import Events
+from tests.unit.raft.replica_support import free_ports
+from tests.unit.transport.peer_support import Events
 
 
 def links(

@@ -21,8 +21,8 @@ from controlplane.transport.peer import PeerAddress, PeerLinks
 from controlplane.transport.peer_connection import PROTOCOL_VERSION, encode
 from controlplane.transport.tls import Reloader, TlsFiles, client_context
 from tests.fakes.pki import TestPki
-from tests.unit.raft.test_replica import free_ports
-from tests.unit.transport.test_peer import Events, forward
+from tests.unit.raft.replica_support import free_ports
+from tests.unit.transport.peer_support import Events, forward
 
 
 @pytest.fixture

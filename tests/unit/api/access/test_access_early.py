@@ -9,7 +9,7 @@ import pytest
 from controlplane.base.identity import ADMINS, node, user
 from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
-from tests.unit.api.access.test_access import ALICE, PODS, Gate, RefusedError
+from tests.unit.api.access.access_support import ALICE, PODS, Gate, RefusedError
 
 SECRETS = pb.ListRequest(resource="secrets")
 

@@ -16,7 +16,7 @@ from controlplane.base.identity import node, user
 from controlplane.client.interface import InvalidError
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Event, Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
-from tests.unit.api.access.test_access import Gate, RefusedError
+from tests.unit.api.access.access_support import Gate, RefusedError
 from tests.unit.api.session_rig import Rig, running
 from tests.unit.api.support import Cluster, pod
 

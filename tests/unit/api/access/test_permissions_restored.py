@@ -11,7 +11,7 @@ from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
-from tests.unit.api.access.test_access import binding
+from tests.unit.api.access.access_support import binding
 
 ROLE = b"/registry/clusterroles/r"
 BINDING = b"/registry/clusterrolebindings/b"

@@ -12,7 +12,7 @@ from controlplane.base.identity import node
 from controlplane.kube.objects import UNFINISHED
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from controlplane.transport.handlers import LocalContext
-from tests.unit.api.access.test_access import ALICE, Gate, RefusedError
+from tests.unit.api.access.access_support import ALICE, Gate, RefusedError
 from tests.unit.api.support import pod
 
 PEERS = pb.ListRequest(resource="pods", field_selector=UNFINISHED, limit=500)

@@ -23,7 +23,7 @@ from controlplane.pb.quarterdeck.v1.api_pb2_grpc import ResourcesStub
 from controlplane.transport.authorization import AuthorizationInterceptor
 from controlplane.transport.server import listen, new_server
 from controlplane.transport.tls import Reloader
-from tests.unit.api.access.test_access import PODS, READ_PODS, Gate, RefusedError, binding
+from tests.unit.api.access.access_support import PODS, READ_PODS, Gate, RefusedError, binding
 from tests.unit.api.support import Cluster, pod
 
 ROBOT = {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "robot", "namespace": "default"}}

@@ -5,16 +5,14 @@ The webhooks are functions here; ``tests/unit/server/test_webhooks.py`` uses rea
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 from controlplane.api.admission import reviews as admission
-from controlplane.api.admission.reviews import Admission, WebhookError
-from controlplane.api.extensions.admission_match import Webhook, webhook_of
+from controlplane.api.admission.reviews import WebhookError
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.request import Request as RequestOrigin
@@ -24,69 +22,11 @@ from controlplane.kube.errors import AlreadyExistsError, ApiError, InvalidError,
 from controlplane.kube.users import Attributes
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.handlers import HandlerTable, LocalContext
-from tests.unit.api.extensions.test_custom_resources import definition, version
+from tests.unit.api.admission.admission_support import YES, Hooks, Request, Response, no, patch, rule
+from tests.unit.api.extensions.custom_resources_support import definition, version
 from tests.unit.api.support import Cluster, config_map, pod
 
-Request = Mapping[str, Any]
-Response = dict[str, Any]
 ABSENT = {"key": "app", "operator": "DoesNotExist"}
-YES: Response = {"allowed": True}
-
-
-def rule(*resources: str, operations: str = "*", group: str = "*", version: str = "*") -> dict[str, Any]:
-    return {
-        "operations": operations.split(),
-        "apiGroups": [group],
-        "apiVersions": [version],
-        "resources": list(resources),
-    }
-
-
-def patch(*operations: tuple[Any, ...]) -> Response:
-    """A response with a JSON patch. Each operation has a name, a path, and possibly a value."""
-    listed = [dict(zip(("op", "path", "value"), one, strict=False)) for one in operations]
-    return {**YES, "patchType": "JSONPatch", "patch": base64.b64encode(json.dumps(listed).encode()).decode()}
-
-
-class Hooks:
-    """Webhooks that are functions from request to response."""
-
-    def __init__(self, known_to: Admission) -> None:
-        self.asked: list[tuple[str, Request]] = []
-        self.called, self.go_on = asyncio.Event(), asyncio.Event()
-        self.go_on.set()
-        self._admission = known_to
-        self._answers: dict[str, Callable[[Request], Response]] = {}
-        self._known: list[Webhook] = []
-        known_to.connect(self._call)
-
-    def add(
-        self,
-        name: str,
-        answer: Callable[[Request], Response],
-        *rules: dict[str, Any],
-        mutates: bool = False,
-        **said: Any,
-    ) -> None:
-        self._answers[name] = answer
-        entry = {"name": name, "clientConfig": {"url": f"https://{name}/x"}, "admissionReviewVersions": ["v1"]}
-        self._known.append(webhook_of({**entry, "rules": rules or [rule("configmaps")], **said}, mutates=mutates))
-        self._admission.set(
-            [one for one in self._known if one.mutates], [one for one in self._known if not one.mutates]
-        )
-
-    async def _call(self, webhook: Webhook, body: bytes) -> bytes:
-        review = json.loads(body)
-        request = review["request"]
-        self.asked.append((webhook.name, request))
-        self.called.set()
-        await self.go_on.wait()
-        response = self._answers[webhook.name](request)
-        return json.dumps({**review, "request": None, "response": {"uid": request["uid"], **response}}).encode()
-
-    @property
-    def names(self) -> list[str]:
-        return [name for name, _ in self.asked]
 
 
 @pytest.fixture
@@ -97,10 +37,6 @@ async def cluster() -> Cluster:
 @pytest.fixture
 def hooks(cluster: Cluster) -> Hooks:
     return Hooks(cluster.api.admission)
-
-
-def no(message: str = "", **status: Any) -> Response:
-    return {"allowed": False, "status": {"message": message, **status}}
 
 
 # -- requests to webhooks ---------------------------------------------------------------------------------------------

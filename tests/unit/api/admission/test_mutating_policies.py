@@ -8,13 +8,13 @@ import pytest
 
 from controlplane.api.codec import as_answered
 from controlplane.kube.errors import ApiError
-from tests.unit.api.admission.test_admission import Hooks, patch, rule
-from tests.unit.api.admission.test_admission_policies import MAPS, VERSION, bound, config_map, refused
-from tests.unit.api.admission.test_admission_policies import binding as validating_binding
-from tests.unit.api.admission.test_admission_policies import policy as validating_policy
-from tests.unit.api.extensions.test_conversion import GROUP, V1, Things, definition, thing
+from tests.unit.api.admission.admission_policies_support import MAPS, VERSION, bound, config_map, refused
+from tests.unit.api.admission.admission_policies_support import binding as validating_binding
+from tests.unit.api.admission.admission_policies_support import policy as validating_policy
+from tests.unit.api.admission.admission_support import Hooks, patch, rule
+from tests.unit.api.extensions.conversion_support import GROUP, V1, Things, definition, thing
 from tests.unit.api.support import Cluster, pod
-from tests.unit.rest.test_server import DEPLOYMENTS, WEB, Site
+from tests.unit.rest.server_support import DEPLOYMENTS, WEB, Site
 
 Json = dict[str, Any]
 PODS = [{**MAPS, "resources": ["pods"], "operations": ["CREATE"]}]

@@ -13,8 +13,8 @@ from controlplane.kube.encoding.structural import check
 from controlplane.kube.encoding.unstructured import set_fields
 from controlplane.kube.errors import ApiError
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from tests.unit.api.extensions.custom_resources_support import definition, version
 from tests.unit.api.extensions.definitions import defaulted_definition
-from tests.unit.api.extensions.test_custom_resources import definition, version
 
 Json = dict[str, Any]
 TEXT: Json = {"type": "string"}

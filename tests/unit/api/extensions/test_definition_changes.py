@@ -13,7 +13,7 @@ from controlplane.client.inprocess import InProcessClient
 from controlplane.kube.encoding.unstructured import set_fields
 from controlplane.kube.errors import InvalidError
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
-from tests.unit.api.extensions.test_custom_resources import definition
+from tests.unit.api.extensions.custom_resources_support import definition
 from tests.unit.api.support import Cluster
 
 

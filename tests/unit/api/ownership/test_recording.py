@@ -16,7 +16,7 @@ from controlplane.base.limits import OBJECT_BYTES_MAX
 from controlplane.kube.errors import NotFoundError
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 from tests.unit.api.support import config_map, pod
-from tests.unit.rest.test_server import DEPLOYMENTS, MAPS, WEB, Site
+from tests.unit.rest.server_support import DEPLOYMENTS, MAPS, WEB, Site
 
 APPLY = "application/apply-patch+yaml"
 MERGE = "application/merge-patch+json"

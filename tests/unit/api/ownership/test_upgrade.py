@@ -17,7 +17,7 @@ from controlplane.api.ownership.go_values import go_values, schema_of
 from controlplane.api.ownership.upgrade import LAST_APPLIED
 from controlplane.api.registry import built_in
 from controlplane.api.stored import storage
-from tests.unit.rest.test_server import Site
+from tests.unit.rest.server_support import Site
 
 APPLY = "application/apply-patch+yaml"
 MERGE = "application/merge-patch+json"

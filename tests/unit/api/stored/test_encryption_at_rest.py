@@ -6,7 +6,6 @@ import asyncio
 import base64
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 from hypothesis import given
@@ -23,38 +22,19 @@ from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ExpiredError, UnavailableError, UnreadableError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
+from tests.unit.api.server_watch_support import watch
+from tests.unit.api.stored.encryption_at_rest_support import IDENTITY, KEY, OTHER, encryption, provider, rule
 from tests.unit.api.support import Cluster, config_map, pod
-from tests.unit.api.test_server_watch import watch
 
 #: Values that kube-apiserver 1.34.0 stored with the configuration file ``KUBERNETES``.
 GOLDEN = json.loads((Path(__file__).parents[1] / "data" / "encrypted_by_kubernetes.json").read_text())
-KEY = base64.b64encode(b"0123456789abcdef" * 2).decode()
-OTHER = base64.b64encode(b"fedcba9876543210" * 2).decode()
 PLACE = b"/registry/secrets/default/a"
-
-
-def provider(name: str, **keys: str) -> dict[str, Any]:
-    return {name: {"keys": [{"name": key, "secret": secret} for key, secret in keys.items()]}}
-
-
-def rule(resources: str, *providers: dict[str, Any]) -> dict[str, Any]:
-    return {"resources": resources.split(), "providers": list(providers)}
-
-
-IDENTITY: dict[str, Any] = {"identity": {}}
 PLAIN = "providers: [identity: {}]"
 KUBERNETES = [
     rule("secrets", provider("aesgcm", key1=KEY)),
     rule("configmaps", provider("aescbc", key1=KEY)),
     rule("serviceaccounts", provider("secretbox", key1=KEY)),
 ]
-
-
-def encryption(folder: Path, *rules: dict[str, Any]) -> Encryption:
-    file = folder / "encryption.yaml"
-    head = {"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration"}
-    file.write_text(json.dumps({**head, "resources": rules}))
-    return Encryption.read(file)
 
 
 @pytest.fixture(scope="module")

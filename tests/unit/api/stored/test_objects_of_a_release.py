@@ -13,7 +13,7 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import GetRequest
 from controlplane.raft.snapshots import read_snapshot_file
 from tests.golden.make_kinds import INTO
 from tests.unit.api.support import Cluster
-from tests.unit.rest.test_server import TABLE, Site
+from tests.unit.rest.server_support import TABLE, Site
 
 SNAPSHOTS = sorted(INTO.glob("*.snapshot"))
 assert SNAPSHOTS

@@ -30,7 +30,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Namespace, Service
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.pb.quarterdeck.v1.api_pb2 import WatchEvent
 from controlplane.store.kv import KVStore
-from tests.unit.api.stored.test_encryption_at_rest import IDENTITY, KEY, OTHER, encryption, provider, rule
+from tests.unit.api.stored.encryption_at_rest_support import IDENTITY, KEY, OTHER, encryption, provider, rule
 from tests.unit.api.support import Cluster, node, service
 from tests.unit.etcd.fakes import settle
 

@@ -17,9 +17,9 @@ from controlplane.kube.users import Attributes
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
+from tests.unit.api.server_watch_support import watch
 from tests.unit.api.session_rig import running, settle
 from tests.unit.api.support import Cluster, config_map, pod
-from tests.unit.api.test_server_watch import watch
 
 MAPS = kind_of_resource("configmaps")
 ODD = b"/registry/configmaps/default/odd"

@@ -17,7 +17,7 @@ from chaos.run.trial import Trial
 from controlplane.base.rand import SeededRand
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from tests.unit.chaos.fakes import JumpingClock
-from tests.unit.chaos.faults.test_objects import rig
+from tests.unit.chaos.faults.objects_support import rig
 
 
 @pytest.mark.parametrize("name", ["kubelet-add", "kubelet-kill", "kubelet-cut-off"])

@@ -10,7 +10,7 @@ from chaos.history import Listing, Mark
 from chaos.judge.checks.search import RegisterOp, SearchResult, search
 from chaos.judge.verdict import judge_history
 from controlplane.base.errors import ConfigError
-from tests.unit.chaos.judge.test_verdict import played
+from tests.unit.chaos.judge.verdict_support import played
 from tests.unit.chaos.stories import SECOND
 
 

@@ -11,7 +11,7 @@ from chaos.judge.findings import Finding, Verdict
 from chaos.judge.targets import TARGETS, measured, word_of
 from chaos.judge.verdict import Report, TrialReport, judge_history
 from chaos.report import render
-from tests.unit.chaos.judge.test_verdict import tried
+from tests.unit.chaos.judge.verdict_support import tried
 
 
 def trials(name: str, *gaps_s: float) -> list[TrialReport]:

@@ -12,7 +12,7 @@ from chaos.history import Header, History
 from chaos.judge.verdict import judge_history
 from chaos.report.page import page
 from tests.browser import FAINT_TEXTS, Browser, browser
-from tests.unit.chaos.judge.test_verdict import OBSERVED, UNTOUCHED
+from tests.unit.chaos.judge.verdict_support import OBSERVED, UNTOUCHED
 from tests.unit.chaos.stories import SECOND, Story
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("chromedriver", "chromium-driver")]

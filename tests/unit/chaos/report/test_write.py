@@ -19,7 +19,7 @@ from chaos.report import junit, matrix, targets_met, write_all
 from chaos.report.page import page
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import ConfigError
-from tests.unit.chaos.judge.test_verdict import played, tried
+from tests.unit.chaos.judge.verdict_support import played, tried
 from tests.unit.chaos.report.parsed import parsed
 from tests.unit.chaos.stories import SECOND
 

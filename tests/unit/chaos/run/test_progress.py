@@ -12,7 +12,7 @@ import pytest
 from chaos.history import Header, History, Recorder
 from chaos.run.progress import PreliminaryResult, RunProgress
 from controlplane.base.clock import ManualClock
-from tests.unit.chaos.judge.test_verdict import played
+from tests.unit.chaos.judge.verdict_support import played
 from tests.unit.chaos.stories import PREFIX, Story
 
 WALL_S = 1_700_000_000

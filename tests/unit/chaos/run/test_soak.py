@@ -20,7 +20,7 @@ from controlplane.local.cluster import LocalCluster
 from controlplane.local.spec import plan
 from tests.unit.chaos.fakes import JumpingClock
 from tests.unit.chaos.faults.rig import FakeCluster
-from tests.unit.chaos.judge.test_verdict import tried
+from tests.unit.chaos.judge.verdict_support import tried
 
 
 def test_only_the_newest_runs_are_kept(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from controlplane.api.ownership.upgrade import new_uid
 from controlplane.base.rand import SeededRand
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.recovery.resources import Contents, find_kind, object_of
-from tests.unit.recovery.test_resources import file_of, stored
+from tests.unit.recovery.resources_support import file_of, stored
 
 NEW_UID, OLD_UID = new_uid(SeededRand(1)), "11111111-1111-4111-8111-111111111111"
 

@@ -5,7 +5,7 @@ import pytest
 from controlplane.kube.kinds import info_of
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.k8s.batch_v1_pb2 import Job
-from tests.unit.recovery.test_resources import file_of
+from tests.unit.recovery.resources_support import file_of
 
 JOBS = info_of(Job).as_type
 MANIFEST = """\

@@ -15,8 +15,8 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.recovery.resources import ObjectId, contents_of, put_back, without_server_fields
 from tests.unit.api.support import Cluster
 from tests.unit.cli.rig import Rig
-from tests.unit.recovery.test_other_kinds import SECRET
-from tests.unit.recovery.test_resources import file_of, stored, team
+from tests.unit.recovery.other_kinds_support import SECRET
+from tests.unit.recovery.resources_support import file_of, stored, team
 
 SECRETS = KindInfo(Unstructured, "Secret", "v1", "secrets", "unstructured", True)
 MANIFESTS = """\

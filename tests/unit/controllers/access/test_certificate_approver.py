@@ -34,8 +34,8 @@ from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Node
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, service
-from tests.unit.controllers.test_on_real_api import Replica
-from tests.unit.rest.test_certificate_kinds import KEY
+from tests.unit.controllers.real_api_support import Replica
+from tests.unit.rest.certificate_kinds_support import KEY
 
 NODE_A = UserInfo("system:node:a", ("system:nodes",))
 SUBJECT = "CN=system:node:a,O=system:nodes"

@@ -2,8 +2,8 @@
 
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.certificates_v1_pb2 import PodCertificateRequest
-from tests.unit.controllers.test_on_real_api import replica
-from tests.unit.rest.test_certificate_kinds import request
+from tests.unit.controllers.real_api_support import replica
+from tests.unit.rest.certificate_kinds_support import request
 
 
 async def test_a_request_is_deleted_after_a_quarter_of_an_hour() -> None:

@@ -17,9 +17,9 @@ from controlplane.base.identity import user
 from controlplane.base.pki import Authority, read_certificate
 from controlplane.controllers.access.certificate_signer import CLIENT_SIGNER, REQUESTS, CertificateSigner
 from controlplane.kube.encoding.unstructured import fields_of
-from tests.unit.controllers import test_on_real_api
-from tests.unit.controllers.test_on_real_api import Replica, replica
-from tests.unit.rest.test_certificate_kinds import KEY
+from tests.unit.controllers import real_api_support
+from tests.unit.controllers.real_api_support import Replica, replica
+from tests.unit.rest.certificate_kinds_support import KEY
 
 
 class SigningReplica:
@@ -56,7 +56,7 @@ class SigningReplica:
 @pytest.fixture
 async def signing(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SigningReplica]:
     made = SigningReplica()
-    monkeypatch.setattr(test_on_real_api, "all_controllers", lambda: [partial(CertificateSigner, authority=made.load)])
+    monkeypatch.setattr(real_api_support, "all_controllers", lambda: [partial(CertificateSigner, authority=made.load)])
     async with replica() as made.r:
         made.authority = Authority.create("ca", now_ms=made.r.clock.wall_ms())
         yield made

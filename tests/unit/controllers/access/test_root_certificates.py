@@ -9,8 +9,8 @@ import pytest
 from controlplane.client.interface import NotFoundError
 from controlplane.controllers.access.root_certificates import RootCertificates
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace
-from tests.unit.controllers import test_on_real_api
-from tests.unit.controllers.test_on_real_api import Replica, replica
+from tests.unit.controllers import real_api_support
+from tests.unit.controllers.real_api_support import Replica, replica
 
 
 async def told(r: Replica, namespace: str) -> str:
@@ -21,7 +21,7 @@ async def told(r: Replica, namespace: str) -> str:
 async def test_every_namespace_has_the_authority_of_now(monkeypatch: pytest.MonkeyPatch) -> None:
     authority = [b"old"]
     factories = [partial(RootCertificates, authorities=lambda: authority[0])]
-    monkeypatch.setattr(test_on_real_api, "all_controllers", lambda: factories)
+    monkeypatch.setattr(real_api_support, "all_controllers", lambda: factories)
     async with replica() as r:
         await r.live(0.3)
         assert await told(r, "default") == "old"
@@ -36,7 +36,7 @@ async def test_every_namespace_has_the_authority_of_now(monkeypatch: pytest.Monk
 
 async def test_a_copy_that_somebody_changed_or_deleted_is_there_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     factories = [partial(RootCertificates, authorities=lambda: b"ours")]
-    monkeypatch.setattr(test_on_real_api, "all_controllers", lambda: factories)
+    monkeypatch.setattr(real_api_support, "all_controllers", lambda: factories)
     async with replica() as r:
         await r.live(0.3)
         await r.client.delete(ConfigMap, "kube-root-ca.crt", namespace="default")
@@ -51,7 +51,7 @@ async def test_a_copy_that_somebody_changed_or_deleted_is_there_again_at_once(mo
 
 async def test_without_tls_there_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
     factories = [partial(RootCertificates, authorities=lambda: b"")]
-    monkeypatch.setattr(test_on_real_api, "all_controllers", lambda: factories)
+    monkeypatch.setattr(real_api_support, "all_controllers", lambda: factories)
     async with replica() as r:
         await r.live(0.3)
         with pytest.raises(NotFoundError):

@@ -12,7 +12,7 @@ from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
-from tests.unit.controllers.test_on_real_api import Replica, replica, web
+from tests.unit.controllers.real_api_support import Replica, replica, web
 
 ACCOUNTS = KindInfo(Unstructured, "ServiceAccount", "v1", "serviceaccounts", "unstructured", True)
 SECRETS = KindInfo(Unstructured, "Secret", "v1", "secrets", "unstructured", True)

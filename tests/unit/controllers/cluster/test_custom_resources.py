@@ -10,24 +10,16 @@ from controlplane.kube.kinds import DEFINITIONS, KindInfo
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
-from tests.unit.api.extensions.test_custom_resources import definition
-from tests.unit.controllers.test_on_real_api import Replica, replica, web
+from tests.unit.api.extensions.custom_resources_support import definition
+from tests.unit.controllers.cluster.custom_resources_support import SECRETS, apply, names
+from tests.unit.controllers.real_api_support import replica, web
 
 SHIPS = KindInfo(Unstructured, "Ship", "sea.example.com/v1", "ships.v1.sea.example.com", "unstructured", True)
-SECRETS = KindInfo(Unstructured, "Secret", "v1", "secrets", "unstructured", True)
-
-
-async def apply(r: Replica, manifest: dict[str, Any]) -> Any:
-    return (await r.client.apply(manifest)).object.unstructured
 
 
 def ship(name: str = "ahoy", namespace: str = "default", **meta: Any) -> dict[str, Any]:
     meta = {"name": name, "namespace": namespace, **meta}
     return {"apiVersion": "sea.example.com/v1", "kind": "Ship", "metadata": meta, "spec": {"crew": 3}}
-
-
-async def names(r: Replica, row: KindInfo) -> list[str]:
-    return [obj.metadata.name for obj in (await r.client.list(row)).items]
 
 
 async def test_what_a_custom_resource_owns_goes_with_it() -> None:

@@ -10,7 +10,7 @@ from controlplane.kube.encoding.messages import as_message, as_unstructured
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.flowcontrol_v1_pb2 import FlowSchema
 from tests.unit.api.support import Cluster
-from tests.unit.controllers.test_on_real_api import Replica
+from tests.unit.controllers.real_api_support import Replica
 
 SCHEMAS = info_of(FlowSchema).as_type
 

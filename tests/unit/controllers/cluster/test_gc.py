@@ -11,7 +11,7 @@ from controlplane.controllers.cluster.gc import GarbageCollector
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Node
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from tests.fakes.world import World, world
-from tests.unit.controllers.test_on_real_api import replica
+from tests.unit.controllers.real_api_support import replica
 
 
 @asynccontextmanager

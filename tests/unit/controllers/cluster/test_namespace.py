@@ -12,8 +12,8 @@ from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.controllers.cluster.namespace_decide import RemainingContent, report_content
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace, NamespaceStatus
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
-from tests.unit.api.extensions.test_conversion import definition, thing
-from tests.unit.controllers.test_on_real_api import Replica, replica
+from tests.unit.api.extensions.conversion_support import definition, thing
+from tests.unit.controllers.real_api_support import Replica, replica
 
 
 async def problems(r: Replica) -> dict[str, str]:

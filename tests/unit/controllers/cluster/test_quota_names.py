@@ -14,7 +14,7 @@ from controlplane.client.interface import ApiError
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim, ResourceQuota
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
-from tests.unit.controllers.test_on_real_api import Replica, replica
+from tests.unit.controllers.real_api_support import Replica, replica
 
 FAST = "fast.storageclass.storage.k8s.io"
 QUOTAS: Any = info_of(ResourceQuota).as_type

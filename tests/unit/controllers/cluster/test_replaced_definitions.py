@@ -7,9 +7,9 @@ import json
 from controlplane.kube.kinds import KindInfo
 from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
-from tests.unit.api.extensions.test_custom_resources import definition
-from tests.unit.controllers.cluster.test_custom_resources import SECRETS, apply, names
-from tests.unit.controllers.test_on_real_api import replica
+from tests.unit.api.extensions.custom_resources_support import definition
+from tests.unit.controllers.cluster.custom_resources_support import SECRETS, apply, names
+from tests.unit.controllers.real_api_support import replica
 
 BOATS = KindInfo(Unstructured, "Boat", "sea.example.com/v1", "ships.v1.sea.example.com", "unstructured", True)
 

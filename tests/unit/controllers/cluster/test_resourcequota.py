@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -13,12 +12,8 @@ from controlplane.client.interface import ApiError, InvalidError
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod, ResourceQuota, Service
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
-from tests.unit.controllers.test_on_real_api import Replica, replica, web
-
-
-def quota(hard: dict[str, str], **spec: Any) -> dict[str, Any]:
-    meta = {"name": "all", "namespace": "default"}
-    return {"apiVersion": "v1", "kind": "ResourceQuota", "metadata": meta, "spec": {"hard": hard, **spec}}
+from tests.unit.controllers.cluster.resourcequota_support import quota, used
+from tests.unit.controllers.real_api_support import Replica, replica, web
 
 
 def limits(**item: Any) -> dict[str, Any]:
@@ -35,12 +30,6 @@ def pod(name: str = "one", **resources: dict[str, str]) -> Pod:
         for resource, amount in said.items():
             getattr(container.resources, part)[resource].string = amount
     return made
-
-
-async def used(site: Replica) -> dict[str, str]:
-    row: Any = info_of(ResourceQuota).as_type
-    found = await site.client.get(row, "all", namespace="default")
-    return dict(json.loads(found.status.text or b"{}").get("used", {}))
 
 
 @pytest.fixture

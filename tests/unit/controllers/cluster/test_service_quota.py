@@ -7,8 +7,8 @@ import pytest
 from controlplane.client.interface import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
-from tests.unit.controllers.cluster.test_resourcequota import quota, used
-from tests.unit.controllers.test_on_real_api import replica
+from tests.unit.controllers.cluster.resourcequota_support import quota, used
+from tests.unit.controllers.real_api_support import replica
 
 
 async def test_a_new_type_of_a_service_is_charged_to_the_quota() -> None:

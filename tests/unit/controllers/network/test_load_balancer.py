@@ -14,7 +14,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from tests.unit.api.support import Cluster, pod
-from tests.unit.controllers.test_on_real_api import Replica
+from tests.unit.controllers.real_api_support import Replica
 
 BOTH = ["10.0.0.1", "10.0.0.2"]
 

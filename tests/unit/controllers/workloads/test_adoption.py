@@ -5,24 +5,17 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-import yaml
 
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import ControllerRevision, DaemonSet, StatefulSet
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim
 from tests.unit.controllers.workload_rig import Fleet, fleet
+from tests.unit.controllers.workloads.adoption_support import manifest
 
 REVISIONS = info_of(ControllerRevision).as_type
 CLAIMS = info_of(PersistentVolumeClaim).as_type
 EACH_KIND = pytest.mark.parametrize("kind", [StatefulSet, DaemonSet])
-
-
-def manifest(kind: Any, image: str = "first", **annotations: str) -> str:
-    template = {"metadata": {"labels": {"app": "db"}}, "spec": {"containers": [{"name": "main", "image": image}]}}
-    spec = {"selector": {"matchLabels": {"app": "db"}}, "template": template}
-    metadata = {"name": "db", "annotations": annotations}
-    return yaml.safe_dump({"apiVersion": "apps/v1", "kind": kind.__name__, "metadata": metadata, "spec": spec})
 
 
 async def pod_uids(f: Fleet) -> set[str]:

@@ -12,19 +12,9 @@ from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Taint
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from tests.unit.controllers.workload_rig import Fleet, add_node, fleet
+from tests.unit.controllers.workloads.daemonset_support import SET
 
 pytestmark = pytest.mark.usefixtures("each_client")
-
-SET = """
-apiVersion: apps/v1
-kind: DaemonSet
-metadata: {name: log}
-spec:
-  selector: {matchLabels: {app: log}}
-  template:
-    metadata: {labels: {app: log}}
-    spec: {containers: [{name: main, image: host, command: [sleep]}]}
-"""
 
 
 def template(image: str = "host", **spec: Any) -> dict[str, Any]:

@@ -3,35 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 from controlplane.client.interface import ApiError, InvalidError, NotFoundError
-from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from tests.unit.controllers.test_on_real_api import Replica, replica, web
+from tests.unit.controllers.real_api_support import Replica, replica, web
+from tests.unit.controllers.workloads.disruption_support import budget, status
 
 REFUSAL = "Cannot evict pod as it would violate the pod's disruption budget."
-
-
-def budget(name: str = "web", **spec: Any) -> dict[str, Any]:
-    return {
-        "apiVersion": "policy/v1",
-        "kind": "PodDisruptionBudget",
-        "metadata": {"name": name, "namespace": "default"},
-        "spec": {"selector": {"matchLabels": {"app": "web"}}, **spec},
-    }
-
-
-async def status(site: Replica, name: str = "web") -> dict[str, Any]:
-    row: Any = info_of(PodDisruptionBudget).as_type
-    found = await site.client.get(row, name, namespace="default")
-    return dict(json.loads(found.status.text or b"{}"))
 
 
 async def pods(site: Replica) -> list[str]:

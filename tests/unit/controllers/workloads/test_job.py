@@ -2,46 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 
-from controlplane.client.fenced import LEADER_KEY
 from controlplane.client.interface import InvalidError
 from controlplane.controllers.workloads.job import JobController
 from controlplane.controllers.workloads.job_count_decide import FINALIZER
 from controlplane.kube.kinds import info_of
-from controlplane.pb.etcd.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from tests.unit.controllers.workload_rig import Fleet, fleet
+from tests.unit.controllers.workload_rig import fleet
+from tests.unit.controllers.workloads.job_support import JOB, RUNS_ON, depose_after_writes, template, true
 
 pytestmark = pytest.mark.usefixtures("each_client")
-
-JOB = """
-apiVersion: batch/v1
-kind: Job
-metadata: {name: sum}
-spec:
-  template:
-    spec:
-      restartPolicy: Never
-      containers: [{name: main, image: host, command: [sh], args: [exit, "0"]}]
-"""
-
-
-def template(code: int, policy: str = "Never") -> dict[str, Any]:
-    container = {"name": "main", "image": "host", "command": ["sh"], "args": ["exit", str(code)]}
-    return {"spec": {"restartPolicy": policy, "containers": [container]}}
-
-
-RUNS_ON = {"spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "host", "command": ["sleep"]}]}}
-
-
-def true(status: dict[str, Any]) -> dict[str, str]:
-    """Conditions with the status True, and their reasons."""
-    return {c["type"]: c.get("reason", "") for c in status.get("conditions", ()) if c["status"] == "True"}
 
 
 async def test_a_job_runs_one_pod_to_success_and_is_complete() -> None:
@@ -242,24 +216,6 @@ async def test_what_its_pods_are_made_of_never_changes() -> None:
         await f.apply(JOB, parallelism=2)
         with pytest.raises(InvalidError, match=r"spec.template: .*field is immutable"):
             await f.apply(JOB, template=template(1))
-
-
-def depose_after_writes(f: Fleet, chance: Callable[[], bool]) -> None:
-    """Let another leader take over after some of the leader's writes. The old leader notices that only at its next
-    write."""
-
-    def deposed_after(write: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-        async def written(*args: Any, fence: Any = None, **options: Any) -> Any:
-            answer = await write(*args, fence=fence, **options)
-            if fence is not None and chance():
-                other = RequestOp(request_put=PutRequest(key=LEADER_KEY, value=b"another"))
-                await f.cluster.kv.txn(TxnRequest(success=[other]))
-            return answer
-
-        return written
-
-    for name in ("create", "update", "update_status"):
-        setattr(f.client, name, deposed_after(getattr(f.client, name)))
 
 
 async def test_a_leader_that_is_deposed_after_any_write_loses_no_success_and_counts_none_twice() -> None:

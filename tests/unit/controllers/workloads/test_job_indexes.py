@@ -17,7 +17,7 @@ from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from tests.unit.controllers.workload_rig import Fleet, fleet
-from tests.unit.controllers.workloads.test_job import JOB, RUNS_ON, depose_after_writes, template, true
+from tests.unit.controllers.workloads.job_support import JOB, RUNS_ON, depose_after_writes, template, true
 
 pytestmark = pytest.mark.usefixtures("each_client")
 

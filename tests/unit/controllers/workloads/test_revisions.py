@@ -11,7 +11,7 @@ from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.rest.tables import ObjectTexts
 from tests.unit.controllers.workload_rig import fleet
-from tests.unit.controllers.workloads.test_daemonset import SET
+from tests.unit.controllers.workloads.daemonset_support import SET
 
 REVISION: Any = KindInfo(Unstructured, "ControllerRevision", "apps/v1", "controllerrevisions", "unstructured", True)
 MANIFEST = SET.replace("command: [sleep]", 'command: ["a && b > é"], tty: false')

@@ -12,8 +12,8 @@ from controlplane.kube.kinds import KindInfo
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from tests.unit.api.support import Cluster, pod
 from tests.unit.controllers.workload_rig import add_node
-from tests.unit.controllers.workloads.test_disruption import budget, status
-from tests.unit.controllers.workloads.test_podautoscaler import MANIFEST, Scaled
+from tests.unit.controllers.workloads.disruption_support import budget, status
+from tests.unit.controllers.workloads.podautoscaler_support import MANIFEST, Scaled
 
 DATABASES: Any = KindInfo(Unstructured, "Db", "example.com/v1", "dbs.v1.example.com", "unstructured", True)
 SCALE = {

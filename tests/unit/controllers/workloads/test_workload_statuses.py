@@ -10,8 +10,8 @@ from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, StatefulSet
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from tests.unit.controllers.workload_rig import Fleet, fleet
-from tests.unit.controllers.workloads.test_adoption import manifest
-from tests.unit.controllers.workloads.test_job import JOB, RUNS_ON, true
+from tests.unit.controllers.workloads.adoption_support import manifest
+from tests.unit.controllers.workloads.job_support import JOB, RUNS_ON, true
 
 
 async def change(f: Fleet, kind: Any, name: str, part: str, **values: Any) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import base64
 import json
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,17 +18,9 @@ from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, PersistentVolumeClaim, Po
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointPort
 from controlplane.pb.k8s.meta_v1_pb2 import DeleteOptions
 from controlplane.pb.k8s.rbac_v1_pb2 import Role
-from controlplane.pb.k8s.runtime_pb2 import TypeMeta, Unknown
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster
-
-#: The body that kubectl 1.32 sent for each command, and the JSON that it prints for the object. The last row is of
-#: 1.34.
-RECORDED = json.loads((Path(__file__).parents[2] / "api/data/kubectl_bodies.json").read_text())
-
-
-def envelope(api_version: str, kind: str, raw: bytes) -> bytes:
-    return b"k8s\0" + Unknown(typeMeta=TypeMeta(apiVersion=api_version, kind=kind), raw=raw).SerializeToString()
+from tests.unit.kube.encoding.envelope_support import RECORDED, envelope
 
 
 def _without_empty(value: Any) -> Any:

@@ -11,7 +11,7 @@ from controlplane.kube.encoding.envelope import message_of, unpacked
 from controlplane.kube.encoding.presence import is_inlined
 from controlplane.kube.encoding.schema import Schema, published
 from controlplane.pb.k8s.apps_v1_pb2 import ControllerRevision
-from tests.unit.kube.encoding.test_envelope import envelope
+from tests.unit.kube.encoding.envelope_support import envelope
 
 #: The client library for these definitions sends JSON.
 ONLY_JSON = {"CustomResourceDefinition"}

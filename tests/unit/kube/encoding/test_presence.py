@@ -13,12 +13,13 @@ from google.protobuf.text_format import Parse
 
 from controlplane.api.registry import KINDS
 from controlplane.base.rand import SeededRand
-from controlplane.kube.encoding.presence import has_presence, keep_form, same
+from controlplane.kube.encoding.presence import keep_form, same
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, DeploymentSpec
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodSpec, ResourceRequirements, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointConditions, EndpointPort
 from controlplane.pb.k8s.resource_pb2 import Quantity
 from tests.unit.api.support import Cluster, config_map, node, pod, service
+from tests.unit.kube.encoding.presence_support import written_out
 
 #: Messages without a field and with the field empty, which are the same object in Go.
 ONE = [
@@ -102,28 +103,6 @@ def _other(value: Any) -> Any:
     if isinstance(value, bool):
         return not value
     return value + (7 if isinstance(value, int) else b"7" if isinstance(value, bytes) else "7")
-
-
-def written_out(obj: Any) -> Any:
-    """A copy as a client written in Go sends it: every field that is not a pointer is present."""
-    copy = type(obj).FromString(obj.SerializeToString())
-    _write_out(copy)
-    return copy
-
-
-def _write_out(message: Any) -> None:
-    for field in message.DESCRIPTOR.fields:
-        value = getattr(message, field.name)
-        if field.is_repeated:
-            if field.message_type is not None and not field.message_type.GetOptions().map_entry:
-                for item in value:
-                    _write_out(item)
-        elif message.HasField(field.name) or not has_presence(field):
-            if field.message_type is None:
-                setattr(message, field.name, value)
-            elif message.HasField(field.name) or field.message_type.name not in ("Time", "MicroTime", "Quantity"):
-                value.SetInParent()
-                _write_out(value)
 
 
 @pytest.mark.parametrize("made", [pod("a"), service("a"), config_map("a"), node("a")], ids=lambda o: type(o).__name__)

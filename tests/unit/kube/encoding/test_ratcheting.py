@@ -16,7 +16,7 @@ from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import InvalidError
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.quarterdeck.v1.api_pb2 import ListRequest
-from tests.unit.api.extensions.test_custom_resources import definition, version
+from tests.unit.api.extensions.custom_resources_support import definition, version
 from tests.unit.api.support import Cluster, service
 
 Json = dict[str, Any]

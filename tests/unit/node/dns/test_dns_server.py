@@ -15,9 +15,9 @@ from node.dns import dns_message as dns
 from node.dns import dns_server, socket_handover
 from node.dns.cluster_names import ClusterNames
 from node.dns.dns_server import DnsServer, Upstream, address_for
-from tests.unit.node.dns.test_cluster_names import Known
-from tests.unit.node.proxy.test_relay import free_port
-from tests.unit.node.proxy.test_table import endpoint_slice, service
+from tests.unit.node.dns.cluster_names_support import Known
+from tests.unit.node.proxy.relay_support import free_port
+from tests.unit.node.proxy.table_support import endpoint_slice, service
 
 IP = "127.0.0.1"
 PTR = 12

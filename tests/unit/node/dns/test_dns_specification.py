@@ -10,9 +10,9 @@ import pytest
 
 from node.dns.cluster_names import ClusterNames
 from node.dns.dns_server import DnsServer
-from tests.unit.node.dns.test_cluster_names import Known
-from tests.unit.node.proxy.test_relay import free_port
-from tests.unit.node.proxy.test_table import endpoint_slice, service
+from tests.unit.node.dns.cluster_names_support import Known
+from tests.unit.node.proxy.relay_support import free_port
+from tests.unit.node.proxy.table_support import endpoint_slice, service
 
 pytestmark = [pytest.mark.needs("dig", "bind9-dnsutils"), pytest.mark.slow]
 

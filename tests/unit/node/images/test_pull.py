@@ -27,8 +27,8 @@ from node.runtime.base import ImageError
 from tests.ports import free_port
 from tests.unit.node.images.node import Neighbour, Node, configuration, refused
 from tests.unit.node.images.registry import INDEX, MANIFEST, FakeRegistry, refusal, serving
+from tests.unit.node.images.store_support import a_disk
 from tests.unit.node.images.support import Made, digest, layer, save, tar
-from tests.unit.node.images.test_store import a_disk
 from tests.unit.node.support import eventually
 
 

@@ -8,9 +8,7 @@ import json
 import os
 import shutil
 import threading
-from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,6 +19,7 @@ from node.images import store as store_module
 from node.images.store import Image, ImageStore
 from node.layout import read_json, write_json
 from node.runtime.base import ImageError
+from tests.unit.node.images.store_support import a_disk
 from tests.unit.node.images.support import Made, digest, layer, link, save, write_layout
 
 
@@ -267,10 +266,6 @@ async def test_what_else_is_in_its_directory_is_left_alone(tmp_path: Path, folde
     assert (await store.ensure("a:1")).root.is_dir()
     await store.close()
     assert "notes" in unpacked(tmp_path)
-
-
-def a_disk(used: int) -> Callable[[Path], SimpleNamespace]:
-    return lambda _: SimpleNamespace(total=100 << 30, used=used << 30, free=(100 - used) << 30)
 
 
 async def test_unused_images_go_when_the_disk_is_full_or_their_archive_has_gone(

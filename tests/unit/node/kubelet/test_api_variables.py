@@ -8,7 +8,7 @@ from controlplane.client.interface import UnavailableError
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from node.kubelet.api_variables import ApiVariables
 from tests.fakes.api import FakeApi
-from tests.unit.node.proxy.test_table import service
+from tests.unit.node.proxy.table_support import service
 
 TOLD = {"KUBERNETES_SERVICE_HOST": "127.96.0.1", "KUBERNETES_SERVICE_PORT": "443"}.items()
 

@@ -12,7 +12,7 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments
 from node.kubelet.eviction import Evictions, observe
 from node.layout import Layout
 from node.rules.pressure import Observation, parse_soft_thresholds, parse_thresholds
-from tests.unit.node.kubelet.test_pods import Machine
+from tests.unit.node.kubelet.pods_support import Machine
 from tests.unit.node.support import make_pod
 
 MIB = 1 << 20

@@ -7,7 +7,7 @@ from controlplane.base.errors import Code
 from controlplane.client.interface import UnavailableError
 from node.kubelet.service_links import ServiceLinks, links_to
 from tests.fakes.api import FakeApi
-from tests.unit.node.proxy.test_table import service
+from tests.unit.node.proxy.table_support import service
 from tests.unit.node.support import make_pod
 
 

@@ -12,7 +12,7 @@ from controlplane.api.rules.core import pod_status
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.runtime.base import ContainerState
-from tests.unit.node.kubelet.test_pods import Machine
+from tests.unit.node.kubelet.pods_support import Machine
 from tests.unit.node.support import make_pod
 
 

@@ -12,7 +12,7 @@ from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodStatus
 from node.network import host_ports
 from node.network.host_ports import HostPorts, taken_port
-from tests.unit.node.proxy.test_relay import free_port
+from tests.unit.node.proxy.relay_support import free_port
 
 POD_IP, HOST = "127.77.1.1", "127.0.0.1"
 

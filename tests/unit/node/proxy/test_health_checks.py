@@ -8,8 +8,8 @@ import socket
 
 from node.proxy.health_checks import HealthChecks
 from node.proxy.table import endpoints_here
-from tests.unit.node.proxy.test_relay import free_port
-from tests.unit.node.proxy.test_table import placed
+from tests.unit.node.proxy.relay_support import free_port
+from tests.unit.node.proxy.table_support import placed
 
 HOST = "127.0.0.1"
 

@@ -31,9 +31,9 @@ from node.proxy.conntrack import open_netlink
 from node.proxy.nftables import NftablesProxy
 from node.proxy.table import Frontend, ProxyLocation, ServicePort
 from tests.fakes.api import FakeApi
-from tests.unit.node.proxy.test_relay import free_port
-from tests.unit.node.proxy.test_table import endpoint_slice, service
-from tests.unit.node.proxy.test_userspace import answers, until
+from tests.unit.node.proxy.relay_support import free_port
+from tests.unit.node.proxy.table_support import endpoint_slice, service
+from tests.unit.node.proxy.userspace_support import answers, until
 from tests.unit.node.support import eventually
 
 VIP = "10.96.0.1"

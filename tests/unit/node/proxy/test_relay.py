@@ -4,7 +4,6 @@ resets."""
 from __future__ import annotations
 
 import asyncio
-import random
 import socket
 from collections.abc import AsyncIterator
 from typing import cast
@@ -15,20 +14,7 @@ from controlplane.base.clock import SystemClock
 from node.proxy.balancer import Balancer
 from node.proxy.tcp import TcpFrontend
 from node.proxy.udp import UdpFrontend
-
-
-def free_port(ip: str, kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
-    """Return a free port below the range of outgoing connections.
-
-    A client that retries a port within that range while nobody listens would at last connect to itself."""
-    while True:
-        port = random.randint(12_000, 30_000)
-        with socket.socket(socket.AF_INET, kind) as sock:
-            try:
-                sock.bind((ip, port))
-            except OSError:
-                continue
-            return port
+from tests.unit.node.proxy.relay_support import free_port
 
 
 async def _echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -15,11 +15,10 @@ from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from node.proxy.table import ProxyLocation
 from node.proxy.userspace import UserspaceProxy
 from tests.fakes.api import FakeApi
-from tests.unit.node.proxy.test_relay import free_port
-from tests.unit.node.proxy.test_table import endpoint_slice, service
+from tests.unit.node.proxy.relay_support import free_port
+from tests.unit.node.proxy.table_support import endpoint_slice, service
+from tests.unit.node.proxy.userspace_support import VIP, until
 from tests.unit.node.support import eventually
-
-VIP = "127.0.0.1"
 
 
 async def _name(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -37,30 +36,12 @@ async def backends() -> AsyncIterator[tuple[list[str], int]]:
         server.close()
 
 
-async def answers(port: int) -> str:
-    """Return the name of the server that answers on the VIP, or "" if nobody does."""
-    try:
-        reader, writer = await asyncio.open_connection(VIP, port)
-        data = await reader.read()
-        writer.close()
-    except ConnectionError:
-        return ""
-    return data.decode()
-
-
 async def connected(port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter] | None:
     """Connect to the VIP. Return None if nobody listens."""
     try:
         return await asyncio.open_connection(VIP, port)
     except ConnectionError:
         return None
-
-
-async def until(port: int, wanted: set[str]) -> None:
-    """Return once exactly these servers answer, over several connections."""
-    async with asyncio.timeout(60):
-        while {await answers(port) for _ in range(6)} != wanted:  # noqa: ASYNC110 - sockets have no event
-            await asyncio.sleep(0)
 
 
 class Reports:

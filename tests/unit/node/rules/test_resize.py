@@ -8,7 +8,7 @@ import pytest
 
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodStatus
 from node.layout import Layout
-from tests.unit.node.kubelet.test_pods import Machine
+from tests.unit.node.kubelet.pods_support import Machine
 from tests.unit.node.support import make_pod
 
 MIB = 2**20

@@ -12,7 +12,7 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, PodStatusReport
 from node.layout import Layout
 from node.rules.pressure import is_critical
 from node.rules.static_pods import StaticPods, mirror_of
-from tests.unit.node.kubelet.test_pods import Machine
+from tests.unit.node.kubelet.pods_support import Machine
 from tests.unit.node.support import make_pod
 
 WEB = """

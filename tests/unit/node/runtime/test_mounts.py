@@ -14,10 +14,8 @@ from node.layout import Layout
 from node.runtime.base import STDOUT, ContainerState, CreateError, Mount
 from node.runtime.mounts import MountNamespaces
 from node.runtime.process import ProcessRuntime
-from tests.unit.node.runtime.test_process import UID, run
-
-#: Root needs no user namespace, but can use one. As root, the tests also cover what other users get.
-KINDS = ("mount", "user") if os.geteuid() == 0 else ("user",)
+from tests.unit.node.runtime.mounts_support import KINDS
+from tests.unit.node.runtime.process_support import UID, run
 
 
 class Host:

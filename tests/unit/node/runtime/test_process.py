@@ -20,7 +20,6 @@ from controlplane.base.rand import SystemRand
 from node.layout import Layout, read_json
 from node.runtime import procs
 from node.runtime.base import (
-    ContainerConfig,
     ContainerInfo,
     ContainerRuntimeError,
     ContainerState,
@@ -30,20 +29,8 @@ from node.runtime.base import (
     SandboxConfig,
 )
 from node.runtime.process import ProcessRuntime
+from tests.unit.node.runtime.process_support import UID, alive, run
 from tests.unit.node.support import eventually, make_pod, python
-
-UID = "uid-a"
-
-
-async def run(runtime: ProcessRuntime, *argv: str, attempt: int = 0, **fields: object) -> ContainerInfo:
-    await runtime.run_pod_sandbox(SandboxConfig(UID, "default", "a", "a", "127.130.1.2"))
-    env = {"PATH": os.environ["PATH"], "POD_IP": "127.130.1.2"}
-    config = dataclasses.replace(ContainerConfig("main", attempt, "host", argv, env), **fields)  # type: ignore[arg-type]
-    return await runtime.start_container(await runtime.create_container(UID, config))
-
-
-def alive(pid: int) -> bool:
-    return procs.identity_of(pid) is not None
 
 
 def _bytes(path: str) -> bytes:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,34 +13,11 @@ import pytest
 from controlplane.base.errors import Code, StatusError
 from controlplane.pb.quarterdeck.v1.api_pb2 import ForwardInput, ForwardOutput, ForwardStart
 from node.serving.forward import Connections
-
-Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+from tests.unit.node.serving.forward_support import listening
 
 
 def find(namespace: str, name: str) -> Any:
     return SimpleNamespace(ip="127.0.0.1") if (namespace, name) == ("default", "web") else None
-
-
-@asynccontextmanager
-async def listening(serve: Serve) -> AsyncIterator[int]:
-    """Open a port of the pod. At the end, close every connection, even if the server has not noticed yet that the
-    client has gone."""
-    serving = set()
-
-    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        serving.add(asyncio.current_task())
-        try:
-            await serve(reader, writer)
-        finally:
-            writer.close()
-
-    server = await asyncio.start_server(handle, "127.0.0.1", 0)
-    yield server.sockets[0].getsockname()[1]
-    server.close()
-    await server.wait_closed()
-    await asyncio.sleep(0)  # lets the server begin to serve a connection that it accepted just now
-    if serving:
-        await asyncio.wait(serving, timeout=5)
 
 
 async def forward(port: int, *inputs: ForwardInput, pod: str = "web") -> bytes:

@@ -32,7 +32,7 @@ from node.kubelet.usage import ContainerTotals
 from node.serving import https
 from node.serving.resource_metrics import MachineTotals, resource_metrics
 from node.serving.server import AgentServer
-from tests.unit.api.access.test_access import ALICE, Gate, binding
+from tests.unit.api.access.access_support import ALICE, Gate, binding
 
 READ_METRICS = {"verbs": ["get"], "apiGroups": [""], "resources": ["nodes/metrics"]}
 PATIENT = ChannelOptions(connect_ms=600_000, keepalive_timeout_ms=600_000)

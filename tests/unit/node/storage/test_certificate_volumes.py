@@ -28,8 +28,8 @@ from node.storage.pod_certificates import PodCertificates
 from node.storage.pod_sources import ApiSources
 from node.storage.volumes import PodVolumes, VolumeError
 from tests.unit.api.support import Cluster
-from tests.unit.node.storage.test_volumes import FACTS
-from tests.unit.rest.test_certificate_kinds import ANCHOR, KEY, OTHER_KEY, bundle, certificate, outcome
+from tests.unit.node.storage.volumes_support import FACTS
+from tests.unit.rest.certificate_kinds_support import ANCHOR, KEY, OTHER_KEY, bundle, certificate, outcome
 
 SIGNER = "example.com/s"
 WANTED = {"signerName": SIGNER, "keyType": "ED25519", "credentialBundlePath": "all.pem", "keyPath": "key.pem"}

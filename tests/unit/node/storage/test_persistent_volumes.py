@@ -20,7 +20,7 @@ from node.rules.environment import ContainerConfigError
 from node.storage.persistent_volumes import PersistentVolumes, give_to_group
 from node.storage.pod_sources import BoundVolume
 from node.storage.volumes import PodVolumes, mounts_of
-from tests.unit.node.storage.test_volumes import FACTS, Objects
+from tests.unit.node.storage.volumes_support import FACTS, Objects
 from tests.unit.node.support import make_pod
 from tests.unit.node.virtual import VirtualClock
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from controlplane.base.errors import ConfigError
-from tests.unit.rest.test_server import TABLE, Site
+from tests.unit.rest.server_support import TABLE, Site
 from tools.bench import api
 from tools.bench.apiserver import ApiFront, find_program
 

@@ -8,7 +8,8 @@ from controlplane.transport.h2 import frames
 from controlplane.transport.h2.frames import FrameKind, Setting
 from controlplane.transport.h2.headers import literal
 from controlplane.transport.h2.shares import Shares
-from tests.unit.transport.h2 import test_opening as mixed
+from tests.unit.transport.h2.opening_support import connect, http
+from tests.unit.transport.h2.opening_support import running as running_with_http
 from tests.unit.transport.h2.support import Client, call, request_block, running
 
 HANG = request_block("/t.T/Hang")
@@ -23,12 +24,12 @@ async def announced_streams(client: Client) -> int:
 
 async def test_the_announced_number_of_streams_is_the_number_that_is_accepted() -> None:
     """Regression: a Go client with 1,000 watches opened no second connection, and its next request was refused."""
-    async with mixed.running() as port:
-        client = await mixed.connect(port)
+    async with running_with_http() as port:
+        client = await connect(port)
         assert await announced_streams(client) == 1_000
         client.send(call(1, b"x"))
         assert await announced_streams(client) == 100_000
-        client.send(mixed.http(3, "GET", "/version"))
+        client.send(http(3, "GET", "/version"))
         assert await announced_streams(client) == 1_000
         client.writer.close()
 
@@ -47,7 +48,7 @@ async def test_pipelined_calls_start_over_many_iterations_and_all_are_answered()
 
 
 async def test_pipelined_http1_requests_are_all_answered() -> None:
-    async with mixed.running() as port:
+    async with running_with_http() as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port.port)
         request = b"GET /livez HTTP/1.1\r\nHost: x\r\n"
         writer.write((request + b"\r\n") * 199 + request + b"Connection: close\r\n\r\n")

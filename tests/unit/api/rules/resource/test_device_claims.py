@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.rest.test_server import Site
+from tests.unit.rest.server_support import Site
 
 CLAIMS = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims"
 NAMESPACE = "/api/v1/namespaces/default"

@@ -22,8 +22,8 @@ from node.runtime.mounts import MountNamespaces
 from node.runtime.signals import stop_signal_number
 from tests.conftest import not_run
 from tests.unit.node.images.support import Made, directory, save, tar
-from tests.unit.node.runtime.test_image_containers import AS_ROOT, UID, Host, image_layer
-from tests.unit.node.runtime.test_mounts import KINDS
+from tests.unit.node.runtime.image_containers_support import AS_ROOT, UID, Host, image_layer
+from tests.unit.node.runtime.mounts_support import KINDS
 from tests.unit.node.support import eventually
 
 

@@ -1,0 +1,50 @@
+"""Helpers that ``test_joining`` shares with other test files."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+from controlplane.machine.cluster import JoinedReplica
+from controlplane.machine.settings import PORT
+from controlplane.machine.tokens import REPLICA, JoinToken, StoredToken
+
+#: Loopback addresses that no other test process uses.
+_OURS = f"{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
+FIRST, SECOND, THIRD = f"127.71.{_OURS}", f"127.72.{_OURS}", f"127.73.{_OURS}"
+
+
+class Cluster:
+    """A cluster with members, nodes and one join token."""
+
+    def __init__(self) -> None:
+        self.members = [JoinedReplica("m1", f"{FIRST}:{PORT + 3}", f"{FIRST}:{PORT + 1}")]
+        self.nodes = {"m1"}
+        self.allows: tuple[str, ...] | None = (REPLICA,)
+        self.added: list[str] = []
+        self.claimed: dict[str, str] = {}
+        self.shown: list[JoinToken] = []
+        self.address = ""
+
+    async def api_address(self) -> str:
+        return self.address
+
+    async def known(self, token: JoinToken) -> StoredToken | None:
+        self.shown.append(token)
+        return StoredToken(token.id, "", self.allows, 0) if self.allows is not None else None
+
+    async def replicas(self) -> Sequence[JoinedReplica]:
+        return self.members
+
+    async def has_node(self, name: str) -> bool:
+        return name in self.nodes
+
+    async def claim(self, name: str, peer: str) -> bool:
+        return self.claimed.setdefault(name, peer) == peer
+
+    async def add(self, peer: str) -> None:
+        self.added.append(peer)
+        self.members.append(JoinedReplica("", peer, "", votes=False))
+
+    async def flags(self) -> Sequence[str]:
+        return ["--heartbeat-ms", "50"]
