@@ -12,7 +12,7 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
-from itertools import repeat
+from itertools import cycle
 from typing import Final
 
 from chaos.faults.resources import PREFIX, CpuGroup
@@ -31,7 +31,8 @@ _ADDED: Final = 2
 _READERS: Final = 300
 _WATCHES: Final = 900
 _WRITERS: Final = 3
-_POD: Final = "watched"
+#: The writers take these pods in turn, so that their patches do not conflict.
+_NAMES: Final = tuple(f"pod-{number}" for number in range(20))
 _PODS: Final = "/api/v1/namespaces/default/pods"
 _POLL_S: Final = 0.02
 
@@ -97,17 +98,17 @@ def _limited(ours: BenchCluster) -> Iterator[None]:
 
 
 class _ReadLoad:
-    """The clients of one cluster. They read and watch one pod."""
+    """The clients of one cluster. They read and watch a few pods."""
 
     def __init__(self, front: ApiFront, seconds: float) -> None:
         self.front = front
         self._seconds = seconds
         self._events = 0
-        self._changes = api.patches("default", repeat(_POD))
+        self._changes = api.patches("default", cycle(_NAMES))
 
     async def prepare(self) -> list[str]:
-        """Create the pod, and return the paths of its watches."""
-        await self._send(1, api.creates("default", [_POD]))
+        """Create the pods, and return the paths of their watches."""
+        await self._send(len(_NAMES), api.creates("default", _NAMES))
         version = (await self.front.read(_PODS))["metadata"]["resourceVersion"]
         return [f"{_PODS}?watch=1&resourceVersion={version}"] * _WATCHES
 
@@ -116,10 +117,10 @@ class _ReadLoad:
 
     async def read(self) -> float:
         """Return the linearizable reads per second."""
-        return (await self._send(_READERS, api.on_each("GET", "default", repeat(_POD)))).per_second
+        return (await self._send(_READERS, api.on_each("GET", "default", cycle(_NAMES)))).per_second
 
     async def watch(self) -> float:
-        """Change the pod again and again. Return the events per second, until every watch has had every change."""
+        """Change the pods again and again. Return the events per second, until every watch has had every change."""
         self._events, began_s = 0, time.monotonic()
         changes = len((await self._send(_WRITERS, self._changes)).latencies_s)
         while self._events < changes * _WATCHES:

@@ -83,7 +83,7 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
         "Replicas that do not vote",
         "Two [non-voting replicas](../operating/sizing.md#more-capacity-for-the-api) are added to three voters. A "
         "control group limits each replica to 20 % of a core, so only the ratio is meaningful. The clients are spread "
-        "evenly over the endpoints of the Service `kubernetes`, and read or watch one pod over TLS.",
+        "evenly over the endpoints of the Service `kubernetes`, and read or watch 20 pods over TLS.",
         ("five replicas", "three replicas"),
     ),
     "idle": PageSection(
