@@ -239,6 +239,6 @@ def bind_http(host: str, port: int) -> socket.socket:
         listening.close()
         raise ConfigError(
             f"cannot serve metrics on {host}:{port}: {error.strerror or error}; "
-            "stop what uses the port, or choose another"
+            "stop the program that uses the port, or choose another port"
         ) from error
     return listening

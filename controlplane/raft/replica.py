@@ -366,7 +366,7 @@ class Replica:
     async def _answer_peer(self, handler: PeerHandler, peer: str, payload: bytes) -> bytes:
         """Answer a peer's question about the state. This is refused until the state is completely read back."""
         if self._the_core().recovering:
-            raise StatusError(Code.UNAVAILABLE, f"{self._me.name} is still reading its state")
+            raise StatusError(Code.UNAVAILABLE, f"{self._me.name} is still loading its state")
         return await handler(peer, payload)
 
     async def stop(self, *, hand_over: bool = True) -> None:

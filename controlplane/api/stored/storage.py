@@ -219,7 +219,7 @@ def _read(kind: Kind, kv: KeyValue) -> bytes:
     namespace, name = obj.metadata.namespace, obj.metadata.name
     is_at_its_key = kv.key == storage_key(kind, namespace, name) or kv.key == old_key_of(kind, namespace, name)
     if not is_at_its_key or (namespace and not kind.namespaced):
-        raise _unreadable(kind, kv.key, f"it says of itself namespace {namespace!r}, name {name!r}")
+        raise _unreadable(kind, kv.key, f"its namespace {namespace!r} and name {name!r} do not match its key")
     return raw
 
 
@@ -265,8 +265,8 @@ def _unreadable(kind: Kind, key: bytes, why: str) -> UnreadableError:
         shown = ascii(shown)[1:-1]
     return UnreadableError(
         Code.INTERNAL,
-        f"the value stored at {shown} is no {kind.kind}: {why}; to remove it, delete the object by its name, or the "
-        "key with `etcdctl del`",
+        f"the value stored at {shown} is not a valid {kind.kind}: {why}; to remove it, delete the object by its "
+        "name, or the key with `etcdctl del`",
         reason="StoreReadError",
     )
 

@@ -312,7 +312,7 @@ async def test_bootstrap_is_idempotent_and_creates_the_system_namespaces(cluster
 
 async def test_a_value_that_is_not_an_object_gives_an_error_with_its_key(cluster: Cluster) -> None:
     await cluster.put_raw(b"/registry/configmaps/default/odd", b"garbage")
-    with pytest.raises(ApiError, match="stored at /registry/configmaps/default/odd is no ConfigMap") as caught:
+    with pytest.raises(ApiError, match="stored at /registry/configmaps/default/odd is not a valid ConfigMap") as caught:
         await cluster.get("configmaps", "odd")
     assert caught.value.code is Code.INTERNAL
 

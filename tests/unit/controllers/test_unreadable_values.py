@@ -44,7 +44,7 @@ async def test_an_overwritten_replica_set_takes_no_pod_with_it(mend: bool) -> No
         assert {pod.metadata.uid for pod in (await r.client.list(Pod)).items} == pods
         told = condition_of((await r.client.get(Deployment, "web", namespace="default")).status, "Progressing")
         assert told is not None
-        assert f"the value stored at {key.decode()} is no ReplicaSet" in told.message
+        assert f"the value stored at {key.decode()} is not a valid ReplicaSet" in told.message
         if mend:
             await r.cluster.put_raw(key, stored)
         else:

@@ -53,7 +53,7 @@ def test_a_damaged_value_is_an_error_that_names_its_key(damage: str) -> None:
         value = value.replace(b"\x03Pod", b"\x03Pot")
     else:
         value = b"x" + value
-    with pytest.raises(ApiError, match="the value stored at /k is no Pod"):
+    with pytest.raises(ApiError, match="the value stored at /k is not a valid Pod"):
         storage.raw_message(PODS, b"/k", value)
 
 

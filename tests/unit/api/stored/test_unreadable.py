@@ -92,7 +92,9 @@ async def test_a_watch_treats_an_unreadable_value_as_absent(cluster: Cluster, va
 
 async def test_get_reports_an_unreadable_value_and_delete_removes_it(cluster: Cluster) -> None:
     revision = await cluster.put_raw(ODD, b"hello")
-    with pytest.raises(UnreadableError, match=r"stored at /registry/configmaps/default/odd is no ConfigMap.*delete"):
+    with pytest.raises(
+        UnreadableError, match=r"stored at /registry/configmaps/default/odd is not a valid ConfigMap.*delete"
+    ):
         await cluster.get("configmaps", "odd")
     with pytest.raises(UnreadableError):  # the server cannot know whether the value has this UID
         await cluster.delete("configmaps", "odd", uid="u1")
