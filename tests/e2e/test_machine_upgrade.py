@@ -39,6 +39,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
         yield made
 
 
+@pytest.mark.long
 def test_machines_are_upgraded_one_after_another_while_a_client_writes(machines: Machines) -> None:
     old = release(machines.folder / "old")
     machines.install("m1", old)

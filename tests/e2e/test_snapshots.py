@@ -156,6 +156,7 @@ def test_a_cluster_goes_back_to_a_revision_and_to_a_moment(qd: Qd) -> None:
     assert found(qd, "moment") == "three"
 
 
+@pytest.mark.long
 def test_a_namespace_and_an_object_come_back_and_the_rest_stays(qd: Qd) -> None:
     namespace = "apiVersion: v1\nkind: Namespace\nmetadata: {name: part}\n---\n"
     apply(qd, namespace, config_map("changed", "old", "part"), config_map("lost", "there", "part"))

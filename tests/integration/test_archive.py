@@ -157,6 +157,7 @@ async def test_the_loss_of_all_disks_costs_only_writes_that_the_archive_had_no_t
         check(earlier, acknowledged)
 
 
+@pytest.mark.long
 async def test_a_cluster_founded_again_does_not_go_on_in_the_archive_of_the_lost_one(tmp_path: Path) -> None:
     """Regression: if the new cluster had the same names and token, a restore returned the state of the previous one."""
     archive = tmp_path / "archive"

@@ -27,7 +27,7 @@ from chaos.flood.kube import KubeClient, RequestFailedError, kube_client
 from controlplane.local.cluster import LocalCluster
 from tools.bench.observer import is_ready
 
-__all__ = ["CHANGES_PER_S", "NAMESPACE", "WRITES", "ProbeKind", "ProbeTiming", "Prober", "probing"]
+__all__ = ["CHANGES_PER_S", "NAMESPACE", "WRITES", "ProbeTiming", "ProberProcess", "TimedKind", "probing"]
 
 #: The namespace of the prober's objects. It must exist.
 NAMESPACE: Final = "probe"
@@ -43,7 +43,7 @@ _TICK_S: Final = 0.05
 _STOP_S: Final = 30.0
 
 
-class ProbeKind(StrEnum):
+class TimedKind(StrEnum):
     """What the prober has timed."""
 
     WRITE = "create of a ConfigMap"
@@ -72,7 +72,7 @@ class ProbeTiming(NamedTuple):
         return self.ended_s - self.began_s
 
 
-class Prober:
+class ProberProcess:
     """Controls the prober's process, and collects its ``timings``."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
@@ -113,14 +113,14 @@ class Prober:
 
 
 @asynccontextmanager
-async def probing(cluster: LocalCluster) -> AsyncIterator[Prober]:
+async def probing(cluster: LocalCluster) -> AsyncIterator[ProberProcess]:
     """Start a prober for this cluster, and wait until it measures. Kill it at the end if it still runs."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", __name__, str(cluster.root.resolve()), cwd=Path(__file__).parents[2],
         stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, start_new_session=True,
     )  # fmt: skip
     try:
-        prober = Prober(process)
+        prober = ProberProcess(process)
         while not prober.timings:
             prober.check_alive()
             await asyncio.sleep(_TICK_S)
@@ -140,7 +140,7 @@ def _report(timing: ProbeTiming) -> None:
 
 
 @contextmanager
-def _timed(kind: ProbeKind, name: str = "") -> Iterator[None]:
+def _timed(kind: TimedKind, name: str = "") -> Iterator[None]:
     began_s, finished = time.monotonic(), False
     try:
         yield
@@ -163,13 +163,13 @@ class _Probes:
     async def write(self) -> None:
         for number in count():
             name = f"write-{number}"
-            with _timed(ProbeKind.WRITE, name):
+            with _timed(TimedKind.WRITE, name):
                 await self._client.request("POST", WRITES, _manifest("v1", "ConfigMap", name))
             await asyncio.sleep(_WRITE_PAUSE_S)
 
     async def get(self) -> None:
         while True:
-            with _timed(ProbeKind.GET):
+            with _timed(TimedKind.GET):
                 await self._client.request("GET", "/api/v1/namespaces/default")
             await asyncio.sleep(_GET_PAUSE_S)
 
@@ -177,7 +177,7 @@ class _Probes:
         while True:
             due_s = time.monotonic() + _TICK_S
             await asyncio.sleep(_TICK_S)
-            _report(ProbeTiming(ProbeKind.OWN_DELAY, "", due_s, time.monotonic()))
+            _report(ProbeTiming(TimedKind.OWN_DELAY, "", due_s, time.monotonic()))
 
     async def watch(self, replica: KubeClient) -> None:
         async for _, pod in replica.watch(_PODS):
@@ -197,11 +197,11 @@ class _Probes:
 
     async def _run_pod(self, name: str) -> None:
         ready = self._starting[name] = asyncio.Event()
-        with _timed(ProbeKind.POD_START, name):
-            with _timed(ProbeKind.CREATE, name):
+        with _timed(TimedKind.POD_START, name):
+            with _timed(TimedKind.CREATE, name):
                 await self._client.request("POST", _PODS, _manifest("v1", "Pod", name, spec=_POD_SPEC))
             await ready.wait()
-        with _timed(ProbeKind.DELETE, name):
+        with _timed(TimedKind.DELETE, name):
             await self._client.request("DELETE", f"{_PODS}/{name}", query={"gracePeriodSeconds": "0"})
 
     async def control(self, name: str) -> None:
@@ -209,7 +209,7 @@ class _Probes:
         labels = {"app": name}
         template = {"metadata": {"labels": labels}, "spec": _POD_SPEC}
         spec = {"replicas": 1, "selector": {"matchLabels": labels}, "template": template}
-        with _timed(ProbeKind.CONTROL, name):
+        with _timed(TimedKind.CONTROL, name):
             await self._client.request("POST", _REPLICA_SETS, _manifest("apps/v1", "ReplicaSet", name, spec=spec))
             await scheduled.wait()
 

@@ -35,7 +35,7 @@ from tools.bench import agents, kubelets, kwok
 from tools.bench.apiserver import ApiFront, of_replicas, working
 from tools.bench.observer import PODS, ClusterObserver, ReadyPods, observed
 from tools.bench.peers import OURS, BenchCluster, started
-from tools.bench.prober import CHANGES_PER_S, NAMESPACE, WRITES, ProbeKind, Prober, probing
+from tools.bench.prober import CHANGES_PER_S, NAMESPACE, WRITES, ProberProcess, TimedKind, probing
 from tools.bench.scale_verdict import HEADER, STALL_S, ScaleOutcome, figures_line, judge
 from tools.bench.usage import UsageRecord, disk_bytes, usage_of
 
@@ -177,7 +177,7 @@ def _start_nodes(plan: ScalePlan, front: ApiFront, follower_url: str) -> None:
 class _ScaleRun:
     """The steps of a run, on a cluster that serves."""
 
-    def __init__(self, plan: ScalePlan, ours: BenchCluster, observer: ClusterObserver, prober: Prober) -> None:
+    def __init__(self, plan: ScalePlan, ours: BenchCluster, observer: ClusterObserver, prober: ProberProcess) -> None:
         self._plan = plan
         self._ours = ours
         self._observer = observer
@@ -287,7 +287,7 @@ class _ScaleRun:
             at_s, ready = time.monotonic() - self._began_s, observer.ready_pods
             rate = max(0, ready - recent[0][1]) / (at_s - recent[0][0])
             recent.append((at_s, ready))
-            gets_s, shown = [one.seconds for one in timings[shown:] if one.kind == ProbeKind.GET], len(timings)
+            gets_s, shown = [one.seconds for one in timings[shown:] if one.kind == TimedKind.GET], len(timings)
             pods = (ready, self._plan.pods)
             click.echo(figures_line(at_s, len(observer.ready_nodes), pods, rate, gets_s, usage.memory_bytes))
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from tools.bench.figures import percentile
 from tools.bench.kwok import LATE_S
-from tools.bench.prober import CHANGES_PER_S, ProbeKind, ProbeTiming
+from tools.bench.prober import CHANGES_PER_S, ProbeTiming, TimedKind
 
 __all__ = ["HEADER", "STALL_S", "ScaleOutcome", "control_limit_s", "figures_line", "judge"]
 
@@ -21,7 +21,7 @@ STALL_S: Final = 0.3
 _CONTROL_S: Final = ((0, 0.4), (10_000, 1.0), (100_000, 3.0))
 #: Kubernetes' objectives for the 99th percentile.
 _REQUEST_S, _LIST_S, _POD_START_S = 1.0, 30.0, 5.0
-_REQUESTS: Final = (ProbeKind.GET, ProbeKind.WRITE, ProbeKind.CREATE, ProbeKind.DELETE)
+_REQUESTS: Final = (TimedKind.GET, TimedKind.WRITE, TimedKind.CREATE, TimedKind.DELETE)
 #: A stall counts as the effect of a kill if it reaches into this time after the kill.
 _AFTER_KILL_S: Final = 2.0
 _BAR: Final = 12
@@ -60,7 +60,7 @@ class ScaleOutcome:
     lists_s: Sequence[float]
     heartbeat_s: float | None
 
-    def timed(self, kind: ProbeKind, since_s: float = -math.inf) -> list[ProbeTiming]:
+    def timed(self, kind: TimedKind, since_s: float = -math.inf) -> list[ProbeTiming]:
         """Return the timings of one kind that began at this moment or later."""
         return [timing for timing in self.timings if timing.kind == kind and timing.began_s >= since_s]
 
@@ -101,7 +101,7 @@ def judge(outcome: ScaleOutcome, *, stall_s: float = STALL_S, slack: float = 1.0
         checks.append((outcome.heartbeat_s <= late_s, text))
     passed = all(holds for holds, _ in checks)
     lines = [f"  {'ok  ' if holds else 'FAIL'}  {text}" for holds, text in checks]
-    own_s = _longest_s(outcome.timed(ProbeKind.OWN_DELAY))
+    own_s = _longest_s(outcome.timed(TimedKind.OWN_DELAY))
     if math.inf > own_s > stall_s * slack / 3:
         lines.append(f"  note  the prober itself waited up to {own_s:.2f} s for a processor; --slack raises the limits")
     with_slack = f" (time limits multiplied by {slack:g})" if slack != 1 else ""
@@ -117,7 +117,7 @@ def _losses(outcome: ScaleOutcome) -> Iterator[_Check]:
         ("lost nodes", outcome.lost_nodes),
     ):
         yield not names, f"{what}: {len(names):,}{_some(names)}"
-    acknowledged = {write.name for write in outcome.timed(ProbeKind.WRITE) if write.finished}
+    acknowledged = {write.name for write in outcome.timed(TimedKind.WRITE) if write.finished}
     lost = acknowledged - set(outcome.stored)
     text = f"acknowledged writes lost: {len(lost):,} of {len(acknowledged):,}{_some(lost)}"
     yield bool(acknowledged) and not lost, text
@@ -125,9 +125,9 @@ def _losses(outcome: ScaleOutcome) -> Iterator[_Check]:
 
 def _stalls(outcome: ScaleOutcome, limit_s: float) -> Iterator[_Check]:
     # The writer sends one write at a time, so a gap lasts from the end of a write to the end of the next one.
-    writes = outcome.timed(ProbeKind.WRITE)
+    writes = outcome.timed(TimedKind.WRITE)
     gaps = [*writes[:1], *(later._replace(began_s=earlier.ended_s) for earlier, later in pairwise(writes))]
-    for what, stalls in (("longest write gap", gaps), ("slowest GET", outcome.timed(ProbeKind.GET))):
+    for what, stalls in (("longest write gap", gaps), ("slowest GET", outcome.timed(TimedKind.GET))):
         if not stalls:
             yield False, f"{what}: the prober has measured nothing"
             continue
@@ -146,19 +146,19 @@ def _objectives(outcome: ScaleOutcome, slack: float) -> Iterator[_Check]:
         return
     if outcome.kills_s:
         what, limit_s = "controllers and scheduler work again after the last kill", control_limit_s(outcome.pods)
-        done = [one for one in outcome.timed(ProbeKind.CONTROL, outcome.kills_s[-1]) if one.finished]
+        done = [one for one in outcome.timed(TimedKind.CONTROL, outcome.kills_s[-1]) if one.finished]
         took_s = done[0].ended_s - outcome.kills_s[-1] if done else math.inf
         took = f"{took_s:.2f} s" if done else "not until the end of the run"
         yield took_s <= limit_s * slack, f"{what}: {took} (limit {limit_s * slack:.2f} s at this size)"
 
-    def seconds(kind: ProbeKind) -> list[float]:
+    def seconds(kind: TimedKind) -> list[float]:
         return [timing.seconds for timing in outcome.timed(kind, since_s)]
 
     slowest = max(_REQUESTS, key=lambda kind: _p99(seconds(kind)))
     for what, values, objective_s in (
         (f"the slowest kind of request ({slowest})", seconds(slowest), _REQUEST_S),
         ("lists of all pods", outcome.lists_s, _LIST_S),
-        ("starts of pods", seconds(ProbeKind.POD_START), _POD_START_S),
+        ("starts of pods", seconds(TimedKind.POD_START), _POD_START_S),
     ):
         figure = f"{_p99(values):.2f} s of {len(values):,} (limit {objective_s * slack:g} s)"
         yield _p99(values) <= objective_s * slack, f"p99 at {CHANGES_PER_S} changes/s, {what}: {figure}"

@@ -55,6 +55,7 @@ def secrets(cluster) -> list[str]:
     return [one["metadata"]["name"] for one in ask(cluster, "/api/v1/namespaces/default/secrets")["items"]]
 
 
+@pytest.mark.long
 def test_the_command_finds_a_crash_bug_and_passes_the_other_crash(tmp_path: Path, definition: Path) -> None:
     words = ["test", "--apply", definition, "--scenario", scenario(tmp_path), "--faults", "crash", "--quiet", "0.5"]
     words += ["--patience", "1", "--junit", tmp_path / "junit.xml", "--", *small_operator("crash")]

@@ -17,18 +17,18 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, Assignments, R
 from tools.bench.agents import room_for
 from tools.bench.kubelets import ready_status
 from tools.bench.observer import ClusterObserver, ReadyPods, deployments, is_ready
-from tools.bench.prober import ProbeKind, ProbeTiming
+from tools.bench.prober import ProbeTiming, TimedKind
 from tools.bench.scale import main
 from tools.bench.scale_verdict import HEADER, ScaleOutcome, control_limit_s, figures_line, judge
 from tools.bench.usage import ClusterUsage, UsageRecord
 
 CALM = [
-    ProbeTiming(ProbeKind.WRITE, "a", 9.9, 10.0),
-    ProbeTiming(ProbeKind.WRITE, "b", 10.1, 10.2),
-    ProbeTiming(ProbeKind.WRITE, "unanswered", 10.25, 10.3, finished=False),
-    ProbeTiming(ProbeKind.CONTROL, "set-0", 10.0, 10.4),
-    *(ProbeTiming(kind, "", 10.0, 10.1) for kind in (ProbeKind.GET, ProbeKind.CREATE, ProbeKind.DELETE)),
-    ProbeTiming(ProbeKind.POD_START, "pod-0", 10.0, 14.0),
+    ProbeTiming(TimedKind.WRITE, "a", 9.9, 10.0),
+    ProbeTiming(TimedKind.WRITE, "b", 10.1, 10.2),
+    ProbeTiming(TimedKind.WRITE, "unanswered", 10.25, 10.3, finished=False),
+    ProbeTiming(TimedKind.CONTROL, "set-0", 10.0, 10.4),
+    *(ProbeTiming(kind, "", 10.0, 10.1) for kind in (TimedKind.GET, TimedKind.CREATE, TimedKind.DELETE)),
+    ProbeTiming(TimedKind.POD_START, "pod-0", 10.0, 14.0),
 ]
 GOOD = ScaleOutcome(
     nodes=10, ready_nodes=10, lost_nodes=(), pods=1_000, ready_pods=1_000, lost_pods=(), surplus_pods=(), timings=CALM,
@@ -52,14 +52,14 @@ LOSSES = [
     ({"stored": ("a", "c")}, "acknowledged writes lost: 1 of 2, such as b"),
     ({"changes_began_s": None}, "did not reach its size"),
     ({"lists_s": []}, "lists of all pods: inf"),
-    (instead(ProbeKind.CONTROL, 10, 10.1, finished=False), "work again after the last kill: not until the end"),
+    (instead(TimedKind.CONTROL, 10, 10.1, finished=False), "work again after the last kill: not until the end"),
 ]
 DELAYS = [
-    (instead(ProbeKind.WRITE, 10.25, 10.6), "longest write gap: 0.40 s (limit 0.3 s), at 10.2 s"),
-    (instead(ProbeKind.GET, 10, 10.4), "slowest GET: 0.40 s (limit 0.3 s), at 10.0 s; 0.40 s at the kill at 10.0 s"),
-    (instead(ProbeKind.CONTROL, 10.1, 10.5), "work again after the last kill: 0.50 s (limit 0.46 s"),
-    (instead(ProbeKind.DELETE, 10, 11.5), "(delete of a pod): 1.50 s of 1 (limit 1 s)"),
-    (instead(ProbeKind.POD_START, 10, 16, finished=False), "starts of pods: 6.00 s of 1 (limit 5 s)"),
+    (instead(TimedKind.WRITE, 10.25, 10.6), "longest write gap: 0.40 s (limit 0.3 s), at 10.2 s"),
+    (instead(TimedKind.GET, 10, 10.4), "slowest GET: 0.40 s (limit 0.3 s), at 10.0 s; 0.40 s at the kill at 10.0 s"),
+    (instead(TimedKind.CONTROL, 10.1, 10.5), "work again after the last kill: 0.50 s (limit 0.46 s"),
+    (instead(TimedKind.DELETE, 10, 11.5), "(delete of a pod): 1.50 s of 1 (limit 1 s)"),
+    (instead(TimedKind.POD_START, 10, 16, finished=False), "starts of pods: 6.00 s of 1 (limit 5 s)"),
     ({"lists_s": [2, 31]}, "lists of all pods: 31.00 s of 2 (limit 30 s)"),
     ({"heartbeat_s": 17}, "oldest heartbeat of a node: 17.0 s (limit 15.3 s)"),
 ]
