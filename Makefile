@@ -36,7 +36,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-11s %s\n", $$1, $$2}'
-	@echo; echo "  Variables: REPLICAS=$(REPLICAS) NODES=$(NODES) PORT_BASE=$(PORT_BASE) STORE=$(STORE)|etcd TLS=$(TLS)|off HOSTS=$(HOSTS)|links|netns (make cluster, make demo), RUNTIME=$(RUNTIME)|cri (make cluster), SEED= SEEDS=$(SEEDS) (make sim), BENCH=--quick|--goals or BENCH='--budget 40' (make bench), NODES=100 PODS=1000 SCALE=--help (make scale)"
+	@echo; echo "  Variables: REPLICAS=$(REPLICAS) NODES=$(NODES) PORT_BASE=$(PORT_BASE) STORE=$(STORE)|etcd TLS=$(TLS)|off HOSTS=$(HOSTS)|links|netns (make cluster, make demo), RUNTIME=$(RUNTIME)|cri (make cluster), SEED= SEEDS=$(SEEDS) (make sim), BENCH=--quick|--help (make bench), NODES=100 PODS=1000 SCALE=--help (make scale)"
 	@echo "  NATIVE=auto: clusters run compiled modules if they are of these sources, and make cluster compiles them in the"
 	@echo "    background the first time (not where CI is set); on: compile before; off: never use nor make them"
 
@@ -157,7 +157,7 @@ kubernetes: setup ## Serve the API of another Kubernetes release, and list what 
 transcripts: setup-dev ## Every sub-command of etcdctl, and the Python clients, against us; writes reports/transcripts.md
 	@$(BIN)/python -m tests.clients.transcripts --port-base $(PORT_BASE)
 
-bench: setup-dev ## What make cluster runs beside a real etcd on this machine, over an hour; writes docs/reference/benchmarks.md
+bench: setup-dev ## Compare with etcd 3.7 and Kubernetes on this machine (needs Go); writes docs/reference/benchmarks.md
 ifneq ($(QD_NATIVE),off)
 	@$(BIN)/python tools/native.py --if-possible
 endif

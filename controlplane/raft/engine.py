@@ -300,10 +300,8 @@ class Engine(LibraryRaft):
 
     def signs_of_life(self) -> list[tuple[int, raft_pb2.RaftMessage]]:
         """Return a heartbeat for each voter that says nothing about the log. Only for the leader."""
-        return [
-            (peer_id, raft_pb2.RaftMessage(term=self.term, leader_alive={"seq": self._peers.next_seq(peer_id)}))
-            for peer_id in sorted(self.voters)
-        ]
+        signs = {peer_id: raft_pb2.LeaderAlive(seq=self._peers.next_seq(peer_id)) for peer_id in sorted(self.voters)}
+        return [(peer_id, raft_pb2.RaftMessage(term=self.term, leader_alive=sign)) for peer_id, sign in signs.items()]
 
     def take_messages(self) -> list[tuple[int, raft_pb2.RaftMessage]]:
         """Return the messages to send, in order. Send them only once everything journalled so far is durable."""
