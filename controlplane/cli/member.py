@@ -273,6 +273,8 @@ async def move(context: click.Context, which: str | None, output: str) -> None:
                 raise ConfigError(f"member {which} is a learner, which cannot lead; promote it first")
             target = chosen.ID
             if target == before:
-                fail(f"member {chosen.name} is already the leader")
+                err.print(f"member {chosen.name} is already the leader")
+                _show(await _rows(client), output)
+                return
         await client.move_leader(target)
         _show(await _rows(client), output)

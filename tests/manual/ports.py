@@ -28,7 +28,7 @@ def page() -> Iterator[str]:
     yield table(
         ("port", "serves", "who connects"),
         (
-            (f"TCP {_ports([machine.entrance])}", "joining", "new machines"),
+            (f"TCP {_ports([machine.entrance])}", "joining, certificates, copies of backups", "all machines"),
             (f"TCP {_ports([machine.client])}", _CLIENT, "users, pods and all machines"),
             (f"TCP {_ports([machine.http])}", _HTTP, "other replicas, Prometheus"),
             (f"TCP {_ports([machine.peer])}", _PEER, "other replicas"),

@@ -263,7 +263,7 @@ async def test_a_value_that_no_key_decrypts_does_not_affect_other_values(configu
     await cluster.apply({**SECRET, "metadata": {"name": "b"}})
     assert await cluster.names("secrets") == ["b"]
     why = "encrypted by 'aesgcm', key 'lost'" if configured else "no --encryption-provider-config here"
-    with pytest.raises(UnreadableError, match=f"/registry/secrets/default/a is no .*{why}"):
+    with pytest.raises(UnreadableError, match=f"/registry/secrets/default/a is not a valid .*{why}"):
         await cluster.get("secrets", "a")
     await cluster.delete("secrets", "a")
     assert await cluster.names("secrets") == ["b"]
