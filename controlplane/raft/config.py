@@ -37,7 +37,7 @@ class RaftConfig:
         election_min_ms, election_max_ms: a follower that hears no leader for a random time between these limits stands
             for election.
         step_down_ms: a leader that gets no answers from a majority for this time steps down. It is less than
-            ``election_min_ms``, so that the old leader has stopped before a new one can be elected.
+            ``election_min_ms``, so that the old leader has usually stopped before a new one can be elected.
         hasten_min_ms, hasten_max_ms: the limits of the random time if the leader's process is known to be dead.
         hastened_retry_min_ms, hastened_retry_max_ms: the limits of the random time after a split vote in such an
             election.

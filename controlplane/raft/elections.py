@@ -281,7 +281,7 @@ class Elections:
         self.eager = False
         self._held_back = False
         self._reluctant_until = float("-inf")
-        #: Because of its slow disk, this replica has let one election timeout pass since it last heard a leader.
+        #: Because of its slow disk, this replica has let others stand first since it last heard a leader.
         self._has_yielded = False
         #: This replica has delayed its next pre-vote for a peer's.
         self._gave_way = False
@@ -354,8 +354,8 @@ class Elections:
         if not engine.reachable and voters:
             return
         if not self._has_yielded and self._clock.monotonic() < self._reluctant_until:
-            self._has_yielded = True
-            self.postpone()
+            self._has_yielded = True  # only briefly, because the disks of all replicas may be slow
+            self.pull_in(self._config.hastened_retry_min_ms, self._config.hastened_retry_max_ms, keep_earlier=False)
             return
         engine.forget_leader()
         self._gave_way = False

@@ -116,7 +116,7 @@ _BOOTSTRAP_RETRY_S = 0.5
 _SERVER_GRACE_S = 0.3
 #: The HTTP port, the controllers and the manager start when the replica takes part in the cluster, or after this time.
 _TAKING_PART_MS = 1_000
-#: While a replica catches up with a leader, it waits for that time up to this often.
+#: How many times a replica that knows a leader repeats that wait.
 _CATCH_UP_TRIES: Final = 5
 #: How long a replica of an earlier release that uses an etcd cluster may take to restart and register again.
 _SETTLING_S: Final = 30.0
@@ -375,6 +375,8 @@ class App:
         that is accepted waits."""
         if not self._alone or not isinstance(self.backend, EmbeddedBackend):
             return False
+        if not isinstance(self._server, H2Server):
+            return False  # grpcio accepts connections as soon as its port is bound
         status = self.backend.raft.status()
         return status.applied_index > 1 and len(status.members) > 1
 
@@ -382,8 +384,9 @@ class App:
         """Return when this replica has caught up, or after a time limit, which is longer if a leader is known."""
         for _ in range(_CATCH_UP_TRIES):
             try:
-                await self.group.read_barrier(timeout_ms=_TAKING_PART_MS)
-            except StatusError:
+                async with asyncio.timeout(2 * _TAKING_PART_MS / 1000):  # a hung disk also stops the barrier's timer
+                    await self.group.read_barrier(timeout_ms=_TAKING_PART_MS)
+            except (StatusError, TimeoutError):
                 if self.group.status().leader:
                     continue
             return

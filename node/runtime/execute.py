@@ -310,8 +310,9 @@ async def write_all(descriptor: int, data: bytes) -> bool:
 async def sweep(ids: frozenset[str], marker: str = procs.MARKER) -> None:
     """Kill all processes with these marks. Repeat this until there are none, because a process may fork during the
     search."""
-    for _ in range(_SWEEP_ROUNDS_MAX):
-        if not await asyncio.to_thread(procs.kill_marked, ids, marker):
+    for number in range(_SWEEP_ROUNDS_MAX):
+        # Only the first rounds wait, because a process that cannot end is found in every round.
+        if not await asyncio.to_thread(procs.kill_marked, ids, marker, waits=number < 2):
             return
         await asyncio.sleep(0.01)
     log.error("processes keep appearing %s=%s", marker, ",".join(sorted(ids)))

@@ -15,7 +15,7 @@ import select
 import shutil
 import signal
 import subprocess
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -53,9 +53,9 @@ _RESTORED = frozenset({signal.SIGPIPE, signal.SIGXFSZ})
 #: How often, and at which interval, the environment of a process is read while the process starts another program.
 _EXEC_CHECKS_MAX = 1_000
 _EXEC_CHECK_MS = 1
-#: How often, and at which interval, killed processes are checked. One that waits for a disk may not end at all.
-_END_CHECKS_MAX = 1_000
-_END_CHECK_MS = 5
+#: How long a search waits for the end of a killed process, and for how many of them. Each needs a descriptor.
+_END_WAIT_MS = 5_000
+_AWAITED_MAX = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,9 +281,9 @@ def _read_environment(pid: int) -> bytes:
     return b""
 
 
-def kill_marked(ids: frozenset[str], marker: str = MARKER) -> int:
+def kill_marked(ids: frozenset[str], marker: str = MARKER, *, waits: bool = True) -> int:
     """Kill all processes that have one of these IDs in their environment, or as the source of a mount. Return their
-    number.
+    number. With ``waits``, give them a few seconds to end.
 
     The mount finds processes whose environment is empty, overwritten or unreadable. The function reads ``/proc`` of all
     processes, so call it in a thread.
@@ -300,18 +300,30 @@ def kill_marked(ids: frozenset[str], marker: str = MARKER) -> int:
         has_mounts = os.stat(f"/proc/{pid}/ns/mnt").st_ino != own  # the list of mounts is slow to read
         return has_mounts and not wanted.isdisjoint(Path(f"/proc/{pid}/mountinfo").read_bytes().split(b" "))
 
-    return _kill_each(is_marked)
+    return _kill_each(is_marked, waits=waits)
 
 
 def kill_where(file: str, is_wanted: Callable[[bytes], bool]) -> int:
     """Kill all processes for which ``is_wanted`` accepts the content of a file in ``/proc/PID``. Return their number.
     Call this in a thread, too."""
-    return _kill_each(lambda pid: is_wanted(Path(f"/proc/{pid}/{file}").read_bytes()))
+    return _kill_each(lambda pid: is_wanted(Path(f"/proc/{pid}/{file}").read_bytes()), waits=False)
 
 
-def _kill_each(is_wanted: Callable[[int], bool]) -> int:
-    """Kill all processes whose PID ``is_wanted`` accepts, and wait for their end. Return their number."""
-    killed: list[ProcessIdentity] = []
+def _kill_each(is_wanted: Callable[[int], bool], *, waits: bool) -> int:
+    """Kill all processes whose PID ``is_wanted`` accepts. Return their number."""
+    with contextlib.ExitStack() as closing:
+        killed, awaited = 0, list[int]()
+        for descriptor in _killed(is_wanted):
+            killed += 1
+            if waits and killed <= _AWAITED_MAX:
+                awaited.append(os.dup(descriptor))
+                closing.callback(os.close, awaited[-1])
+        _wait_for_ends(awaited)
+    return killed
+
+
+def _killed(is_wanted: Callable[[int], bool]) -> Iterator[int]:
+    """Kill the processes one after another, and yield the descriptor of each, which is valid until the next one."""
     for entry in os.scandir("/proc"):
         if not entry.name.isdigit():
             continue
@@ -322,9 +334,9 @@ def _kill_each(is_wanted: Callable[[int], bool]) -> int:
             continue  # the process has ended, or the number belongs to a thread
         try:
             # The descriptor was opened before this read, so both refer to the same process.
-            if is_wanted(pid) and (identity := identity_of(pid)):
+            if is_wanted(pid):
                 kernel.pidfd_send_signal(descriptor, signal.SIGKILL)
-                killed.append(identity)
+                yield descriptor
         except (FileNotFoundError, ProcessLookupError, PermissionError):
             continue  # the process has ended, or belongs to another user, and so to no container of this agent
         except OSError as error:
@@ -332,13 +344,12 @@ def _kill_each(is_wanted: Callable[[int], bool]) -> int:
                 raise
         finally:
             os.close(descriptor)
-    _wait_for_ends(killed)
-    return len(killed)
 
 
-def _wait_for_ends(killed: Sequence[ProcessIdentity]) -> None:
+def _wait_for_ends(descriptors: Sequence[int]) -> None:
     """Wait for killed processes. Another search would not do: a process loses its marks before it closes its ports."""
-    for _ in range(_END_CHECKS_MAX):
-        if not (killed := [one for one in killed if is_alive(one)]):
-            return
-        select.poll().poll(_END_CHECK_MS)
+    for descriptor in descriptors:
+        waiter = select.poll()
+        waiter.register(descriptor, select.POLLIN)
+        if not waiter.poll(_END_WAIT_MS):
+            return  # a process that waits for a disk may never end

@@ -26,7 +26,6 @@ class Reader:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._exports: list[str] = []
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("QD_FOLDER", "QD_END"))}
         self._environment = kept | {"PATH": f"{QD.parent}{os.pathsep}{kept['PATH']}", "COLUMNS": "120"}
 
@@ -39,12 +38,17 @@ class Reader:
                 time.sleep(1)
             assert not problem, f"$ {step.command}\n{problem}"
             if step.command.startswith("export "):
-                self._exports.append(step.command)
+                self._export(step.command)
+
+    def _export(self, command: str) -> None:
+        name = command.removeprefix("export ").partition("=")[0]
+        script = ["bash", "-c", f'{command}; printf %s "${name}"']
+        self._environment[name] = subprocess.check_output(script, cwd=self._folder, env=self._environment, text=True)
 
     def _problem_of(self, step: Step) -> str:
         command = step.command.replace("qd local up", f"qd local up --port-base {PORT_BASE}")
         done = subprocess.run(
-            ["bash", "-c", "\n".join((*self._exports, command))], cwd=self._folder, env=self._environment,
+            ["bash", "-c", command], cwd=self._folder, env=self._environment,
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
         )  # fmt: skip
         with (self._folder.parent / "transcript").open("a") as transcript:

@@ -35,10 +35,9 @@ def test_a_marked_process_is_found_while_it_starts_a_program(
 ) -> None:
     """Regression: a daemon could outlive the command that had just started it."""
     monkeypatch.setattr(procs.kernel, "pidfd_send_signal", lambda *_: None)  # keeps the process for the next search
-    monkeypatch.setattr(procs, "_END_CHECKS_MAX", 0)
     for _ in range(20):
         time.sleep(0.0005)
-        assert procs.kill_marked(frozenset((_MARK,)), procs.COMMAND_MARKER) == 1
+        assert procs.kill_marked(frozenset((_MARK,)), procs.COMMAND_MARKER, waits=False) == 1
 
 
 def test_an_environment_may_be_empty() -> None:
