@@ -25,7 +25,8 @@ PROGRAMS = {
 def commands_page() -> Iterator[str]:
     yield "# Commands"
     yield "This page lists every command of `qd`. `qd COMMAND --help` prints the same text."
-    context = click.Context(cli, info_name="qd")
+    # A command keeps the help option of its first context, so that context needs the real settings.
+    context = click.Context(cli, info_name="qd", **cli.context_settings)
     yield table(
         ("command", "purpose"),
         ((f"[`qd {name}`](#qd-{name})", prose(one.get_short_help_str(200))) for name, one in _subcommands(context)),
@@ -41,7 +42,8 @@ def flags_page() -> Iterator[str]:
         "[start the programs yourself](../operating/manual-setup.md)."
     )
     for program, module in PROGRAMS.items():
-        yield from _sections(click.Context(import_module(module).main, info_name=f"python -m {program}"))
+        main = import_module(module).main
+        yield from _sections(click.Context(main, info_name=f"python -m {program}", **main.context_settings))
 
 
 def _subcommands(context: click.Context) -> Iterator[tuple[str, click.Command]]:
@@ -71,7 +73,7 @@ def _sections(context: click.Context) -> Iterator[str]:
     if options:
         yield table(("option", "default", "meaning"), (_option_row(one, context) for one in options))
     for name, subcommand in _subcommands(context):
-        yield from _sections(click.Context(subcommand, parent=context, info_name=name))
+        yield from _sections(click.Context(subcommand, parent=context, info_name=name, **subcommand.context_settings))
 
 
 def _option_row(option: click.Option, context: click.Context) -> tuple[str, str, str]:
