@@ -101,7 +101,7 @@ TWO_WORKERS := -n 2 --dist loadgroup --no-loadscope-reorder
 # Tests run in a random order, but in CI always in the same one, so that a failure there can be repeated.
 TWO_WORKERS += $(if $(CI),--randomly-seed=1)
 
-test: setup-dev ## The quick tests: units, 20 simulated seeds, and one cluster; about 5 minutes
+test: setup-dev ## The quick tests: units, 20 simulated seeds, and one cluster; about 7 minutes
 	@$(BIN)/python -m pytest -m "not slow and not long" $(TWO_WORKERS)
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(if $(call said,SEEDS,yes),$(SEEDS),20)
 
