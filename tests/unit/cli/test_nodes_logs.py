@@ -104,7 +104,7 @@ def test_drain_waits_for_the_disruption_budget_and_goes_on(rig: Rig, monkeypatch
     result = rig.run("drain", "node-1", "--timeout", "0")
     assert result.exit_code == 1
     why = "The disruption budget web is still being processed by the server."
-    assert f"waiting to evict pod default/web: {why}\nerror: still on node-1" in result.stderr
+    assert f"waiting to evict pod default/web: {why}\nerror: these pods are still on node-1" in result.stderr
     assert not rig.get(Pod, "web").metadata.HasField("deletionTimestamp")
     monkeypatch.setattr("controlplane.cli.nodes._REFUSED_S", 0.0)
     evict = rig.api.evict
