@@ -807,6 +807,8 @@ class Wal:
                 self._write(flush)
                 self._file.sync()
             else:
+                if self._votes(flush):
+                    failpoints.hit("term.vote.before")
                 file = _publish(self._disk, flush.new_segment, flush.data, "wal.roll")
                 self._file.close()
                 self._file = file
