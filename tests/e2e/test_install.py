@@ -75,13 +75,15 @@ def test_the_examples_can_be_written_out(run: Run, tmp_path: Path) -> None:
 
 def test_development_tools_say_that_they_need_a_clone(installed: Path, tmp_path: Path) -> None:
     assert not (installed / "tools").exists()
+    (tmp_path / "tools").mkdir()
+    (tmp_path / "tools" / "__init__.py").touch()  # hides the tools of this clone, which the environment knows
     for module, target in (
         ("chaos.bench", "make bench"),
         ("chaos.bench.cost", "make bench"),
         ("chaos.drill", "make dr-drill"),
     ):
         done = subprocess.run(
-            [sys.executable, "-m", module], cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(installed)},
+            [sys.executable, "-m", module, "--help"], cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(installed)},
             capture_output=True, text=True, check=False,
         )  # fmt: skip
         assert done.returncode == 1
