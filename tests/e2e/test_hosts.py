@@ -83,6 +83,7 @@ async def bite(cluster: TestCluster, fault: str, *, seconds: float = 1.0, **para
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.hosts
+@pytest.mark.long
 async def test_on_hosts_of_their_own_pods_serve_and_every_fault_of_links_bites(qd: Qd) -> None:
     up = qd.ok("local", "up", "--hosts", "netns", "--nodes", "2", "--port-base", "15250", "--apply", str(WEB))
     assert "service web answers: 1/1" in up.stderr
