@@ -1,4 +1,4 @@
-"""What the agent serves to others. Start reading at ``server``, the gRPC port for logs, ``exec`` and ``forward``.
+"""The ports of the agent. Start reading at ``server``, the gRPC port for logs, ``exec`` and ``forward``.
 
 ``https`` serves the kubelet's metrics on the same port, and ``image_server`` answers ``qd images`` on a local socket.
 """

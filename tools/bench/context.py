@@ -1,4 +1,4 @@
-"""What a case of the benchmark gets: its settings, its programs, a place for its figures, and the display of
+"""The inputs of a benchmark case: its settings, its programs, a place for its figures, and the display of
 progress."""
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ _STOP_S: Final = 30.0
 
 
 class TimedKind(StrEnum):
-    """What the prober has timed."""
+    """The operations that the prober times."""
 
     WRITE = "create of a ConfigMap"
     GET = "GET"

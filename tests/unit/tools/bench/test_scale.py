@@ -135,7 +135,7 @@ def test_surplus_and_terminating_pods_do_not_count_as_ready() -> None:
         ("a:ready a:pending a:ready", "", "a"),
     ],
 )
-def test_surplus_pods_and_lost_pods_are_told_apart(events: str, surplus: str, lost: str) -> None:
+def test_surplus_pods_and_lost_pods_are_counted_separately(events: str, surplus: str, lost: str) -> None:
     counted = ReadyPods(1)
     for name, _, state in (event.partition(":") for event in events.split()):
         status = {"conditions": [{"type": "Ready", "status": str(state == "ready")}]}
