@@ -113,6 +113,7 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
 )
 @_setting("--log-level", type=click.Choice(LEVELS))
 @_setting("--grpc-front", type=click.Choice(FRONTS), help="Implementation of gRPC: ours, or grpcio.")
+@click.option("--non-voting", is_flag=True, help="Serve all requests as a learner; see `qd member add --non-voting`.")
 @click.option("--tls-ca", type=_FILE, help="Certificate authority (PEM) of peers, clients and agents; turns TLS on.")
 @click.option("--tls-cert", type=_FILE, help="This member's certificate.")
 @click.option("--tls-key", type=_FILE, help="Private key of --tls-cert.")
@@ -174,6 +175,7 @@ def main(
     tls_cert: Path | None,
     tls_key: Path | None,
     accept_tokens: bool,
+    non_voting: bool,
     store: str | None,
     store_ca: Path | None,
     store_cert: Path | None,
@@ -233,6 +235,7 @@ def main(
             join=tuple(filter(None, join.split(","))),
             tls=TlsFiles.of(tls_ca, tls_cert, tls_key),
             accept_tokens=accept_tokens,
+            non_voting=non_voting,
             dial=parse_dial(dial),
             listen_peer=listen_peer,
             listen_client=listen_client,

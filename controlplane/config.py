@@ -99,6 +99,8 @@ class ReplicaConfig:
         initial_cluster_state: ``new`` founds the cluster, or returns to it. ``existing`` joins a running cluster that
             has this replica's peer address among its members. Used only at the first start with a data directory.
         join: client endpoints of replicas to ask when joining. The default is the other members of initial_cluster.
+        non_voting: the replica is meant to stay a learner. It then serves all requests and can be ready, unlike a
+            learner that waits for its promotion. This has no effect on a member that votes.
         tls: the certificate authority, and this member's certificate and key. Peers, clients and agents must then have
             certificates of that authority. None: connections are not encrypted, and every client that reaches a port is
             trusted.
@@ -155,6 +157,7 @@ class ReplicaConfig:
     cloud_config: Path | None = None
     controllers: str = "*"
     scheduler: bool = True
+    non_voting: bool = False
     disable_admission_plugins: str = ""
 
     @property
@@ -217,6 +220,8 @@ class ReplicaConfig:
             split_address(endpoint)
         if self.join and self.initial_cluster_state == "new":
             raise ConfigError("--join needs --initial-cluster-state existing: it adds a member to a running cluster")
+        if self.non_voting and self.store is not None:
+            raise ConfigError("--non-voting is for replicas that hold the state; with --store, no replica votes")
         service, cluster = _network("service", self.service_cidr), _network("cluster", self.cluster_cidr)
         if service.overlaps(cluster):
             raise ConfigError(f"service range {service} overlaps the pods' {cluster}: choose two separate ranges")

@@ -39,6 +39,9 @@ __all__ = ["continue_as", "join", "survives"]
 )
 @click.option("--node/--no-node", "only", default=None, help="Run only a node, or only a replica. Default: both.")
 @click.option("--kubelet", is_flag=True, help="Run only the pod network, for a kubelet that joins afterwards.")
+@click.option(
+    "--non-voting", is_flag=True, help="The replica serves the API, but never votes. A cluster may have four."
+)
 @machine_options
 @coroutine
 async def join(
@@ -46,6 +49,7 @@ async def join(
     token: str | None,
     only: bool | None,
     kubelet: bool,
+    non_voting: bool,
     config: Path | None,
     installs: bool,
     **options: Any,
@@ -58,6 +62,8 @@ async def join(
     folder, words = read_machine_settings(config, options)
     if kubelet and only is False:
         raise ConfigError("give either --kubelet or --no-node")
+    if non_voting and (kubelet or only):
+        raise ConfigError("--non-voting is for a replica, and a machine with --node or --kubelet has none")
     if installs:
         check_unit(folder)
     shown = JoinToken.parse(token) if token is not None else None
@@ -71,6 +77,8 @@ async def join(
         if machine is not None:
             if kubelet and not machine.kubelet:
                 raise ConfigError(f"{machine.name} has joined without --kubelet: first run `qd uninstall`")
+            if non_voting and not machine.non_voting:
+                raise ConfigError(f"{machine.name} has joined without --non-voting: first run `qd uninstall`")
             machine = await continue_as(machine.changed(words), folder, where, shown)
             err.print(f"this machine is already {machine.name} of a cluster, and continues as such; its data: {folder}")
             machine.save(folder)
@@ -81,7 +89,7 @@ async def join(
                 "ADDRESS and --token are missing: `qd server` on the first machine prints the whole command"
             )
         else:
-            own = {**words, "kubelet": True} if kubelet else words
+            own = {**words, "kubelet": kubelet, "non_voting": non_voting}
             machine = await until_stopped(_join(where, shown, kubelet or only, own, folder))
             if machine is None:
                 fail("interrupted before this machine had joined; run the same command again", EXIT_INTERRUPTED)
@@ -165,7 +173,9 @@ async def _join(
 
 async def _greet_newcomer(machine: MachineSettings, cluster: ClusterClient | None) -> None:
     await greet(machine, cluster)
-    if cluster is not None:
+    if machine.non_voting:
+        err.print("its replica serves the API and does not vote, so the cluster survives as many failures as before")
+    elif cluster is not None:
         err.print("its replica is catching up; after that, it votes")
         err.print(survives(await life.votes(machine, cluster, SystemClock())))
 

@@ -115,6 +115,7 @@ async def list_members(context: click.Context, output: str) -> None:
 )
 @click.option("--metrics", metavar="HOST:PORT", help="HTTP address for metrics; only used in the printed command.")
 @click.option("--voter", is_flag=True, help="The member votes as soon as it has caught up, without `promote`.")
+@click.option("--non-voting", is_flag=True, help="The member serves the API, but never votes. A cluster may have four.")
 @click.option(
     "--wait",
     "wait_s",
@@ -131,6 +132,7 @@ async def add(
     client_address: str | None,
     metrics: str | None,
     voter: bool,
+    non_voting: bool,
     wait_s: float | None,
     output: str,
 ) -> None:
@@ -138,19 +140,23 @@ async def add(
 
     The member starts as a learner: it receives all data, but does not count for the majority. When it has caught up,
     `qd member promote NAME` makes it a voter. --wait does this automatically.
+
+    With --non-voting it stays a learner, and adds capacity for reads and watches without making writes wait for it.
     """
     split_address(peer)
     if voter and wait_s is not None:
         raise ConfigError("--wait promotes a learner, so it cannot be used with --voter")
+    if non_voting and (voter or wait_s is not None):
+        raise ConfigError("--voter and --wait make the member vote, so they cannot be used with --non-voting")
     settings = settings_of(context)
     async with _client(settings) as client:
         if any(each.name == name for each in await client.members()):
             fail(f"member {name!r} exists already; remove it first, or choose another name")
         added = await client.add(peer, learner=not voter)
         running = settings.resolve_endpoints()
-        shared = await _join_flags(settings, running)
+        flags = [*await _join_flags(settings, running), *(["--non-voting"] if non_voting else [])]
         tls = settings.credentials() is not None
-        command = _start_command(name, peer, client_address, metrics, running, shared=shared, tls=tls)
+        command = _start_command(name, peer, client_address, metrics, running, flags=flags, tls=tls)
         if output == "json":
             click.echo(json.dumps({**asdict(_row(added, 0)), "name": name, "start": command}, indent=2))
         else:
@@ -160,6 +166,8 @@ async def add(
             await _promote(client, added.ID, name, wait_s)
         elif voter:
             err.print("it votes as soon as it has caught up")
+        elif non_voting:
+            err.print("it serves as soon as it has caught up, and does not vote")
         else:
             err.print(f"after it has caught up, run: qd member promote {name}")
 
@@ -175,12 +183,12 @@ async def _join_flags(settings: CliSettings, endpoints: list[str]) -> list[str]:
 
 
 def _start_command(
-    name: str, peer: str, client: str | None, metrics: str | None, running: list[str], *, shared: list[str], tls: bool
+    name: str, peer: str, client: str | None, metrics: str | None, running: list[str], *, flags: list[str], tls: bool
 ) -> str:
     addresses = f"{peer}@{client or 'CLIENT_HOST:PORT'}@{metrics or 'METRICS_HOST:PORT'}"
     words = ["python", "-m", "controlplane", "--name", name, "--data-dir", name]
     words += ["--initial-cluster", f"{name}={addresses}", "--initial-cluster-state", "existing"]
-    words += ["--join", ",".join(running), *shared]
+    words += ["--join", ",".join(running), *flags]
     if tls:
         words += ["--tls-ca", "ca.crt", "--tls-cert", f"{name}.crt", "--tls-key", f"{name}.key"]
     return shlex.join(words)

@@ -242,7 +242,7 @@ def _of_status(status: StatusResponse) -> Iterator[ClusterFinding]:
             f"the manager process of {name} has ended or hangs, so it cannot run controllers and scheduler",
             f"{name} starts a new one. If this lasts, its log has the reason (event=manager_ended)",
         )
-    if any(member.learner for member in status.members if member.name == name):
+    if not status.non_voting and any(member.learner for member in status.members if member.name == name):
         what = f"{name} is a learner: it does not vote, so it adds no safety"
         yield ClusterFinding("learner", what, f"When it has caught up, run `qd member promote {name}`")
     if status.archive_lag_seconds > _ARCHIVE_LAG_S:

@@ -110,11 +110,12 @@ PATIENCE_ELECTIONS: Final = 3
 
 
 class LeaderGuard:
-    """Decides whether this replica may serve a call. A learner serves only a few calls. A client may require
-    (``hasleader``) that the replica knows a leader."""
+    """Decides whether this replica may serve a call. A learner serves only a few calls, unless it is a
+    ``non_voting`` replica. A client may require (``hasleader``) that the replica knows a leader."""
 
-    def __init__(self, raft: RaftHandle, clock: Clock, *, election_timeout_ms: int) -> None:
+    def __init__(self, raft: RaftHandle, clock: Clock, *, election_timeout_ms: int, non_voting: bool = False) -> None:
         self._raft = raft
+        self._non_voting = non_voting
         self._clock = clock
         self._election_timeout_s = election_timeout_ms / 1000
 
@@ -132,7 +133,7 @@ class LeaderGuard:
             counts[version] += 1
         else:
             metrics.CLIENT_REQUESTS.note(counts, version)
-        if self._raft.is_learner and not local_read:
+        if self._raft.is_learner and not local_read and not self._non_voting:
             raise StatusError(Code.UNAVAILABLE, "etcdserver: rpc not supported for learner")
         if said.get(REQUIRE_LEADER_KEY) == "true" and self._raft.status().leader is None:
             raise no_leader()

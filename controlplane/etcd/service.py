@@ -52,15 +52,17 @@ def add_services(
     election_timeout_ms: int = 1_000,
     passwords: Passwords | None = None,
     tls: bool = False,
+    non_voting: bool = False,
 ) -> None:
     """Serve the etcd v3 API on ``server``, which may be any object that accepts gRPC services, such as a handler table.
-    The caller starts and stops ``kv``. ``tls`` means that members' URLs start with https."""
+    The caller starts and stops ``kv``. ``tls`` means that members' URLs start with https. With ``non_voting``,
+    a learner serves all calls."""
     clock = clock or SystemClock()
     rand = rand or SystemRand()
     tokens = AuthTokens(store.auth, clock)
     authorizer = Authorizer(store.auth, kv.barrier, tokens)
     auth = AuthService(kv, store.auth, authorizer, tokens, passwords or Passwords(rand), rand)
-    guard = LeaderGuard(raft, clock, election_timeout_ms=election_timeout_ms)
+    guard = LeaderGuard(raft, clock, election_timeout_ms=election_timeout_ms, non_voting=non_voting)
     cluster = ClusterService(kv, raft, authorizer, tls=tls)
     maintenance = MaintenanceService(kv, raft, store, authorizer, clock, tls=tls)
     rpc_pb2_grpc.add_AuthServicer_to_server(guard_calls(auth, guard), server)

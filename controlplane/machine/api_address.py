@@ -4,6 +4,9 @@ The address is stored in the cluster. A host name is only written into kubeconfi
 machine of the leading replica adds it to its interface, announces it with ARP, and forwards its port to the replica.
 The kernel removes the address after some seconds unless it is renewed, so a killed command does not keep it.
 
+While non-voting replicas serve, that machine forwards new connections to all serving replicas in turn. The other
+replicas then see the machine's address in place of the client's, because their answers must return through it.
+
 Kubeconfigs name the server ``kubernetes``, which every replica's certificate has. kubeadm cannot do that, so each
 machine also adds the address to the certificate of its replica.
 """
@@ -30,6 +33,7 @@ from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.options import split_address
 from controlplane.base.pki import write_private
 from controlplane.client.etcd_client import Outcome
+from controlplane.machine.routes import enable_forwarding
 from controlplane.machine.settings import MachineSettings
 from controlplane.machine.tokens import done
 from controlplane.pb.etcd import rpc_pb2
@@ -51,6 +55,7 @@ log = logging.getLogger("quarterdeck.machine")
 
 KEY: Final = b"/quarterdeck/api-address"
 _TABLE: Final = "quarterdeck_api"
+_NO_TABLE: Final = f"add table ip {_TABLE}\ndelete table ip {_TABLE}\n"
 #: The file in the machine's folder that names the address while this machine holds it.
 _HELD: Final = "api-address"
 _LIFETIME_S: Final = 8
@@ -173,11 +178,15 @@ class AddressHolder:
 
     def __init__(self, machine: MachineSettings, folder: Path) -> None:
         self._machine = machine
+        self._folder = folder
         self._record = folder / _HELD
         self._held = ""
+        self._own = ""
+        self._applied = ""
 
-    def hold(self, address: str) -> None:
-        """Hold the address for the next few seconds."""
+    def hold(self, address: str, replicas: Sequence[str]) -> None:
+        """Hold the address for the next few seconds. Its connections go to these replicas (``ip:port``) in turn, or to
+        this machine's replica if there are none."""
         if os.geteuid() != 0:
             raise ConfigError(f"only root can add the address {address}")
         host, port = split_address(address)
@@ -187,44 +196,57 @@ class AddressHolder:
             if any(one.address == host for found in psutil.net_if_addrs().values() for one in found):
                 raise ConfigError(f"{host} is an address of this machine already: choose a free one")
             write_private(self._record, f"{host} {device}".encode())
-            _run("nft", "-f", "-", text=self._rules(host, port))
+            self._own = f"{socket.gethostbyname(self._machine.address)}:{split_address(self._machine.client)[1]}"
             self._held = address
+        if (rules := _rules(host, port, replicas or [self._own])) != self._applied:
+            if replicas:
+                enable_forwarding(self._folder)
+            _run("nft", "-f", "-", text=_NO_TABLE + rules)
+            self._applied = rules
         lifetime = str(_LIFETIME_S)
         _run("ip", "address", "replace", f"{host}/32", "dev", device, "valid_lft", lifetime, "preferred_lft", lifetime)
         _announce(host, device)
 
     def release(self) -> None:
         """Remove the address and its rules, also those of an earlier command. Safe to repeat."""
-        self._held = ""
+        self._held = self._applied = ""
         if not self._record.exists():
             return
         host, device = self._record.read_text().split()
         if any(one.address == host for one in psutil.net_if_addrs().get(device, ())):
             _run("ip", "address", "flush", "dev", device, "to", f"{host}/32")
-        _run("nft", "-f", "-", text=f"add table ip {_TABLE}\ndelete table ip {_TABLE}\n")
+        _run("nft", "-f", "-", text=_NO_TABLE)
         self._record.unlink()
 
-    def _rules(self, host: str, port: int) -> str:
-        replica = f"{socket.gethostbyname(self._machine.address)}:{split_address(self._machine.client)[1]}"
-        rule = f"ip daddr {host} tcp dport {port} dnat to {replica}"
-        chains = "".join(
-            f"chain {hook} {{ type nat hook {hook} priority -100; {rule}; }}\n" for hook in ("prerouting", "output")
-        )
-        return f"table ip {_TABLE} {{\n{chains}}}\n"
+
+def _rules(host: str, port: int, replicas: Sequence[str]) -> str:
+    """Return the table that forwards the address. The first of N rules takes every Nth connection, the next one every
+    (N - 1)th of the rest, and so on."""
+    match = f"ip daddr {host} tcp dport {port}"
+    turns = [f"{match} numgen inc mod {len(replicas) - n} 0 dnat to {one}" for n, one in enumerate(replicas[:-1])]
+    forward = "; ".join([*turns, f"{match} dnat to {replicas[-1]}"])
+    chains = [f"chain {hook} {{ type nat hook {hook} priority -100; {forward}; }}" for hook in ("prerouting", "output")]
+    hide = f'ct status dnat ct original ip daddr {host} oifname != "lo" masquerade'
+    chains.append(f"chain postrouting {{ type nat hook postrouting priority 100; {hide}; }}")
+    return "\n".join([f"table ip {_TABLE} {{", *chains, "}\n"])
 
 
 class Holder(Protocol):
     """See :class:`AddressHolder`."""
 
-    def hold(self, address: str) -> None: ...
+    def hold(self, address: str, replicas: Sequence[str]) -> None: ...
     def release(self) -> None: ...
 
 
 async def follow_leader(
-    holder: Holder, address: Callable[[], Awaitable[str]], leads: Callable[[], Awaitable[bool]], clock: Clock
+    holder: Holder,
+    address: Callable[[], Awaitable[str]],
+    leads: Callable[[], Awaitable[bool]],
+    spread_over: Callable[[], Awaitable[list[str]]],
+    clock: Clock,
 ) -> None:
     """Hold the cluster's address while this machine's replica leads. Runs until cancelled, and leaves the last release
-    to the caller."""
+    to the caller. ``spread_over`` returns the replicas for :meth:`AddressHolder.hold`."""
     said = ""
     while True:
         wanted, leading = "", False
@@ -236,7 +258,7 @@ async def follow_leader(
             log.info("event=leader_unknown reason=%r", str(error))
         try:
             if leading:
-                holder.hold(wanted)
+                holder.hold(wanted, await _replicas_or_none(spread_over))
             else:
                 holder.release()
             said = ""
@@ -244,6 +266,16 @@ async def follow_leader(
             if str(error) != said:
                 log.warning("event=api_address_not_moved reason=%r", said := str(error))
         await clock.sleep(_POLL_S if is_movable(wanted) else _UNUSED_POLL_S)
+
+
+async def _replicas_or_none(spread_over: Callable[[], Awaitable[list[str]]]) -> list[str]:
+    """The address must be renewed even if the other replicas are unknown. It then leads to this machine's replica."""
+    try:
+        async with asyncio.timeout(_POLL_S):
+            return await spread_over()
+    except (QuarterdeckError, OSError) as error:  # a timeout is an OSError
+        log.info("event=replicas_unknown reason=%r", str(error))
+        return []
 
 
 def _announce(host: str, device: str) -> None:

@@ -3,6 +3,8 @@ certificate."""
 
 from __future__ import annotations
 
+import asyncio
+import socket
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -10,22 +12,26 @@ from urllib.parse import urlsplit
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client import EtcdClient, GrpcClient, NotFoundError, OperatorClient
 from controlplane.client.members_client import MembersClient
+from controlplane.kube import api_service
 from controlplane.machine.address_watch import AddressWatch
 from controlplane.machine.api_address import load_address
 from controlplane.machine.names import claim, release
 from controlplane.machine.tokens import JoinToken, JoinTokens, StoredToken
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.transport.tls import Reloader
 
-__all__ = ["ClusterClient", "JoinableCluster", "JoinedReplica"]
+__all__ = ["TOO_MANY_LEARNERS", "ClusterClient", "JoinableCluster", "JoinedReplica"]
 
 #: How long to retry a membership change while an earlier one is in progress.
 _CHANGE_S: Final = 20.0
 _AGAIN_S: Final = 0.5
+TOO_MANY_LEARNERS: Final = "too many learner members"
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +69,8 @@ class JoinableCluster(Protocol):
         last two minutes."""
         ...
 
-    async def add(self, peer: str) -> None:
-        """Add a member. It votes once it has caught up."""
+    async def add(self, peer: str, *, votes: bool) -> None:
+        """Add a member. With ``votes``, it votes once it has caught up."""
         ...
 
     async def flags(self) -> Sequence[str]:
@@ -105,12 +111,14 @@ class ClusterClient:
     async def claim(self, name: str, peer: str) -> bool:
         return await claim(self._etcd, name, peer, rand=self._rand)
 
-    async def add(self, peer: str) -> None:
+    async def add(self, peer: str, *, votes: bool) -> None:
         deadline_s = self._clock.monotonic() + _CHANGE_S
         while True:
             try:
-                await self._members.add(peer, learner=False)
+                await self._members.add(peer, learner=not votes)
             except StatusError as error:
+                if TOO_MANY_LEARNERS in error.message:
+                    raise
                 # Only one member can be changed at a time. The next change must wait until the last added member has
                 # started.
                 waits = error.code in (Code.FAILED_PRECONDITION, Code.UNAVAILABLE) and not error.unknown_outcome
@@ -144,6 +152,20 @@ class ClusterClient:
         """Whether the replica with this name is the leader."""
         leader = await self._members.leader()
         return any(one.name == name and leader == one.ID for one in await self._members.members())
+
+    async def spread_over(self) -> list[str]:
+        """Return ``ip:port`` of all replicas that serve the API now, if a non-voting replica is among them. Raises
+        OSError if the name of a learner has no address."""
+        learners = [split_address(one.client) for one in await self.replicas() if one.client and not one.votes]
+        if not learners:
+            return []
+        selector = f"kubernetes.io/service-name={api_service.NAME}"
+        slices = await self.api.list(EndpointSlice, namespace=api_service.NAMESPACE, label_selector=selector)
+        serving = {f"{to.addresses[0]}:{one.ports[0].port}" for one in slices.items for to in one.endpoints}
+        for host, port in learners:
+            if f"{await asyncio.to_thread(socket.gethostbyname, host)}:{port}" in serving:
+                return sorted(serving)
+        return []
 
     async def cluster_id(self) -> str:
         """Return the id by which agents and the settings of backups know this cluster."""

@@ -14,9 +14,9 @@ A machine asks twice to join. The first answer contains only the cluster's setti
 follow them, and repeats them in its second request. So a machine that is refused changes nothing in the cluster.
 
 The data comes from the cluster's own API (``cluster``): tokens, members and nodes. A new replica is added as a learner,
-and the leader promotes it when it has caught up. A new replica also gets the authority's key, because it must be able
-to admit other machines. A new node gets a certificate and its private key. Both are created here, because a machine
-with the authority's key could create them anyway.
+and the leader promotes it when it has caught up, unless it is non-voting. A new replica also gets the authority's key,
+because it must be able to admit other machines. A new node gets a certificate and its private key. Both are created
+here, because a machine with the authority's key could create them anyway.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from controlplane.base.options import split_address
 from controlplane.base.pki import Authority, read_certificate
 from controlplane.machine.api_address import cannot_hold, host_of, is_movable
 from controlplane.machine.backups import BACKUP_KEY, read_outbox, without_default_backups
-from controlplane.machine.cluster import JoinableCluster
+from controlplane.machine.cluster import TOO_MANY_LEARNERS, JoinableCluster
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import served_names
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
@@ -86,7 +86,7 @@ class JoinRequest:
         try:
             machine = MachineSettings(
                 str(raw["name"]), str(raw["address"]), int(raw["port"]),
-                replica=bool(raw["replica"]), node=bool(raw["node"]),
+                replica=bool(raw["replica"]), node=bool(raw["node"]), non_voting=bool(raw.get("non_voting")),
             )  # fmt: skip
             machine.validate()
             token, word = JoinToken.parse(str(raw["token"])), str(raw["word"])
@@ -181,7 +181,7 @@ class JoinServer:
             await self._check_token(newcomer)
             await self._check_name(machine)
             if not self._follows_settings(newcomer):
-                return {"settings": self._settings()}
+                return {"settings": self._settings(), "non_voting": machine.non_voting}
             await self._check_reached(newcomer, request.remote or "")
             if not await self._cluster.claim(machine.name, machine.peer):
                 raise _taken(machine.name)
@@ -278,7 +278,7 @@ class JoinServer:
         if there is None:  # otherwise an earlier request was interrupted
             await self._check_api_address(machine)
             async with self._changing:
-                await self._add(machine.peer)
+                await self._add(machine.peer, votes=not machine.non_voting)
         # The operator's copy of this key must still open the backups when the new replica is the only one.
         backup_key = self._ca.with_name(BACKUP_KEY)
         return {
@@ -290,7 +290,7 @@ class JoinServer:
     async def _check_api_address(self, machine: MachineSettings) -> None:
         """Refuse a replica that could not hold the cluster's address while it leads."""
         address = await self._cluster.api_address()
-        if not is_movable(address):
+        if not is_movable(address) or machine.non_voting:
             return
         host = host_of(address)
         try:
@@ -303,10 +303,12 @@ class JoinServer:
                 "while this replica leads. Join with --node, or first give `qd api-address` a name instead"
             )
 
-    async def _add(self, peer: str) -> None:
+    async def _add(self, peer: str, *, votes: bool) -> None:
         try:
-            await self._cluster.add(peer)
+            await self._cluster.add(peer, votes=votes)
         except StatusError as error:
+            if TOO_MANY_LEARNERS in error.message:
+                raise RefusedError("the cluster has the most non-voting replicas that it may have", 409) from error
             absent = [one.peer for one in await self._cluster.replicas() if not one.client and one.peer != peer]
             if not absent:
                 raise

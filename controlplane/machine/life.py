@@ -85,7 +85,9 @@ async def _serve_replica(running: MachineProcesses, machine: MachineSettings, se
             upkeep.write_kubeconfig([], "")
             await run_until_first(
                 upkeep.run(clock),
-                follow_leader(holder, cluster.api_address, partial(cluster.leads, machine.name), clock),
+                follow_leader(
+                    holder, cluster.api_address, partial(cluster.leads, machine.name), cluster.spread_over, clock
+                ),
                 _and_stay(partial(serving, machine, cluster)),
             )
     finally:

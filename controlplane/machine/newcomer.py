@@ -114,12 +114,14 @@ async def join(
     word = rand.token(16).hex()
     request = {
         "name": machine.name, "address": machine.address, "port": machine.port, "replica": machine.replica,
-        "node": machine.node, "token": str(token), "word": word, "follows": {},
+        "node": machine.node, "token": str(token), "word": word, "follows": {}, "non_voting": machine.non_voting,
     }  # fmt: skip
     async with _answering(machine, word.encode()):
         ask = partial(_ask, met.entrance, _of_authority(met.authorities), "POST /v1/join")
         answer = await ask(request)
         if "settings" in answer:  # an older release admits the machine at once
+            if machine.non_voting and not answer.get("non_voting"):
+                raise JoinError(f"the release of {met.entrance} has no non-voting replicas: upgrade the cluster first")
             check_machine(_with_settings(machine, answer["settings"]), host or HostFacts.inspect())
             answer = await ask({**request, "follows": answer["settings"]})
     pki = pki_of(folder)

@@ -98,6 +98,7 @@ def replica_argv(
         *(["--initial-cluster-state", "existing", "--join", ",".join(machine.endpoints)] if machine.endpoints else []),
         "--cluster-token", machine.cluster_token, *backup_flags(machine, folder),
         *(machine.cluster_flags or ("--cluster-cidr", machine.cluster_cidr, "--service-cidr", machine.service_cidr)),
+        *(["--non-voting"] if machine.non_voting else []),
         *machine.cluster.replica_flags(), *_tls(tls), *machine.replica_args,
     ]  # fmt: skip
 

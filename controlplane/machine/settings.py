@@ -84,6 +84,7 @@ class MachineSettings:
         replica_args, node_args: additional arguments for the command lines of the two processes.
         started: whether the replica has ever had data in its folder.
         kubelet: Kubernetes' kubelet runs the node. In place of an agent, the machine runs only the pod network.
+        non_voting: its replica has joined as one that serves the API, but does not vote.
         cluster: the other settings of the cluster. To change one, the user gives it on every machine.
     """
 
@@ -103,6 +104,7 @@ class MachineSettings:
     started: bool = False
     cluster: ClusterSettings = field(default_factory=ClusterSettings)
     kubelet: bool = False
+    non_voting: bool = False
 
     def at(self, offset: int) -> str:
         """Return ``host:port`` of one of the machine's ports."""
@@ -193,8 +195,12 @@ class MachineSettings:
     def save(self, folder: Path) -> None:
         """Save the settings in the folder. Raises ConfigError if the file cannot be written."""
         own = {key: value for key, value in asdict(self).items() if key != "cluster"}
-        if not self.kubelet:  # older releases refuse this key, and should do so only where they would start an agent
-            del own["kubelet"]
+        for key in (
+            "kubelet",
+            "non_voting",
+        ):  # older releases refuse these keys, and should do so only where they matter
+            if not own[key]:
+                del own[key]
         write_private(folder / _SHARED_FILE, json.dumps(self.cluster.encode(), indent=1).encode())
         write_private(folder / "machine.json", json.dumps({"version": _FORMAT, **own}, indent=1).encode())
 

@@ -36,8 +36,9 @@ from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader,
 from controlplane.raft.disk import Disk, read_all
 from controlplane.raft.types import AddMember, Member, MemberChange, PromoteMember, RemoveMember, UpdateMember
 
-#: Most learners in a cluster, as in etcd. The leader sends every learner the whole state.
-LEARNERS_MAX: Final = 1
+#: Most learners in a cluster. The leader sends every learner the whole log. etcd's default is one, but here learners
+#: also serve the API, as non-voting replicas.
+LEARNERS_MAX: Final = 4
 #: Number of changes that are remembered, so that a retry is recognized.
 _ATTEMPTS_KEPT: Final = 64
 #: Prefix of the attempt id of a pending promotion. The member's id follows.

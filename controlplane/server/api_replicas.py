@@ -22,6 +22,8 @@ from controlplane.controllers.network.api_service import ApiReplica
 __all__ = ["ApiReplicas", "service_ports"]
 
 CHANNEL: Final = "kubernetes-api"
+#: The answer of a replica that serves all requests even while it is a learner.
+_NON_VOTING: Final = b"non-voting"
 _TIMEOUT_MS: Final = 700
 #: The port of the Service in Kubernetes, and the port of a kube-apiserver, which needs no privileges.
 _LOW_PORT: Final = 443
@@ -34,18 +36,20 @@ class ApiReplicas:
     """Finds replicas that serve the Kubernetes API. Create this once the current replica serves it. ``stopping``
     returns whether the current replica is about to stop."""
 
-    def __init__(self, group: ReplicaGroup, stopping: Callable[[], bool]) -> None:
+    def __init__(self, group: ReplicaGroup, stopping: Callable[[], bool], *, non_voting: bool = False) -> None:
         self._group = group
         self._stopping = stopping
+        self._non_voting = non_voting
         group.serve(CHANNEL, self._answer)
 
     async def find(self) -> list[ApiReplica]:
-        """Return every replica that has a client port. Learners are left out, because they serve only few requests."""
-        members = [m for m in self._group.status().members if m.client_endpoint and not m.learner]
-        found = await asyncio.gather(*(self._look(m.name, m.client_endpoint) for m in members))
+        """Return every replica that has a client port. A learner serves only few requests, so it is left out unless it
+        answers as a non-voting replica."""
+        members = [m for m in self._group.status().members if m.client_endpoint]
+        found = await asyncio.gather(*(self._look(m.name, m.client_endpoint, learner=m.learner) for m in members))
         return [replica for replica in found if replica is not None]
 
-    async def _look(self, name: str, endpoint: str) -> ApiReplica | None:
+    async def _look(self, name: str, endpoint: str, *, learner: bool) -> ApiReplica | None:
         try:
             host, port = split_address(endpoint)
             ip = await _ipv4_of(host)
@@ -53,15 +57,15 @@ class ApiReplicas:
             log.debug("event=no-address replica=%s endpoint=%s reason=%s", name, endpoint, error)
             return None
         try:
-            await self._group.call(name, CHANNEL, b"", timeout_ms=_TIMEOUT_MS)
+            answer = await self._group.call(name, CHANNEL, b"", timeout_ms=_TIMEOUT_MS)
         except StatusError:
-            return ApiReplica(port, ip, serves=False)
-        return ApiReplica(port, ip, serves=True)
+            return None if learner else ApiReplica(port, ip, serves=False)
+        return None if learner and answer != _NON_VOTING else ApiReplica(port, ip, serves=True)
 
     async def _answer(self, _peer: str, _payload: bytes) -> bytes:
         if self._stopping():
             raise StatusError(Code.UNAVAILABLE, "the replica is stopping")
-        return b""
+        return _NON_VOTING if self._non_voting else b""
 
 
 async def _ipv4_of(host: str) -> str:

@@ -441,7 +441,7 @@ class App:
             cluster_cidr=self._config.cluster_cidr,
             sessions=self.sessions.table,
             replica_grace_s=self.backend.isolation_ms / 1000 + _MOVING_S,
-            replicas=later.ApiReplicas(self.group, lambda: self._stopping),
+            replicas=later.ApiReplicas(self.group, lambda: self._stopping, non_voting=self._config.non_voting),
             service_cidr=self._config.service_cidr,
             tls=self.tls is not None,
             ports=() if self._stand_in is None else (443,),  # no agent listens there

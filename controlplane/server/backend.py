@@ -285,6 +285,7 @@ class EmbeddedBackend:
         etcd_service.add_services(
             FanOutRegistrar(server, self._gateway_table), self.kv, self.raft, self.store, clock=self._clock,
             election_timeout_ms=self._config.election_ms_max, tls=self._config.tls is not None,
+            non_voting=self._config.non_voting,
         )  # fmt: skip
         operator_pb2_grpc.add_OperatorServicer_to_server(self._operator, server)
 
@@ -315,6 +316,7 @@ class EmbeddedBackend:
         backup = self._config.backup
         status.problems.extend(filter(None, (self._check_space(), self._check_sound())))
         status.join_flags.extend(self._config.join_flags())
+        status.non_voting = self._config.non_voting and self.raft.is_learner
         has_log = backup is not None and backup.interval_ms > 0
         # A replica's own archive does not depend on the leader. `qd upgrade` of release 0.4 would refuse to continue
         # if a replica reported one while the leader has none.
@@ -339,7 +341,7 @@ class EmbeddedBackend:
     def _check_voter(self) -> str | None:
         return (
             "this replica is a learner: it does not vote and serves only some requests"
-            if self.raft.is_learner
+            if self.raft.is_learner and not self._config.non_voting
             else None
         )
 

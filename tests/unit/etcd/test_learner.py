@@ -30,11 +30,19 @@ PLAIN: Any = FakeContext()
 class Learner:
     """All etcd services of a replica that became a learner."""
 
-    def __init__(self, replica: Replica, member_id: int) -> None:
+    def __init__(self, replica: Replica, member_id: int, *, non_voting: bool = False) -> None:
         self.replica = replica
         self.member_id = member_id
         self._table = HandlerTable()
-        add_services(self._table, replica.kv, replica.raft, replica.store, clock=replica.clock, rand=replica.rand)
+        add_services(
+            self._table,
+            replica.kv,
+            replica.raft,
+            replica.store,
+            clock=replica.clock,
+            rand=replica.rand,
+            non_voting=non_voting,
+        )
 
     async def call(self, method: str, request: Any = None) -> None:
         """Call the method. For a stream, read until the first answer."""
@@ -96,3 +104,9 @@ async def test_a_learner_reads_its_own_state_and_serves_everything_once_it_is_pr
     await learner.replica.raft.change_members(PromoteMember(learner.member_id), timeout_ms=100)
     await learner.call(range_method, e.RangeRequest(key=b"k"))
     await learner.call("/etcdserverpb.Auth/AuthStatus")
+
+
+async def test_a_non_voting_replica_serves_writes_and_linearizable_reads(learner: Learner) -> None:
+    non_voting = Learner(learner.replica, learner.member_id, non_voting=True)
+    await non_voting.call("/etcdserverpb.KV/Put", e.PutRequest(key=b"k"))
+    await non_voting.call("/etcdserverpb.KV/Range", e.RangeRequest(key=b"k"))

@@ -22,6 +22,7 @@ class Cluster:
         self.nodes = {"m1"}
         self.allows: tuple[str, ...] | None = (REPLICA,)
         self.added: list[str] = []
+        self.added_without_vote: list[str] = []
         self.claimed: dict[str, str] = {}
         self.shown: list[JoinToken] = []
         self.address = ""
@@ -42,8 +43,8 @@ class Cluster:
     async def claim(self, name: str, peer: str) -> bool:
         return self.claimed.setdefault(name, peer) == peer
 
-    async def add(self, peer: str) -> None:
-        self.added.append(peer)
+    async def add(self, peer: str, *, votes: bool) -> None:
+        (self.added if votes else self.added_without_vote).append(peer)
         self.members.append(JoinedReplica("", peer, "", votes=False))
 
     async def flags(self) -> Sequence[str]:

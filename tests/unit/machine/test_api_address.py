@@ -32,7 +32,10 @@ class Script(SystemClock):
             raise answer
         return answer
 
-    def hold(self, address: str) -> None:
+    async def spread_over(self) -> list[str]:
+        raise LOST  # the address must not depend on this answer
+
+    def hold(self, address: str, replicas: list[str]) -> None:
         self.held.append(address)
 
     def release(self) -> None:
@@ -46,7 +49,7 @@ class Script(SystemClock):
 async def test_only_a_leader_with_a_quorum_holds_the_address_and_never_a_name() -> None:
     script = Script((ADDRESS, False), (ADDRESS, True), (ADDRESS, LOST), (ADDRESS, True), ("", True), ("api:7410", True))
     with pytest.raises(asyncio.CancelledError):
-        await follow_leader(script, script.address, script.leads, script)
+        await follow_leader(script, script.address, script.leads, script.spread_over, script)
     assert script.held == ["", ADDRESS, "", ADDRESS, "", ""]
 
 

@@ -86,6 +86,13 @@ async def joined(token: JoinToken, folder: Path, machine: MachineSettings, host:
 
 
 @pytest.mark.usefixtures("entrance")
+async def test_a_non_voting_replica_is_added_without_a_vote_and_remembers_it(cluster, token, tmp_path) -> None:
+    await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND, non_voting=True))
+    assert (cluster.added, cluster.added_without_vote) == ([], [f"{SECOND}:{PORT + 3}"])
+    assert MachineSettings.load(tmp_path / "m2").non_voting
+
+
+@pytest.mark.usefixtures("entrance")
 async def test_a_replica_gets_the_authority_the_settings_and_a_place(
     cluster: Cluster, token: JoinToken, first: Path, tmp_path: Path
 ) -> None:
@@ -304,7 +311,7 @@ async def test_who_connects_and_says_nothing_keeps_nobody_out(token: JoinToken, 
 
 async def test_only_replicas_that_vote_are_counted_for_what_the_cluster_survives(cluster: Cluster) -> None:
     cluster.members.append(JoinedReplica("m2", f"{SECOND}:{PORT + 3}", f"{SECOND}:{PORT + 1}"))
-    await cluster.add(f"{THIRD}:{PORT + 3}")
+    await cluster.add(f"{THIRD}:{PORT + 3}", votes=True)
     assert await votes(MachineSettings("m2", SECOND), cluster, SystemClock()) == 2
 
 
@@ -312,7 +319,7 @@ async def test_only_replicas_that_vote_are_counted_for_what_the_cluster_survives
 async def test_a_machine_that_joined_and_never_started_is_named_to_the_next(
     cluster: Cluster, token: JoinToken, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def refuse(_peer: str) -> None:
+    async def refuse(_peer: str, *, votes: bool) -> None:
         raise StatusError(Code.UNAVAILABLE, "etcdserver: unhealthy cluster")
 
     await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))

@@ -50,11 +50,13 @@ def test_invalid_changes_are_refused_with_etcds_messages() -> None:
     def text(change: AddMember | RemoveMember | PromoteMember | UpdateMember, before: Membership = FOUNDERS) -> str:
         return refused(lambda: before.changed(change, attempt_id=ATTEMPT, index=9))
 
-    one_learner = FOUNDERS.changed(AddMember("h:4"), attempt_id=ATTEMPT, index=9)
+    four_learners = FOUNDERS
+    for port in (4, 5, 6, 7):
+        four_learners = four_learners.changed(AddMember(f"h:{port}"), attempt_id=ATTEMPT, index=9)
     assert text(AddMember("h:2")) == "etcdserver: Peer URLs already exists"
     assert text(RemoveMember(7)) == "etcdserver: member not found"
     assert text(PromoteMember(1)) == "etcdserver: can only promote a learner member"
-    assert text(AddMember("h:5"), one_learner) == "etcdserver: too many learner members in cluster"
+    assert text(AddMember("h:8"), four_learners) == "etcdserver: too many learner members in cluster"
     assert text(UpdateMember(1, peer_address="h:2")) == "etcdserver: Peer URLs already exists"
     assert "named 'r2' already" in text(UpdateMember(1, name="r2"))
 

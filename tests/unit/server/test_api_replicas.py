@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from types import SimpleNamespace
 
 import pytest
 
@@ -31,6 +32,23 @@ async def test_who_is_dead_too_old_or_about_to_stop_does_not_serve() -> None:
     ]
     r3.reachable = stopping = True
     assert [replica.serves for replica in await replicas.find()] == [True, False, True, False]
+
+
+async def test_a_learner_is_listed_only_if_it_answers_as_a_non_voting_replica() -> None:
+    members = [SimpleNamespace(name=f"r{n}", client_endpoint=f"10.0.0.{n}:7410", learner=n > 1) for n in (1, 2, 3)]
+    answers = {}
+
+    def group(name):
+        return SimpleNamespace(
+            status=lambda: SimpleNamespace(members=members),
+            serve=lambda _channel, answer: answers.update({name: answer}),
+            call=lambda to, _channel, payload, **_: answers[to](name, payload),
+        )
+
+    replicas = ApiReplicas(group("r1"), lambda: False)
+    ApiReplicas(group("r2"), lambda: False)
+    ApiReplicas(group("r3"), lambda: False, non_voting=True)
+    assert [replica.ip for replica in await replicas.find()] == ["10.0.0.1", "10.0.0.3"]
 
 
 async def test_a_replica_whose_name_leads_nowhere_is_left_out() -> None:

@@ -105,6 +105,7 @@ class StatusResponse(_message.Message):
     STORE_MEMBERS_FIELD_NUMBER: _builtins.int
     FINDINGS_FIELD_NUMBER: _builtins.int
     CALLERS_FIELD_NUMBER: _builtins.int
+    NON_VOTING_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     member_id: _builtins.int
     cluster_id: _builtins.int
@@ -140,6 +141,8 @@ class StatusResponse(_message.Message):
     starting or down; empty: it has none.
     """
     manager_pid: _builtins.int
+    non_voting: _builtins.bool
+    """Whether this replica is a learner that is meant to stay one, and serves all requests."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberStatus]: ...
     @_builtins.property
@@ -195,10 +198,11 @@ class StatusResponse(_message.Message):
         store_members: _abc.Iterable[Global___StoreMember] | None = ...,
         findings: _abc.Iterable[Global___Finding] | None = ...,
         callers: _abc.Iterable[Global___CallerLoad] | None = ...,
+        non_voting: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_archive_lag_seconds", b"_archive_lag_seconds", "archive_lag_seconds", b"archive_lag_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_archive_lag_seconds", b"_archive_lag_seconds", "applied_index", b"applied_index", "archive_lag_seconds", b"archive_lag_seconds", "archives", b"archives", "callers", b"callers", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "compact_revision", b"compact_revision", "compiled", b"compiled", "findings", b"findings", "join_flags", b"join_flags", "keys", b"keys", "leader", b"leader", "manager", b"manager", "manager_pid", b"manager_pid", "member_id", b"member_id", "members", b"members", "name", b"name", "pid", b"pid", "problems", b"problems", "ready", b"ready", "revision", b"revision", "role", b"role", "size_bytes", b"size_bytes", "state_hash", b"state_hash", "store_members", b"store_members", "term", b"term", "torn_bytes", b"torn_bytes", "uptime_seconds", b"uptime_seconds", "version", b"version", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_archive_lag_seconds", b"_archive_lag_seconds", "applied_index", b"applied_index", "archive_lag_seconds", b"archive_lag_seconds", "archives", b"archives", "callers", b"callers", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "compact_revision", b"compact_revision", "compiled", b"compiled", "findings", b"findings", "join_flags", b"join_flags", "keys", b"keys", "leader", b"leader", "manager", b"manager", "manager_pid", b"manager_pid", "member_id", b"member_id", "members", b"members", "name", b"name", "non_voting", b"non_voting", "pid", b"pid", "problems", b"problems", "ready", b"ready", "revision", b"revision", "role", b"role", "size_bytes", b"size_bytes", "state_hash", b"state_hash", "store_members", b"store_members", "term", b"term", "torn_bytes", b"torn_bytes", "uptime_seconds", b"uptime_seconds", "version", b"version", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__archive_lag_seconds: _TypeAlias = _typing.Literal["archive_lag_seconds"]  # noqa: Y015
     _WhichOneofArgType__archive_lag_seconds: _TypeAlias = _typing.Literal["_archive_lag_seconds", b"_archive_lag_seconds"]  # noqa: Y015
