@@ -62,6 +62,7 @@ _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
     "sizes": _sizes,
     "api": lambda s: [12.0, 16.0, *_loads(5, 0.7)(s)],
     "pods": lambda s: [15 + s.pod_nodes / 100 + s.pods / 65] * (2 * s.rounds),
+    "non-voting": lambda s: [15.0, 10.0, *[2 * s.seconds + 3] * (2 * s.rounds)],
     "idle": lambda s: [35.0] * (2 * s.rounds),
     "envtest": lambda s: [3.0, 10.0, *[1.5, 5.0] * (s.rounds - 1)],
     "volumes": lambda s: [55.0] * s.rounds,

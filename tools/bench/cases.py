@@ -16,6 +16,7 @@ from tools.bench.faults import cut_links, gaps
 from tools.bench.figures import percentile
 from tools.bench.growth import growth
 from tools.bench.idle import idle
+from tools.bench.non_voting import non_voting
 from tools.bench.peers import OURS, PEER, BenchCluster, started
 from tools.bench.sizes import sizes
 from tools.bench.volumes import volumes
@@ -159,6 +160,7 @@ CASES: Final[Mapping[str, _Case]] = {
     "api": api,
     "stalls": stalls,
     "cut-links": cut_links,
+    "non-voting": non_voting,
     "idle": idle,
     "envtest": envtest,
     "volumes": volumes,
@@ -167,6 +169,6 @@ CASES: Final[Mapping[str, _Case]] = {
     "growth": growth,
     "sizes": sizes,
 }
-WITHOUT_ETCD: Final = frozenset({"volumes", "stalls", "growth"})
+WITHOUT_ETCD: Final = frozenset({"non-voting", "volumes", "stalls", "growth"})
 WITH_KUBERNETES: Final = frozenset({"api", "pods", "idle", "envtest", "nodes"})
 WITH_KWOK: Final = frozenset({"pods", "nodes"})

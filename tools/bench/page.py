@@ -79,6 +79,13 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
         "raised to 5,000 requests a second. Both use TLS.",
         ("Quarterdeck", "stock"),
     ),
+    "non-voting": PageSection(
+        "Replicas that do not vote",
+        "Two [non-voting replicas](../operating/sizing.md#more-capacity-for-the-api) are added to three voters. A "
+        "control group limits each replica to 20 % of a core, so only the ratio is meaningful. The clients are spread "
+        "evenly over the endpoints of the Service `kubernetes`, and read or watch 20 pods over TLS.",
+        ("five replicas", "three replicas"),
+    ),
     "idle": PageSection(
         "An idle cluster",
         "The figures are sums over all processes. Quarterdeck is the cluster of `make cluster`, with three replicas, "

@@ -1,0 +1,134 @@
+"""Measures how the capacity of Kubernetes' API grows with replicas that do not vote.
+
+One machine has too few cores for five busy replicas. So a control group limits each replica to a fraction of a core,
+which stands for a machine of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from dataclasses import replace
+from itertools import cycle
+from typing import Final
+
+from chaos.faults.resources import PREFIX, CpuGroup
+from controlplane.client.members_client import MembersClient
+from tools.bench import api
+from tools.bench.apiserver import ApiFront, of_replicas, working
+from tools.bench.context import PORTS_APART, BenchContext
+from tools.bench.load import Sample
+from tools.bench.peers import OURS, BenchCluster, started
+
+__all__ = ["non_voting"]
+
+_PERCENT: Final = 20
+_ADDED: Final = 2
+#: Both clusters get the same clients. The numbers are multiples of three and of five.
+_READERS: Final = 300
+_WATCHES: Final = 900
+_WRITERS: Final = 3
+#: The writers take these pods in turn, so that their patches do not conflict.
+_NAMES: Final = tuple(f"pod-{number}" for number in range(20))
+_PODS: Final = "/api/v1/namespaces/default/pods"
+_POLL_S: Final = 0.02
+
+
+async def non_voting(context: BenchContext) -> None:
+    """Measure reads and watch events on three replicas, and on three replicas with two non-voting ones."""
+    if (why := CpuGroup.missing()) is not None:
+        context.skipped = f"the replicas cannot be limited: {why}"
+        return
+    async with AsyncExitStack() as stack:
+        loads = []
+        for added, port_base in ((_ADDED, context.port_base), (0, context.port_base + PORTS_APART)):
+            context.step(f"starting {3 + added} replicas")
+            front = await stack.enter_async_context(_cluster(context, added, port_base))
+            loads.append(load := _ReadLoad(front, context.settings.seconds))
+            await stack.enter_async_context(api.watching(front, await load.prepare(), load.count_events))
+        for load in context.turns(loads):
+            replicas = len(load.front.endpoints)
+            context.step(f"reads and watches: {replicas} replicas")
+            with _limited(load.front.peer):
+                rates = {
+                    f"gets by {_READERS} clients": await load.read(),
+                    f"events of {_WATCHES} watches": await load.watch(),
+                }
+            for what, rate in rates.items():
+                context.figures.note(replicas > 3, what, rate, "/s", higher_is_better=True)
+
+
+@asynccontextmanager
+async def _cluster(context: BenchContext, added: int, port_base: int) -> AsyncIterator[ApiFront]:
+    """Start a cluster. Its endpoints are those that the Service ``kubernetes`` gives to pods."""
+    # The flag has no effect on the three replicas that vote.
+    async with started(OURS, context.folder / f"added-{added}", port_base, None, ("--non-voting",), tls=True) as ours:
+        front = of_replicas(ours)
+        async with MembersClient(ours.clients, credentials=ours.cluster.credentials()) as members:
+            for _ in range(added):
+                replica = ours.cluster.add_replica()
+                await members.add(replica.peer, learner=True)
+                ours.endpoints[replica.name] = replica.client
+                await ours.restart(replica.name)
+        await working(of_replicas(ours))
+        while len(endpoints := await _service_endpoints(front)) < 3 + added:
+            await asyncio.sleep(10 * _POLL_S)
+        yield replace(front, endpoints=endpoints)
+
+
+async def _service_endpoints(front: ApiFront) -> tuple[str, ...]:
+    slices = (await front.read("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"))["items"]
+    return tuple(f"{to['addresses'][0]}:{one['ports'][0]['port']}" for one in slices for to in one["endpoints"] or ())
+
+
+@contextmanager
+def _limited(ours: BenchCluster) -> Iterator[None]:
+    with ExitStack() as stack:
+        for name in ours.endpoints:
+            pid = ours.pid(name)
+            if pid is None:
+                raise RuntimeError(f"{name} has ended: {ours.cluster.processes.log_tail(name)}")
+            group = CpuGroup(f"{PREFIX}bench-{os.getpid()}-{name}")
+            stack.callback(group.release)
+            group.throttle([pid], _PERCENT)
+        yield
+
+
+class _ReadLoad:
+    """The clients of one cluster. They read and watch a few pods."""
+
+    def __init__(self, front: ApiFront, seconds: float) -> None:
+        self.front = front
+        self._seconds = seconds
+        self._events = 0
+        self._changes = api.patches("default", cycle(_NAMES))
+
+    async def prepare(self) -> list[str]:
+        """Create the pods, and return the paths of their watches."""
+        await self._send(len(_NAMES), api.creates("default", _NAMES))
+        version = (await self.front.read(_PODS))["metadata"]["resourceVersion"]
+        return [f"{_PODS}?watch=1&resourceVersion={version}"] * _WATCHES
+
+    def count_events(self, events: int) -> None:
+        self._events += events
+
+    async def read(self) -> float:
+        """Return the linearizable reads per second."""
+        return (await self._send(_READERS, api.on_each("GET", "default", cycle(_NAMES)))).per_second
+
+    async def watch(self) -> float:
+        """Change the pods again and again. Return the events per second, until every watch has had every change."""
+        self._events, began_s = 0, time.monotonic()
+        changes = len((await self._send(_WRITERS, self._changes)).latencies_s)
+        while self._events < changes * _WATCHES:
+            await asyncio.sleep(_POLL_S)
+        return self._events / (time.monotonic() - began_s)
+
+    async def _send(self, clients: int, requests: Iterator[api.Request]) -> Sample:
+        sample = await api.closed_loop(self.front, clients, self._seconds, requests)
+        if sample.errors:
+            raise RuntimeError(f"{len(sample.errors)} requests failed, such as {sample.errors[0]}")
+        return sample
