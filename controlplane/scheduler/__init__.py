@@ -1,0 +1,8 @@
+"""The scheduler: it assigns a node to every pending pod. Start with ``plugins``, which has all rules.
+
+- ``scheduler`` follows the informers, takes pods from the ``queue``, and binds them.
+- ``plan`` chooses the nodes for a batch of pods, by asking the ``plugins``.
+- ``table`` keeps the nodes and their pods; a ``snapshot`` of it consists of ``nodesets`` and ``resources``.
+- ``volumes`` turns the claims of a pod into constraints, and requests volumes.
+- ``preemptor`` evicts the pods that ``preemption`` chooses.
+"""

@@ -1,122 +1,83 @@
 """Choose a node for each pending pod. All functions are pure: they compute placements and reasons from a snapshot and
-pods.
+pods. The rules are in ``plugins``.
 
 Pods are placed one after the other in the given order. Each pod gets the best node that the pods before it have left.
-Pods that all rules treat alike form a *class*. The nodes that fit a class are computed once, and after a placement only
-the changed node is checked again. Constraints between pods (topology spread and pod affinity) are evaluated again for
-every pod.
+Pods for which every plugin has the same key form a *class*. The nodes that fit a class are computed once, and after a
+placement only the changed node is checked again. Constraints between pods are evaluated again for every pod.
 
-The score of a node is the weighted sum of its scores for each preference. The last preference is the load: the emptiest
-or the fullest node. Nodes with equal scores for all other preferences form a *tier*, and only the nodes with the best
-load in a good tier are examined.
-
-The given ``Rand`` decides between equal nodes, so equal inputs give equal plans.
+The score of a node is the weighted sum of its scores from all plugins. The given ``Rand`` decides between equal nodes,
+so equal inputs give equal plans.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from enum import Enum
+from typing import Any, Final
 
 from controlplane.base.rand import Rand
 from controlplane.base.work_marks import WorkMarks
-from controlplane.kube.agent_support import unsupported_in_pod
-from controlplane.kube.node_kinds import needs_host_programs
 from controlplane.kube.objects import queue_key
-from controlplane.pb.k8s.core_v1_pb2 import NodeSelectorTerm, Pod
-from controlplane.scheduler import filters
-from controlplane.scheduler.nodesets import draw, levels, points, rows_of
-from controlplane.scheduler.resources import PODS
-from controlplane.scheduler.table import FULL, Loads, PodFacts, Snapshot, load_of
-from controlplane.scheduler.topology import Relations, SpreadNodes
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.scheduler.nodesets import draw
+from controlplane.scheduler.plugins import PLUGINS
+from controlplane.scheduler.plugins.base import (
+    ClaimNeeds,
+    Exclusion,
+    PendingPod,
+    Plugin,
+    PluginContext,
+    Reads,
+    Strategy,
+    Tiers,
+    as_key,
+    excluded,
+)
+from controlplane.scheduler.snapshot import PodFacts, Snapshot
 
 __all__ = ["Candidate", "Failure", "Placement", "PodClass", "SchedulingPlan", "Strategy", "message_of", "plan"]
 
-# Weights of the preferences. The weight of the load is 1.
-_WEIGHT_SPREAD = 2
-_WEIGHT_AFFINITY = 2
-_WEIGHT_TAINTS = 3
-_WEIGHT_RELATIONS = 2
-#: Larger than all other weights together.
-_WEIGHT_SERVING = 1000
-
-_FEW_NODES = 100
-
-UNSCHEDULABLE = "node(s) were unschedulable"
-NOT_SERVING = "node(s) were not ready"
-NODE_NAME = "node(s) didn't match the requested node name"
-ONLY_IMAGES = "node(s) cannot run `image: host`"
-OUR_AGENT = "node(s) run Quarterdeck's agent, which does not support"
-NODE_AFFINITY = "node(s) didn't match Pod's node affinity/selector"
-VOLUME_AFFINITY = "node(s) didn't match PersistentVolume's node affinity"
-NODE_PORTS = "node(s) didn't have free ports for the requested pod ports"
-TOO_MANY_PODS = "Too many pods"
-
-_NEVER = " preemption: not eligible due to preemptionPolicy=Never."
-
-
-class Strategy(Enum):
-    """Which nodes are preferred: the emptiest, to spread load, or the fullest, so that other nodes can be removed."""
-
-    LEAST_ALLOCATED = "LeastAllocated"
-    MOST_ALLOCATED = "MostAllocated"
+_NEVER: Final = " preemption: not eligible due to preemptionPolicy=Never."
+_NO_CLAIMS: Final = ClaimNeeds()
+_BETWEEN_PODS: Final = [(i, plugin) for i, plugin in enumerate(PLUGINS) if plugin.reads is Reads.ALL_PODS]
+#: The plugins that override these methods. A plan does not ask the others.
+_FILTERS: Final = frozenset(plugin for plugin in PLUGINS if plugin.filter is not Plugin.filter)
+_SCORERS: Final = frozenset(
+    plugin for plugin in PLUGINS if (plugin.score, plugin.add_scores) != (Plugin.score, Plugin.add_scores)
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A pod to place, with the data that is computed from it once. ``class_key`` is equal for pods that all rules in
-    this module treat alike.
+    """A pod to place, with the data that is computed from it once.
 
-    Attributes:
-        unsupported: the field of the pod or of its volumes that our agents cannot run; empty if there is none.
-        volume_terms: the nodes that the pod's claims allow. A node must match one term of each list.
+    ``class_key`` has the pod's key for each of the plugins.
     """
 
     pod: Pod
     facts: PodFacts
-    class_key: tuple[object, ...]
-    unsupported: str = ""
-    volume_terms: Sequence[Sequence[NodeSelectorTerm]] = ()
+    class_key: tuple[Hashable, ...]
 
     @staticmethod
     def of(pod: Pod) -> Candidate:
         """Compute the data of a pod."""
         facts = PodFacts.of(pod)
-        spec = pod.spec
-        unsupported = unsupported_in_pod(spec)
-        class_key = (
-            facts.group,
-            tuple(sorted(facts.requests.items())),
-            facts.scoring_cpu,
-            facts.scoring_memory,
-            facts.host_ports,
-            spec.nodeName,
-            needs_host_programs(spec),
-            unsupported,
-            tuple(sorted(spec.nodeSelector.items())),
-            spec.affinity.SerializeToString(deterministic=True),
-            tuple(t.SerializeToString(deterministic=True) for t in spec.tolerations),
-            tuple(c.SerializeToString(deterministic=True) for c in spec.topologySpreadConstraints),
-        )
-        return Candidate(pod, facts, class_key, unsupported)
+        return Candidate(pod, facts, _class_key(pod, facts, _NO_CLAIMS))
 
-    def with_claims(self, volume_terms: Sequence[Sequence[NodeSelectorTerm]], unsupported: str) -> Candidate:
+    def with_claims(self, claims: ClaimNeeds) -> Candidate:
         """Add the constraints of the pod's claims."""
-        terms_key = tuple(tuple(t.SerializeToString(deterministic=True) for t in terms) for terms in volume_terms)
-        class_key = (*self.class_key, terms_key, unsupported)
-        return Candidate(self.pod, self.facts, class_key, self.unsupported or unsupported, volume_terms)
+        return Candidate(self.pod, self.facts, _class_key(self.pod, self.facts, claims))
 
     @property
     def related(self) -> bool:
         """Whether changes of other pods can make room for this pod in ways other than freeing resources."""
-        spec = self.pod.spec
-        affinity = spec.affinity
-        return (
-            bool(spec.topologySpreadConstraints)
-            or affinity.HasField("podAffinity")
-            or affinity.HasField("podAntiAffinity")
-        )
+        return any((key := self.class_key[i]) is not None and plugin.waits_for_pods(key) for i, plugin in _BETWEEN_PODS)
+
+
+def _class_key(pod: Pod, facts: PodFacts, claims: ClaimNeeds) -> tuple[Hashable, ...]:
+    spec = pod.spec
+    pending = PendingPod(spec, facts, claims, as_key(spec.tolerations))
+    return tuple([plugin.pod_key(pending) for plugin in PLUGINS])
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +141,7 @@ def plan(
     marks = marks or WorkMarks()
     if nominated:
         candidates = sorted(candidates, key=lambda one: (-one.facts.priority, one.facts.uid not in nominated))
-    classes: dict[tuple[object, ...], PodClass] = {}
+    classes: dict[tuple[Hashable, ...], PodClass] = {}
     changed: list[int] = []
     room = _KeptRoom(snapshot, changed, nominated or {}, candidates)
     placements: list[Placement] = []
@@ -253,49 +214,33 @@ class PodClass:
 
     def __init__(self, snapshot: Snapshot, candidate: Candidate, strategy: Strategy) -> None:
         self._snapshot = snapshot
-        self._facts = facts = candidate.facts
         self._spreads = strategy is Strategy.LEAST_ALLOCATED
-        spec = candidate.pod.spec
-        present = snapshot.present
-        hard_taints, soft_taints = filters.untolerated(snapshot, spec.tolerations)
-        # Constraints that exclude a node regardless of the pods on it. Every other constraint on
-        # nodes belongs in one of these lists too.
-        tainted = [
-            (UNSCHEDULABLE, filters.cordoned(snapshot, spec.tolerations)),
-            *(
-                (f"node(s) had untolerated taint {{{key}: {value}}}", nodes)
-                for (key, value, _), nodes in hard_taints.items()
-            ),
-            (NOT_SERVING, filters.not_serving(snapshot, spec.tolerations)),
-        ]
-        unsuited = [
-            (ONLY_IMAGES, snapshot.only_images if needs_host_programs(spec) else 0),
-            (f"{OUR_AGENT} {candidate.unsupported}", snapshot.agents if candidate.unsupported else 0),
-        ]
-        selected = filters.affinity_nodes(snapshot, spec)
-        self._static_failing: list[tuple[str, int]] = [
-            (NODE_NAME, present & ~filters.requested_node(snapshot, spec.nodeName)),
-            *tainted,
-            (NODE_AFFINITY, present & ~selected),
-            *unsuited,
-            *((VOLUME_AFFINITY, present & ~filters.matching(snapshot, terms)) for terms in candidate.volume_terms),
-        ]
-        # A node that has only just missed heartbeats still counts, as it would in Kubernetes.
-        tolerated = present & ~_union(tainted) | snapshot.suspect & snapshot.schedulable
-        self._eligible = SpreadNodes(present & ~_union(unsuited), selected, tolerated)
-        self._requests = [(name, amount) for name, amount in facts.requests.items() if amount > 0]
-        self._relations = Relations(candidate.pod)
-        weights = levels(filters.preferred_weights(snapshot, spec), present)
-        taints = levels(soft_taints, present)
-        most = max(taints, default=0)
-        self._wishes: list[tuple[int, Mapping[int, int]]] = [
-            (_WEIGHT_AFFINITY, points(weights, 0, max(weights, default=0))),
-            (_WEIGHT_TAINTS, points({most - count: nodes for count, nodes in taints.items()}, 0, most)),
-            (_WEIGHT_SERVING, {100: snapshot.serving} if snapshot.state_taints else {}),
-        ]
-        #: How much the pod increases the load of a node of each shape.
-        self._load = {shape: load_of(shape, facts.scoring_cpu, facts.scoring_memory) for shape in snapshot.loads}
-        self._fit = self._static_fit = present & ~_union(self._static_failing)
+        context, present = PluginContext(snapshot, strategy), snapshot.present
+        # The results of the plugins that read only nodes. They hold for the whole plan.
+        self._static_failing: list[Exclusion] = []
+        self._static_tiers: Tiers = {0: present}
+        # The other plugins.
+        self._node_filters: list[Plugin[Any]] = []
+        self._between_pods: list[Plugin[Any]] = []
+        self._scorers: list[Plugin[Any]] = []
+        for plugin, key in zip(PLUGINS, candidate.class_key, strict=True):
+            if key is None:
+                continue
+            rule = plugin(key, context)
+            if plugin.reads is Reads.NODE:
+                failing = [*rule.filter(present)]
+                self._static_failing += failing
+                context.excluded_by[plugin] = excluded(failing)
+                if plugin in _SCORERS:
+                    self._static_tiers = rule.add_scores(self._static_tiers)
+            elif plugin.reads is Reads.ALL_PODS:
+                self._between_pods.append(rule)
+            else:
+                if plugin in _FILTERS:
+                    self._node_filters.append(rule)
+                if plugin in _SCORERS:
+                    self._scorers.append(rule)
+        self._fit = self._static_fit = present & ~excluded(self._static_failing)
         self._seen = -1  # number of placements that ``_fit`` includes; -1 means that no pods are included yet
         self._tied = 0
         self._tied_valid_at = -1
@@ -307,7 +252,7 @@ class PodClass:
 
         ``changed`` lists the rows of all placements of the plan so far.
         """
-        related = self._relations.matter(self._snapshot)
+        related = self._related()
         if len(changed) != self._tied_valid_at or related or (not self._tied and self._fit):
             self._fit_again(changed)
             self._tied = self._best(related)
@@ -328,129 +273,53 @@ class PodClass:
 
     def fits(self, row: int) -> bool:
         """Whether the pod fits the node in the current state of the snapshot. Pods may have been removed from it."""
-        snapshot, node = self._snapshot, 1 << row
-        for name, amount in (*self._requests, (PODS, 1)):
-            if name not in snapshot.left or snapshot.left[name].left[row] < amount:
-                return False
-        if not self._static_fit & node or filters.port_conflicts(snapshot, self._facts.host_ports) & node:
-            return False
-        if not self._relations.matter(snapshot):
-            return True
-        return not _union(self._relations.judge(snapshot, self._eligible).failing) & node
+        node = self._static_fit & 1 << row
+        for rule in self._node_filters:
+            node = node and rule.recheck(node, (row,))
+        return bool(node) and all(rule.recheck(node, (row,)) for rule in self._related())
+
+    def _related(self) -> list[Plugin[Any]]:
+        """The plugins by which other pods constrain this class now."""
+        return [rule for rule in self._between_pods if rule.applies()]
 
     def _fit_again(self, changed: Sequence[int]) -> None:
         if self._seen < 0:
-            self._fit = self._static_fit & ~_union(self._short(self._static_fit))
-        else:
-            resources = self._snapshot.left
-            amounts = [
-                (resources[name].left, amount) for name, amount in (*self._requests, (PODS, 1)) if name in resources
-            ]
-            for row in changed[self._seen :]:
-                if any(left[row] < amount for left, amount in amounts):
-                    self._fit &= ~(1 << row)
-        if self._facts.host_ports and len(changed) != self._seen:
-            self._fit &= ~filters.port_conflicts(self._snapshot, self._facts.host_ports)
+            for rule in self._node_filters:
+                self._fit &= ~excluded(rule.filter(self._fit))
+        elif rows := changed[self._seen :]:
+            for rule in self._node_filters:
+                self._fit = rule.recheck(self._fit, rows)
         self._seen = len(changed)
 
-    def _best(self, related: bool) -> int:
+    def _best(self, related: Sequence[Plugin[Any]]) -> int:
         """The nodes with the highest score."""
-        fit, wishes = self._fit, [*self._wishes]
-        if related:
-            verdict = self._relations.judge(self._snapshot, self._eligible)
-            fit &= ~_union(verdict.failing)
-            wishes.extend((_WEIGHT_RELATIONS, scores) for scores in verdict.scores)
-        tiers: dict[float, int] = {0: fit} if fit else {}
-        for weight, scores in wishes:
-            tiers = _refine(tiers, weight, scores)
-        siblings = self._snapshot.controllers.get(self._facts.group.controller_uid, ()) if self._spreads else ()
-        if siblings:  # 100 points for a node without pods of the same controller, 50 with one, 33 with two, and so on
-            together = {100 / (1 + count): nodes for count, nodes in levels(siblings, fit).items()}
-            tiers = _refine(tiers, _WEIGHT_SPREAD, together)
-        best, found = -1.0, 0
-        for bonus in sorted(tiers, reverse=True):
-            if bonus + 100 < best:
-                break
-            tier = tiers[bonus]
-            for shape, loads in self._snapshot.loads.items():
-                more = self._load[shape]
-                for load in self._worth_a_look(loads, tier):
-                    fullness = min(load + more, FULL) * 100 / FULL
-                    score = bonus + (100 - fullness if self._spreads else fullness)
-                    if score < best:
-                        break
-                    nodes = loads.nodes[load] & tier
-                    if nodes:
-                        found = found | nodes if score == best else nodes
-                        best = score
-        return found
-
-    def _worth_a_look(self, loads: Loads, tier: int) -> Iterable[int]:
-        """The loads of nodes of one shape, the best first. If the tier has few nodes, only their loads are returned.
-        Otherwise each pod of a DaemonSet, which fits only one node, would search all loads."""
-        if tier.bit_count() > _FEW_NODES:
-            return loads.order if self._spreads else reversed(loads.order)
-        own = {self._snapshot.load[row] for row in rows_of(tier)}
-        return sorted(own & loads.nodes.keys(), reverse=not self._spreads)
+        fit = self._fit
+        for rule in related:
+            fit &= ~excluded(rule.filter(fit))
+        if not fit:
+            return 0
+        tiers: Tiers = {score: nodes & fit for score, nodes in self._static_tiers.items() if nodes & fit}
+        for rule in (*related, *self._scorers):
+            tiers = rule.add_scores(tiers)
+        return tiers[max(tiers)]
 
     def reasons(self) -> Mapping[str, int]:
         """Why the pod fits no node. Each node counts under the first rule that excludes it."""
         if self._reasons is not None and self._reasons[0] == self._seen:
             return self._reasons[1]
-        snapshot = self._snapshot
-        left = snapshot.present
         counts: dict[str, int] = {}
-
-        def rule_out(reason: str, nodes: int) -> None:
-            nonlocal left
-            counts[reason] = counts.get(reason, 0) + (left & nodes).bit_count()
-            left &= ~nodes
-
-        for reason, nodes in self._static_failing:
-            rule_out(reason, nodes)
-        rule_out(NODE_PORTS, filters.port_conflicts(snapshot, self._facts.host_ports))
-        short = self._short(left)
-        for reason, nodes in short:
-            counts[reason] = nodes.bit_count()
-        left &= ~_union(short)
-        if self._relations.matter(snapshot):
-            for reason, nodes in self._relations.judge(snapshot, self._eligible).failing:
-                rule_out(reason, nodes)
-        self._reasons = (self._seen, {reason: count for reason, count in counts.items() if count})
-        return self._reasons[1]
-
-    def _short(self, nodes: int) -> list[tuple[str, int]]:
-        """The nodes in ``nodes`` that have too little of a resource, for each resource."""
-        left = self._snapshot.left
-        return [
-            (TOO_MANY_PODS, nodes & ~left[PODS].at_least(1, nodes)),
-            *(
-                (f"Insufficient {name}", nodes & ~left[name].at_least(amount, nodes) if name in left else nodes)
-                for name, amount in self._requests
-            ),
-        ]
+        left = _count(self._static_failing, self._snapshot.present, counts, all_reasons=False)
+        for rule in (*self._node_filters, *self._related()):
+            left = _count(rule.filter(left), left, counts, all_reasons=rule.counts_all_reasons)
+        self._reasons = (self._seen, counts)
+        return counts
 
 
-def _union(sets: Iterable[tuple[str, int]]) -> int:
-    union = 0
-    for _, nodes in sets:
-        union |= nodes
-    return union
-
-
-def _refine(
-    tiers: Mapping[float, int], weight: int, scores: Mapping[float, int] | Mapping[int, int]
-) -> dict[float, int]:
-    """Add the weighted scores of one more preference to the nodes' total scores."""
-    if not scores:
-        return dict(tiers)
-    refined: dict[float, int] = {}
-    for bonus, nodes in tiers.items():
-        for score, there in scores.items():
-            both = nodes & there
-            if both:
-                refined[bonus + weight * score] = refined.get(bonus + weight * score, 0) | both
-                nodes ^= both
-        if nodes:
-            refined[bonus] = refined.get(bonus, 0) | nodes
-    return refined
+def _count(exclusions: Iterable[Exclusion], nodes: int, counts: dict[str, int], *, all_reasons: bool) -> int:
+    """Add the excluded nodes among ``nodes`` to the counts of their reasons, and return the other nodes."""
+    left = nodes
+    for reason, there in exclusions:
+        if count := (there & (nodes if all_reasons else left)).bit_count():
+            counts[reason] = counts.get(reason, 0) + count
+        left &= ~there
+    return left

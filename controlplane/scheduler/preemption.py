@@ -18,7 +18,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from controlplane.scheduler.nodesets import rows_of
 from controlplane.scheduler.plan import Candidate, PodClass, Strategy
-from controlplane.scheduler.table import Group, PodFacts, Snapshot
+from controlplane.scheduler.snapshot import Group, PodFacts, Snapshot
 
 __all__ = ["DisruptionBudgets", "Occupant", "Preemption", "PreemptionSearch"]
 

@@ -25,8 +25,10 @@ from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from controlplane.pb.quarterdeck.v1.api_pb2 import Disruption, Unstructured
 from controlplane.scheduler import metrics
 from controlplane.scheduler.plan import Candidate
+from controlplane.scheduler.plugins.node_state import trust_suspects
 from controlplane.scheduler.preemption import DisruptionBudgets, Occupant, Preemption, PreemptionSearch
-from controlplane.scheduler.table import NodeTable, PodFacts
+from controlplane.scheduler.snapshot import PodFacts
+from controlplane.scheduler.table import NodeTable
 
 __all__ = ["Preemptor"]
 
@@ -247,7 +249,7 @@ class Preemptor:
         """
         snapshot = self._table.snapshot()
         if trusting:
-            snapshot.trust_suspects()
+            trust_suspects(snapshot)
         for uid, (facts, node_name) in self.nominated().items():
             row = snapshot.rows.get(node_name)
             if row is not None and uid != candidate.facts.uid and facts.priority >= candidate.facts.priority:

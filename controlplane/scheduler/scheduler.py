@@ -23,8 +23,7 @@ from controlplane.base.work_marks import WorkMarks
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.fenced import FencedClient, NotLeadingError
 from controlplane.client.interface import ApiClient, ApiError, ConflictError, FencedError, NotFoundError
-from controlplane.kube.node_kinds import runs_only_images, runs_our_agent
-from controlplane.kube.objects import node_is_ready, node_serves, pod_is_finished, queue_key
+from controlplane.kube.objects import pod_is_finished, queue_key
 from controlplane.kube.pod_amounts import may_be_resized
 from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
@@ -34,7 +33,7 @@ from controlplane.scheduler.plan import Candidate, Failure, Placement, Strategy,
 from controlplane.scheduler.preemptor import Preemptor
 from controlplane.scheduler.queue import QueuedPod, SchedulingQueue
 from controlplane.scheduler.resources import pod_requests
-from controlplane.scheduler.table import NodeTable
+from controlplane.scheduler.table import NodeChange, NodeTable
 from controlplane.scheduler.volumes import PodClaims
 
 __all__ = ["DEFAULT_SCHEDULER", "Scheduler"]
@@ -163,13 +162,13 @@ class Scheduler:
                 awaited = self._preemptor.keeps_room_on(old.metadata.name)
                 self._retry_unschedulable("NodeDelete", only_related=not awaited)
             return
-        if old is not None and not _node_differs(old, new):
+        change = self._table.set_node(new)
+        if change is NodeChange.NONE:
             return
-        self._table.set_node(new)
         # A node that accepts fewer pods than before makes no room. But pods with spread constraints no longer depend on
         # it, and pods that are nominated for it must use another node.
         awaited = self._preemptor.keeps_room_on(new.metadata.name)
-        makes_room = old is None or _may_take_more(old, new)
+        makes_room = change is NodeChange.MAY_HAVE_ROOM
         self._retry_unschedulable("NodeAdd" if old is None else "NodeUpdate", only_related=not (makes_room or awaited))
 
     def _namespace_changed(self, old: Namespace | None, new: Namespace | None) -> None:
@@ -429,33 +428,3 @@ def _counts_alike(old: Pod, new: Pod) -> bool:
     """Whether two states of a pod are equivalent for other pods, apart from the node of this pod."""
     going = old.metadata.HasField("deletionTimestamp"), new.metadata.HasField("deletionTimestamp")
     return going[0] == going[1] and old.metadata.labels == new.metadata.labels
-
-
-def _may_take_more(old: Node, new: Node) -> bool:
-    """Whether a pod that did not fit the node before may fit it now. A node that no longer serves usually accepts fewer
-    pods. The exception is a pod that tolerates this state, if the node has also changed in another way."""
-    if node_serves(new) and not new.spec.unschedulable:
-        return True
-    taints = {(taint.key, taint.value, taint.effect) for taint in new.spec.taints}
-    return (
-        any((taint.key, taint.value, taint.effect) not in taints for taint in old.spec.taints)
-        or old.metadata.labels != new.metadata.labels
-        or old.status.allocatable != new.status.allocatable
-        or _program_differs(old, new)
-    )
-
-
-def _program_differs(old: Node, new: Node) -> bool:
-    return (runs_only_images(old), runs_our_agent(old)) != (runs_only_images(new), runs_our_agent(new))
-
-
-def _node_differs(old: Node, new: Node) -> bool:
-    """Whether anything changed that affects scheduling. Heartbeats and images do not."""
-    return (
-        old.spec != new.spec
-        or (node_is_ready(old), node_serves(old)) != (node_is_ready(new), node_serves(new))
-        or old.metadata.labels != new.metadata.labels
-        or old.status.allocatable != new.status.allocatable
-        or old.status.capacity != new.status.capacity
-        or _program_differs(old, new)
-    )

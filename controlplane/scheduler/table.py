@@ -1,345 +1,52 @@
 """The node table. It has a row for every node and the pods on that node.
 
-The properties of nodes are stored as sets of rows, and as numbers for every row (``nodesets``). These are labels,
-taints, free amounts, and the number of pods in each *group* (same namespace, labels and controller).
+A row holds the labels and the allocatable amounts of its node, and the facts that the plugins give. Plugins see nothing
+else of a node. So a change of a node affects scheduling exactly if it changes the row.
 
 Invariants:
 
 - A pod counts only once, under its uid, even if it is assumed, confirmed and updated.
 - The data of a row always matches its node. A row without a node is in no set.
-- A :class:`Snapshot` shares the data that only changes of nodes affect, and copies the data that placing a pod affects.
-  It must be used synchronously, before an event can change a node.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
 from collections.abc import Hashable, Iterable, Mapping
-from dataclasses import dataclass, field, replace
-from typing import TypeVar
+from enum import Enum, auto
+from typing import Final, NamedTuple
 
-from controlplane.kube.node_kinds import runs_only_images, runs_our_agent
-from controlplane.kube.objects import (
-    SUSPECT_TAINT,
-    node_is_ready,
-    node_is_suspect,
-    node_serves,
-    pod_is_finished,
-    state_taint,
-)
-from controlplane.kube.tolerations import TaintKey
-from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodAffinityTerm
-from controlplane.scheduler.nodesets import FreeAmounts, Planes, add, counted, take_one
-from controlplane.scheduler.resources import CPU, MEMORY, PODS, allocatable, pod_requests, scoring_requests
+from controlplane.kube.objects import pod_is_finished
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.scheduler.plugins import PLUGINS, node_state
+from controlplane.scheduler.resources import allocatable
+from controlplane.scheduler.snapshot import LabelIndex, PodFacts, Snapshot, shape_of
 
-__all__ = [
-    "FULL",
-    "AntiTerm",
-    "Group",
-    "HostPort",
-    "LabelIndex",
-    "Loads",
-    "NodeTable",
-    "PodFacts",
-    "Snapshot",
-    "load_of",
-]
-
-#: The load of a node when all of its CPU and all of its memory are used. Each counts for one half.
-FULL = 2000
-
-#: (host IP, protocol, port). An empty IP means every address of the host.
-HostPort = tuple[str, str, int]
-
-K = TypeVar("K", bound=Hashable)
+__all__ = ["NodeChange", "NodeTable"]
 
 
-@dataclass(frozen=True, slots=True)
-class Group:
-    """A set of pods that all selectors treat alike."""
+class NodeChange(Enum):
+    """What a new version of a node means for pods that fitted no node."""
 
-    namespace: str
-    labels: frozenset[tuple[str, str]]
-    controller_uid: str
-    #: Whether these pods are terminating. They still use resources, but no longer count for constraints between pods.
-    going: bool = False
-
-    @property
-    def label_map(self) -> dict[str, str]:
-        return dict(self.labels)
+    NONE = auto()
+    #: No pod fits the node that did not fit it before.
+    NO_MORE_ROOM = auto()
+    MAY_HAVE_ROOM = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class AntiTerm:
-    """A required anti-affinity term of placed pods. It keeps matching pods out of their topology domains."""
+class _Row(NamedTuple):
+    """All that the scheduler knows of a node."""
 
-    namespace: str
-    term: bytes  # a serialized PodAffinityTerm
-
-
-@dataclass(frozen=True, slots=True)
-class PodFacts:
-    """The data of a pod that affects the table. It is computed once for each pod."""
-
-    uid: str
-    requests: Mapping[str, int]
-    scoring_cpu: int
-    scoring_memory: int
-    group: Group
-    host_ports: tuple[HostPort, ...]
-    anti_terms: tuple[AntiTerm, ...]
-    name: str = ""
-    priority: int = 0
+    allocatable: Mapping[str, int]
+    labels: Mapping[str, str]
+    facts: frozenset[Hashable]
 
     @staticmethod
-    def of(pod: Pod) -> PodFacts:
-        """Compute the data of a pod."""
-        requests = pod_requests(pod)
-        cpu, memory = scoring_requests(pod, requests)
-        meta = pod.metadata
-        controller = next((ref.uid for ref in meta.ownerReferences if ref.controller), "")
-        terms = pod.spec.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution
-        return PodFacts(
-            uid=meta.uid,
-            requests=requests,
-            scoring_cpu=cpu,
-            scoring_memory=memory,
-            group=Group(
-                meta.namespace, frozenset(meta.labels.items()), controller, going=meta.HasField("deletionTimestamp")
-            ),
-            host_ports=tuple(_host_ports(pod)),
-            anti_terms=tuple(AntiTerm(meta.namespace, _term_bytes(t)) for t in terms),
-            name=meta.name,
-            priority=pod.spec.priority,
-        )
+    def of(node: Node) -> _Row:
+        facts = frozenset([fact for plugin in PLUGINS for fact in plugin.node_facts(node)])
+        return _Row(allocatable(node), dict(node.metadata.labels), facts)
 
 
-def _term_bytes(term: PodAffinityTerm) -> bytes:
-    return term.SerializeToString(deterministic=True)
-
-
-def _host_ports(pod: Pod) -> Iterable[HostPort]:
-    sidecars = [c for c in pod.spec.initContainers if c.restartPolicy == "Always"]
-    for container in (*pod.spec.containers, *sidecars):
-        for port in container.ports:
-            number = port.hostPort or (port.containerPort if pod.spec.hostNetwork else 0)
-            if number:
-                ip = "" if port.hostIP in ("", "0.0.0.0", "::") else port.hostIP
-                yield ip, port.protocol or "TCP", number
-
-
-class LabelIndex:
-    """The nodes that have a label key, and the nodes for each of its values."""
-
-    __slots__ = ("nodes", "values")
-
-    def __init__(self) -> None:
-        self.nodes = 0
-        self.values: dict[str, int] = {}
-
-    @property
-    def one_each(self) -> bool:
-        """Whether every node has a different value."""
-        return len(self.values) == self.nodes.bit_count()
-
-    def flip(self, value: str, node: int) -> None:
-        """Add the value to a node, or remove it if the node has it."""
-        self.nodes ^= node
-        _flip(self.values, value, node)
-
-
-def _flip(sets: dict[K, int], key: K, node: int) -> None:
-    """Add the node to the set under ``key``, or remove it if it is in the set. Empty sets are deleted."""
-    nodes = sets.get(key, 0) ^ node
-    if nodes:
-        sets[key] = nodes
-    else:
-        del sets[key]
-
-
-#: The size of a node for scoring: how much one thousandth of a core and one byte of memory add to its load.
-Shape = tuple[float, float]
-
-
-def _shape(amounts: Mapping[str, int]) -> Shape:
-    return _load_per_unit(amounts.get(CPU, 0)), _load_per_unit(amounts.get(MEMORY, 0))
-
-
-def _load_per_unit(total: int) -> float:
-    """The load for each unit of a resource. The total is rounded to three digits, so that machines of nearly the same
-    size get the same shape. If the total is 0, any usage counts as full."""
-    return FULL / 2 / float(f"{total:.3g}") if total > 0 else FULL / 2
-
-
-def load_of(shape: Shape, cpu: int, memory: int) -> int:
-    """The load of a node with this usage, from 0 to ``FULL``. CPU and memory each count for one half."""
-    per_cpu, per_memory = shape
-    by_cpu, by_memory = int(cpu * per_cpu), int(memory * per_memory)
-    return (min(FULL // 2, by_cpu)) + (min(FULL // 2, by_memory))
-
-
-class Loads:
-    """The nodes of one shape, grouped by load."""
-
-    __slots__ = ("nodes", "order")
-
-    def __init__(self) -> None:
-        self.nodes: dict[int, int] = {}
-        self.order: list[int] = []  # all existing loads in ascending order
-
-    def copy(self) -> Loads:
-        made = Loads()
-        made.nodes, made.order = self.nodes.copy(), self.order.copy()
-        return made
-
-    def flip(self, load: int, node: int) -> None:
-        """Add the node to this load, or remove it if it has this load."""
-        before = self.nodes.get(load, 0)
-        after = before ^ node
-        if not before:
-            insort(self.order, load)
-        if after:
-            self.nodes[load] = after
-        else:
-            del self.nodes[load]
-            del self.order[bisect_left(self.order, load)]
-
-
-@dataclass(slots=True)
-class Snapshot:
-    """The nodes at one moment. Each plan uses and modifies its own snapshot. Lists are indexed by row, and sets contain
-    rows."""
-
-    names: list[str] = field(default_factory=list)
-    rows: dict[str, int] = field(default_factory=dict)
-    present: int = 0
-    schedulable: int = 0
-    serving: int = 0
-    #: Ready nodes that have just missed heartbeats. Within a second or two they either serve again or are dead.
-    suspect: int = 0
-    #: Nodes that cannot run ``image: host``.
-    only_images: int = 0
-    #: Nodes of our agents, which cannot run all that a kubelet can.
-    agents: int = 0
-    labels: dict[str, LabelIndex] = field(default_factory=dict)
-    #: Namespace → its labels.
-    namespaces: dict[str, Mapping[str, str]] = field(default_factory=dict)
-    taints: dict[TaintKey, int] = field(default_factory=dict)
-    #: Nodes that do not serve, by the taint for their state.
-    state_taints: dict[TaintKey, int] = field(default_factory=dict)
-    shapes: list[Shape] = field(default_factory=list)
-    #: Free amounts, by resource.
-    left: dict[str, FreeAmounts] = field(default_factory=lambda: {PODS: FreeAmounts(0)})
-    #: Usage for scoring, by row.
-    cpu: list[int] = field(default_factory=list)
-    memory: list[int] = field(default_factory=list)
-    load: list[int] = field(default_factory=list)
-    loads: dict[Shape, Loads] = field(default_factory=dict)
-    groups: dict[Group, Planes] = field(default_factory=dict)
-    #: Number of pods of each controller, by its uid. Terminating pods are not included.
-    controllers: dict[str, Planes] = field(default_factory=dict)
-    host_ports: dict[HostPort, Planes] = field(default_factory=dict)
-    anti_terms: dict[AntiTerm, Planes] = field(default_factory=dict)
-    #: Number of pods of each priority.
-    priorities: dict[int, Planes] = field(default_factory=dict)
-
-    def copy(self) -> Snapshot:
-        """A copy in which pods can be placed without changing this snapshot."""
-        return replace(
-            self,
-            left={name: amounts.copy() for name, amounts in self.left.items()},
-            cpu=self.cpu.copy(),
-            memory=self.memory.copy(),
-            load=self.load.copy(),
-            loads={shape: loads.copy() for shape, loads in self.loads.items()},
-            groups=self.groups.copy(),
-            controllers=self.controllers.copy(),
-            host_ports=self.host_ports.copy(),
-            anti_terms=self.anti_terms.copy(),
-            priorities=self.priorities.copy(),
-        )
-
-    def trust_suspects(self) -> None:
-        """Treat suspect nodes as serving."""
-        self.serving |= self.suspect
-        self.taints, self.state_taints = (
-            {taint: nodes for taint, nodes in taints.items() if (taint[0], taint[2]) != SUSPECT_TAINT}
-            for taints in (self.taints, self.state_taints)
-        )
-
-    @property
-    def node_count(self) -> int:
-        return len(self.rows)
-
-    def place(self, pod: PodFacts, row: int) -> None:
-        """Count a pod on a node."""
-        self._count(pod, row, 1)
-
-    def remove(self, pod: PodFacts, row: int) -> None:
-        """Stop counting a pod on a node."""
-        self._count(pod, row, -1)
-
-    def _count(self, pod: PodFacts, row: int, sign: int) -> None:
-        for name, amount in pod.requests.items():
-            self.amounts(name).change(row, -sign * amount)
-        self.left[PODS].change(row, -sign)
-        self.cpu[row] += sign * pod.scoring_cpu
-        self.memory[row] += sign * pod.scoring_memory
-        node = 1 << row
-        self._weigh(row, node)
-        _tally(self.groups, pod.group, node, sign)
-        if pod.group.controller_uid and not pod.group.going:
-            _tally(self.controllers, pod.group.controller_uid, node, sign)
-        for port in pod.host_ports:
-            _tally(self.host_ports, port, node, sign)
-        for term in pod.anti_terms:
-            _tally(self.anti_terms, term, node, sign)
-        _tally(self.priorities, pod.priority, node, sign)
-
-    def _weigh(self, row: int, node: int) -> None:
-        shape = self.shapes[row]
-        load = load_of(shape, self.cpu[row], self.memory[row])
-        if load != self.load[row]:
-            loads = self.loads[shape]
-            loads.flip(self.load[row], node)
-            loads.flip(load, node)
-            self.load[row] = load
-
-    def with_lower(self, priority: int) -> int:
-        """Nodes that run a pod of lower priority."""
-        nodes = 0
-        for other, pods in self.priorities.items():
-            if other < priority:
-                nodes |= counted(pods)
-        return nodes
-
-    def amounts(self, resource: str) -> FreeAmounts:
-        """The free amounts of a resource. They are 0 everywhere if no node has the resource."""
-        amounts = self.left.get(resource)
-        if amounts is None:
-            amounts = self.left[resource] = FreeAmounts(len(self.names))
-        return amounts
-
-    def reshape(self, row: int, shape: Shape | None) -> None:
-        """Set the shape of a node, or remove the node from all loads if ``shape`` is None."""
-        node = 1 << row
-        if self.present & node:
-            loads = self.loads[self.shapes[row]]
-            loads.flip(self.load[row], node)
-            if not loads.order:
-                del self.loads[self.shapes[row]]
-        if shape is not None:
-            self.shapes[row] = shape
-            self.load[row] = load_of(shape, self.cpu[row], self.memory[row])
-            self.loads.setdefault(shape, Loads()).flip(self.load[row], node)
-
-
-def _tally(counts: dict[K, Planes], key: K, node: int, sign: int) -> None:
-    numbers = add(counts.get(key, ()), node) if sign > 0 else take_one(counts[key], node)
-    if numbers:
-        counts[key] = numbers
-    else:
-        del counts[key]
+_NO_NODE: Final = _Row({}, {}, frozenset())
 
 
 class NodeTable:
@@ -348,11 +55,7 @@ class NodeTable:
     def __init__(self) -> None:
         self._now = Snapshot()
         self._free: list[int] = []
-        # Lists indexed by row.
-        self._allocatable: list[Mapping[str, int]] = []
-        self._labels: list[Mapping[str, str]] = []
-        self._taints: list[frozenset[TaintKey]] = []
-        self._state_taints: list[TaintKey | None] = []
+        self._rows: list[_Row] = []
         self._home: dict[str, str] = {}  # pod uid -> node name
         self._pods: dict[str, dict[str, PodFacts]] = {}  # node name -> pod uid -> facts; includes unknown nodes
 
@@ -361,21 +64,21 @@ class NodeTable:
 
     # -- nodes -----------------------------------------------------------------------------------------------------
 
-    def set_node(self, node: Node) -> None:
+    def set_node(self, node: Node) -> NodeChange:
         """Add a node, or update its row."""
-        now = self._now
-        row = now.rows.get(node.metadata.name)
+        new = _Row.of(node)
+        row = self._now.rows.get(node.metadata.name)
         if row is None:
-            row = self._new_row(node.metadata.name)
-        here = 1 << row
-        now.schedulable = now.schedulable & ~here | (0 if node.spec.unschedulable else here)
-        now.serving = now.serving & ~here | (here if node_serves(node) else 0)
-        now.only_images = now.only_images & ~here | (here if runs_only_images(node) else 0)
-        now.agents = now.agents & ~here | (here if runs_our_agent(node) else 0)
-        now.suspect = now.suspect & ~here | (here if node_is_ready(node) and node_is_suspect(node) else 0)
-        taints = frozenset((t.key, t.value, t.effect) for t in node.spec.taints)
-        self._set_state(row, state_taint(node))
-        self._describe(row, allocatable(node), dict(node.metadata.labels), taints)
+            self._describe(self._new_row(node.metadata.name), new)
+            return NodeChange.MAY_HAVE_ROOM
+        old = self._rows[row]
+        if old == new:
+            return NodeChange.NONE
+        self._describe(row, new)
+        only_facts = (old.allocatable, old.labels) == (new.allocatable, new.labels)
+        if only_facts and node_state.only_closes(old.facts, new.facts):
+            return NodeChange.NO_MORE_ROOM
+        return NodeChange.MAY_HAVE_ROOM
 
     def remove_node(self, name: str) -> None:
         """Remove a node. Its pods are remembered, and count again if the node returns."""
@@ -385,14 +88,9 @@ class NodeTable:
             return
         for facts in self._pods.get(name, {}).values():
             now.remove(facts, row)
-        self._set_state(row, None)
-        self._describe(row, {}, {}, frozenset())
+        self._describe(row, _NO_NODE)
         now.reshape(row, None)
-        elsewhere = ~(1 << row)
-        now.present &= elsewhere
-        now.schedulable &= elsewhere
-        now.serving &= elsewhere
-        now.suspect &= elsewhere
+        now.present &= ~(1 << row)
         now.names[row] = ""
         self._free.append(row)
 
@@ -401,47 +99,33 @@ class NodeTable:
         if not self._free:
             self._free.append(len(now.names))
             now.names.append("")
-            now.shapes.append(_shape({}))
+            now.shapes.append(shape_of({}))
             for numbers in (now.cpu, now.memory, now.load, *(amounts.left for amounts in now.left.values())):
                 numbers.append(0)
-            self._allocatable.append({})
-            self._labels.append({})
-            self._taints.append(frozenset())
-            self._state_taints.append(None)
+            self._rows.append(_NO_NODE)
         row = self._free.pop()
         now.rows[name] = row
         now.names[row] = name
-        now.reshape(row, _shape({}))
+        now.reshape(row, shape_of({}))
         now.present |= 1 << row
         for facts in self._pods.get(name, {}).values():
             now.place(facts, row)
         return row
 
-    def _set_state(self, row: int, taint: TaintKey | None) -> None:
-        for one in {self._state_taints[row]} ^ {taint}:
-            if one is not None:
-                _flip(self._now.state_taints, one, 1 << row)
-        self._state_taints[row] = taint
-
-    def _describe(
-        self, row: int, amounts: Mapping[str, int], labels: Mapping[str, str], taints: frozenset[TaintKey]
-    ) -> None:
-        """Replace the amounts, labels and taints of a node."""
-        now, node = self._now, 1 << row
-        before = self._allocatable[row]
-        for resource in before.keys() | amounts.keys():
-            now.amounts(resource).change(row, amounts.get(resource, 0) - before.get(resource, 0))
-        self._allocatable[row] = amounts
-        now.reshape(row, _shape(amounts))
-        for key, value in self._labels[row].items() ^ labels.items():
+    def _describe(self, row: int, new: _Row) -> None:
+        """Replace the amounts, labels and facts of a node."""
+        now, old = self._now, self._rows[row]
+        for resource in old.allocatable.keys() | new.allocatable.keys():
+            now.amounts(resource).change(row, new.allocatable.get(resource, 0) - old.allocatable.get(resource, 0))
+        now.reshape(row, shape_of(new.allocatable))
+        for key, value in old.labels.items() ^ new.labels.items():
             index = now.labels.setdefault(key, LabelIndex())
-            index.flip(value, node)
+            index.flip(value, 1 << row)
             if not index.values:
                 del now.labels[key]
-        self._labels[row] = labels
-        for taint in self._taints[row] ^ taints:
-            _flip(now.taints, taint, node)
-        self._taints[row] = taints
+        for fact in old.facts ^ new.facts:
+            now.flip_fact(fact, row)
+        self._rows[row] = new
 
     def set_namespace(self, name: str, labels: Mapping[str, str] | None) -> None:
         """Set the labels of a namespace, or remove the namespace if they are None."""
@@ -494,13 +178,13 @@ class NodeTable:
 
     def takes_pods(self, node_name: str) -> bool:
         """Whether the node exists and is neither dead nor cordoned."""
-        row, now = self._now.rows.get(node_name), self._now
-        return row is not None and bool((now.serving | now.suspect) & now.schedulable & 1 << row)
+        row = self._now.rows.get(node_name)
+        return row is not None and bool(node_state.usable(self._now) >> row & 1)
 
     def is_down(self, node_name: str) -> bool:
         """Whether the node exists but does not serve, because it is not ready or has missed heartbeats."""
-        row, now = self._now.rows.get(node_name), self._now
-        return row is not None and not now.serving & 1 << row
+        row = self._now.rows.get(node_name)
+        return row is not None and not node_state.serving(self._now) >> row & 1
 
     def pods_on(self, node_name: str) -> Iterable[PodFacts]:
         """The pods that count on a node."""

@@ -42,9 +42,10 @@ from controlplane.kube.volumes import (
 )
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeSelectorTerm, PersistentVolume, PersistentVolumeClaim, Pod
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
-from controlplane.scheduler.filters import matching
 from controlplane.scheduler.nodesets import rows_of
 from controlplane.scheduler.plan import Candidate, Failure, Placement
+from controlplane.scheduler.plugins.base import ClaimNeeds
+from controlplane.scheduler.plugins.node_affinity import matching
 from controlplane.scheduler.table import NodeTable
 
 __all__ = ["PodClaims"]
@@ -99,7 +100,7 @@ class PodClaims:
         #: Claim → uids of the pods with a node that use it.
         self._users: defaultdict[str, set[str]] = defaultdict(set)
         #: Pod uid → constraints from its claims, for pods that wait for a node.
-        self._constraints: dict[str, tuple[list[Terms], str]] = {}
+        self._constraints: dict[str, ClaimNeeds] = {}
         self._pods = caches.of(Pod)
         self._pods.on_change(self._pod_changed)
 
@@ -146,15 +147,15 @@ class PodClaims:
     def tied(self, candidate: Candidate) -> Candidate:
         """The pod with the constraints of its claims at its last admission."""
         constraints = self._constraints.get(candidate.facts.uid)
-        return candidate if constraints is None else candidate.with_claims(*constraints)
+        return candidate if constraints is None else candidate.with_claims(constraints)
 
-    async def _of_claims(self, pod: Pod) -> tuple[list[Terms], str]:
-        """The arguments of :meth:`Candidate.with_claims`. Raises _RefusedError."""
+    async def _of_claims(self, pod: Pod) -> ClaimNeeds:
+        """What all claims of the pod require. Raises _RefusedError."""
         found = [await self._of_claim(pod, name) for name in claims_of(pod)]
         parts = [terms for terms, _ in found if terms is not None]
         if rivals := self._rivals(pod):
             parts.append([self._with_volumes_for(rivals)])
-        return parts, next((unsupported for _, unsupported in found if unsupported), "")
+        return ClaimNeeds(parts, next((unsupported for _, unsupported in found if unsupported), ""))
 
     async def _of_claim(self, pod: Pod, name: str) -> tuple[Terms | None, str]:
         """The nodes that one claim allows (None: all nodes), and the part of its volume that our agents do not support.

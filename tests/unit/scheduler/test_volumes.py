@@ -97,7 +97,7 @@ async def test_a_pod_whose_claim_has_an_iscsi_volume_stays_away_from_agents() ->
     admitted, _ = await world.pod_claims.admit([Candidate.of(pod("plain")), waiting])
     (failure,) = plan(table(with_runtime("n")).snapshot(), admitted, SystemRand()).failures
     assert failure.message.endswith('which does not support spec.iscsi of PersistentVolume "media".')
-    assert world.pod_claims.tied(waiting).unsupported, "preemption must not evict pods from agents for it"
+    assert world.pod_claims.tied(waiting) == failure.candidate, "preemption must not evict pods from agents for it"
 
 
 async def test_a_pod_with_resource_claims_is_refused_on_every_node() -> None:

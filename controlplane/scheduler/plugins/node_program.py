@@ -1,0 +1,51 @@
+"""The plugin for the program that runs a node's pods: our agent or a kubelet."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator
+from enum import Enum, auto
+from typing import NamedTuple
+
+from controlplane.kube.agent_support import unsupported_in_pod
+from controlplane.kube.node_kinds import needs_host_programs, runs_only_images, runs_our_agent
+from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.scheduler.plugins.base import Exclusion, PendingPod, Plugin
+
+__all__ = ["NodeProgram"]
+
+
+class _Program(Enum):
+    #: The node cannot run ``image: host``.
+    ONLY_IMAGES = auto()
+    #: The node runs our agent, which cannot run all that a kubelet can.
+    OUR_AGENT = auto()
+
+
+class _Needs(NamedTuple):
+    host_programs: bool
+    #: The field of the pod or of its volumes that our agents cannot run; empty if there is none.
+    unsupported: str
+
+
+class NodeProgram(Plugin[_Needs]):
+    """Exclude nodes whose program cannot run the pod."""
+
+    @staticmethod
+    def pod_key(pod: PendingPod) -> _Needs | None:
+        host_programs = needs_host_programs(pod.spec)
+        unsupported = unsupported_in_pod(pod.spec) or pod.claims.unsupported
+        return _Needs(host_programs, unsupported) if host_programs or unsupported else None
+
+    @staticmethod
+    def node_facts(node: Node) -> Iterator[Hashable]:
+        if runs_only_images(node):
+            yield _Program.ONLY_IMAGES
+        if runs_our_agent(node):
+            yield _Program.OUR_AGENT
+
+    def filter(self, nodes: int) -> Iterator[Exclusion]:
+        if self.key.host_programs:
+            yield "node(s) cannot run `image: host`", self.snapshot.having(_Program.ONLY_IMAGES)
+        if self.key.unsupported:
+            reason = f"node(s) run Quarterdeck's agent, which does not support {self.key.unsupported}"
+            yield reason, self.snapshot.having(_Program.OUR_AGENT)

@@ -1,0 +1,160 @@
+"""Plugins that spread pods over nodes and topology domains."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, NamedTuple
+
+from controlplane.kube.labels import Labels, Predicate, compile_selector
+from controlplane.pb.k8s.core_v1_pb2 import TopologySpreadConstraint
+from controlplane.scheduler.nodesets import levels, points
+from controlplane.scheduler.plugins.base import (
+    Exclusion,
+    PendingPod,
+    Plugin,
+    PluginContext,
+    Reads,
+    Scores,
+    Strategy,
+    as_key,
+)
+from controlplane.scheduler.plugins.domains import Census, by_pods, domains_of, matches_nothing
+from controlplane.scheduler.plugins.node_affinity import NodeAffinity
+from controlplane.scheduler.plugins.node_program import NodeProgram
+from controlplane.scheduler.plugins.node_state import NodeReady, NodeUnschedulable, TaintToleration, suspect
+from controlplane.scheduler.snapshot import Group
+
+__all__ = ["PodTopologySpread", "SelectorSpread"]
+
+_SPREAD: Final = "node(s) didn't match pod topology spread constraints"
+
+
+@dataclass(frozen=True, slots=True)
+class _Spread:
+    max_skew: int
+    topology_key: str
+    matches: Predicate
+    min_domains: int
+    hard: bool
+    honours_affinity: bool
+    honours_taints: bool
+
+    @staticmethod
+    def of(constraint: TopologySpreadConstraint, labels: Labels) -> _Spread:
+        selector = constraint.labelSelector
+        keys = [k for k in constraint.matchLabelKeys if k in labels]
+        # As in kube-scheduler, and unlike in pod affinity, an empty selector counts no pods.
+        counts_pods = constraint.HasField("labelSelector") and (keys or selector.ByteSize())
+        base = compile_selector(selector) if counts_pods else matches_nothing
+
+        def matches(other: Labels) -> bool:
+            return base(other) and all(other.get(k) == labels[k] for k in keys)
+
+        return _Spread(
+            max_skew=constraint.maxSkew or 1,
+            topology_key=constraint.topologyKey,
+            matches=matches,
+            min_domains=constraint.minDomains or 1,
+            hard=constraint.whenUnsatisfiable != "ScheduleAnyway",
+            honours_affinity=constraint.nodeAffinityPolicy != "Ignore",
+            honours_taints=constraint.nodeTaintsPolicy == "Honor",
+        )
+
+
+class _Constraints(NamedTuple):
+    namespace: str
+    labels: frozenset[tuple[str, str]]
+    constraints: tuple[bytes, ...]
+
+
+class PodTopologySpread(Plugin[_Constraints]):
+    """Exclude the nodes where the pod would violate a hard topology spread constraint. For each soft constraint, prefer
+    the domains with few matching pods."""
+
+    reads = Reads.ALL_PODS
+    weight = 2
+
+    def __init__(self, key: _Constraints, context: PluginContext) -> None:
+        super().__init__(key, context)
+        self._labels = dict(key.labels)
+        spreads = [_Spread.of(TopologySpreadConstraint.FromString(one), self._labels) for one in key.constraints]
+        self._spreads = [
+            (spread, Census(partial(self._is_sibling, spread)), self._eligible(spread, spreads)) for spread in spreads
+        ]
+
+    @staticmethod
+    def pod_key(pod: PendingPod) -> _Constraints | None:
+        constraints, group = pod.spec.topologySpreadConstraints, pod.facts.group
+        return _Constraints(group.namespace, group.labels, as_key(constraints)) if constraints else None
+
+    def filter(self, nodes: int) -> Iterator[Exclusion]:
+        for spread, census, eligible in self._spreads:
+            if not spread.hard:
+                continue
+            domains = domains_of(self.snapshot, spread.topology_key)
+            yield f"{_SPREAD} (missing required label)", nodes & ~domains.nodes
+            by_count, counts = self._count(spread, census, eligible)
+            if not counts:
+                continue
+            least = min(counts)
+            if spread.min_domains > 1:
+                here = sum(1 for there in domains.values.values() if there & eligible)
+                least = least if here >= spread.min_domains else 0
+            own = 1 if spread.matches(self._labels) else 0
+            too_many = 0
+            for count, there in by_count.items():
+                if count + own - least > spread.max_skew:
+                    too_many |= there
+            yield _SPREAD, too_many
+
+    def score(self, nodes: int) -> Iterator[Scores]:
+        for spread, census, eligible in self._spreads:
+            if spread.hard:
+                continue
+            by_count, counts = self._count(spread, census, eligible)
+            if counts:
+                least, most = min(counts), max(counts)
+                yield points({most - count: there for count, there in by_count.items()}, 0, most - least)
+
+    def _count(self, spread: _Spread, census: Census, eligible: int) -> tuple[Mapping[int, int], list[int]]:
+        """Group the nodes by the number of matching pods in their domain. Also return the numbers of those domains that
+        have an eligible node."""
+        pods = tuple(plane & eligible for plane in census.take(self.snapshot))
+        by_count = by_pods(domains_of(self.snapshot, spread.topology_key), pods)
+        return by_count, [count for count, there in by_count.items() if there & eligible]
+
+    def _eligible(self, spread: _Spread, spreads: list[_Spread]) -> int:
+        """The nodes that count under the policies of a constraint. Nodes whose program cannot run the pod never do."""
+        excluded_by = self.context.excluded_by
+        nodes = self.snapshot.present & ~excluded_by.get(NodeProgram, 0)
+        if spread.honours_affinity:
+            nodes &= ~excluded_by.get(NodeAffinity, 0)
+        if spread.honours_taints:
+            tainted = excluded_by[NodeUnschedulable] | excluded_by[TaintToleration] | excluded_by[NodeReady]
+            # A node that has only just missed heartbeats still counts, as it would in Kubernetes.
+            nodes &= ~tainted | suspect(self.snapshot)
+        for other in spreads:  # a node needs the labels of all hard, or of all soft constraints
+            if other.hard == spread.hard:
+                nodes &= domains_of(self.snapshot, other.topology_key).nodes
+        return nodes
+
+    def _is_sibling(self, spread: _Spread, group: Group, _namespaces: Mapping[str, Labels]) -> bool:
+        return group.namespace == self.key.namespace and not group.going and spread.matches(group.label_map)
+
+
+class SelectorSpread(Plugin[str]):
+    """Prefer nodes with few pods of the same controller: 100 points for none, 50 for one, 33 for two, and so on."""
+
+    reads = Reads.PODS_ON_NODE
+    weight = 2
+
+    @staticmethod
+    def pod_key(pod: PendingPod) -> str | None:
+        return pod.facts.group.controller_uid or None
+
+    def score(self, nodes: int) -> Iterator[Scores]:
+        siblings = self.snapshot.controllers.get(self.key)
+        if siblings and self.context.strategy is Strategy.LEAST_ALLOCATED:
+            yield {100 / (1 + count): there for count, there in levels(siblings, nodes).items()}
