@@ -51,9 +51,15 @@ class WorkMarks:
         self._memory = memory
         self._clock = clock or SystemClock()
         #: The time at which work on each quarantined object may start, by name.
-        self._quarantined = dict.fromkeys(quarantined, self._clock.monotonic() + QUARANTINE_S)
+        self._quarantined: dict[str, float] = {}
         #: Quarantined objects on which the work has ended normally.
         self.recovered: set[str] = set()
+        self.quarantine(quarantined)
+
+    def quarantine(self, names: Iterable[str]) -> None:
+        """Replace the quarantined objects, at the beginning of an appointment."""
+        self._quarantined = dict.fromkeys(names, self._clock.monotonic() + QUARANTINE_S)
+        self.recovered.clear()
 
     def set(self, name: str) -> None:
         """Mark the object that the current step works on."""

@@ -51,6 +51,10 @@ class Caches(Protocol):
         """
         ...
 
+    async def wait_for_all_kinds(self) -> None:
+        """Return when the caches of the kinds that are not typed are filled too, or after a time limit."""
+        ...
+
 
 class KindSource(Protocol):
     """The kinds that the API serves. Custom kinds may be added and removed."""

@@ -164,6 +164,32 @@ class Informer(Generic[ObjT]):
         The store may have been restored from a snapshot, so resource versions may have decreased."""
         self._relist_handlers.append(handler)
 
+    # -- updates by the caller, while the informer does not run -------------------------------------------------------
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the cache shows the state at :attr:`resource_version`, and can continue from there."""
+        return not self._must_list
+
+    def advance(self, revision: int, changed: Iterable[ObjT] = (), deleted: Iterable[Key] = ()) -> None:
+        """Apply all changes between :attr:`resource_version` and ``revision``: first the deletions, then the newest
+        version of each changed object."""
+        for key in deleted:
+            if key in self._objects:
+                self._remove(key)
+        for obj in changed:
+            self._store(obj)
+        self._complete = max(self._complete, revision)
+
+    def invalidate(self) -> None:
+        """Require a new list. The readers of a typed kind wait for it. The cache of any other kind is emptied, because
+        its readers do not wait."""
+        self._must_list = True
+        self.synced.clear()
+        if isinstance(self._kind, KindInfo):
+            self.advance(0, deleted=list(self._objects))
+            self._complete = 0
+
     # -- running ---------------------------------------------------------------------------------------------------
 
     @works_on(lambda said: f"informer of {said['self']._resource}")
@@ -173,7 +199,7 @@ class Informer(Generic[ObjT]):
         while True:
             try:
                 if self._must_list:
-                    await self._relist()
+                    await self.relist()
                 await self._follow()
             except ExpiredError as error:
                 log.info(
@@ -200,7 +226,8 @@ class Informer(Generic[ObjT]):
                     )
             await self._clock.sleep(self._backoff.next_s())
 
-    async def _relist(self) -> None:
+    async def relist(self) -> None:
+        """Replace the cache with a new list. Raises ApiError."""
         fresh: dict[Key, ObjT] = {}
         token = ""
         while True:

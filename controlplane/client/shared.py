@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, cast
 
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, wait_event
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient
@@ -22,6 +22,8 @@ __all__ = ["CATCH_UP_S", "SharedInformers"]
 #: Maximum time that a new leader waits until its caches show all changes from before its term.
 CATCH_UP_S = 0.1
 _CATCH_UP_STEP_S = 0.01
+#: A kind that cannot be listed, for example because its conversion webhook is down, delays others only this long.
+_ALL_KINDS_S = 30.0
 
 
 class SharedInformers:
@@ -51,10 +53,18 @@ class SharedInformers:
         return cast("Informer[ObjT]", informer)
 
     async def run(self) -> None:
-        """Keep all caches up to date until cancelled. An exception of a handler is raised here."""
-        async with asyncio.TaskGroup() as self._tasks:
-            for kind in self._informers:
-                self._start(kind)
+        """Keep all caches up to date until cancelled. An exception of a handler is raised here. A later call continues
+        where this one has ended."""
+        try:
+            async with asyncio.TaskGroup() as self._tasks:
+                for kind in self._informers:
+                    self._start(kind)
+        finally:
+            self._tasks = None
+
+    def all(self) -> list[tuple[KindInfo, Informer[Any]]]:
+        """All informers with their kinds."""
+        return [(info_of(kind), informer) for kind, informer in self._informers.items()]
 
     def _start(self, kind: Any) -> None:
         if self._tasks is not None:
@@ -82,6 +92,13 @@ class SharedInformers:
             if not informer.is_deferred:
                 await informer.wait_synced()
 
+    async def wait_for_all_kinds(self) -> None:
+        """Wait until the caches of all kinds have their first list, but at most for 30 s."""
+        deadline = self._clock.monotonic() + _ALL_KINDS_S
+        for kind, informer in list(self._informers.items()):
+            if kind in self._informers:
+                await wait_event(informer.synced, self._clock, deadline - self._clock.monotonic())
+
     def revision(self) -> int:
         """The revision up to which the caches of all typed kinds have delivered all events."""
         return min((informer.resource_version for informer in self._typed()), default=0)
@@ -93,8 +110,8 @@ class SharedInformers:
         """Wait until the caches have their first list and show all changes up to ``revision``.
 
         A new leader calls this with the revision at which its term began. If a watch receives no events, its progress
-        may be unknown, so this returns after CATCH_UP_S anyway. Outdated caches cause conflicts and retries, but no
-        wrong writes. Deferred informers are started.
+        may be unknown, so this returns after CATCH_UP_S anyway. A manager process has caught up exactly before
+        (``manager.standby``). Deferred informers are started.
         """
         for informer in self._typed():
             await informer.wait_synced()

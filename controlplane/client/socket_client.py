@@ -23,7 +23,7 @@ __all__ = ["ReplicaCaller", "SocketCalls", "encode_error"]
 AnswerT = TypeVar("AnswerT", bound=Message)
 
 #: Methods that only read. Their errors never have an unknown outcome.
-_READS: Final = frozenset({"Get", "List", "Watch", "Usage"})
+_READS: Final = frozenset({"Get", "List", "Watch", "Usage", "Changes"})
 
 
 class ReplicaCaller(Protocol):

@@ -71,6 +71,7 @@ class WorkQueue(Generic[KeyT]):
         self._heap: list[tuple[float, int, KeyT]] = []  # heap of _delayed; outdated entries are skipped
         self._rounds: dict[KeyT, int] = {}  # dirty or delayed key -> length of the chain of keys that led to it
         self._workers: dict[asyncio.Task[Any], int] = {}  # active worker -> chain length of its key
+        self._awaited: dict[KeyT, asyncio.Event] = {}  # dirty key -> set when a worker takes it
         self._sequence = 0
         self._ready = asyncio.Event()
         self._delays_changed = asyncio.Event()
@@ -97,6 +98,11 @@ class WorkQueue(Generic[KeyT]):
             )
         self._rounds[key] = min(rounds, self._rounds.get(key, rounds))
         self.add_after(key, self._backoff_s(rounds - _ROUNDS_FREE - 1))
+
+    async def wait_until_taken(self, key: KeyT) -> None:
+        """Return when a worker has begun to process ``key``, or at once if the key is not in the queue."""
+        if key in self._dirty:
+            await self._awaited.setdefault(key, asyncio.Event()).wait()
 
     def _rounds_of_caller(self) -> int:
         """The chain length for a key that the current task adds. It is 0 if that task is not a worker of this queue."""
@@ -219,6 +225,8 @@ class WorkQueue(Generic[KeyT]):
         now = self._clock.monotonic()
         self._wait.observe(now - self._dirty.pop(key))
         self._processing[key] = now
+        if (taken := self._awaited.pop(key, None)) is not None:
+            taken.set()
         self._depth.set(len(self._waiting))
         return key
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
@@ -21,6 +22,11 @@ from controlplane.client.caches import Caches, EventSink, KindSource, TypedKinds
 from controlplane.client.fenced import FencedClient
 
 __all__ = ["Controller", "Environment"]
+
+#: Between terms, a controller remembers at most this many of the keys that were enqueued last, for this time. The time
+#: covers the replacement of a manager that hangs.
+_RECENT_KEYS_MAX: Final = 200
+_RECENT_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,21 +54,39 @@ class Controller:
     name: str = ""
     #: Maximum number of concurrent reconciles. A key is never reconciled twice at the same time.
     workers: int = 1
+    #: Whether the controller reads the caches of all kinds, also custom ones. Then it waits for their lists.
+    reads_all_kinds: bool = False
 
     def __init__(self, env: Environment) -> None:
         self.env = env
         self._sink: Callable[[str, float], None] | None = None
+        #: Key → when it was enqueued and its delay, the newest last.
+        self._recent: dict[str, tuple[float, float]] = {}
+
+    @property
+    def is_working(self) -> bool:
+        """Whether a term is in progress."""
+        return self._sink is not None
 
     def attach(self, sink: Callable[[str, float], None] | None) -> None:
         """Set the function that receives enqueued keys and their delay in seconds. Only the manager calls this. It
         passes None between terms."""
         self._sink = sink
+        recent, self._recent = self._recent, {}
+        for key, (enqueued_s, delay_s) in reversed(recent.items()):
+            if (age_s := self.env.clock.monotonic() - enqueued_s) <= _RECENT_S:
+                self.enqueue(key, delay_s - age_s)
 
     def enqueue(self, key: str, delay_s: float = 0.0) -> None:
-        """Request a reconcile of the key. The request is dropped while this replica does not lead, because a new term
-        starts with all of ``keys()``."""
+        """Request a reconcile of the key. Between terms, only the last requests are kept, because a new term reconciles
+        all of ``keys()`` anyway."""
         if self._sink is not None:
             self._sink(key, delay_s)
+            return
+        self._recent.pop(key, None)
+        self._recent[key] = self.env.clock.monotonic(), delay_s
+        if len(self._recent) > _RECENT_KEYS_MAX:
+            del self._recent[next(iter(self._recent))]
 
     def keys(self) -> Iterable[str]:
         """All keys that may need work when a term begins."""

@@ -5,13 +5,16 @@ that it appoints.
 
 Nothing is written between ``stop_leading`` (or a refused fence) and the next ``lead``. Work of one term never writes
 under the fence of another term, because it has stopped before the next term starts.
+
+A term begins with the keys that changed last before it, because the previous term may have left them unfinished. The
+pass over all other keys takes seconds in a large cluster, so it gives way to new events.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from controlplane.base.clock import Clock
@@ -32,8 +35,9 @@ log = logging.getLogger("quarterdeck.controllers")
 
 ControllerFactory = Callable[[Environment], Controller]
 
-#: Number of keys to enqueue before other tasks may run.
-_KEYS_PER_TURN = 256
+#: In one iteration of the event loop, the first pass examines at most this many objects and enqueues this many keys.
+_OBJECTS_PER_TURN = 256
+_KEYS_PER_TURN = 4
 
 
 class ControllerManager:
@@ -125,15 +129,22 @@ class ControllerManager:
             for controller in self._controllers:
                 controller.on_lead()
                 controller.attach(self._queues[controller.name].add_after)
+            turn = asyncio.Lock()
             async with asyncio.TaskGroup() as group:
                 for controller in self._controllers:
-                    queue = self._queues[controller.name]
-                    group.create_task(queue.run_workers(partial(self._reconcile, controller), controller.workers))
-                    group.create_task(_enqueue_all(controller, queue))
+                    group.create_task(self._run_one(controller, turn))
         finally:
             for controller in self._controllers:
                 controller.attach(None)
                 controller.on_stop()
+
+    async def _run_one(self, controller: Controller, turn: asyncio.Lock) -> None:
+        if controller.reads_all_kinds:
+            await self._caches.wait_for_all_kinds()
+        queue = self._queues[controller.name]
+        async with asyncio.TaskGroup() as group:
+            group.create_task(queue.run_workers(partial(self._reconcile, controller), controller.workers))
+            group.create_task(_first_pass(controller, queue, turn))
 
     async def _reconcile(self, controller: Controller, key: str) -> float | None:
         name = f"{controller.name}|{key}"
@@ -144,9 +155,32 @@ class ControllerManager:
         return again_s
 
 
-async def _enqueue_all(controller: Controller, queue: WorkQueue[str]) -> None:
-    for n, key in enumerate(controller.search_keys(), start=1):
-        if key is not None:
-            queue.add(key)
-        if n % _KEYS_PER_TURN == 0:
+async def _first_pass(controller: Controller, queue: WorkQueue[str], turn: asyncio.Lock) -> None:
+    """Enqueue all keys of a controller, a few at a time. So a new event waits for only a few of them.
+
+    Args:
+        turn: shared by all controllers, so that only one of them continues in each iteration of the event loop.
+    """
+    found = _in_portions(controller)
+    while True:
+        async with turn:
+            keys = next(found, None)
+            if keys is None:
+                return
+            for key in keys:
+                queue.add(key)
             await asyncio.sleep(0)
+        if keys:
+            await queue.wait_until_taken(keys[-1])
+
+
+def _in_portions(controller: Controller) -> Iterator[list[str]]:
+    keys: list[str] = []
+    for examined, key in enumerate(controller.search_keys(), start=1):
+        if key is not None:
+            keys.append(key)
+        if len(keys) == _KEYS_PER_TURN or examined % _OBJECTS_PER_TURN == 0:
+            yield keys
+            keys = []
+    if keys:
+        yield keys

@@ -1,9 +1,10 @@
 """One manager process. It reports to its replica, and works while it is appointed.
 
-The leading replica appoints one manager of the cluster. All other managers wait. They hold no objects, and need almost
-no memory and processor time. An appointed manager first lists all objects from the memory of its own replica. This
-takes as long as reading the objects. Then it begins to work. When its appointment ends, it drops all objects and waits
-again.
+The leading replica appoints one manager of the cluster. The others are *standbys*: they keep their caches filled
+(``standby``), but reconcile and write nothing. An appointed manager first catches up to the revision of its
+appointment. The store refuses all later writes of its predecessors, so it has then seen all their work.
+
+The manager of a replica that does not vote is no standby. It holds no objects, unless it is appointed.
 """
 
 from __future__ import annotations
@@ -12,13 +13,14 @@ import asyncio
 import gc
 import logging
 import mmap
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from prometheus_client import REGISTRY
+from prometheus_client import REGISTRY, CollectorRegistry, Metric
 
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.exposition import metrics_text
 from controlplane.base.rand import Rand
@@ -28,6 +30,7 @@ from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
 from controlplane.client.socket_client import SocketCalls
 from controlplane.manager.remote import RemoteAgents, RemoteKinds, read_extension
+from controlplane.manager.standby import StandbyCaches
 from controlplane.manager.workers import Workers
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 
@@ -63,17 +66,20 @@ class Manager:
     def __init__(
         self, settings: ManagerSettings, calls: SocketCalls, memory: mmap.mmap | None, *, clock: Clock, rand: Rand
     ) -> None:
-        self._memory = memory
-        self._marks = WorkMarks(memory)
+        self._marks = WorkMarks(memory, clock=clock)
         self._settings = settings
         self._calls = calls
         self._clock = clock
         self._rand = rand
         self._order = manager_pb2.ManagerOrder()
-        self._term: asyncio.Task[None] | None = None
-        #: The id of the current appointment. Empty if there is none.
-        self._appointment = ""
-        self._fenced_off = False
+        #: The current appointment. Its id is empty if there is none.
+        self._appointment = manager_pb2.Appointment()
+        self._appointment_changed = asyncio.Event()
+        #: The id of the last appointment whose fence the store has refused.
+        self._fenced_off: str | None = None
+        #: The task that holds the caches and the workers.
+        self._holding: asyncio.Task[None] | None = None
+        self._standby: StandbyCaches | None = None
 
     async def run(self) -> None:
         """Carry out the replica's orders, until cancelled.
@@ -85,43 +91,51 @@ class Manager:
         try:
             while True:
                 await self._report()
-                if self._term is not None and self._term.done():
-                    self._term.result()
-                if self._order.appointment.id != self._appointment:
-                    await self._stop()
-                    if self._order.HasField("appointment"):
-                        self._start(self._order.appointment)
+                if self._holding is not None and self._holding.done():
+                    self._holding.result()
+                if self._order.appointment.id != self._appointment.id:
+                    self._change_appointment(self._order.appointment)
+                if not (self._appointment.id or self._order.stand_by):
+                    await self._drop_objects()
+                elif self._holding is None:
+                    self._holding = asyncio.get_running_loop().create_task(self._hold_objects(), name="manager")
         finally:
-            await self._stop()
+            await self._drop_objects()
 
     async def _report(self) -> None:
-        report = manager_pb2.ManagerReport(appointment=self._appointment, fenced_off=self._fenced_off)
-        report.recovered.extend(self._marks.recovered)
+        report = manager_pb2.ManagerReport(
+            appointment=self._appointment.id,
+            fenced_off=self._fenced_off == self._appointment.id,
+            recovered=self._marks.recovered,
+            warming=self._standby is None or not self._standby.are_warm,
+        )
         if self._order.send_metrics:
-            report.metrics = await metrics_text(REGISTRY)
+            report.metrics = await metrics_text(REGISTRY if self._appointment.id else _StandbyMetrics())
         self._order = await self._calls.call("Report", report, manager_pb2.ManagerOrder)
 
-    def _start(self, appointment: manager_pb2.Appointment) -> None:
-        log.info("event=appointed id=%s", appointment.id)
-        self._appointment, self._fenced_off = appointment.id, False
-        self._marks = WorkMarks(self._memory, appointment.quarantined, self._clock)
-        self._term = asyncio.get_running_loop().create_task(self._work(appointment), name="appointment")
+    def _change_appointment(self, appointment: manager_pb2.Appointment) -> None:
+        if self._appointment.id:
+            log.info("event=dismissed id=%s", self._appointment.id)
+        if appointment.id:
+            log.info("event=appointed id=%s", appointment.id)
+        self._appointment = appointment
+        self._marks.quarantine(appointment.quarantined)
+        self._appointment_changed.set()
 
-    async def _stop(self) -> None:
-        term, self._term = self._term, None
-        if term is None:
+    async def _drop_objects(self) -> None:
+        holding, self._holding, self._standby = self._holding, None, None
+        if holding is None:
             return
-        log.info("event=dismissed id=%s", self._appointment)
-        self._appointment = ""
-        term.cancel()
-        await asyncio.wait({term})
-        # All objects of that appointment are garbage now. They may be frozen, and then the collector would not examine
-        # their reference cycles.
+        holding.cancel()
+        await asyncio.wait({holding})
+        # All objects are garbage now. They may be frozen, and then the collector would not examine their reference
+        # cycles.
         gc.unfreeze()
         gc.collect()
         gc.freeze()
 
-    async def _work(self, appointment: manager_pb2.Appointment) -> None:
+    async def _hold_objects(self) -> None:
+        """Create the caches and the workers. Then alternate between standing by and working, until cancelled."""
         self._marks.mark_tasks(asyncio.get_running_loop())
         client = InProcessClient(self._calls, clock=self._clock, rand=self._rand)
         informers = SharedInformers(client, clock=self._clock, rand=self._rand)
@@ -149,12 +163,33 @@ class Manager:
             clock=self._clock,
             rand=self._rand,
         )
-        REGISTRY.register(workers.metrics)
-        try:
-            async with asyncio.TaskGroup() as group:
-                for part in (informers, kinds, events, workers):
-                    group.create_task(part.run())
-                await workers.run_term(appointment.fence)
-                self._fenced_off = True
-        finally:
-            REGISTRY.unregister(workers.metrics)
+        self._standby = standby = StandbyCaches(self._calls, informers, self._clock)
+
+        async def work(appointment: manager_pb2.Appointment) -> None:
+            started_s = self._clock.monotonic()
+            await standby.catch_up(appointment.fence.mod_revision)
+            took_s = self._clock.monotonic() - started_s
+            log.info("event=caught_up id=%s warm=%s took_s=%.3f", appointment.id, standby.are_warm, took_s)
+            REGISTRY.register(workers.metrics)
+            try:
+                await run_until_first(workers.run_term(appointment.fence), informers.run())
+            finally:
+                REGISTRY.unregister(workers.metrics)
+            self._fenced_off = appointment.id
+
+        async with asyncio.TaskGroup() as group:
+            for part in (kinds, events, workers):
+                group.create_task(part.run())
+            while True:
+                self._appointment_changed.clear()
+                works = self._appointment.id not in ("", self._fenced_off)
+                role = work(self._appointment) if works else standby.follow()
+                await run_until_first(role, self._appointment_changed.wait())
+
+
+class _StandbyMetrics(CollectorRegistry):
+    """The metrics of a manager without an appointment. It has the same pending pods as the appointed manager, so the
+    scheduler's metrics are left out. Otherwise sums over the replicas would count each pod several times."""
+
+    def collect(self) -> Iterable[Metric]:
+        return (metric for metric in REGISTRY.collect() if not metric.name.startswith("scheduler_"))

@@ -23,6 +23,8 @@ UNSCHEDULABLE_RETRY_S = 300.0
 #: is this long for each waiting pod.
 _GATHER_PODS_MIN = 50
 _GATHER_S_PER_POD = 0.001
+#: Number of entries of removed pods that the active queue may keep.
+_STALE_MAX = 1_000
 _BACKOFF_BASE_S = 0.05
 _BACKOFF_MAX_S = 10.0
 
@@ -212,6 +214,8 @@ class SchedulingQueue:
     def _activate(self, uid: str, queued: QueuedPod, event: str) -> None:
         self._enter(queued, _ACTIVE)
         heapq.heappush(self._heap, (queued.rank, uid))
+        if len(self._heap) > 2 * len(self._pods) + _STALE_MAX:  # a standby takes no pods, so nothing else removes these
+            self._heap = sorted((one.rank, key) for key, one in self._pods.items() if one.where == _ACTIVE)
         metrics.INCOMING.labels(_ACTIVE, event).inc()
 
     def _delay(self, uid: str, queued: QueuedPod, where: str, delay_s: float) -> None:

@@ -482,6 +482,8 @@ class App:
             authorities=self._authorities,
             read_extension=forwarding.aggregator.read_path,
             clock=self._clock,
+            changes=later.ChangeReader(self.kv, self.api.served_kinds, self._clock),
+            stands_by=lambda: any(one.name == config.name and not one.learner for one in self.group.status().members),
         )
         self._remote_managers.serve(manager.methods(), later.watch_method(self.api))
         appointer: Appointer = later.Appointer(

@@ -1,5 +1,5 @@
 """The leading replica appoints one manager for the cluster: its own if that is healthy, otherwise another replica's.
-A manager that runs without a replica comes before all of these.
+A manager that runs without a replica comes before all of these. Warm managers, whose caches are filled, go first.
 
 An appointment is a write of the key :data:`MANAGER_KEY`. Every write of the appointed manager compares the revisions of
 this key and of the leader key. A manager may hang and continue later. If another manager was appointed in the meantime,
@@ -16,13 +16,13 @@ import asyncio
 import json
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final
+from typing import Final, TypeGuard
 
 from prometheus_client import Gauge
 
 from controlplane.api.replica_group import ReplicaGroup
 from controlplane.api.stored.objects import fence_revisions, fenced, mod_compare, put_op
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import StatusError
 from controlplane.base.rand import Rand
 from controlplane.client.fence import WAITED_OUT
@@ -43,7 +43,8 @@ log = logging.getLogger("quarterdeck.manager")
 QUARANTINE_KEY: Final = b"/quarterdeck/quarantine"
 CHANNEL: Final = "manager"
 _LOOK_S: Final = 0.1
-#: How often the appointed manager is checked. Checking another replica's manager takes a round trip.
+#: How often the appointed manager is checked. Checking another replica's manager takes a round trip. The end of a
+#: manager is noticed at once.
 _LOOK_LOCAL_S: Final = 0.25
 _LOOK_REMOTE_S: Final = 0.5
 #: How often the keys of the manager's fence are checked.
@@ -58,6 +59,8 @@ _QUARANTINED: Final = Gauge(
     "1 for each object that is quarantined because controllers failed on it. Shown by the leader.",
     ["object"],
 )
+
+_State = ManagerLink | manager_pb2.ManagerState
 
 
 class Appointer:
@@ -163,16 +166,34 @@ class Appointer:
     async def _find_healthy(self) -> str:
         """Wait for a manager that can take an appointment, and return its name or the name of its replica."""
         while True:
-            if remote := self._remote.healthy():
-                return next(iter(remote))
-            if self._manager.healthy:
-                return self._name
-            others = [m.name for m in self._group.status().members if m.name not in ("", self._name)]
-            states = await asyncio.gather(*(self._ask(name, manager_pb2.ManagerRequest()) for name in others))
-            for name, state in zip(others, states, strict=True):
-                if state is not None and state.healthy:
-                    return name
+            near: dict[str, ManagerLink] = {**self._remote.healthy(), self._name: self._manager}
+            healthy = [name for name, link in near.items() if link.healthy]
+            if warm := [name for name in healthy if near[name].warm]:
+                return warm[0]
+            other, is_warm = await self._best_of_others()
+            if other and (is_warm or not healthy):
+                return other
+            if healthy:
+                return healthy[0]
             await self._clock.sleep(_LOOK_S)
+
+    async def _best_of_others(self) -> tuple[str, bool]:
+        """Return another replica with a healthy manager (empty if there is none), and whether its caches are filled.
+        The first such answer is enough, because a dead replica would delay the appointment."""
+        others = [m.name for m in self._group.status().members if m.name not in ("", self._name)]
+        asked = {asyncio.create_task(self._ask(name, manager_pb2.ManagerRequest())): name for name in others}
+        try:
+            while True:
+                states = {name: task.result() for task, name in asked.items() if task.done()}
+                healthy = {name: state for name, state in states.items() if state is not None and state.healthy}
+                if warm := [name for name, state in healthy.items() if state.warm]:
+                    return warm[0], True
+                if len(states) == len(asked):
+                    return next(iter(healthy), ""), False
+                await asyncio.wait([task for task in asked if not task.done()], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in asked:
+                task.cancel()
 
     async def _write(self, name: str, leader: api_pb2.Fence) -> manager_pb2.Appointment:
         appointment_id = self._rand.token(8).hex()
@@ -219,17 +240,29 @@ class Appointer:
         """Return when the manager no longer works under this appointment, cannot write, or must give way."""
         checked_s = self._clock.monotonic()
         while True:
-            await self._clock.sleep(_LOOK_LOCAL_S if name in self._links() else _LOOK_REMOTE_S)
-            if (remote := self._remote.healthy()) and name not in remote:
+            state = await self._next_state(name, appointment.id)
+            if not _works(state, appointment.id):
                 return
-            state = await self._state_of(name)
-            if state is None or not state.healthy or state.appointment != appointment.id:
+            remote = self._remote.healthy()
+            if name not in remote and any(link.warm for link in remote.values()):
                 return
             await self._note_recovered(state.recovered, leader)
             if self._clock.monotonic() - checked_s >= _CHECK_KEYS_S:
                 if await self._is_broken(appointment.fence):
                     return
                 checked_s = self._clock.monotonic()
+
+    async def _next_state(self, name: str, appointment_id: str) -> _State | None:
+        """Return the state of the appointed manager after a pause, or as soon as the manager is lost."""
+        link = self._links().get(name)
+        if link is not None:
+            await wait_event(link.lost, self._clock, _LOOK_LOCAL_S)
+            return await self._state_of(name)
+        due_s = self._clock.monotonic() + _LOOK_REMOTE_S
+        state = await self._ask(name, manager_pb2.ManagerRequest(wait_ms=int(_LOOK_REMOTE_S * 1000)))
+        if _works(state, appointment_id) and (left_s := due_s - self._clock.monotonic()) > 0:
+            await self._clock.sleep(left_s)  # a replica of an earlier release answers at once
+        return state
 
     async def _is_broken(self, fence: api_pb2.Fence) -> bool:
         """Whether a user or a restore has changed a key of this fence. A manager without work would not notice the
@@ -248,7 +281,7 @@ class Appointer:
         if names and self._quarantine.objects:
             await self._set_quarantine(self._quarantine.after_recovery(names), leader)
 
-    async def _state_of(self, name: str) -> ManagerLink | manager_pb2.ManagerState | None:
+    async def _state_of(self, name: str) -> _State | None:
         return self._links().get(name) or await self._ask(name, manager_pb2.ManagerRequest())
 
     async def _ask(self, name: str, request: manager_pb2.ManagerRequest) -> manager_pb2.ManagerState | None:
@@ -257,7 +290,9 @@ class Appointer:
         if all(member.name != name for member in self._group.status().members):
             return None  # a manager without a replica, which has stopped reporting
         try:
-            answer = await self._group.call(name, CHANNEL, request.SerializeToString(), timeout_ms=_CALL_MS)
+            answer = await self._group.call(
+                name, CHANNEL, request.SerializeToString(), timeout_ms=_CALL_MS + request.wait_ms
+            )
         except StatusError:
             return None
         return manager_pb2.ManagerState.FromString(answer)
@@ -266,10 +301,17 @@ class Appointer:
         request = manager_pb2.ManagerRequest.FromString(payload)
         if request.HasField("appointment") and self._manager.healthy:
             self._manager.appoint(request.appointment)
+        if request.wait_ms and self._manager.appointment:
+            await wait_event(self._manager.lost, self._clock, min(request.wait_ms / 1000, _LOOK_REMOTE_S))
         return manager_pb2.ManagerState(
             healthy=self._manager.healthy,
+            warm=self._manager.warm,
             appointment=self._manager.appointment,
             ended_on=self._manager.ended_on,
             ended_in=self._manager.ended_in,
             recovered=self._manager.recovered,
         ).SerializeToString()  # fmt: skip
+
+
+def _works(state: _State | None, appointment_id: str) -> TypeGuard[_State]:
+    return state is not None and state.healthy and state.appointment == appointment_id

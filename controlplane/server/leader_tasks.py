@@ -44,6 +44,7 @@ from controlplane.rest.server import KubernetesApi
 from controlplane.scheduler import metrics  # noqa: F401 - serve these names before the manager process has started
 from controlplane.server.api_replicas import ApiReplicas, service_ports
 from controlplane.server.appointment import Appointer
+from controlplane.server.changes import ChangeReader
 from controlplane.server.forwarding import Forwarding
 from controlplane.server.manager_process import ManagerProcess, watch_method
 from controlplane.store.kv import KVStore
@@ -52,6 +53,7 @@ __all__ = [
     "LATER",
     "ApiReplicas",
     "Appointer",
+    "ChangeReader",
     "Forwarding",
     "KubernetesApi",
     "ManagerProcess",

@@ -24,14 +24,27 @@ class ManagerLink:
     Args:
         cluster_id: returns the id by which node agents know this cluster.
         authorities: returns the API's certificate authorities, as PEM.
+        stands_by: returns whether the manager shall keep its caches filled without an appointment.
     """
 
-    def __init__(self, *, cluster_id: Callable[[], str], authorities: Callable[[], bytes], clock: Clock) -> None:
+    def __init__(
+        self,
+        *,
+        cluster_id: Callable[[], str],
+        authorities: Callable[[], bytes],
+        clock: Clock,
+        stands_by: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._stands_by = stands_by
         self._cluster_id = cluster_id
         self._authorities = authorities
         self._clock = clock
         #: Whether the manager reports, and so can take an appointment.
         self.healthy = False
+        #: Whether the manager's caches were filled at its last report.
+        self.warm = False
+        #: Set when the manager stops working under its appointment, so that the leader need not poll for that.
+        self.lost = asyncio.Event()
         #: The object on which the last manager hung, ran out of memory or crashed. Empty if there was none.
         self.ended_on = ""
         #: The id of the appointment in which that happened.
@@ -54,6 +67,7 @@ class ManagerLink:
     def appoint(self, appointment: manager_pb2.Appointment | None) -> None:
         """Let the manager work with this appointment's fence. None stops its work."""
         self._appointment, self.recovered = appointment, ()
+        self.lost.clear()
         self._changed.set()
 
     async def metrics(self) -> bytes:
@@ -73,12 +87,17 @@ class ManagerLink:
 
     def _set_healthy(self, healthy: bool) -> None:
         self.healthy = healthy
+        if not healthy:
+            self.lost.set()
+        elif self._appointment is not None:
+            self.lost.clear()
 
     async def report(self, report: manager_pb2.ManagerReport) -> manager_pb2.ManagerOrder:
         """Take a report, and answer it when there is a new order, or after half a second."""
         self._heard_s, self._reporting = self._clock.monotonic(), True
         if not self.healthy:
             self._set_healthy(True)
+        self.warm = not report.warming
         if report.metrics:
             self._metrics = report.metrics
             waiting, self._metrics_waiters = self._metrics_waiters, []
@@ -89,6 +108,7 @@ class ManagerLink:
             self.recovered = tuple(report.recovered)
             if report.fenced_off:
                 self._appointment = None
+                self.lost.set()
         try:
             if self.appointment == report.appointment and not self._metrics_waiters:
                 self._changed.clear()
@@ -98,6 +118,7 @@ class ManagerLink:
                 send_metrics=bool(self._metrics_waiters),
                 cluster_id=self._cluster_id(),
                 authorities=self._authorities(),
+                stand_by=self._stands_by(),
             )
         finally:
             self._heard_s, self._reporting = self._clock.monotonic(), False

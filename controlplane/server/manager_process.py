@@ -38,6 +38,7 @@ from controlplane.kube.users import Attributes
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2, operator_pb2
+from controlplane.server.changes import ChangeReader
 from controlplane.server.manager_link import HUNG_S, ManagerLink
 from controlplane.transport.socket_calls import Responder, StreamMethod, UnaryMethod
 
@@ -73,7 +74,8 @@ class ManagerProcess(ManagerLink):
         api: answers the manager's requests.
         kinds: returns the kinds that this replica serves, after checking the stored definitions.
         agents: sends calls to node agents.
-        cluster_id, authorities: see ManagerLink.
+        changes: answers the requests of a standby.
+        cluster_id, authorities, stands_by: see ManagerLink.
         read_extension: returns the document at a path of an extension API server.
     """
 
@@ -88,8 +90,11 @@ class ManagerProcess(ManagerLink):
         authorities: Callable[[], bytes],
         read_extension: Callable[[str], Awaitable[bytes]],
         clock: Clock,
+        changes: ChangeReader | None = None,
+        stands_by: Callable[[], bool] = lambda: False,
     ) -> None:
-        super().__init__(cluster_id=cluster_id, authorities=authorities, clock=clock)
+        super().__init__(cluster_id=cluster_id, authorities=authorities, clock=clock, stands_by=stands_by)
+        self._changes = changes
         self._read_extension = read_extension
         self._options = options
         self._api = api
@@ -196,19 +201,22 @@ class ManagerProcess(ManagerLink):
         self._set_healthy(False)
 
     def _set_healthy(self, healthy: bool) -> None:
-        self.healthy = healthy
+        super()._set_healthy(healthy)
         _UP.set(healthy)
 
     # -- calls of the manager ----------------------------------------------------------------------------------------
 
     def methods(self) -> dict[str, UnaryMethod]:
         """The methods that any manager can call, besides its reports and watches."""
-        return {
+        methods = {
             **resource_methods(self._api),
             "Kinds": _method(api_pb2.KindsRequest, self._serve_kinds),
             "AskAgent": _method(manager_pb2.AgentCall, self._ask_agent),
             "ReadExtension": _method(StringValue, self._serve_extension),
         }
+        if self._changes is not None:
+            methods["Changes"] = _method(manager_pb2.ChangesRequest, self._changes.read)
+        return methods
 
     async def _serve_kinds(self, _request: api_pb2.KindsRequest) -> api_pb2.KindsResponse:
         found = await self._kinds()

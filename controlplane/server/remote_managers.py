@@ -1,7 +1,7 @@
 """Serve managers that run without a replica, on any machine (``python -m controlplane.manager --endpoints``).
 
 Such a manager makes the same calls as a replica's own manager, but over gRPC. It reports to the leader, which prefers
-it to the managers of the replicas. Those take over whenever no such manager reports.
+it to the managers of the replicas as soon as its caches are filled. Those take over whenever no such manager reports.
 """
 
 from __future__ import annotations
@@ -30,8 +30,12 @@ class _RemoteLink(ManagerLink):
     def check(self) -> bool:
         """Update and return ``healthy``."""
         if self._heard_s is not None and self._silent_for(self._heard_s, HUNG_S):
-            self.healthy = False
+            self.drop()
         return self.healthy
+
+    def drop(self) -> None:
+        """Count the manager as lost."""
+        self._set_healthy(False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,5 +123,5 @@ class RemoteManagers(manager_pb2_grpc.ManagersServicer):
         try:
             return (await link.report(report)).SerializeToString()
         except asyncio.CancelledError:
-            link.healthy = False  # the connection broke, so another manager can take over at once
+            link.drop()  # the connection broke, so another manager can take over at once
             raise

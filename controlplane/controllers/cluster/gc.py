@@ -45,6 +45,7 @@ def _key(row: KindInfo, obj: Any) -> str:
 class GarbageCollector(Controller):
     name = "garbagecollector"
     workers = 16
+    reads_all_kinds = True
 
     def __init__(self, env: Environment) -> None:
         super().__init__(env)

@@ -86,7 +86,7 @@ class EndpointSliceController(Controller):
                 self._gather(key)
 
     def _gather(self, key: str) -> None:
-        if not self._gathering.is_waiting(key):
+        if self.is_working and not self._gathering.is_waiting(key):
             self.enqueue(key, self._gathering.plan(key, self._sizes.get(key, 0)))
 
     def _services_of(self, pod: Pod) -> Iterator[str]:

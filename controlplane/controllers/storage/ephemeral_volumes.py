@@ -28,7 +28,10 @@ class EphemeralVolumes(Controller):
         self._pods.on_change(self._changed)
 
     def keys(self) -> Iterable[str]:
-        return [queue_key(pod) for pod in self._pods.list() if _lacks_claims(pod)]
+        return filter(None, self.search_keys())
+
+    def search_keys(self) -> Iterable[str | None]:
+        return (queue_key(pod) if _lacks_claims(pod) else None for pod in self._pods.list())
 
     def _changed(self, old: Pod | None, new: Pod | None) -> None:
         if old is None and new is not None and _lacks_claims(new):

@@ -66,8 +66,12 @@ class JobController(Controller):
         self._pods.on_change(self._pod_changed)
 
     def keys(self) -> Iterable[str]:
+        return filter(None, self.search_keys())
+
+    def search_keys(self) -> Iterable[str | None]:
         yield from self._jobs.all_keys()
-        yield from [key for pod in self._pods.list() if (key := self._stray_key(pod))]
+        for pod in self._pods.list():
+            yield self._stray_key(pod) or None
 
     def on_lead(self) -> None:
         self._control.expectations.clear()

@@ -96,7 +96,7 @@ class ReplicaSetController(Controller):
                     self._gather(key)
 
     def _gather(self, key: str) -> None:
-        if not self._gathering.is_waiting(key):
+        if self.is_working and not self._gathering.is_waiting(key):
             self.enqueue(key, self._gathering.plan(key, self._size(key)))
 
     def _size(self, key: str) -> int:

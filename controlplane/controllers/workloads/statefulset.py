@@ -75,7 +75,7 @@ class StatefulSetController(Controller):
             self._sets.wake_adopters(old, new, self.enqueue)
         elif is_a(owner, StatefulSet):
             key = f"{pod.metadata.namespace}/{owner.name}"
-            if new is None and pod.spec.nodeName and not pod.metadata.HasField("deletionTimestamp"):
+            if new is None and self.is_working and pod.spec.nodeName and not pod.metadata.HasField("deletionTimestamp"):
                 until_s = self.env.clock.monotonic() + _LEAVING_S
                 self._left[key, pod.metadata.name] = (pod.spec.nodeName, until_s)
             self._ready.note(old, new)

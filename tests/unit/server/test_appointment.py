@@ -16,7 +16,7 @@ from controlplane.kube.errors import FencedError
 from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest, RangeRequest
 from controlplane.pb.quarterdeck.internal.v1.manager_pb2 import ManagerCall, ManagerOrder, ManagerReport
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.server.appointment import QUARANTINE_KEY, Appointer
+from controlplane.server.appointment import CHANNEL, QUARANTINE_KEY, Appointer
 from controlplane.server.remote_managers import RemoteManagers
 from tests.unit.api.support import Cluster, config_map
 
@@ -25,7 +25,8 @@ class FakeManager:
     """The parts of a ManagerProcess that an Appointer uses."""
 
     def __init__(self) -> None:
-        self.healthy = True
+        self.healthy = self.warm = True
+        self.lost = asyncio.Event()
         self.appointment = ""
         self.given = None
         self.ended_on = self.ended_in = ""
@@ -36,11 +37,13 @@ class FakeManager:
 
     def appoint(self, appointment) -> None:
         self.given, self.appointment = appointment, appointment.id if appointment is not None else ""
+        self.lost.clear()
 
     def end(self, on: str = "") -> None:
         """End the manager, which is restarted at once."""
         self.ended_on, self.ended_in = on, self.appointment
         self.appoint(None)
+        self.lost.set()
 
 
 class Site:
@@ -110,6 +113,33 @@ async def test_the_leader_appoints_its_own_manager_first_and_another_one_once_th
         await site.pass_time(0.5)
         assert (await site.stored(MANAGER_KEY))["manager"] == "r2"
         assert site.managers["r2"].given.fence.mod_revision > first.fence.mod_revision
+
+
+async def test_a_lost_manager_is_replaced_without_waiting_for_the_next_check():
+    site = Site()
+    async with site.lead():
+        for lost, successor in (("r1", "r2"), ("r2", "r3")):
+            site.managers[lost].healthy = False
+            site.managers[lost].end()
+            for _ in range(5):
+                await site.pass_time(0)
+            assert site.working() == [successor]
+
+
+async def test_a_manager_with_filled_caches_is_preferred_and_a_silent_replica_does_not_delay_it():
+    site = Site()
+    site.managers["r1"].warm = False
+    site.clusters["r2"].raft.serve(CHANNEL, lambda _peer, _payload: asyncio.Event().wait())
+    async with site.lead():
+        assert site.working() == ["r3"]
+
+
+async def test_the_leaders_own_manager_is_appointed_if_no_manager_has_filled_its_caches():
+    site = Site()
+    for manager in site.managers.values():
+        manager.warm = False
+    async with site.lead():
+        assert site.working() == ["r1"]
 
 
 async def test_writes_of_a_manager_that_was_replaced_or_whose_leader_was_are_refused():
@@ -262,12 +292,12 @@ class Alone:
 
     def __init__(self, site: Site, name: str) -> None:
         self.appointment = ""
-        self.hangs = False
+        self.hangs = self.warming = False
         self.task = asyncio.create_task(self._report(site.remote["r1"], name))
 
     async def _report(self, replica: RemoteManagers, name: str) -> None:
         while not self.hangs:
-            report = ManagerReport(appointment=self.appointment).SerializeToString()
+            report = ManagerReport(appointment=self.appointment, warming=self.warming).SerializeToString()
             answer = await replica.Call(ManagerCall(manager=name, method="Report", payload=report), None)
             self.appointment = ManagerOrder.FromString(answer.payload).appointment.id
 
@@ -285,6 +315,19 @@ async def test_a_manager_without_a_replica_is_preferred_until_it_is_killed_or_ha
         second.hangs = True
         await site.pass_time(4)
         assert site.working() == ["r1"]
+
+
+async def test_a_manager_without_a_replica_takes_over_only_when_its_caches_are_filled():
+    site = Site()
+    async with site.lead():
+        alone = Alone(site, "m1/a")
+        alone.warming = True
+        await site.pass_time(2)
+        assert (site.working(), alone.appointment) == (["r1"], "")
+        alone.warming = False
+        await site.pass_time(1.5)
+        assert (site.working(), alone.appointment) == ([], (await site.stored(MANAGER_KEY))["id"])
+        alone.task.cancel()
 
 
 async def test_only_the_leader_accepts_reports_and_only_of_a_limited_number_of_managers():

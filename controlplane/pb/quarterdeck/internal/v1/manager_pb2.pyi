@@ -123,12 +123,15 @@ class ManagerReport(_message.Message):
     METRICS_FIELD_NUMBER: _builtins.int
     FENCED_OFF_FIELD_NUMBER: _builtins.int
     RECOVERED_FIELD_NUMBER: _builtins.int
+    WARMING_FIELD_NUMBER: _builtins.int
     appointment: _builtins.str
     """Id of the appointment that it works on; empty: none."""
     metrics: _builtins.bytes
     """Metrics as Prometheus' text, if the last order asked for them."""
     fenced_off: _builtins.bool
     """The appointment's fence was refused: another manager or replica leads."""
+    warming: _builtins.bool
+    """Its caches are not filled yet. Releases without standbys never say so."""
     @_builtins.property
     def recovered(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Quarantined objects on which the work has ended well now."""
@@ -140,10 +143,11 @@ class ManagerReport(_message.Message):
         metrics: _builtins.bytes = ...,
         fenced_off: _builtins.bool = ...,
         recovered: _abc.Iterable[_builtins.str] | None = ...,
+        warming: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appointment", b"appointment", "fenced_off", b"fenced_off", "metrics", b"metrics", "recovered", b"recovered"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appointment", b"appointment", "fenced_off", b"fenced_off", "metrics", b"metrics", "recovered", b"recovered", "warming", b"warming"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -159,14 +163,17 @@ class ManagerOrder(_message.Message):
     SEND_METRICS_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     AUTHORITIES_FIELD_NUMBER: _builtins.int
+    STAND_BY_FIELD_NUMBER: _builtins.int
     send_metrics: _builtins.bool
     cluster_id: _builtins.str
     """How agents know the cluster."""
     authorities: _builtins.bytes
     """Certificate authorities of the API, PEM; empty without TLS."""
+    stand_by: _builtins.bool
+    """Keep the caches filled without an appointment. Otherwise, hold no objects then."""
     @_builtins.property
     def appointment(self) -> Global___Appointment:
-        """Absent: wait, and hold no objects."""
+        """Absent: wait."""
 
     def __init__(
         self,
@@ -175,14 +182,150 @@ class ManagerOrder(_message.Message):
         send_metrics: _builtins.bool = ...,
         cluster_id: _builtins.str = ...,
         authorities: _builtins.bytes = ...,
+        stand_by: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["appointment", b"appointment"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appointment", b"appointment", "authorities", b"authorities", "cluster_id", b"cluster_id", "send_metrics", b"send_metrics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appointment", b"appointment", "authorities", b"authorities", "cluster_id", b"cluster_id", "send_metrics", b"send_metrics", "stand_by", b"stand_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ManagerOrder: _TypeAlias = ManagerOrder  # noqa: Y015
+
+@_typing.final
+class ChangesRequest(_message.Message):
+    """ChangesRequest is how a standby asks for the objects that have changed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class SinceEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SINCE_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    until: _builtins.int
+    """The revision of an appointment to catch up with. 0: the replica's newest revision."""
+    @_builtins.property
+    def since(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """For each resource, the revision that its cache shows."""
+
+    def __init__(
+        self,
+        *,
+        since: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        until: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["since", b"since", "until", b"until"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangesRequest: _TypeAlias = ChangesRequest  # noqa: Y015
+
+@_typing.final
+class ChangesResponse(_message.Message):
+    """ChangesResponse is the answer."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISION_FIELD_NUMBER: _builtins.int
+    KINDS_FIELD_NUMBER: _builtins.int
+    EXPIRED_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    revision: _builtins.int
+    """The answer has all changes up to this revision, except those of expired resources."""
+    more: _builtins.bool
+    """The requested revision is not reached yet."""
+    @_builtins.property
+    def kinds(self) -> _containers.RepeatedCompositeFieldContainer[Global___KindChanges]: ...
+    @_builtins.property
+    def expired(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Resources that must be listed again."""
+
+    def __init__(
+        self,
+        *,
+        revision: _builtins.int = ...,
+        kinds: _abc.Iterable[Global___KindChanges] | None = ...,
+        expired: _abc.Iterable[_builtins.str] | None = ...,
+        more: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expired", b"expired", "kinds", b"kinds", "more", b"more", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangesResponse: _TypeAlias = ChangesResponse  # noqa: Y015
+
+@_typing.final
+class KindChanges(_message.Message):
+    """KindChanges has the newest state of the changed objects of one kind. Deletions are applied first."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Name(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NAMESPACE_FIELD_NUMBER: _builtins.int
+        NAME_FIELD_NUMBER: _builtins.int
+        namespace: _builtins.str
+        name: _builtins.str
+        def __init__(
+            self,
+            *,
+            namespace: _builtins.str = ...,
+            name: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "namespace", b"namespace"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    RESOURCE_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    OBJECTS_FIELD_NUMBER: _builtins.int
+    resource: _builtins.str
+    @_builtins.property
+    def deleted(self) -> _containers.RepeatedCompositeFieldContainer[Global___KindChanges.Name]: ...
+    @_builtins.property
+    def objects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Each is a serialized quarterdeck.v1.Object."""
+
+    def __init__(
+        self,
+        *,
+        resource: _builtins.str = ...,
+        deleted: _abc.Iterable[Global___KindChanges.Name] | None = ...,
+        objects: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "objects", b"objects", "resource", b"resource"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KindChanges: _TypeAlias = KindChanges  # noqa: Y015
 
 @_typing.final
 class AgentCall(_message.Message):
@@ -222,6 +365,9 @@ class ManagerRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     APPOINTMENT_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    wait_ms: _builtins.int
+    """Delay the answer by this time, unless the manager is lost or ends its appointment."""
     @_builtins.property
     def appointment(self) -> Global___Appointment:
         """Absent: only tell how it is."""
@@ -230,10 +376,11 @@ class ManagerRequest(_message.Message):
         self,
         *,
         appointment: Global___Appointment | None = ...,
+        wait_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["appointment", b"appointment"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appointment", b"appointment"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appointment", b"appointment", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -250,6 +397,7 @@ class ManagerState(_message.Message):
     ENDED_ON_FIELD_NUMBER: _builtins.int
     ENDED_IN_FIELD_NUMBER: _builtins.int
     RECOVERED_FIELD_NUMBER: _builtins.int
+    WARM_FIELD_NUMBER: _builtins.int
     healthy: _builtins.bool
     """It reports, and can take an appointment."""
     appointment: _builtins.str
@@ -257,6 +405,8 @@ class ManagerState(_message.Message):
     ended_on: _builtins.str
     """What the last manager process of this replica worked on when it spun or ran out of memory, and in which appointment."""
     ended_in: _builtins.str
+    warm: _builtins.bool
+    """Its caches are filled, so it can take over at once."""
     @_builtins.property
     def recovered(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """See ManagerReport."""
@@ -269,10 +419,11 @@ class ManagerState(_message.Message):
         ended_on: _builtins.str = ...,
         ended_in: _builtins.str = ...,
         recovered: _abc.Iterable[_builtins.str] | None = ...,
+        warm: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appointment", b"appointment", "ended_in", b"ended_in", "ended_on", b"ended_on", "healthy", b"healthy", "recovered", b"recovered"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appointment", b"appointment", "ended_in", b"ended_in", "ended_on", b"ended_on", "healthy", b"healthy", "recovered", b"recovered", "warm", b"warm"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

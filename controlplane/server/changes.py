@@ -1,0 +1,153 @@
+"""Tells a standby manager which objects have changed, for all kinds at once.
+
+One watch of the store covers all objects and the key that appoints a manager. So an answer is complete up to one
+revision for every kind, also for kinds without changes, and a manager can catch up exactly to its own appointment. This
+needs no progress notifications, which old releases of etcd send out of order.
+
+Only the newest value of each key is decoded and sent.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Final
+
+from controlplane.api.kinds import ServedKinds
+from controlplane.api.stored import storage
+from controlplane.api.stored.objects import kv_errors, read_listed
+from controlplane.api.stored.places import ObjectKeys, moved_at
+from controlplane.base.clock import Clock
+from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
+from controlplane.base.errors import Code
+from controlplane.client.fenced import LEADER_KEY, MANAGER_KEY
+from controlplane.kube.errors import ApiError, UnavailableError
+from controlplane.pb.etcd.kv_pb2 import Event
+from controlplane.pb.etcd.rpc_pb2 import WatchCreateRequest
+from controlplane.pb.quarterdeck.internal.v1.manager_pb2 import ChangesRequest, ChangesResponse, KindChanges
+from controlplane.store.kv import KVStore
+
+__all__ = ["ChangeReader"]
+
+_REGISTRY: Final = storage.REGISTRY.encode()
+_FIRST_KEY: Final = min(LEADER_KEY, MANAGER_KEY, _REGISTRY)
+_END_KEY: Final = storage.prefix_end(_REGISTRY)
+#: An answer ends with the response of the watch that exceeds one of these limits.
+_OBJECTS_MAX: Final = 500
+_BYTES_MAX: Final = 1 << 20
+
+
+class ChangeReader:
+    """Answers the call ``Changes`` of managers."""
+
+    def __init__(self, kv: KVStore, kinds: ServedKinds, clock: Clock) -> None:
+        self._kv = kv
+        self._kinds = kinds
+        self._clock = clock
+
+    async def read(self, request: ChangesRequest) -> ChangesResponse:
+        """Return the changes after the revisions in the request. Without ``until``, wait until there is a change.
+
+        Raises:
+            ApiError: the store does not answer, or refuses the watch.
+        """
+        with kv_errors():
+            moved, now = await moved_at(self._kv, serializable=not request.until)
+        batch = _Batch()
+        for resource, since in request.since.items():
+            try:
+                kind = self._kinds.of_resource(resource)
+            except ApiError:  # the manager has a later release
+                kind = None
+            # A cache is ahead of the store only if etcd was restored from a snapshot.
+            if kind is None or kind.is_custom or (request.until and since > now):
+                batch.expired.append(resource)
+            else:
+                batch.follow(
+                    resource, ObjectKeys(kind, "", both=bool(kind.old_prefix) and not 0 < moved <= since), since
+                )
+        goal = request.until or now
+        revision = min(batch.since.values(), default=goal)
+        if revision < goal or not request.until:
+            revision = await self._collect(batch, revision, goal)
+        return await self._answer(batch, revision, more=revision < goal)
+
+    async def _collect(self, batch: _Batch, revision: int, goal: int) -> int:
+        """Add the events after ``revision`` to the batch. Return the revision up to which it is complete."""
+        watch = WatchCreateRequest(key=_FIRST_KEY, range_end=_END_KEY, start_revision=revision + 1)
+        with kv_errors():
+            async with self._kv.watch(watch) as responses:
+                async for response in responses:
+                    if response.compact_revision:
+                        batch.expired += [
+                            one for one, since in batch.since.items() if since < response.compact_revision
+                        ]
+                        return revision
+                    if response.canceled:
+                        raise ApiError(Code.FAILED_PRECONDITION, f"the store refuses: {response.cancel_reason}")
+                    if response.events:
+                        batch.add(response.events)
+                        revision = response.header.revision
+                        if revision >= goal or batch.is_full:
+                            return revision
+        raise UnavailableError(Code.UNAVAILABLE, "the store has ended the watch for a standby manager")
+
+    async def _answer(self, batch: _Batch, revision: int, *, more: bool) -> ChangesResponse:
+        answer = ChangesResponse(revision=revision, more=more, expired=batch.expired)
+        turns = CooperativeLoop(self._clock)
+        for resource, (places, events) in batch.newest.items():
+            if not events:
+                continue
+            kind, changes = places.kind, KindChanges(resource=resource)
+            try:
+                for event in events.values():
+                    await turns.give()
+                    kv, raw = event.kv, None
+                    if event.type == Event.PUT:
+                        raw = await call_cooperatively(len(kv.value), read_listed, kind, kv)
+                    if raw is None:
+                        namespace, name = storage.name_in_key(kind, kv.key)
+                        changes.deleted.add(namespace=namespace, name=name)
+                    else:
+                        changes.objects.append(storage.object_bytes(kind, raw, kv.mod_revision))
+            except UnavailableError:  # this replica cannot decrypt a value; a list reports that, if it is still so
+                answer.expired.append(resource)
+            else:
+                answer.kinds.append(changes)
+        return answer
+
+
+class _Batch:
+    """The newest event of each key, by resource."""
+
+    def __init__(self) -> None:
+        self.since: dict[str, int] = {}
+        self.newest: dict[str, tuple[ObjectKeys, dict[bytes, Event]]] = {}
+        self.expired: list[str] = []
+        #: The resources and their prefixes, by the first folder of the prefix.
+        self._prefixes: defaultdict[bytes, list[tuple[bytes, str]]] = defaultdict(list)
+        self._objects = self._bytes = 0
+
+    def follow(self, resource: str, places: ObjectKeys, since: int) -> None:
+        self.since[resource], self.newest[resource] = since, (places, {})
+        for prefix in places.prefixes:
+            self._prefixes[_folder(prefix)].append((prefix, resource))
+
+    def add(self, events: Iterable[Event]) -> None:
+        for event in events:
+            kv = event.kv
+            key = kv.key
+            for prefix, resource in self._prefixes.get(_folder(key), ()):
+                places, newest = self.newest[resource]
+                if key.startswith(prefix) and kv.mod_revision > self.since[resource] and places.hold(key):
+                    self._objects += key not in newest
+                    self._bytes += len(kv.value)
+                    newest[key] = event
+
+    @property
+    def is_full(self) -> bool:
+        return self._objects >= _OBJECTS_MAX or self._bytes >= _BYTES_MAX
+
+
+def _folder(key: bytes) -> bytes:
+    return key[: key.find(b"/", len(_REGISTRY))]
