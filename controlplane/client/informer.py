@@ -293,13 +293,17 @@ class Informer(Generic[ObjT]):
     # -- the cache -------------------------------------------------------------------------------------------------
 
     def _store(self, obj: ObjT, *, even_older: bool = False) -> None:
-        key = namespaced_name(obj)
+        # While ``meta`` and ``old_meta`` exist, protobuf need not wrap the metadata again for each handler and index.
+        meta = obj.metadata
+        key = meta.namespace, meta.name
         old = self._objects.get(key)
         if old is not None:
-            if old.metadata.uid != obj.metadata.uid and (even_older or version_of(obj) > version_of(old)):
+            old_meta = old.metadata
+            newer_by = version_of(obj) - version_of(old)
+            if old_meta.uid != meta.uid and (even_older or newer_by > 0):
                 self._remove(key)
                 old = None
-            elif version_of(obj) == version_of(old) or (version_of(obj) < version_of(old) and not even_older):
+            elif not newer_by or (newer_by < 0 and not even_older):
                 return
         if old is not None:
             self._index_remove(key, old)

@@ -3,7 +3,9 @@ All functions are pure."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Hashable
+from functools import cache
+from typing import Any, cast
 
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector, ObjectMeta, OwnerReference
@@ -22,9 +24,14 @@ def controller_of(meta: ObjectMeta) -> OwnerReference | None:
 def is_a(reference: OwnerReference, kind: type[Any]) -> bool:
     """Whether the reference names an object of this kind. The group is compared too, because other groups may have
     kinds of the same name."""
-    info = info_of(kind)
-    group = reference.apiVersion.rpartition("/")[0]
-    return reference.kind == info.kind and group == info.api_version.rpartition("/")[0]
+    name, group = _name_and_group(cast(Hashable, kind))
+    return reference.kind == name and reference.apiVersion.rpartition("/")[0] == group
+
+
+@cache
+def _name_and_group(kind: Hashable) -> tuple[str, str]:
+    info = info_of(cast("type[Any]", kind))
+    return info.kind, info.api_version.rpartition("/")[0]
 
 
 def controller_reference(owner: Any) -> OwnerReference:

@@ -75,12 +75,16 @@ def claim_name(pod: Pod, volume: Volume) -> str:
     source = volume.volumeSource
     if source.HasField("ephemeral"):
         return f"{pod.metadata.name}-{volume.name}"
-    return source.persistentVolumeClaim.claimName
+    return source.persistentVolumeClaim.claimName if source.HasField("persistentVolumeClaim") else ""
 
 
 def claims_of(pod: Pod) -> list[str]:
     """The names of the claims that a pod uses, without duplicates."""
-    return list(dict.fromkeys(name for volume in pod.spec.volumes if (name := claim_name(pod, volume))))
+    names: list[str] = []
+    for volume in pod.spec.volumes:
+        if (name := claim_name(pod, volume)) and name not in names:
+            names.append(name)
+    return names
 
 
 def default_claim(claim: PersistentVolumeClaim) -> None:

@@ -11,7 +11,7 @@ from functools import lru_cache
 
 from controlplane.kube.pod_amounts import counted_spec, of_pod
 from controlplane.kube.quantity import QuantityError, to_nano
-from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodSpec
+from controlplane.pb.k8s.core_v1_pb2 import Container, Node, Pod, PodSpec, ResourceRequirements
 
 __all__ = ["CPU", "MEMORY", "PODS", "allocatable", "pod_requests", "scoring_requests", "units"]
 
@@ -56,10 +56,23 @@ def allocatable(node: Node) -> dict[str, int]:
     return {PODS: PODS_DEFAULT, **{name: units(name, one.string, round_up=False) for name, one in quantities.items()}}
 
 
-def pod_requests(pod: Pod) -> dict[str, int]:
+def pod_requests(pod: Pod) -> Mapping[str, int]:
     """The requests of a pod at its peak, with its overhead. During a resize, the larger size counts."""
-    requests = of_pod(_with_requests(counted_spec(pod)), "requests")
-    return {name: _in_units(name, nano) for name, nano in requests.items()}
+    spec = counted_spec(pod)
+    if spec.initContainers or spec.overhead or spec.HasField("resources"):
+        return _requests(spec)
+    return _requests_of_containers(*[container.resources.SerializeToString() for container in spec.containers])
+
+
+@lru_cache(maxsize=1024)
+def _requests_of_containers(*sizes: bytes) -> Mapping[str, int]:
+    """The requests of a pod that has only containers, with these serialized resources. The pods of a workload share
+    the result."""
+    return _requests(PodSpec(containers=[Container(resources=ResourceRequirements.FromString(one)) for one in sizes]))
+
+
+def _requests(spec: PodSpec) -> Mapping[str, int]:
+    return {name: _in_units(name, nano) for name, nano in of_pod(_with_requests(spec), "requests").items()}
 
 
 def _with_requests(spec: PodSpec) -> PodSpec:

@@ -85,10 +85,13 @@ class GarbageCollector(Controller):
     def _handler(self, row: KindInfo) -> Callable[[Any, Any], None]:
         def changed(old: Any, new: Any) -> None:
             if new is not None:
-                if self._needs_work(new.metadata):
+                meta = new.metadata
+                keeps_owners = old is not None and old.metadata.ownerReferences == meta.ownerReferences
+                # If only other fields have changed, the owners' own events enqueue the object when that is needed.
+                if (not keeps_owners or meta.HasField("deletionTimestamp")) and self._needs_work(meta):
                     self.enqueue(_key(row, new))
-                if old is None or not _same_owners(old.metadata, new.metadata):
-                    self._wake_waiting_owners(new.metadata if old is None else old.metadata)
+                if not keeps_owners:
+                    self._wake_waiting_owners(meta if old is None else old.metadata)
             elif old is not None:
                 for dependent_row, dependent in self._dependents(old.metadata.uid):
                     self.enqueue(_key(dependent_row, dependent))
@@ -234,10 +237,3 @@ def _group(api_version: str) -> str:
 
 def _state(owner: Any) -> OwnerState:
     return OwnerState.WAITING if is_waiting(owner.metadata) else OwnerState.PRESENT
-
-
-def _same_owners(a: ObjectMeta, b: ObjectMeta) -> bool:
-    """Whether both objects have the same owners with the same values of ``blockOwnerDeletion``."""
-    return {(r.uid, r.blockOwnerDeletion) for r in a.ownerReferences} == {
-        (r.uid, r.blockOwnerDeletion) for r in b.ownerReferences
-    }

@@ -126,7 +126,7 @@ def _has_default_tolerations(pod: Pod) -> bool:
 def _driving(node: Node | None) -> list[TaintKey]:
     """The taints that evict pods. The taint ``unreachable`` counts only while a kubelet is silent. The node lifecycle
     controller handles silent agents, and a node that has returned keeps the taint until the next write."""
-    if node is None:
+    if node is None or not node.spec.taints:
         return []
     taints = [(taint.key, taint.value, taint.effect) for taint in node.spec.taints]
     is_silent_kubelet = ready_condition(node).status == "Unknown" and not node_is_suspect(node)

@@ -75,25 +75,33 @@ class ReplicaSetController(Controller):
             self.enqueue(queue_key(new))
 
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
-        self._ready.note(old, new)
-        for pod in (old, new):
+        before = None if old is None else controller_of(old.metadata)
+        after = None if new is None else controller_of(new.metadata)
+        if after is None or is_a(after, self.kind):
+            self._ready.note(old, new)
+        elif before == after:
+            return  # a pod of another kind of controller
+        else:
+            self._ready.note(old, None)
+        stays = before is not None and before == after
+        for pod, owner in ((None if stays else old, before), (new, after)):
             if pod is None:
                 continue
-            owner = controller_of(pod.metadata)
             if owner is None:
                 self._wake_adopters(pod)
             elif is_a(owner, self.kind):
-                key = f"{pod.metadata.namespace}/{owner.name}"
-                waited = self._expectations.pending(key)
-                self._control.note(key, pod.metadata.name, new)
-                lost = old is not None and is_active(old) and (new is None or not is_active(new))
-                # Reconcile at once if pods may have to be created or deleted. If only the status
-                # changes, wait for more changes.
-                acts = (waited or lost) and not self._expectations.pending(key)
-                if acts:
-                    self.enqueue(key)
-                else:
-                    self._gather(key)
+                self._owned_pod_changed(f"{pod.metadata.namespace}/{owner.name}", pod.metadata.name, old, new)
+
+    def _owned_pod_changed(self, key: str, name: str, old: Pod | None, new: Pod | None) -> None:
+        """Reconcile at once if pods may have to be created or deleted. If only the status changes, wait for more
+        changes."""
+        waited = self._expectations.pending(key)
+        self._control.note(key, name, new)
+        lost = old is not None and (new is None or not is_active(new)) and is_active(old)
+        if (waited or lost) and not self._expectations.pending(key):
+            self.enqueue(key)
+        else:
+            self._gather(key)
 
     def _gather(self, key: str) -> None:
         if self.is_working and not self._gathering.is_waiting(key):
