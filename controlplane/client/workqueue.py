@@ -149,6 +149,10 @@ class WorkQueue(Generic[KeyT]):
         """The number of retries of ``key`` since it was last forgotten."""
         return self._failures.get(key, 0)
 
+    def waiting(self) -> frozenset[KeyT]:
+        """The keys that wait for a worker. Keys that are delayed or in progress are not included."""
+        return frozenset(self._waiting)
+
     def __len__(self) -> int:
         """The number of waiting keys. Keys that are delayed or in progress do not count."""
         return len(self._waiting)

@@ -144,7 +144,7 @@ class ControllerManager:
         queue = self._queues[controller.name]
         async with asyncio.TaskGroup() as group:
             group.create_task(queue.run_workers(partial(self._reconcile, controller), controller.workers))
-            group.create_task(_first_pass(controller, queue, turn))
+            group.create_task(_first_pass(controller, queue, turn, queue.waiting()))
 
     async def _reconcile(self, controller: Controller, key: str) -> float | None:
         name = f"{controller.name}|{key}"
@@ -155,13 +155,14 @@ class ControllerManager:
         return again_s
 
 
-async def _first_pass(controller: Controller, queue: WorkQueue[str], turn: asyncio.Lock) -> None:
+async def _first_pass(controller: Controller, queue: WorkQueue[str], turn: asyncio.Lock, early: frozenset[str]) -> None:
     """Enqueue all keys of a controller, a few at a time. So a new event waits for only a few of them.
 
     Args:
         turn: shared by all controllers, so that only one of them continues in each iteration of the event loop.
+        early: keys that were enqueued at the beginning of the term. They are not enqueued again.
     """
-    found = _in_portions(controller)
+    found = _in_portions(controller, early)
     while True:
         async with turn:
             keys = next(found, None)
@@ -174,10 +175,10 @@ async def _first_pass(controller: Controller, queue: WorkQueue[str], turn: async
             await queue.wait_until_taken(keys[-1])
 
 
-def _in_portions(controller: Controller) -> Iterator[list[str]]:
+def _in_portions(controller: Controller, early: frozenset[str]) -> Iterator[list[str]]:
     keys: list[str] = []
     for examined, key in enumerate(controller.search_keys(), start=1):
-        if key is not None:
+        if key is not None and key not in early:
             keys.append(key)
         if len(keys) == _KEYS_PER_TURN or examined % _OBJECTS_PER_TURN == 0:
             yield keys

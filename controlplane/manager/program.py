@@ -166,10 +166,10 @@ class Manager:
         self._standby = standby = StandbyCaches(self._calls, informers, self._clock)
 
         async def work(appointment: manager_pb2.Appointment) -> None:
-            started_s = self._clock.monotonic()
+            started_s, was_warm = self._clock.monotonic(), standby.are_warm
             await standby.catch_up(appointment.fence.mod_revision)
             took_s = self._clock.monotonic() - started_s
-            log.info("event=caught_up id=%s warm=%s took_s=%.3f", appointment.id, standby.are_warm, took_s)
+            log.info("event=caught_up id=%s warm=%s took_s=%.3f", appointment.id, was_warm, took_s)
             REGISTRY.register(workers.metrics)
             try:
                 await run_until_first(workers.run_term(appointment.fence), informers.run())
