@@ -25,7 +25,7 @@ from controlplane.base.rand import Rand, SystemRand
 from controlplane.client.backoff import Backoff
 from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS, ETCD_CHANNEL_OPTIONS, EndpointPool
 from controlplane.client.interface import ApiError, UnavailableError
-from controlplane.client.retry import LOG_INDEX_KEY, RetryBudget, log_index_in, retry_unavailable
+from controlplane.client.retry import LOG_INDEX_KEY, AttemptTimeout, RetryBudget, log_index_in, retry_unavailable
 from controlplane.client.status import to_api_error, was_definite
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
 from controlplane.pb.etcd.rpc_pb2_grpc import KVStub, LeaseStub, MaintenanceStub, WatchStub
@@ -123,7 +123,7 @@ class EtcdClient:
     Args:
         endpoints: ``host:port`` of every replica. With a single endpoint, only that replica is used.
         timeout_ms: the timeout for a call, including retries.
-        attempt_timeout_ms: the timeout for one attempt.
+        attempt_timeout_ms: the shortest timeout for one attempt. It grows while replicas answer slowly.
         retry_writes: whether to repeat writes with an unknown outcome, under the same request id.
         foreign: whether the endpoints are members of etcd. Writes with an unknown outcome are then not repeated, and
             pings are less frequent, as etcd requires.
@@ -148,6 +148,7 @@ class EtcdClient:
         self._budget = RetryBudget(self._clock, self._rand)
         self._timeout_s = timeout_ms / 1000
         self._attempt_timeout_s = attempt_timeout_ms / 1000
+        self._attempt_timeout = AttemptTimeout(self._attempt_timeout_s)
         self._retry_writes = retry_writes and not foreign
         #: The log index that a replica returned for an earlier write, or 0 if there is none yet.
         self._heard_index = 0
@@ -224,8 +225,7 @@ class EtcdClient:
             endpoint = self.pool.current
             call = cast(Any, KVStub(self.pool.channel(endpoint))).Range
             try:
-                timeout_s = min(remaining_s, self._attempt_timeout_s)
-                return cast(rpc_pb2.RangeResponse, await call(request, timeout=timeout_s))
+                return cast(rpc_pb2.RangeResponse, await call(request, timeout=self._timeout_of(number, remaining_s)))
             except grpc.aio.AioRpcError as error:
                 self._note_failure(endpoint, error)
                 raise to_api_error(error, write=False) from error
@@ -291,8 +291,10 @@ class EtcdClient:
             endpoint = self.pool.current
             method_of = getattr(stub(self.pool.channel(endpoint)), method)
             try:
-                call = method_of(request, timeout=min(remaining_s, self._attempt_timeout_s), metadata=metadata)
+                started_s = self._clock.monotonic()
+                call = method_of(request, timeout=self._timeout_of(attempts, remaining_s), metadata=metadata)
                 response = await call
+                self._attempt_timeout.answered(self._clock.monotonic() - started_s)
                 self._heard_index = log_index_in(await call.initial_metadata()) or self._heard_index
                 return Acknowledged(response.header.revision, cast(ResponseT, response), endpoint)
             except grpc.aio.AioRpcError as error:
@@ -315,6 +317,9 @@ class EtcdClient:
             remaining_s = deadline_s - self._clock.monotonic()
             if remaining_s <= 0:  # this process was suspended during the sleep
                 return self._ended(failure, unknown=unknown, endpoint=endpoint)
+
+    def _timeout_of(self, attempt: int, remaining_s: float) -> float:
+        return min(remaining_s, self._attempt_timeout.seconds(attempt // len(self.pool.endpoints)))
 
     @staticmethod
     def _ended(failure: ApiError, *, unknown: bool, endpoint: str) -> Failed | Unknown:

@@ -19,7 +19,7 @@ from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import metrics
 from controlplane.client.endpoints import EndpointPool
 from controlplane.client.interface import UnavailableError
-from controlplane.client.retry import RetryBudget, log_index_in, retry_unavailable
+from controlplane.client.retry import AttemptTimeout, RetryBudget, log_index_in, retry_unavailable
 from controlplane.client.status import to_api_error
 from controlplane.client.typed import TypedClient
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -30,8 +30,7 @@ __all__ = ["ATTEMPT_TIMEOUT_MS", "TIMEOUT_MS", "GrpcClient"]
 
 #: Timeout for a call, including retries.
 TIMEOUT_MS = 10_000
-#: Timeout for one attempt on one replica. It doubles after each round over all replicas, so that a slow
-#: request succeeds eventually.
+#: The shortest timeout for one attempt on one replica.
 ATTEMPT_TIMEOUT_MS = 1_000
 
 RequestT = TypeVar("RequestT")
@@ -44,7 +43,7 @@ class GrpcClient(TypedClient):
     Args:
         endpoints: ``host:port`` of every replica, in any order.
         timeout_ms: the timeout for a call, including retries.
-        attempt_timeout_ms: the timeout for an attempt in the first round over all replicas.
+        attempt_timeout_ms: the shortest timeout for one attempt. It grows while replicas answer slowly.
         field_manager: the name that is recorded as the writer of fields.
     """
 
@@ -129,7 +128,7 @@ class _RemoteCalls:
     ) -> None:
         self._pool = pool
         self._timeout_s = timeout_s
-        self._attempt_timeout_s = attempt_timeout_s
+        self._attempt_timeout = AttemptTimeout(attempt_timeout_s)
         self._clock = clock
         self._rand = rand
         self._budget = RetryBudget(self._clock, self._rand)
@@ -220,13 +219,13 @@ class _RemoteCalls:
             if number and write:
                 request = _retried(request, first_attempt_index or heard_index)
             endpoint = self._pool.current
-            rounds = number // len(self._pool.endpoints)
-            timeout_s = min(remaining_s, self._attempt_timeout_s * (1 << min(rounds, 16)))
+            timeout_s = min(remaining_s, self._attempt_timeout.seconds(number // len(self._pool.endpoints)))
             code = "OK"
             started = self._clock.monotonic()
             try:
                 call = method(self._stub(endpoint))(request, timeout=timeout_s)
                 answer = await call
+                self._attempt_timeout.answered(self._clock.monotonic() - started)
                 if write:
                     self._heard_index = log_index_in(await call.initial_metadata()) or self._heard_index
                 return answer

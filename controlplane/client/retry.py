@@ -20,7 +20,7 @@ from controlplane.base.rate import TokenBucket
 from controlplane.client.backoff import Backoff
 from controlplane.client.interface import ApiError, UnavailableError
 
-__all__ = ["LOG_INDEX_KEY", "RetryBudget", "log_index_in", "retry_unavailable"]
+__all__ = ["LOG_INDEX_KEY", "AttemptTimeout", "RetryBudget", "log_index_in", "retry_unavailable"]
 
 #: Metadata key for a log index. A replica sends it before it proposes a write, and a retry
 #: of an etcd write contains it.
@@ -35,6 +35,28 @@ _FREE_RETRIES: Final = 4
 _BUDGET_BURST, _BUDGET_PER_S = 1_000, 50.0
 #: The longest pause before a retry beyond the budget.
 _OVERDRAWN_S: Final = 4.0
+#: An attempt may take this many times as long as the last answer did, up to this many times the configured timeout.
+_TIMES_LAST_ANSWER, _TIMES_CONFIGURED = 3, 4
+
+
+class AttemptTimeout:
+    """Decides how long a client waits for one replica before it tries the next one.
+
+    A short timeout soon leaves a dead replica. But if all answers take longer, no request ever succeeds, and the
+    retries add to the load. So the timeout follows the duration of the last answer, as that of TCP does, and doubles
+    after each round over all replicas.
+    """
+
+    def __init__(self, configured_s: float) -> None:
+        self._configured_s = self._first_round_s = configured_s
+
+    def seconds(self, rounds: int) -> float:
+        """Return the timeout of an attempt after its request has tried every replica ``rounds`` times."""
+        return max(self._first_round_s, self._configured_s * (1 << min(rounds, 16)))
+
+    def answered(self, took_s: float) -> None:
+        """Record the duration of a successful attempt."""
+        self._first_round_s = min(_TIMES_LAST_ANSWER * took_s, _TIMES_CONFIGURED * self._configured_s)
 
 
 class RetryBudget:

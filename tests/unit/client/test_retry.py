@@ -10,7 +10,7 @@ from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.client.interface import UnavailableError
-from controlplane.client.retry import RetryBudget, retry_unavailable
+from controlplane.client.retry import AttemptTimeout, RetryBudget, retry_unavailable
 from tests.unit.node.virtual import VirtualClock
 
 
@@ -72,3 +72,20 @@ async def test_only_a_client_with_many_failing_requests_slows_its_retries_down(
         await clock.settle()
         clock.advance(0.02)
     assert fewest <= len(attempts) / requests <= most
+
+
+@pytest.mark.parametrize(
+    ("last_answer_s", "rounds", "timeout_s"), [(0.01, 0, 1), (0.5, 0, 1.5), (9, 0, 4), (0.01, 1, 2), (9, 3, 8)]
+)
+def test_the_timeout_of_an_attempt_grows_with_slow_answers_and_with_rounds(last_answer_s, rounds, timeout_s) -> None:
+    """Regression: when a slow disk made every write take just over a second, no write of a client succeeded."""
+    timeout = AttemptTimeout(1.0)
+    timeout.answered(last_answer_s)
+    assert timeout.seconds(rounds) == timeout_s
+
+
+def test_one_quick_answer_restores_the_configured_timeout() -> None:
+    timeout = AttemptTimeout(1.0)
+    timeout.answered(0.9)
+    timeout.answered(0.001)
+    assert timeout.seconds(0) == 1.0
