@@ -195,10 +195,8 @@ class MachineSettings:
     def save(self, folder: Path) -> None:
         """Save the settings in the folder. Raises ConfigError if the file cannot be written."""
         own = {key: value for key, value in asdict(self).items() if key != "cluster"}
-        for key in (
-            "kubelet",
-            "non_voting",
-        ):  # older releases refuse these keys, and should do so only where they matter
+        # Older releases refuse these keys, and should do so only where they matter.
+        for key in ("kubelet", "non_voting"):
             if not own[key]:
                 del own[key]
         write_private(folder / _SHARED_FILE, json.dumps(self.cluster.encode(), indent=1).encode())

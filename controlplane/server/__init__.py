@@ -7,8 +7,8 @@ Start with ``app``, which runs a replica from its start to its end. ``supervisio
 - The start: ``pending_connections`` holds early clients, and ``leader_tasks`` has the parts that are loaded late.
 - Stored objects that configure the API: ``custom_kinds``, ``webhooks``, ``flow_schemas``, ``presence``.
 - Other servers: ``forwarding``, ``api_replicas``.
-- Managers: ``manager_process``, ``remote_managers``, ``manager_link``, ``appointment``, ``standby_metrics``. Objects
-  that make managers fail: ``quarantine_decide``, ``quarantined_objects``.
+- Managers: ``manager_process``, ``remote_managers``, ``manager_link``, ``appointment``, ``standby_metrics``.
+  ``changes`` feeds standby managers. Objects that make managers fail: ``quarantine_decide``, ``quarantined_objects``.
 - Reports: ``diagnosis``, ``backup_status``.
 - ``stand_in`` has the differences of a replica that replaces kube-apiserver in a test.
 """
