@@ -55,12 +55,13 @@ class SharedInformers:
     async def run(self) -> None:
         """Keep all caches up to date until cancelled. An exception of a handler is raised here. A later call continues
         where this one has ended."""
-        try:
-            async with asyncio.TaskGroup() as self._tasks:
+        async with asyncio.TaskGroup() as self._tasks:
+            try:
                 for kind in self._informers:
                     self._start(kind)
-        finally:
-            self._tasks = None
+                await asyncio.Event().wait()
+            finally:
+                self._tasks = None  # a group that waits for its cancelled tasks refuses new ones
 
     def all(self) -> list[tuple[KindInfo, Informer[Any]]]:
         """All informers with their kinds."""

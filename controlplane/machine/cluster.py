@@ -73,6 +73,10 @@ class JoinableCluster(Protocol):
         """Add a member. With ``votes``, it votes once it has caught up."""
         ...
 
+    async def remove_unstarted(self, peer: str) -> None:
+        """Remove the member with this address, unless it has been started."""
+        ...
+
     async def flags(self) -> Sequence[str]:
         """Return the flags with which a new replica gets the same settings as the others."""
         ...
@@ -127,6 +131,11 @@ class ClusterClient:
             else:
                 return
             await self._clock.sleep(_AGAIN_S)
+
+    async def remove_unstarted(self, peer: str) -> None:
+        for member in await self._members.members():
+            if (found := JoinedReplica.of(member)).peer == peer and not found.client:
+                await self._members.remove(member.ID)
 
     async def flags(self) -> Sequence[str]:
         async with OperatorClient(self._endpoint, credentials=self._admin) as replica:

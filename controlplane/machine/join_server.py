@@ -275,10 +275,11 @@ class JoinServer:
                 f"first run: qd member remove {there.name}",
                 409,
             )
-        if there is None:  # otherwise an earlier request was interrupted
-            await self._check_api_address(machine)
-            async with self._changing:
-                await self._add(machine.peer, votes=not machine.non_voting)
+        await self._check_api_address(machine)
+        async with self._changing:
+            if there is not None:  # an interrupted request has added it, perhaps in the other role
+                await self._cluster.remove_unstarted(machine.peer)
+            await self._add(machine.peer, votes=not machine.non_voting)
         # The operator's copy of this key must still open the backups when the new replica is the only one.
         backup_key = self._ca.with_name(BACKUP_KEY)
         return {
@@ -308,7 +309,10 @@ class JoinServer:
             await self._cluster.add(peer, votes=votes)
         except StatusError as error:
             if TOO_MANY_LEARNERS in error.message:
-                raise RefusedError("the cluster has the most non-voting replicas that it may have", 409) from error
+                raise RefusedError(
+                    "the cluster already has four replicas that do not vote: remove or promote one with `qd member`",
+                    409,
+                ) from error
             absent = [one.peer for one in await self._cluster.replicas() if not one.client and one.peer != peer]
             if not absent:
                 raise

@@ -28,7 +28,7 @@ _RETRY_S: Final = 0.02
 #: Time until a kind that could not be listed is tried again.
 _LIST_AGAIN_S: Final = 30.0
 #: Leases change all the time, and only the garbage collector reads them.
-_NOT_KEPT: Final = frozenset({"leases"})
+_NOT_FOLLOWED: Final = frozenset({"leases"})
 
 
 class StandbyCaches:
@@ -54,7 +54,7 @@ class StandbyCaches:
         self._drop_others()
         told = ""
         while True:
-            for info, informer in self._kept():
+            for info, informer in self._followed():
                 if not informer.is_valid:
                     await self._list(info, informer)  # one kind at a time, because the replica has more urgent work
             try:
@@ -70,7 +70,7 @@ class StandbyCaches:
         """Return when every cache either shows all changes up to ``revision``, or is invalid until it is listed again.
         ``revision`` must be that of an appointment."""
         self._drop_others()
-        while any(informer.is_valid for _, informer in self._kept()):
+        while any(informer.is_valid for _, informer in self._followed()):
             try:
                 if not await self._pull(revision):
                     break
@@ -79,16 +79,18 @@ class StandbyCaches:
                 await self._clock.sleep(_RETRY_S)
             except ApiError as error:  # for example, the replica has an earlier release
                 log.warning("event=listing_all_objects reason=%s", error)
-                for _, informer in self._kept():
+                for _, informer in self._followed():
                     informer.invalidate()
-        await asyncio.gather(*(self._list(info, informer) for info, informer in self._kept() if not informer.is_valid))
+        await asyncio.gather(
+            *(self._list(info, informer) for info, informer in self._followed() if not informer.is_valid)
+        )
 
-    def _kept(self) -> list[tuple[KindInfo, Informer[Any]]]:
-        return [(info, informer) for info, informer in self._informers.all() if _is_kept(info)]
+    def _followed(self) -> list[tuple[KindInfo, Informer[Any]]]:
+        return [(info, informer) for info, informer in self._informers.all() if _is_followed(info)]
 
     def _drop_others(self) -> None:
         for info, informer in self._informers.all():
-            if not _is_kept(info):
+            if not _is_followed(info):
                 informer.invalidate()
 
     async def _list(self, info: KindInfo, informer: Informer[Any]) -> None:
@@ -103,7 +105,7 @@ class StandbyCaches:
 
     async def _pull(self, until: int = 0) -> bool:
         """Apply the next changes. Returns whether more are waiting."""
-        informers = {info.resource: informer for info, informer in self._kept() if informer.is_valid}
+        informers = {info.resource: informer for info, informer in self._followed() if informer.is_valid}
         since = {resource: informer.resource_version for resource, informer in informers.items()}
         answer = await self._calls.call("Changes", ChangesRequest(since=since, until=until), ChangesResponse)
         for resource in set(answer.expired):
@@ -119,8 +121,8 @@ class StandbyCaches:
         return answer.more
 
 
-def _is_kept(info: KindInfo) -> bool:
+def _is_followed(info: KindInfo) -> bool:
     try:
-        return info == info_named(info.api_version, info.kind) and info.resource not in _NOT_KEPT
+        return info == info_named(info.api_version, info.kind) and info.resource not in _NOT_FOLLOWED
     except KeyError:
         return False

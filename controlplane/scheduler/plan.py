@@ -27,7 +27,7 @@ from controlplane.scheduler.plugins.base import (
     PendingPod,
     Plugin,
     PluginContext,
-    Reads,
+    PluginInput,
     Strategy,
     Tiers,
     as_key,
@@ -39,7 +39,7 @@ __all__ = ["Candidate", "Failure", "Placement", "PodClass", "SchedulingPlan", "S
 
 _NEVER: Final = " preemption: not eligible due to preemptionPolicy=Never."
 _NO_CLAIMS: Final = ClaimNeeds()
-_BETWEEN_PODS: Final = [(i, plugin) for i, plugin in enumerate(PLUGINS) if plugin.reads is Reads.ALL_PODS]
+_BETWEEN_PODS: Final = [(i, plugin) for i, plugin in enumerate(PLUGINS) if plugin.reads is PluginInput.ALL_PODS]
 #: The plugins that override these methods. A plan does not ask the others.
 _FILTERS: Final = frozenset(plugin for plugin in PLUGINS if plugin.filter is not Plugin.filter)
 _SCORERS: Final = frozenset(
@@ -227,13 +227,13 @@ class PodClass:
             if key is None:
                 continue
             rule = plugin(key, context)
-            if plugin.reads is Reads.NODE:
+            if plugin.reads is PluginInput.NODE:
                 failing = [*rule.filter(present)]
                 self._static_failing += failing
                 context.excluded_by[plugin] = excluded(failing)
                 if plugin in _SCORERS:
                     self._static_tiers = rule.add_scores(self._static_tiers)
-            elif plugin.reads is Reads.ALL_PODS:
+            elif plugin.reads is PluginInput.ALL_PODS:
                 self._between_pods.append(rule)
             else:
                 if plugin in _FILTERS:

@@ -100,6 +100,7 @@ class Preemptor:
         #: Kinds of pods that could not be helped → time before which there is no new search for them.
         self._in_vain: dict[_Alike, float] = {}
         self._wake = asyncio.Event()
+        self._is_working = False
         caches.of(info_of(PodDisruptionBudget).as_type).on_change(self._budget_changed)
 
     # -- interface for the scheduler --------------------------------------------------------------------------------
@@ -128,6 +129,8 @@ class Preemptor:
         known = self._nominations.get(uid)
         if known is not None:
             known.facts = new.facts
+            if node_name and not self._is_working:
+                known.node_name = node_name  # another manager decides
             if node_name or old is None or not old.status.nominatedNodeName:
                 return  # the nomination is already stored, or is still being written
             self.forget(uid)  # another client removed the nomination
@@ -161,6 +164,13 @@ class Preemptor:
             nomination.victims.clear()  # some victims may not have been evicted in the last term
         self._waiting.clear()  # all pods are scheduled again
         self._in_vain.clear()
+        self._is_working = True
+        try:
+            await self._help_all()
+        finally:
+            self._is_working = False
+
+    async def _help_all(self) -> None:
         while True:
             now_s = self._clock.monotonic()
             self._in_vain = {alike: until_s for alike, until_s in self._in_vain.items() if until_s > now_s}

@@ -17,7 +17,7 @@ from controlplane.api.kinds import ServedKinds
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import kv_errors, read_listed
 from controlplane.api.stored.places import ObjectKeys, moved_at
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.errors import Code
 from controlplane.client.fenced import LEADER_KEY, MANAGER_KEY
@@ -35,6 +35,8 @@ _END_KEY: Final = storage.prefix_end(_REGISTRY)
 #: An answer ends with the response of the watch that exceeds one of these limits.
 _OBJECTS_MAX: Final = 500
 _BYTES_MAX: Final = 1 << 20
+#: A standby waits this long for a change. Its next request then notices whether etcd was restored meanwhile.
+_WAIT_S: Final = 2.0
 
 
 class ChangeReader:
@@ -46,13 +48,15 @@ class ChangeReader:
         self._clock = clock
 
     async def read(self, request: ChangesRequest) -> ChangesResponse:
-        """Return the changes after the revisions in the request. Without ``until``, wait until there is a change.
+        """Return the changes after the revisions in the request. Without ``until``, wait briefly for a change.
 
         Raises:
             ApiError: the store does not answer, or refuses the watch.
         """
         with kv_errors():
             moved, now = await moved_at(self._kv, serializable=not request.until)
+            if max(request.since.values(), default=0) > now:
+                moved, now = await moved_at(self._kv)  # the member that answered may have been behind
         batch = _Batch()
         for resource, since in request.since.items():
             try:
@@ -60,21 +64,25 @@ class ChangeReader:
             except ApiError:  # the manager has a later release
                 kind = None
             # A cache is ahead of the store only if etcd was restored from a snapshot.
-            if kind is None or kind.is_custom or (request.until and since > now):
+            if kind is None or kind.is_custom or since > now:
                 batch.expired.append(resource)
             else:
                 batch.follow(
                     resource, ObjectKeys(kind, "", both=bool(kind.old_prefix) and not 0 < moved <= since), since
                 )
         goal = request.until or now
-        revision = min(batch.since.values(), default=goal)
-        if revision < goal or not request.until:
-            revision = await self._collect(batch, revision, goal)
-        return await self._answer(batch, revision, more=revision < goal)
+        batch.revision = min(batch.since.values(), default=goal)
+        if request.until:
+            if batch.revision < goal:
+                await self._collect(batch, goal)
+            return await self._answer(batch, more=batch.revision < goal)
+        if batch.since:
+            await run_until_first(self._collect(batch, goal), self._clock.sleep(_WAIT_S))
+        return await self._answer(batch, more=batch.is_full)
 
-    async def _collect(self, batch: _Batch, revision: int, goal: int) -> int:
-        """Add the events after ``revision`` to the batch. Return the revision up to which it is complete."""
-        watch = WatchCreateRequest(key=_FIRST_KEY, range_end=_END_KEY, start_revision=revision + 1)
+    async def _collect(self, batch: _Batch, goal: int) -> None:
+        """Add events to the batch until it is full, or complete up to ``goal``."""
+        watch = WatchCreateRequest(key=_FIRST_KEY, range_end=_END_KEY, start_revision=batch.revision + 1)
         with kv_errors():
             async with self._kv.watch(watch) as responses:
                 async for response in responses:
@@ -82,18 +90,18 @@ class ChangeReader:
                         batch.expired += [
                             one for one, since in batch.since.items() if since < response.compact_revision
                         ]
-                        return revision
+                        return
                     if response.canceled:
                         raise ApiError(Code.FAILED_PRECONDITION, f"the store refuses: {response.cancel_reason}")
                     if response.events:
                         batch.add(response.events)
-                        revision = response.header.revision
-                        if revision >= goal or batch.is_full:
-                            return revision
+                        batch.revision = response.header.revision
+                        if batch.revision >= goal or batch.is_full:
+                            return
         raise UnavailableError(Code.UNAVAILABLE, "the store has ended the watch for a standby manager")
 
-    async def _answer(self, batch: _Batch, revision: int, *, more: bool) -> ChangesResponse:
-        answer = ChangesResponse(revision=revision, more=more, expired=batch.expired)
+    async def _answer(self, batch: _Batch, *, more: bool) -> ChangesResponse:
+        answer = ChangesResponse(revision=batch.revision, more=more, expired=batch.expired)
         turns = CooperativeLoop(self._clock)
         for resource, (places, events) in batch.newest.items():
             if not events:
@@ -121,6 +129,8 @@ class _Batch:
     """The newest event of each key, by resource."""
 
     def __init__(self) -> None:
+        #: The revision up to which the batch is complete.
+        self.revision = 0
         self.since: dict[str, int] = {}
         self.newest: dict[str, tuple[ObjectKeys, dict[bytes, Event]]] = {}
         self.expired: list[str] = []

@@ -27,15 +27,21 @@ class NodeIpam(Controller):
         self._cidrs = cidrs
         self._nodes = env.caches.of(Node)
         self._exhausted_until_s = 0.0
+        #: The range of each node that has been reserved in this term.
+        self._reserved: dict[str, str] = {}
         self._nodes.on_change(self._node_changed)
 
     def keys(self) -> Iterable[str]:
-        """Nodes that have a range come first, so that their ranges are reserved before others are assigned."""
-        return [node.metadata.name for node in sorted(self._nodes.list(), key=lambda node: not node.spec.podCIDR)]
+        return [node.metadata.name for node in self._nodes.list()]
+
+    def on_lead(self) -> None:
+        self._reserved.clear()
 
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
         if new is not None and (old is None or old.spec.podCIDR != new.spec.podCIDR):
             self.enqueue(new.metadata.name)
+        elif new is None and old is not None:
+            self._reserved.pop(old.metadata.name, None)
 
     async def reconcile(self, key: str) -> float | None:
         node = self._nodes.get(key)
@@ -43,11 +49,13 @@ class NodeIpam(Controller):
         if node is None or node_is_simulated(node):
             return None
         if node.spec.podCIDR:
-            await self._cidrs.reserve(key, node.spec.podCIDR, self._exists)
+            await self._reserve(node)
             return None
         now_s = self.env.clock.monotonic()
         if now_s < self._exhausted_until_s:
             return _EXHAUSTED_S
+        for other in self._nodes.list():  # after a migration, the store does not know their ranges yet
+            await self._reserve(other)
         try:
             cidr = await self._cidrs.claim(key, self._exists)
         except ApiError as error:
@@ -58,6 +66,12 @@ class NodeIpam(Controller):
             return _EXHAUSTED_S
         await self.env.client.patch(Node, key, {"spec": {"podCIDR": cidr, "podCIDRs": [cidr]}})
         return None
+
+    async def _reserve(self, node: Node) -> None:
+        name, cidr = node.metadata.name, node.spec.podCIDR
+        if cidr and self._reserved.get(name) != cidr and not node_is_simulated(node):
+            await self._cidrs.reserve(name, cidr, self._exists)
+            self._reserved[name] = cidr
 
     async def _exists(self, name: str) -> bool:
         try:

@@ -23,7 +23,7 @@ __all__ = [
     "PendingPod",
     "Plugin",
     "PluginContext",
-    "Reads",
+    "PluginInput",
     "Scores",
     "Strategy",
     "Tiers",
@@ -48,7 +48,7 @@ class Strategy(Enum):
     MOST_ALLOCATED = "MostAllocated"
 
 
-class Reads(Enum):
+class PluginInput(Enum):
     """What a plugin's result for a node depends on. This decides how often the plugin is asked."""
 
     #: Only the node. The plugin is asked once in a plan for each class of pods.
@@ -87,7 +87,7 @@ class PluginContext:
 
     snapshot: Snapshot
     strategy: Strategy
-    #: The nodes that each plugin with ``Reads.NODE`` excludes.
+    #: The nodes that each plugin with ``PluginInput.NODE`` excludes.
     excluded_by: dict[type, int] = field(default_factory=dict)
 
 
@@ -95,7 +95,7 @@ class Plugin(Generic[KeyT]):
     """One rule of the scheduler. An instance serves one class of pods in one plan. All sets of nodes are integers
     (``nodesets``)."""
 
-    reads: ClassVar[Reads] = Reads.NODE
+    reads: ClassVar[PluginInput] = PluginInput.NODE
     #: The factor of this plugin's scores. The load of a node has the weight 1.
     weight: ClassVar[int] = 1
     #: Whether a node counts under all reasons of this plugin that exclude it, instead of only the first.
@@ -129,11 +129,11 @@ class Plugin(Generic[KeyT]):
 
     @staticmethod
     def waits_for_pods(key: KeyT) -> bool:
-        """With ``Reads.ALL_PODS``: whether a pod that fits no node may fit after another pod was placed or changed."""
+        """With ``PluginInput.ALL_PODS``: whether an unschedulable pod may fit after another pod has changed."""
         return True
 
     def applies(self) -> bool:
-        """With ``Reads.ALL_PODS``: whether any node may be excluded or preferred now."""
+        """With ``PluginInput.ALL_PODS``: whether any node may be excluded or preferred now."""
         return True
 
     def recheck(self, nodes: int, rows: Sequence[int]) -> int:

@@ -6,7 +6,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from controlplane.scheduler.nodesets import counted, rows_of
-from controlplane.scheduler.plugins.base import Exclusion, PendingPod, Plugin, PluginContext, Reads, Strategy, Tiers
+from controlplane.scheduler.plugins.base import (
+    Exclusion,
+    PendingPod,
+    Plugin,
+    PluginContext,
+    PluginInput,
+    Strategy,
+    Tiers,
+)
 from controlplane.scheduler.resources import PODS
 from controlplane.scheduler.snapshot import FULL, HostPort, Loads, load_of
 
@@ -18,7 +26,7 @@ _FEW_NODES: Final = 100
 class NodePorts(Plugin[tuple[HostPort, ...]]):
     """Exclude nodes where one of the pod's host ports is taken. An empty IP address conflicts with every address."""
 
-    reads = Reads.PODS_ON_NODE
+    reads = PluginInput.PODS_ON_NODE
 
     @staticmethod
     def pod_key(pod: PendingPod) -> tuple[HostPort, ...] | None:
@@ -39,7 +47,7 @@ _Requests = tuple[tuple[str, int], ...]
 class NodeResourcesFit(Plugin[_Requests]):
     """Exclude nodes that have too little of a resource left, or run their maximum number of pods."""
 
-    reads = Reads.PODS_ON_NODE
+    reads = PluginInput.PODS_ON_NODE
     counts_all_reasons = True
 
     def __init__(self, key: _Requests, context: PluginContext) -> None:
@@ -72,7 +80,7 @@ class NodeLoad(Plugin[tuple[int, int]]):
     """Prefer the emptiest or the fullest nodes. Nearly every node has its own score here, so this plugin examines only
     the nodes with the best load in each good tier, and keeps only the best nodes."""
 
-    reads = Reads.PODS_ON_NODE
+    reads = PluginInput.PODS_ON_NODE
 
     def __init__(self, key: tuple[int, int], context: PluginContext) -> None:
         super().__init__(key, context)

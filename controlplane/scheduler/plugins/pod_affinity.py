@@ -11,7 +11,15 @@ from typing import NamedTuple
 from controlplane.kube.labels import Labels, Predicate, compile_selector
 from controlplane.pb.k8s.core_v1_pb2 import PodAffinity, PodAffinityTerm, PodAntiAffinity
 from controlplane.scheduler.nodesets import Planes, add, counted, levels, points
-from controlplane.scheduler.plugins.base import Exclusion, PendingPod, Plugin, PluginContext, Reads, Scores, as_key
+from controlplane.scheduler.plugins.base import (
+    Exclusion,
+    PendingPod,
+    Plugin,
+    PluginContext,
+    PluginInput,
+    Scores,
+    as_key,
+)
 from controlplane.scheduler.plugins.domains import Census, by_pods, domains_of, matches_nothing, with_pods
 from controlplane.scheduler.snapshot import AntiTerm, Group
 
@@ -71,7 +79,7 @@ class InterPodAffinity(Plugin[_Affinities]):
     """Exclude the nodes where the pod would violate its own required terms, or the anti-affinity of a placed pod.
     Prefer nodes by the pod's preferred terms."""
 
-    reads = Reads.ALL_PODS
+    reads = PluginInput.ALL_PODS
     weight = 2
 
     def __init__(self, key: _Affinities, context: PluginContext) -> None:

@@ -15,7 +15,7 @@ from controlplane.scheduler.plugins.base import (
     PendingPod,
     Plugin,
     PluginContext,
-    Reads,
+    PluginInput,
     Scores,
     Strategy,
     as_key,
@@ -73,7 +73,7 @@ class PodTopologySpread(Plugin[_Constraints]):
     """Exclude the nodes where the pod would violate a hard topology spread constraint. For each soft constraint, prefer
     the domains with few matching pods."""
 
-    reads = Reads.ALL_PODS
+    reads = PluginInput.ALL_PODS
     weight = 2
 
     def __init__(self, key: _Constraints, context: PluginContext) -> None:
@@ -147,7 +147,7 @@ class PodTopologySpread(Plugin[_Constraints]):
 class SelectorSpread(Plugin[str]):
     """Prefer nodes with few pods of the same controller: 100 points for none, 50 for one, 33 for two, and so on."""
 
-    reads = Reads.PODS_ON_NODE
+    reads = PluginInput.PODS_ON_NODE
     weight = 2
 
     @staticmethod

@@ -47,5 +47,8 @@ class Cluster:
         (self.added if votes else self.added_without_vote).append(peer)
         self.members.append(JoinedReplica("", peer, "", votes=False))
 
+    async def remove_unstarted(self, peer: str) -> None:
+        self.members = [one for one in self.members if one.client or one.peer != peer]
+
     async def flags(self) -> Sequence[str]:
         return ["--heartbeat-ms", "50"]

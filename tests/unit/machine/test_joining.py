@@ -182,7 +182,14 @@ async def test_a_release_that_ignores_the_settings_joins_only_without_a_node(
 async def test_the_same_request_again_adds_no_second_member(cluster: Cluster, token: JoinToken, tmp_path: Path) -> None:
     for _ in range(2):  # the first machine was killed before it started its replica
         await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
-    assert len(cluster.added) == 1
+    assert [one.peer for one in cluster.members[1:]] == [f"{SECOND}:{PORT + 3}"]
+
+
+@pytest.mark.usefixtures("entrance")
+async def test_a_repeated_request_decides_whether_the_replica_votes(cluster, token, tmp_path) -> None:
+    for non_voting in (True, False):
+        await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND, non_voting=non_voting))
+    assert (cluster.added, len(cluster.members)) == ([f"{SECOND}:{PORT + 3}"], 2)
 
 
 async def test_no_two_machines_get_one_name_though_they_ask_different_replicas(

@@ -516,3 +516,16 @@ async def test_a_more_urgent_pod_takes_the_room_and_the_other_looks_elsewhere() 
         w.add_node("node-1")
         await w.settle()
         assert bound(w)["urgent"] == "node-1"
+
+
+async def test_a_new_term_reserves_the_node_that_the_last_manager_has_nominated() -> None:
+    """Regression: a standby kept the first nomination that it had seen."""
+    async with world([], nodes=2) as w:
+        for node_name in ("node-0", "node-1"):
+            urgent = w.api.peek(Pod, "urgent", "default") or pod("urgent", cpu="4", priority=10)
+            urgent.status.nominatedNodeName = node_name
+            w.api.put(urgent)
+            await w.settle()
+        await w.lead()
+        await w.settle()
+        assert bound(w) == {"urgent": "node-1"}

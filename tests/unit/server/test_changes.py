@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from controlplane.client.fenced import MANAGER_KEY
@@ -65,6 +67,24 @@ async def test_kinds_that_are_compacted_unknown_or_ahead_of_the_store_must_be_li
     await cluster.kv.compact(CompactionRequest(revision=now))
     answer = await until_appointment(cluster, pods=1, nodes=now, gadgets=now, jobs=now + 100)
     assert (sorted(answer.expired), answer.more) == (["gadgets", "jobs", "pods"], True)
+
+
+async def test_a_standby_that_is_ahead_of_a_restored_store_lists_again():
+    cluster = await Cluster().start()
+    reader = changes.ChangeReader(cluster.kv, cluster.api.served_kinds, cluster.clock)
+    answer = await reader.read(ChangesRequest(since={"pods": cluster.kv.revision + 100}))
+    assert answer.expired == ["pods"]
+
+
+async def test_a_standby_gets_an_empty_answer_if_nothing_changes_for_a_while():
+    """Otherwise its watch could go on in a restored store, and miss the revisions that the store uses again."""
+    cluster = await Cluster().start()
+    reader = changes.ChangeReader(cluster.kv, cluster.api.served_kinds, cluster.clock)
+    reading = asyncio.create_task(reader.read(ChangesRequest(since={"pods": cluster.kv.revision})))
+    for _ in range(300):
+        cluster.clock.advance(0.01)
+        await asyncio.sleep(0)
+    assert reading.result() == ChangesResponse(revision=cluster.kv.revision)
 
 
 @pytest.mark.slow

@@ -198,6 +198,20 @@ async def test_nodes_that_register_themselves_get_ranges_that_no_other_node_has(
         assert ranges == {**expected, "n6": "", "fake": "", "migrated": "127.128.1.0/24"}
 
 
+async def test_a_new_node_does_not_get_the_range_of_a_migrated_node_that_is_reconciled_later() -> None:
+    async with leader() as c:
+        await c.manager.stop_leading()
+        migrated = Node(metadata=ObjectMeta(name="migrated"))
+        migrated.spec.podCIDR = "127.128.1.0/24"
+        for node in (migrated, Node(metadata=ObjectMeta(name="new"))):
+            await c.client.create(node)
+        await settle(300)
+        await c.manager.lead(FENCE)
+        await c.live(5)
+        await settle(300)
+        assert (await c.client.get(Node, "new")).spec.podCIDR == "127.128.2.0/24"
+
+
 @pytest.mark.parametrize(("lifecycle", "taints"), [(True, []), (False, ["unreachable:NoSchedule"])])
 async def test_an_agent_that_kubernetes_has_given_up_becomes_ready_again(lifecycle: bool, taints: list[str]) -> None:
     """If our lifecycle controller is switched off, the one of Kubernetes removes its own taint."""

@@ -10,7 +10,7 @@ from controlplane.base.rand import SeededRand
 from controlplane.scheduler import plan as planning
 from controlplane.scheduler import table as tables
 from controlplane.scheduler.plugins import PLUGINS
-from controlplane.scheduler.plugins.base import Plugin, Reads
+from controlplane.scheduler.plugins.base import Plugin, PluginInput
 from controlplane.scheduler.plugins.capacity import NodeLoad
 from controlplane.scheduler.table import NodeChange
 from tests.unit.scheduler.objects import candidates, node, pod, table
@@ -52,7 +52,7 @@ def test_a_new_plugin_needs_only_an_entry_in_the_list(monkeypatch):
 
 
 def test_plugins_that_read_only_nodes_come_first_and_the_load_comes_last():
-    reads_pods = [plugin.reads is not Reads.NODE for plugin in PLUGINS]
+    reads_pods = [plugin.reads is not PluginInput.NODE for plugin in PLUGINS]
     assert reads_pods == sorted(reads_pods)
     assert PLUGINS[-1] is NodeLoad
 
