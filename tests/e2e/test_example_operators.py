@@ -1,4 +1,4 @@
-"""The operator tutorial, and the example on kopf that has a bug for each fault. kopf is installed from PyPI."""
+"""The operator tutorial, and the examples on kopf and in Go that have a bug for each fault. kopf comes from PyPI."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 ROOT = Path(__file__).parents[2]
 TUTORIAL = (ROOT / "docs/tutorials/find-an-operator-bug.md").read_text()
-BUGS = "qd operator test --apply faults/peering.yaml --apply page.yaml --patience 15s {} -- kopf run -A faults/bugs.py"
+GO = ROOT / "examples" / "go-operator"
+KOPF = "kopf run -A faults/bugs.py"
 
 
 @pytest.fixture(scope="module")
@@ -39,16 +40,38 @@ def shell(tmp_path_factory):
 
 
 def test_the_tutorial_leads_from_the_bug_to_its_fix(shell) -> None:
-    finding, *passing = map(shell, re.findall(r"^qd operator test .*", TUTORIAL, re.MULTILINE))
+    finding, *passing = runs = [shell(one) for one in re.findall(r"^qd operator test .*", TUTORIAL, re.MULTILINE)]
+    sys.stdout.writelines(one.stdout + one.stderr for one in runs)
     assert re.search(r"FINDING 1 .*", TUTORIAL)[0] in finding.stdout
     assert [one.returncode for one in (finding, *passing)] == [1, 0, 0]
 
 
+@pytest.fixture(scope="module")
+def go_manager(tmp_path_factory) -> Path:
+    program = tmp_path_factory.mktemp("go") / "manager"
+    subprocess.run(["go", "build", "-o", program, "."], cwd=GO, check=True)
+    return program
+
+
+@pytest.fixture(params=["kopf", pytest.param("go", marks=pytest.mark.needs("go", "golang-go"))])
+def sweep(request, shell):
+    """Test an example with some options, and with the bug of this name."""
+
+    def run(options: str, bug: str = ""):
+        command = f"qd operator test --patience 15s {options}"
+        if request.param == "kopf":
+            return shell(f"{command} --apply faults/peering.yaml --apply page.yaml -- {KOPF}", BUG=bug)
+        manager = f"{request.getfixturevalue('go_manager')} --leader-elect --bug={bug}"
+        return shell(f"{command} --apply config/crd --sample config/sample.yaml -- {manager}", GO)
+
+    return run
+
+
 @pytest.mark.parametrize("fault", OperatorFault)
-def test_each_fault_finds_its_bug(shell, fault: OperatorFault) -> None:
-    assert f"FINDING 1 ({fault})" in shell(BUGS.format(f"--faults {fault} --fail-fast"), BUG=fault).stdout
+def test_each_fault_finds_its_bug(sweep, fault: OperatorFault) -> None:
+    assert f"FINDING 1 ({fault})" in sweep(f"--faults {fault} --fail-fast", fault).stdout
 
 
-def test_the_corrected_example_has_no_finding(shell) -> None:
-    done = shell(BUGS.format(""))
+def test_the_corrected_example_has_no_finding(sweep) -> None:
+    done = sweep("")
     assert done.returncode == 0, done.stdout

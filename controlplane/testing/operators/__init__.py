@@ -5,7 +5,7 @@ Start reading at ``sweep``. It runs each scenario without faults, plans the tria
 What to try:
     ``scenario`` reads scenarios, and ``samples`` makes them up. ``faults`` names the faults and their points, and
     ``plan`` finds and orders the points.
-One trial, in a process of its own (``workers``, ``worker``):
+One trial, in a process of its own (``workers``, ``worker``), as far as the ``capacity`` allows:
     ``trial`` performs the steps as the ``user``. A ``rig`` joins the operator's ``process``, the ``relay`` between
     operator and API, the ``injections`` that disturb it, and the ``recorder`` of the store's history.
 The verdict, in pure functions:

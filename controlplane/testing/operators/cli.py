@@ -64,6 +64,7 @@ def operator() -> None:
     "--jobs", "-j", type=click.IntRange(1, 256), help="Trials at once. Default: as many as the machine bears."
 )
 @click.option("--fail-fast", is_flag=True, help="Stop at the first finding.")
+@click.option("--seed", type=int, default=0, help="Draw another order of the trials, so that short runs differ.")
 @click.option("--replay", default="", metavar="TRIAL", help="Run only this trial of an earlier report.")
 @click.option("--html", type=_OUTPUT, help="Also write the report as a web page.")
 @click.option("--junit", type=_OUTPUT, help="Also write the report as JUnit XML.")
@@ -101,7 +102,7 @@ def test(
             file.parent.mkdir(parents=True, exist_ok=True)
         sweep = OperatorSweep(sweep_options(command, **given), show)
         was_interrupted = asyncio.run(_run(sweep, given["budget_s"]))
-        if sweep.result.has_learned or not was_interrupted:
+        if sweep.result.scenarios or not was_interrupted:
             click.echo(summary_text(sweep.result))
         _write(sweep.result, replay, html, junit, role)
     except QuarterdeckError as error:
@@ -147,12 +148,13 @@ async def _run(sweep: OperatorSweep, budget_s: float) -> bool:
 
 
 def _progress(result: SweepResult) -> str:
-    if not result.has_learned:
+    if not result.trials:
         return "learning the right outcome from runs without faults"
     counts = result.counts()
     done = len(result.trials) - counts[TrialStatus.NOT_TRIED] - counts[TrialStatus.UNDECIDED]
     suspicious = counts[TrialStatus.UNDECIDED]
-    return f"trials: {done} of {len(result.trials)}, suspicious: {suspicious}, findings: {len(result.findings)}"
+    planned = f"{len(result.trials)}{'' if result.has_learned else ' so far'}"
+    return f"trials: {done} of {planned}, suspicious: {suspicious}, findings: {len(result.findings)}"
 
 
 def _write(result: SweepResult, replay: Replay, html: Path | None, junit: Path | None, role: Path | None) -> None:

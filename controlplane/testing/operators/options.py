@@ -40,6 +40,7 @@ def sweep_options(
     jobs: int | None = None,
     replay: str = "",
     fail_fast: bool = False,
+    seed: int = 0,
 ) -> SweepOptions:
     """Read the files and check the arguments. Raises ConfigError."""
     if not command:
@@ -72,6 +73,7 @@ def sweep_options(
         jobs=jobs,
         replay=FaultPoint.parse(replay) if replay else None,
         fail_fast=fail_fast,
+        seed=seed,
         check=check,
     )
 

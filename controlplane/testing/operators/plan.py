@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
@@ -50,8 +52,13 @@ def points_of(scenario: Scenario, right: RightOutcome) -> list[Rated]:
     ]
 
 
-def in_order(points: Iterable[Rated], faults: Collection[str]) -> list[FaultPoint]:
-    """Order the points so that the faults take turns by their shares, each with its most promising points first."""
+def in_order(points: Iterable[Rated], faults: Collection[str], seed: int = 0) -> list[FaultPoint]:
+    """Order the points so that the faults take turns by their shares, each with its most promising points first.
+
+    A seed other than 0 draws the order by lot, in which promising points have better chances.
+    """
+    if seed:
+        points = [(rating * _luck(point, seed), point) for rating, point in points]
     by_fault: dict[OperatorFault, list[Rated]] = defaultdict(list)
     taken = Counter[tuple[str, str, int | str]]()
     for rating, point in sorted(points, key=lambda one: -one[0]):
@@ -61,11 +68,17 @@ def in_order(points: Iterable[Rated], faults: Collection[str]) -> list[FaultPoin
             taken.update((place, target))
             by_fault[OperatorFault(point.fault)].append((rating / (taken[place] * taken[target]) ** 0.5, point))
     turns = [
-        (number / _SHARES[fault], point)
+        ((number - 0.5) / _SHARES[fault], point)
         for fault, rated in by_fault.items()
         for number, (_, point) in enumerate(sorted(rated, key=lambda one: -one[0]), 1)
     ]
     return [point for _, point in sorted(turns, key=lambda one: one[0])]
+
+
+def _luck(point: FaultPoint, seed: int) -> float:
+    """Return a factor for weighted sampling. It does not depend on the other points, which are learned one by one."""
+    number = int.from_bytes(hashlib.sha256(f"{seed} {point}".encode()).digest()[:4])
+    return -1 / math.log((number + 0.5) / 2**32)
 
 
 def _points(scenario: Scenario, right: RightOutcome, run: TrialRecord) -> Iterator[Rated]:

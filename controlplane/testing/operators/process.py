@@ -35,6 +35,8 @@ class OperatorProcess:
         for name in ("NO_PROXY", "no_proxy"):
             self.environment[name] = ",".join(filter(None, (os.environ.get(name), "127.0.0.1")))
         self._process: subprocess.Popen[bytes] | None = None
+        #: The parent of each process of the machine, as it was when the process was first seen.
+        self._parents: dict[int, int] = {}
         #: Is told the pid of each new process.
         self.on_start: Callable[[int], None] = lambda pid: None
         log.touch()
@@ -61,9 +63,10 @@ class OperatorProcess:
             return
         with suppress(ProcessLookupError):  # the search for processes that have left the group takes time
             os.killpg(self._process.pid, signal.SIGSTOP)
-        for process in self._family():
-            with suppress(psutil.NoSuchProcess):
-                process.kill()
+        self._parents.clear()  # a number may have been reused
+        for pid in self._family():
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
         with suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
@@ -77,12 +80,8 @@ class OperatorProcess:
 
     def is_busy(self) -> bool:
         """Whether a thread of the operator runs or waits for a processor."""
-        for process in self._family():
-            for thread in _entries(process, "task"):
-                with suppress(OSError):  # the thread has ended
-                    if (thread / "stat").read_bytes().rpartition(b") ")[2].startswith((b"R", b"D")):
-                        return True
-        return False
+        threads = (thread for pid in self._family() for thread in _entries(pid, "task"))
+        return any(_status(thread)[:1] in ([b"R"], [b"D"]) for thread in threads)
 
     def ports(self) -> list[int]:
         """Return the TCP ports on which the operator listens."""
@@ -90,7 +89,7 @@ class OperatorProcess:
         files = set()
         for descriptor in (one for each in self._family() for one in _entries(each, "fd")):
             with suppress(OSError):  # it has been closed
-                files.add(str(descriptor.readlink()))
+                files.add(os.readlink(descriptor))
         rows = [row.split() for table in Path("/proc/self/net").glob("tcp*") for row in table.read_text().splitlines()]
         addresses = [row[1] for row in rows if row[3] == _LISTENING and f"socket:[{row[9]}]" in files]
         return sorted({int(address.rpartition(":")[2], 16) for address in addresses})
@@ -102,19 +101,35 @@ class OperatorProcess:
             text = file.read().decode(errors="replace")
         return text.partition("\n")[2] if start else text
 
-    def _family(self) -> list[psutil.Process]:
+    def _family(self) -> list[int]:
+        """Return the operator's process and its descendants. Trials ask many times a second, so only new processes are
+        read; psutil would read all processes of the machine each time."""
         if self._process is None or self._process.returncode is not None:
             return []
-        try:
-            first = psutil.Process(self._process.pid)
-            return [first, *first.children(recursive=True)]
-        except psutil.NoSuchProcess:
-            return []
+        known, self._parents = self._parents, {}
+        for pid in psutil.pids():
+            if pid in known:
+                self._parents[pid] = known[pid]
+            elif status := _status(f"/proc/{pid}"):
+                self._parents[pid] = int(status[1])
+        family = [self._process.pid]
+        for member in family:
+            family += [pid for pid, parent in self._parents.items() if parent == member and pid not in family]
+        return family
 
 
-def _entries(process: psutil.Process, folder: str) -> list[Path]:
+def _status(folder: str) -> list[bytes]:
+    """Return the state and the parent of a process or thread, or nothing if it has ended."""
+    try:
+        with open(f"{folder}/stat", "rb", buffering=0) as file:
+            return file.read(512).rpartition(b") ")[2].split()[:2]
+    except OSError:
+        return []
+
+
+def _entries(pid: int, folder: str) -> list[str]:
     """List a folder of a process in /proc. It is empty if the process has ended or hides it."""
     try:
-        return list(Path(f"/proc/{process.pid}/{folder}").iterdir())
+        return [entry.path for entry in os.scandir(f"/proc/{pid}/{folder}")]
     except OSError:
         return []

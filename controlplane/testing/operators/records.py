@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import json
+from dataclasses import dataclass, field, fields
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
@@ -21,9 +22,16 @@ __all__ = [
     "TimelineMark",
     "TrialOrder",
     "TrialRecord",
+    "json_line",
 ]
 
 _WRITES: Final = ("create", "update", "patch", "delete", "deletecollection")
+
+
+def json_line(message: object) -> bytes:
+    """Encode a message. Dataclasses become what ``dataclasses.asdict`` makes of them, without its slow deep copy."""
+    text = json.dumps(message, default=lambda value: {one.name: getattr(value, one.name) for one in fields(value)})
+    return text.encode() + b"\n"
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +171,7 @@ class TrialRecord:
         objects: the objects at the end.
         injected: the trial has reached its fault.
         error: why the trial could not run. ``step_refused``: because the API refused a step.
-        ports: the TCP ports on which the operator listened.
+        ports: the TCP ports on which the operator listened. Only a scenario without steps looks for them.
         has_lock: the operator takes part in a leader election.
         longest_pause_s: the longest time in a step after which the state has changed again.
     """

@@ -77,7 +77,7 @@ def finding_text(number: int, finding: OperatorFinding, replay: Replay) -> str:
     lines += [f"  Timeline of scenario {finding.scenario.name}:", *_excerpt(timeline(finding)), ""]
     lines += [f"  Wrong at the end of {finding.scenario.describe_step(finding.record.last_step)}:"]
     lines += _some([f"    {one.text}" for one in finding.discrepancies], _DIFFERENCES_SHOWN, "    ")
-    lines += ["", f"  Replay: {replay(finding.point)}", ""]
+    lines += ["", f"  Confirmed after {finding.confirmed_s:.0f} s. Replay: {replay(finding.point)}", ""]
     return "\n".join(map(printable, lines))
 
 
@@ -117,6 +117,8 @@ def remarks(result: SweepResult) -> list[str]:
     lines = [f"Scenarios: {', '.join(one.name for one in result.scenarios)}."] if result.scenarios else []
     if result.trials:
         lines += [f"Not applicable: {one} ({_WHY_INAPPLICABLE.get(one, 'no writes')})." for one in result.inapplicable]
+    if result.trials and not result.has_learned:
+        lines.append("The other scenarios were not learned yet, so their points are missing.")
     for number, finding in enumerate(result.findings, 1):
         if finding.also:
             lines.append(f"Finding {number} also at: {', '.join(_some([*map(str, finding.also)], _POINTS_SHOWN, ''))}")

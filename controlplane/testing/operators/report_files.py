@@ -82,7 +82,7 @@ def _finding(number: int, finding: OperatorFinding, replay: Replay) -> Element:
         element("h3", "Timeline"),
         element("label", element("input", type="checkbox"), " show reads, and writes that changed nothing"),
         element("table", *rows, class_="timeline"),
-        element("h3", "Replay"),
+        element("h3", f"Replay (confirmed after {finding.confirmed_s:.0f} s)"),
         element("pre", replay(finding.point)),
         element("details", element("summary", "The end of the operator's output"), element("pre", _log(finding))),
     )

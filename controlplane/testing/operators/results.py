@@ -31,13 +31,20 @@ class TrialStatus(StrEnum):
 
 @dataclass(slots=True)
 class OperatorFinding:
-    """A confirmed bug. ``point`` is None if it needs no fault. ``also`` has other points with the same effect."""
+    """A confirmed bug.
+
+    Attributes:
+        point: None if the bug needs no fault.
+        also: other points with the same effect.
+        confirmed_s: the time from the start of the sweep to the confirmation.
+    """
 
     scenario: Scenario
     point: FaultPoint | None
     record: TrialRecord
     discrepancies: list[Discrepancy]
     also: list[FaultPoint] = field(default_factory=list)
+    confirmed_s: float = 0.0
 
     @property
     def sentence(self) -> str:
@@ -57,7 +64,7 @@ class SweepResult:
     """The trials and findings of a sweep.
 
     Attributes:
-        trials: every point, in the order in which they are tried.
+        trials: every point of the learned scenarios, the likeliest first.
         inapplicable: the faults that have no point with this operator.
         has_learned: the runs without faults are complete.
         is_hurried: after them, the budget left too little time to wait for a repair.
@@ -84,7 +91,8 @@ class SweepResult:
         if self.findings:
             return 1
         counts = self.counts()
-        return 0 if counts[TrialStatus.PASSED] and not counts[TrialStatus.FAILED] and not self.lacks_time else 2
+        is_incomplete = counts[TrialStatus.FAILED] or self.lacks_time or not self.has_learned
+        return 0 if counts[TrialStatus.PASSED] and not is_incomplete else 2
 
     @property
     def lacks_time(self) -> bool:

@@ -26,6 +26,8 @@ __all__ = ["REST_S", "OperatorRig"]
 #: An operator that never pauses this long between its changes is not quiet.
 REST_S: Final = 1.5
 _POLL_S: Final = 0.1
+#: After this time without progress, a trial needs a processor only if the operator computes.
+_WORKING_S: Final = 0.25
 #: Time limit from the start of an operator to its first request for a resource.
 _START_S: Final = 120.0
 #: Time limits for an operator to open its watches again, and for work that shows only as use of a processor.
@@ -55,6 +57,7 @@ class OperatorRig:
         should_watch: the kinds that the operator is expected to watch. It is not quiet before it does.
         longest_pause_s: the longest time in a step after which the state has changed again.
         on_idle: is called when the rig has begun to wait for a repair.
+        on_working: is told when the operator and the cluster begin or cease to need a processor.
     """
 
     def __init__(
@@ -76,6 +79,8 @@ class OperatorRig:
         self.state = StepState([], [], [])
         self.should_watch: set[str] = set()
         self.on_idle: Callable[[], None] = lambda: None
+        self.on_working: Callable[[bool], None] = lambda is_working: None
+        self._is_working = True
         self.longest_pause_s = self._changed_s = 0.0
         self._seen = Counter[tuple[str, int]]()
         self._started_s = self._active_s = self._rewritten_s = self._watches_due_s = 0.0
@@ -205,6 +210,11 @@ class OperatorRig:
         # While this process was kept from running, the operator could not be heard. That is no sign of quiet.
         if (late_s := self.now_s() - due_s) > _POLL_S:
             self._active_s = min(self._active_s + late_s, self.now_s())
+        may_compute = self._is_working or not self._has_called
+        is_working = self.now_s() - self._active_s < _WORKING_S or (may_compute and self.process.is_busy())
+        if is_working != self._is_working:
+            self._is_working = is_working
+            self.on_working(is_working)
 
     def _update_state(self) -> None:
         before, self.state, self._is_outdated = self.state, self.recorder.state(), False

@@ -1,5 +1,6 @@
 """Tests an operator: learns the right outcomes, tries the faults, and confirms each finding.
 
+Trials begin as soon as one scenario is learned, and the plan grows with each further scenario.
 A trial that goes wrong becomes a finding only if it goes wrong in the same way again, and if a run without the fault,
 which waits just as long, does not.
 """
@@ -17,7 +18,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.testing.operators.compare import RightOutcome
 from controlplane.testing.operators.faults import FaultPoint, OperatorFault
-from controlplane.testing.operators.plan import in_order, points_of
+from controlplane.testing.operators.plan import Rated, in_order, points_of
 from controlplane.testing.operators.records import Discrepancy, OperatorSetup, TrialOrder, TrialRecord
 from controlplane.testing.operators.records import DiscrepancyRank as Rank
 from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
@@ -31,6 +32,8 @@ __all__ = ["OperatorSweep", "SweepOptions"]
 _REFERENCE_RUNS: Final = 3
 _REPETITIONS_MAX: Final = 2
 _LOG_LINES: Final = 20
+#: While scenarios are learned, this many trials start for each of them.
+_TRIALS_PER_SCENARIO: Final = 2
 #: This many steps are watched for an operator that works on after a pause. With a longer pause than the maximum, the
 #: runs without faults would use up the budget.
 _LOOKOUTS_MAX: Final = 3
@@ -38,7 +41,7 @@ _PAUSE_S_MAX: Final = 35.0
 _PAUSE_MARGIN_S: Final = 3.0
 #: A finding needs about this many times the patience: its repetition starts a little after the trial.
 _PATIENCES_FOR_A_FINDING: Final = 1.5
-#: Many operators wait a minute after an error and then recover, so a wrong state is not yet worth a repetition.
+#: Many operators wait a minute after an error and then recover, so only the first wrong state is repeated early.
 _OFTEN_REPAIRED: Final = (OperatorFault.REFUSED, OperatorFault.LOST_ANSWER, OperatorFault.DEAD_LEADER)
 
 
@@ -49,6 +52,7 @@ class SweepOptions:
     Attributes:
         made_up: the scenarios come from a sample, and the first is ``create``.
         replay: run only this trial.
+        seed: changes the order of the trials, unless it is 0.
         check: gets the objects at the end of each scenario, and raises AssertionError if they are wrong.
     """
 
@@ -61,6 +65,7 @@ class SweepOptions:
     jobs: int | None = None
     replay: FaultPoint | None = None
     fail_fast: bool = False
+    seed: int = 0
     check: Callable[[list[Manifest]], object] | None = None
 
 
@@ -68,6 +73,7 @@ class SweepOptions:
 class _Learned:
     scenario: Scenario
     right: RightOutcome
+    points: list[Rated]
     #: Runs without a fault, by the step at which they end and by whether they linger there.
     controls: dict[tuple[int, bool], asyncio.Task[TrialRecord]] = field(default_factory=dict)
 
@@ -81,6 +87,10 @@ class OperatorSweep:
         self.result = SweepResult(quiet_s=options.quiet_s)
         self._isolated = False
         self._learned: dict[str, _Learned] = {}
+        self._planned = asyncio.Event()
+        self._repeated_early: set[str] = set()
+        self._clock = SystemClock()
+        self._began_s = self._clock.monotonic()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._workers: TrialWorkers
         self._budget: asyncio.Timeout
@@ -91,11 +101,9 @@ class OperatorSweep:
         Raises:
             ConfigError: the operator or a scenario does not work even without faults.
         """
-        clock = SystemClock()
-        began_s = clock.monotonic()
         try:
             async with trial_workers(self._options.setup, self._options.jobs) as self._workers:
-                self._budget = asyncio.timeout(self._options.budget_s - (clock.monotonic() - began_s))
+                self._budget = asyncio.timeout(self._options.budget_s - self._elapsed_s())
                 try:
                     async with self._budget:
                         await self._sweep()
@@ -105,8 +113,11 @@ class OperatorSweep:
                 finally:
                     await self._cancel_all()
         finally:
-            self.result.seconds = clock.monotonic() - began_s
+            self.result.seconds = self._elapsed_s()
         return self.result
+
+    def _elapsed_s(self) -> float:
+        return self._clock.monotonic() - self._began_s
 
     async def _sweep(self) -> None:
         options, result = self._options, self.result
@@ -117,45 +128,57 @@ class OperatorSweep:
                 names = ", ".join(one.name for one in options.scenarios)
                 raise ConfigError(f"there is no scenario {replay.scenario!r} to replay; there are: {names}")
         await self._probe(scenarios[0])
-        await self._learn_all(scenarios)
+        trials = await self._learn_and_begin_trials(scenarios)
         if replay is None:
-            trials = self._spawn(self._try_all())
             if (jobs := self._workers.jobs) is not None and jobs <= 2 * _LOOKOUTS_MAX:
                 await trials  # otherwise the lookouts would keep them waiting for minutes
-            if not (pause_s := await self._overlooked_pause_s()):
-                await trials
-                return
-            await self._cancel_all()
-            result.quiet_s = math.ceil(pause_s + _PAUSE_MARGIN_S)
-            self._note(f"The operator pauses for {pause_s:.0f} s; save time with --quiet {result.quiet_s}s.")
-            await self._learn_all(scenarios)
-        await self._try_all()
+            if pause_s := await self._overlooked_pause_s():
+                await self._cancel_all()
+                result.quiet_s = math.ceil(pause_s + _PAUSE_MARGIN_S)
+                self._note(f"The operator pauses for {pause_s:.0f} s; save time with --quiet {result.quiet_s}s.")
+                trials = await self._learn_and_begin_trials(scenarios)
+        await trials
 
-    async def _learn_all(self, scenarios: list[Scenario]) -> None:
+    async def _learn_and_begin_trials(self, scenarios: list[Scenario]) -> asyncio.Task[None]:
+        """Return when all scenarios are learned, with the task that runs the trials."""
         options, result = self._options, self.result
         self._learned, result.scenarios, result.trials, result.has_learned = {}, [], {}, False
-        await asyncio.gather(*(self._spawn(self._learn(one)) for one in scenarios))
-        order = [one.name for one in scenarios]
-        result.scenarios.sort(key=lambda one: order.index(one.name) if one.name in order else len(order))
-        self._learned = {one.name: self._learned[one.name] for one in result.scenarios if one.name in self._learned}
+        trials = self._spawn(self._try_all())
+        await asyncio.gather(*(self._spawn(self._learn(one, place)) for place, one in enumerate(scenarios)))
         if options.replay:
             self._check_replay(options.replay)
-            points = [options.replay]
+            result.trials = {options.replay: TrialStatus.NOT_TRIED}
         else:
-            rated = [point for one in self._learned.values() for point in points_of(one.scenario, one.right)]
-            points = in_order(rated, options.faults)
-            result.inapplicable = [name for name in options.faults if all(one.fault != name for one in points)]
-        result.trials, result.has_learned = dict.fromkeys(points, TrialStatus.NOT_TRIED), True
+            result.inapplicable = [name for name in options.faults if all(one.fault != name for one in result.trials)]
+        result.is_hurried = options.budget_s - self._elapsed_s() < _PATIENCES_FOR_A_FINDING * options.setup.patience_s
+        result.has_learned = True
+        self._planned.set()
+        return trials
+
+    def _plan(self) -> None:
+        """Order the points of all scenarios that are learned by now."""
+        options, result = self._options, self.result
+        # The plan must not depend on which scenario was learned first.
+        self._learned = {one.name: self._learned[one.name] for one in result.scenarios if one.name in self._learned}
+        if options.replay is None:
+            rated = [point for one in self._learned.values() for point in one.points]
+            points = in_order(rated, options.faults, options.seed)
+            result.trials = {point: result.trials.get(point, TrialStatus.NOT_TRIED) for point in points}
+            self._planned.set()
 
     async def _try_all(self) -> None:
-        left_s = (self._budget.when() or 0.0) - asyncio.get_running_loop().time()
-        self.result.is_hurried = left_s < _PATIENCES_FOR_A_FINDING * self._options.setup.patience_s
-        trials = []
-        for point in self.result.trials:
-            started = asyncio.Event()
-            trials.append(self._spawn(self._try(point, started)))
-            await started.wait()
-        await asyncio.gather(*trials)
+        trials: dict[FaultPoint, asyncio.Task[None]] = {}
+        while True:
+            self._planned.clear()
+            if point := next((one for one in self.result.trials if one not in trials), None):
+                started = asyncio.Event()
+                trials[point] = self._spawn(self._try(point, (len(trials) + 1) / _TRIALS_PER_SCENARIO, started))
+                await started.wait()
+            elif self.result.has_learned:
+                break
+            else:
+                await self._planned.wait()
+        await asyncio.gather(*trials.values())
 
     async def _overlooked_pause_s(self) -> float:
         """Wait long after some steps. If the operator goes on with its work, return the length of its pause, else 0."""
@@ -191,7 +214,7 @@ class OperatorSweep:
         return task
 
     async def _run(self, scenario: Scenario, **fields: Any) -> TrialRecord:
-        hooks = {name: fields.pop(name) for name in ("urgent", "on_start", "on_idle") if name in fields}
+        hooks = {name: fields.pop(name) for name in ("place", "on_start", "on_idle") if name in fields}
         order = TrialOrder(scenario, self.result.quiet_s, isolated=self._isolated, **fields)
         record = await self._workers.run(order, **hooks)
         self.result.permissions |= permissions_in(record.calls)
@@ -224,13 +247,15 @@ class OperatorSweep:
                 f"does not run in a network of its own ({problem}). Switch its ports off to test faster."
             )
 
-    async def _learn(self, scenario: Scenario) -> None:
-        runs = await asyncio.gather(*(self._spawn(self._run(scenario)) for _ in range(_REFERENCE_RUNS)))
+    async def _learn(self, scenario: Scenario, place: int) -> None:
+        runs = await asyncio.gather(*(self._spawn(self._run(scenario, place=place)) for _ in range(_REFERENCE_RUNS)))
         if scenario.is_guess and (refused := next((run for run in runs if run.step_refused), None)):
             self._note(f"The made-up scenario {scenario.name} was left out: {refused.error}")
             return
         good = [run for run in runs if not _usable(run, f"scenario {scenario.name}: ").discrepancies]
+        order = [one.name for one in self._options.scenarios]
         self.result.scenarios.append(scenario)
+        self.result.scenarios.sort(key=lambda one: order.index(one.name) if one.name in order else len(order))
         if len(good) < 2:
             self._reject(scenario, [run for run in runs if run.discrepancies])
             return
@@ -238,10 +263,11 @@ class OperatorSweep:
             wrong = next(run.discrepancies[0].text for run in runs if run.discrepancies)
             self._note(f"In one run of {scenario.name} without faults, {wrong}.")
         right = RightOutcome([dataclasses.replace(run, objects=[], log="", marks=[]) for run in good])
-        self._learned[scenario.name] = _Learned(scenario, right)
+        self._learned[scenario.name] = _Learned(scenario, right, points_of(scenario, right))
+        self._plan()
         is_create = self._options.made_up and scenario.name == "create"
         if is_create and (finishing := finishing_scenario(scenario, good[0].objects)):
-            await self._learn(finishing)
+            await self._learn(finishing, place)
 
     def _reject(self, scenario: Scenario, runs: list[TrialRecord]) -> None:
         """Report a scenario that goes wrong without faults."""
@@ -255,11 +281,10 @@ class OperatorSweep:
 
     # -- with faults ---------------------------------------------------------------------------------------------------
 
-    async def _try(self, point: FaultPoint, started: asyncio.Event) -> None:
+    async def _try(self, point: FaultPoint, place: float, started: asyncio.Event) -> None:
         if (learned := self._learned.get(point.scenario)) is None:
             started.set()
             return
-        statuses = self.result.trials
         early: list[asyncio.Task[TrialRecord]] = []
 
         def attempt(**hooks: Any) -> Coroutine[Any, Any, TrialRecord]:
@@ -267,25 +292,26 @@ class OperatorSweep:
 
         def on_idle(step: int) -> None:
             """The trial will probably go wrong. Begin the runs that confirm it, which also take a minute."""
-            statuses[point] = TrialStatus.UNDECIDED
-            if not early and point.fault not in _OFTEN_REPAIRED and self._workers.jobs is None:
+            self.result.trials[point] = TrialStatus.UNDECIDED
+            may_recover = point.fault in _OFTEN_REPAIRED and point.fault in self._repeated_early
+            if not early and not may_recover and self._workers.jobs is None:
+                self._repeated_early.add(point.fault)
                 early.append(self._spawn(attempt()))
                 self._control(learned, step, lingers=True)
 
         try:
-            first = await attempt(urgent=False, on_start=started.set, on_idle=on_idle)
+            first = await attempt(place=place, on_start=started.set, on_idle=on_idle)
             if first.error:
-                statuses[point] = TrialStatus.FAILED
+                status = TrialStatus.FAILED
                 self._note(f"The trial {point} could not run: {first.error}")
             elif not first.injected:
-                statuses[point] = TrialStatus.NOT_REACHED
+                status = TrialStatus.NOT_REACHED
             elif not first.discrepancies:
-                statuses[point] = TrialStatus.PASSED
+                status = TrialStatus.PASSED
             else:
-                statuses[point] = TrialStatus.UNDECIDED
-                statuses[point] = await self._confirm(
-                    learned, point, first, lambda: early.pop() if early else attempt()
-                )
+                self.result.trials[point] = TrialStatus.UNDECIDED
+                status = await self._confirm(learned, point, first, lambda: early.pop() if early else attempt())
+            self.result.trials[point] = status
         finally:
             started.set()
             for task in early:
@@ -344,6 +370,7 @@ class OperatorSweep:
     def _report(self, finding: OperatorFinding) -> None:
         same = next((one for one in self.result.findings if one.is_like(finding)), None)
         if same is None:
+            finding.confirmed_s = self._elapsed_s()
             self.result.findings.append(finding)
             self._on_finding(finding)
             if self._options.fail_fast and not self._budget.expired():

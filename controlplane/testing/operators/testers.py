@@ -68,6 +68,7 @@ class OperatorTester:
         jobs: int | None = None,
         replay: str = "",
         fail_fast: bool = False,
+        seed: int = 0,
     ) -> SweepResult:
         """Do what ``qd operator test`` does with these options.
 
@@ -93,6 +94,7 @@ class OperatorTester:
             jobs=jobs,
             replay=replay,
             fail_fast=fail_fast,
+            seed=seed,
         )
         # A loop of its own leaves the event loop of this thread as it is.
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:

@@ -36,6 +36,15 @@ _CHECK_PERIOD_S: Final = 2.0
 #: Operators keep these on purpose after their resource is deleted.
 _KEPT_KINDS: Final = ("PersistentVolumeClaim", "PersistentVolume", "Namespace", "CustomResourceDefinition")
 _DEFINITIONS: Final = b"/registry/apiextensions.k8s.io/customresourcedefinitions/"
+_SETTINGS: Final = {
+    # On a busy machine the node could miss its heartbeats, and would lose its pods.
+    "controllers": "*,-node-lifecycle-controller",
+    "node_heartbeat_ms": 10_000,
+    # The recorder and stale lists read the history, also after a scenario has advanced the clock.
+    "auto_compaction_retention": "0",
+}
+#: Most trials only wait, and a single replica has no followers.
+_RARE_HEARTBEATS: Final = {"heartbeat_ms": 1_000, "election_ms_min": 4_000, "election_ms_max": 5_000}
 
 #: Definitions as the API has stored them. Validating them again would cost more than the rest of a trial's cluster.
 _stored_definitions: dict[str, list[PutRequest]] = {}
@@ -46,10 +55,8 @@ async def prepared_cluster(
     setup: OperatorSetup, folder: Path, *, replicas: int = 1, namespace: str = "default"
 ) -> AsyncIterator[tuple[InProcessCluster, ScenarioUser]]:
     """Start a cluster with the objects of the setup. Raises StepRefusedError."""
-    # On a busy machine the node could miss its heartbeats, and would lose its pods.
-    controllers = "*,-node-lifecycle-controller"
-    # The recorder and stale lists read the history, also after a scenario has advanced the clock.
-    site = InProcessCluster(folder, replicas=replicas, played=1, controllers=controllers, auto_compaction_retention="0")
+    timers = _RARE_HEARTBEATS if replicas == 1 else {}
+    site = InProcessCluster(folder, replicas=replicas, played=1, **_SETTINGS, **timers)
     await site.start()
     user = ScenarioUser(site, namespace)
     try:
@@ -83,20 +90,24 @@ async def _install(site: InProcessCluster, user: ScenarioUser, manifests: list[M
         await asyncio.sleep(_BRIEF_S)
 
 
-async def run_trial(
-    setup: OperatorSetup, order: TrialOrder, folder: Path, on_idle: Callable[[int], None]
-) -> TrialRecord:
-    """Run a trial in an empty folder. ``on_idle`` gets the number of a step after which the trial only waits."""
+async def run_trial(setup: OperatorSetup, order: TrialOrder, folder: Path, tell: Callable[..., None]) -> TrialRecord:
+    """Run a trial in an empty folder.
+
+    Args:
+        tell: is called with ``working``, whenever the trial begins or ceases to need a processor, and with ``idle``,
+            the number of a step after which the trial only waits for a repair.
+    """
     record = TrialRecord()
     replicas = 3 if order.point and order.point.fault == OperatorFault.DEAD_LEADER else 1
     try:
         async with prepared_cluster(setup, folder, replicas=replicas, namespace=_namespace(order.scenario)) as made:
             rig = OperatorRig(*made, setup.command, folder, order.scenario.ignore)
-            rig.on_idle = lambda: on_idle(rig.relay.step)
+            rig.on_idle = lambda: tell(idle=rig.relay.step)
+            rig.on_working = lambda is_working: tell(working=is_working)
             try:
                 await _Trial(setup, order, rig, folder).run(record)
             finally:
-                record.log, record.ports = rig.process.log(), rig.process.ports()
+                record.log, record.ports = rig.process.log(), [] if order.scenario.steps else rig.process.ports()
                 await rig.stop()
     except ConfigError as error:
         record.error, record.step_refused = str(error), isinstance(error, StepRefusedError)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
-import dataclasses
 import fcntl
 import gc
 import json
@@ -31,7 +30,7 @@ import psutil
 
 from controlplane.base.clock import run_until_first
 from controlplane.base.errors import ConfigError
-from controlplane.testing.operators.records import OperatorSetup, TrialOrder, TrialRecord
+from controlplane.testing.operators.records import OperatorSetup, TrialOrder, TrialRecord, json_line
 from controlplane.testing.operators.trial import prepared_cluster, run_trial
 
 _NEW_USER, _NEW_NETWORK = 0x10000000, 0x40000000
@@ -69,7 +68,7 @@ def _kill_descendants() -> None:
 
 
 def _say(message: dict[str, str]) -> None:
-    os.write(sys.stdout.fileno(), json.dumps(message).encode() + b"\n")
+    os.write(sys.stdout.fileno(), json_line(message))
 
 
 async def _warm_up(setup: OperatorSetup, folder: Path) -> None:
@@ -94,17 +93,17 @@ def _serve(listener: socket.socket, setup: OperatorSetup, folder: Path) -> None:
 def _run_child(connection: socket.socket, setup: OperatorSetup, parent: Path) -> NoReturn:
     def send(**message: Any) -> None:
         with suppress(ConnectionError):  # the trial is cancelled
-            connection.sendall(json.dumps(message).encode() + b"\n")
+            connection.sendall(json_line(message))
 
     try:
         with connection.makefile("rb") as lines, tempfile.TemporaryDirectory(dir=parent) as folder:
             order = TrialOrder.from_json(json.loads(lines.readline()))
             if order.isolated and (problem := _isolate()):
-                send(record=dataclasses.asdict(TrialRecord(error=problem)))
+                send(record=TrialRecord(error=problem))
             else:
                 asyncio.run(_run(connection, setup, order, Path(folder), send))
     except BaseException:  # noqa: BLE001 - the client reports it
-        send(record=dataclasses.asdict(TrialRecord(error=f"internal error: {traceback.format_exc()}")))
+        send(record=TrialRecord(error=f"internal error: {traceback.format_exc()}"))
     finally:
         os._exit(0)
 
@@ -117,7 +116,7 @@ async def _run(connection: socket.socket, setup: OperatorSetup, order: TrialOrde
         cancelled.set()
 
     async def trial() -> None:
-        send(record=dataclasses.asdict(await run_trial(setup, order, folder, lambda step: send(idle=step))))
+        send(record=await run_trial(setup, order, folder, send))
 
     loop.add_reader(connection, cancel)
     loop.add_signal_handler(signal.SIGTERM, cancel)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import json
-import os
 import shutil
 import sys
 import tempfile
@@ -14,23 +12,20 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-import psutil
-
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.testing.guard import memory_folder
-from controlplane.testing.operators.records import OperatorSetup, TrialOrder, TrialRecord
+from controlplane.testing.operators.capacity import free_bytes, usable_cores
+from controlplane.testing.operators.records import OperatorSetup, TrialOrder, TrialRecord, json_line
 
 __all__ = ["TrialWorkers", "trial_workers"]
 
 _RECORD_BYTES_MAX: Final = 1 << 30
-_POLL_S: Final = 0.1
-#: Trials mostly wait. For each core, this many always run; more start while processors are idle.
-_PER_CORE: Final = 2
-_PER_CORE_MAX: Final = 16
-_BUSY_PERCENT: Final = 80
-_SAMPLE_S: Final = 0.4
-_FREE_BYTES_MIN: Final = 1 << 30
+_POLL_S: Final = 0.05
+#: Trials mostly wait. For each core, another one starts while fewer than this many work, and fewer than this many run.
+_WORKING_PER_CORE: Final = 2
+_RUNNING_PER_CORE: Final = 24
+_FREE_BYTES_MIN: Final = 768 << 20
 
 
 @asynccontextmanager
@@ -41,7 +36,7 @@ async def trial_workers(setup: OperatorSetup, jobs: int | None) -> AsyncIterator
         ConfigError: the API refuses an object of the setup.
     """
     folder = Path(tempfile.mkdtemp(prefix="quarterdeck-", dir=memory_folder()))
-    (folder / "setup.json").write_text(json.dumps(dataclasses.asdict(setup)))
+    (folder / "setup.json").write_bytes(json_line(setup))
     server = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", "controlplane.testing.operators.worker", str(folder)),
         stdin=asyncio.subprocess.PIPE,
@@ -63,58 +58,60 @@ async def trial_workers(setup: OperatorSetup, jobs: int | None) -> AsyncIterator
 
 
 class TrialWorkers:
-    """Runs trials. ``jobs`` is the most that run at once; None lets the load of the machine decide."""
+    """Runs trials. ``jobs`` is the most that run at once; None starts more whenever the running ones only wait."""
 
     def __init__(self, address: Path, jobs: int | None) -> None:
         self._address = address
         self.jobs = jobs
-        self._cores = len(os.sched_getaffinity(0))
+        self._cores = usable_cores()
         self._clock = SystemClock()
-        self._sampled_s = 0.0
         self._running = 0
-        self._idle = 0
-        self._queue: list[tuple[bool, int]] = []
+        self._working = 0
+        self._queue: list[tuple[float, int]] = []
         self._tickets = 0
 
     async def run(
         self,
         order: TrialOrder,
         *,
-        urgent: bool = True,
+        place: float = 0,
         on_start: Callable[[], None] = lambda: None,
         on_idle: Callable[[int], None] = lambda step: None,
     ) -> TrialRecord:
         """Wait for room, and run a trial. Cancelling this call ends the trial.
 
         Args:
-            urgent: start before trials that are not.
-            on_idle: gets the number of a step after which the trial only waits.
+            place: trials with a lower place start first.
+            on_idle: gets the number of a step after which the trial only waits for a repair.
         """
-        await self._wait_for_room(urgent)
+        await self._wait_for_room(place)
         self._running += 1
-        is_idle = False
+        self._working += 1
+        is_working = True
         try:
             on_start()
             reader, writer = await asyncio.open_unix_connection(self._address, limit=_RECORD_BYTES_MAX)
             try:
-                writer.write(json.dumps(order, default=_plain).encode() + b"\n")
+                writer.write(json_line(order))
                 while (line := await reader.readline()).endswith(b"\n"):
-                    message = json.loads(line)
-                    if "record" in message:
-                        return TrialRecord.from_json(message["record"])
-                    self._idle += not is_idle
-                    is_idle = True
-                    on_idle(message["idle"])
+                    match json.loads(line):
+                        case {"record": record}:
+                            return TrialRecord.from_json(record)
+                        case {"idle": step}:
+                            on_idle(step)
+                        case {"working": works}:
+                            self._working += works - is_working
+                            is_working = works
             finally:
                 writer.transport.abort()
             return TrialRecord(error="the process of the trial was killed; perhaps memory is short, so lower --jobs")
         finally:
             self._running -= 1
-            self._idle -= is_idle
+            self._working -= is_working
 
-    async def _wait_for_room(self, urgent: bool) -> None:
+    async def _wait_for_room(self, place: float) -> None:
         self._tickets += 1
-        self._queue.append(ticket := (not urgent, self._tickets))
+        self._queue.append(ticket := (place, self._tickets))
         try:
             while ticket != min(self._queue) or not self._has_room():
                 await self._clock.sleep(_POLL_S)
@@ -124,19 +121,8 @@ class TrialWorkers:
     def _has_room(self) -> bool:
         if self.jobs is not None or not self._running:
             return self._running < (self.jobs or 1)
-        if self._running >= self._cores * _PER_CORE_MAX or psutil.virtual_memory().available < _FREE_BYTES_MIN:
-            return False
-        if self._running - self._idle < self._cores * _PER_CORE:
-            return True
-        if self._clock.monotonic() - self._sampled_s < _SAMPLE_S:
-            return False
-        self._sampled_s = self._clock.monotonic()
-        loads = psutil.cpu_percent(percpu=True)
-        own = [loads[core] for core in os.sched_getaffinity(0) if core < len(loads)] or loads
-        return sum(own) / len(own) < _BUSY_PERCENT
-
-
-def _plain(value: object) -> dict[str, object]:
-    """Convert a dataclass for JSON, without the deep copy that ``dataclasses.asdict`` makes."""
-    assert dataclasses.is_dataclass(value)
-    return {one.name: getattr(value, one.name) for one in dataclasses.fields(value)}
+        return (
+            self._working < self._cores * _WORKING_PER_CORE
+            and self._running < self._cores * _RUNNING_PER_CORE
+            and free_bytes() >= _FREE_BYTES_MIN
+        )

@@ -5,12 +5,14 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	appsv1 "k8s.io/api/apps/v1"
 	corev1 "k8s.io/api/core/v1"
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/util/wait"
 	"k8s.io/client-go/util/retry"
 	"k8s.io/client-go/util/workqueue"
 	ctrl "sigs.k8s.io/controller-runtime"
@@ -34,6 +36,8 @@ const (
 	Refused Bug = "refused"
 	// LaggingWatch counts workers in the cache, and trusts that the cache has its own writes after half a second.
 	LaggingWatch Bug = "lagging-watch"
+	// SilentWatch learns of ready servers from a watch that it opens again at the newest revision, not at the last one seen.
+	SilentWatch Bug = "silent-watch"
 	// MissedState has no finalizer, and removes the directory entry only if it has seen the deletion itself.
 	MissedState Bug = "missed-state"
 	// StaleList believes a cached notebook that is being deleted, and deletes the StatefulSet of that name.
@@ -47,11 +51,14 @@ const (
 )
 
 // Bugs lists all bugs.
-var Bugs = []Bug{Crash, LostAnswer, Refused, LaggingWatch, MissedState, StaleList, TwoLeaders, DeadLeader, Restore}
+var Bugs = []Bug{
+	Crash, LostAnswer, Refused, LaggingWatch, SilentWatch, MissedState, StaleList, TwoLeaders, DeadLeader, Restore,
+}
 
 type memory struct {
-	handled sync.Map // the UID of a notebook → its generation
-	ready   sync.Map // the UIDs of ready servers
+	handled    sync.Map // the UID of a notebook → its generation
+	ready      sync.Map // the UIDs of ready servers
+	hasWatched atomic.Bool
 }
 
 type queue = workqueue.TypedRateLimitingInterface[ctrl.Request]
@@ -162,13 +169,19 @@ func (r *reconciler) addFaultyWatches(manager ctrl.Manager, builder *ctrl.Builde
 	switch r.bug {
 	case MissedState:
 		builder.Watches(&v1.Notebook{}, handler.Funcs{DeleteFunc: r.removeEntryOfDeleted})
-	case DeadLeader:
+	case DeadLeader, SilentWatch:
 		watcher, err := client.NewWithWatch(manager.GetConfig(), client.Options{Scheme: manager.GetScheme()})
 		if err != nil {
 			return err
 		}
 		builder.WatchesRawSource(source.Func(func(ctx context.Context, requests queue) error {
-			return r.watchServersOnce(ctx, watcher, requests)
+			follow := func(ctx context.Context) { r.followServers(ctx, watcher, requests) }
+			if r.bug == DeadLeader {
+				go follow(ctx)
+			} else {
+				go wait.UntilWithContext(ctx, follow, 200*time.Millisecond)
+			}
+			return nil
 		}))
 	}
 	return nil
@@ -183,18 +196,25 @@ func (r *reconciler) removeEntryOfDeleted(ctx context.Context, deleted event.Del
 	}
 }
 
-func (r *reconciler) watchServersOnce(ctx context.Context, watcher client.WithWatch, requests queue) error {
-	watch, err := watcher.Watch(ctx, &appsv1.StatefulSetList{})
-	if err != nil {
-		return err
-	}
-	go func() {
-		for change := range watch.ResultChan() {
-			if server, ok := change.Object.(*appsv1.StatefulSet); ok && server.Status.ReadyReplicas > 0 {
-				r.memory.ready.Store(server.UID, true)
-				requests.Add(ctrl.Request{NamespacedName: client.ObjectKeyFromObject(server)})
-			}
+// followServers notes which servers become ready, until the watch ends.
+func (r *reconciler) followServers(ctx context.Context, watcher client.WithWatch, requests queue) {
+	servers := &appsv1.StatefulSetList{}
+	if r.bug == SilentWatch && r.memory.hasWatched.Swap(true) { // it takes the list's revision, and ignores its items
+		if err := watcher.List(ctx, servers); err != nil {
+			ctrl.LoggerFrom(ctx).Error(err, "cannot list the servers")
+			return
 		}
-	}()
-	return nil
+	}
+	from := &client.ListOptions{Raw: &metav1.ListOptions{ResourceVersion: servers.ResourceVersion}}
+	watch, err := watcher.Watch(ctx, servers, from)
+	if err != nil {
+		ctrl.LoggerFrom(ctx).Error(err, "cannot watch the servers")
+		return
+	}
+	for change := range watch.ResultChan() {
+		if server, ok := change.Object.(*appsv1.StatefulSet); ok && server.Status.ReadyReplicas > 0 {
+			r.memory.ready.Store(server.UID, true)
+			requests.Add(ctrl.Request{NamespacedName: client.ObjectKeyFromObject(server)})
+		}
+	}
 }

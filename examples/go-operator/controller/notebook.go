@@ -119,7 +119,7 @@ func (r *reconciler) updateStatus(ctx context.Context, notebook *v1.Notebook) er
 		return err
 	}
 	status := v1.NotebookStatus{ObservedGeneration: notebook.Generation, Ready: server.Status.ReadyReplicas > 0}
-	if r.bug == DeadLeader {
+	if r.bug == DeadLeader || r.bug == SilentWatch {
 		_, status.Ready = r.memory.ready.Load(server.UID)
 	}
 	if status == notebook.Status {

@@ -5,9 +5,11 @@ A Page gets a ConfigMap, a Secret, its pods, and an entry in the namespace kube-
     BUG=crash qd operator test --apply faults/peering.yaml --apply page.yaml -- kopf run -A faults/bugs.py
 """
 
+import functools
 import logging
 import os
 import secrets
+import tempfile
 import threading
 import time
 from collections.abc import Iterator
@@ -15,7 +17,8 @@ from contextlib import contextmanager
 
 import kopf
 import kubernetes
-from kubernetes.client import ApiException, CoreV1Api, CustomObjectsApi
+from kubernetes.client import ApiException
+from kubernetes.dynamic import DynamicClient, Resource
 
 BUG = os.environ.get("BUG", "")
 PAGES = ("example.com", "v1", "pages")
@@ -23,6 +26,14 @@ PUBLIC = "kube-public"
 
 log = logging.getLogger("pages")
 handled: set[tuple[str, int]] = set()
+
+
+@functools.cache
+def api(kind: str) -> Resource:
+    """Return the dynamic client of a kind. The typed clients take seconds to import, which each trial would pay."""
+    with tempfile.TemporaryDirectory() as folder:
+        client = DynamicClient(kubernetes.config.new_client_from_config(), cache_file=f"{folder}/discovery")
+        return client.resources.get(api_version="example.com/v1" if kind == "Page" else "v1", kind=kind)
 
 
 @contextmanager
@@ -47,12 +58,11 @@ def exactly(found: object) -> dict:
 
 @kopf.on.startup(backoff=1)
 def start(**_: object) -> None:
-    kubernetes.config.load_kube_config()
     # The bug: version 0 allows an old list, in which a living Page is missing.
-    pages = CustomObjectsApi().list_cluster_custom_object(*PAGES, resource_version="0" if BUG == "stale-list" else "")
-    for entry in CoreV1Api().list_namespaced_config_map(PUBLIC, label_selector="page").items:
-        if entry.metadata.name not in [page["metadata"]["name"] for page in pages["items"]]:
-            CoreV1Api().delete_namespaced_config_map(entry.metadata.name, PUBLIC, body=exactly(entry))
+    pages = api("Page").get(resource_version="0" if BUG == "stale-list" else None).items
+    for entry in api("ConfigMap").get(namespace=PUBLIC, label_selector="page").items:
+        if entry.metadata.name not in [page.metadata.name for page in pages]:
+            api("ConfigMap").delete(entry.metadata.name, PUBLIC, body=exactly(entry))
     threading.Thread(target=follow_pods, daemon=True).start()
 
 
@@ -73,10 +83,10 @@ def reconcile(
     if is_new or BUG != "crash":  # the bug: after a crash the ConfigMap exists, and the Secret does not
         create_token(name, namespace)
     with unless(409):
-        CoreV1Api().create_namespaced_config_map(PUBLIC, {"metadata": {"name": name, "labels": {"page": name}}})
+        api("ConfigMap").create({"metadata": {"name": name, "labels": {"page": name}}}, PUBLIC)
     if BUG == "lagging-watch":  # the bug: the cache may not have the newest pods yet
         for _ in range(missing := spec["replicas"] - len(cached_pods.get((namespace, name), ()))):
-            CoreV1Api().create_namespaced_pod(namespace, pod(name, {"generateName": f"{name}-"}))
+            api("Pod").create(pod(name, {"generateName": f"{name}-"}), namespace)
         if missing > 0:
             raise kopf.TemporaryError("waiting for the pods", delay=1)
     else:
@@ -89,12 +99,12 @@ def write_text(name: str, namespace: str, text: str, replicas: int) -> bool:
     wanted = child(name, {"name": name}, data={"text": text, "replicas": str(replicas)})
     try:
         with unless(404):
-            found = CoreV1Api().read_namespaced_config_map(name, namespace)
+            found = api("ConfigMap").get(name, namespace)
             if BUG != "two-leaders":  # the bug: without a version, a late write replaces a newer one
-                wanted["metadata"]["resourceVersion"] = found.metadata.resource_version
-            CoreV1Api().replace_namespaced_config_map(name, namespace, wanted)
+                wanted["metadata"]["resourceVersion"] = found.metadata.resourceVersion
+            api("ConfigMap").replace(wanted, name, namespace)
             return False
-        CoreV1Api().create_namespaced_config_map(namespace, wanted)
+        api("ConfigMap").create(wanted, namespace)
     except ApiException:
         if BUG != "refused":  # the bug: the error is only logged, so kopf does not try again
             raise
@@ -106,13 +116,13 @@ def create_token(name: str, namespace: str) -> None:
     token = {"token": secrets.token_hex()}
     if BUG != "lost-answer":
         with unless(409):
-            CoreV1Api().create_namespaced_secret(namespace, child(name, {"name": name}, stringData=token))
-    elif not CoreV1Api().list_namespaced_secret(namespace, label_selector=f"page={name}").items:
+            api("Secret").create(child(name, {"name": name}, stringData=token), namespace)
+    elif not api("Secret").get(namespace=namespace, label_selector=f"page={name}").items:
         secret = child(name, {"generateName": f"{name}-"}, stringData=token)
         try:
-            CoreV1Api().create_namespaced_secret(namespace, secret)
+            api("Secret").create(secret, namespace)
         except ApiException:  # the bug: a request that has failed may have been stored
-            CoreV1Api().create_namespaced_secret(namespace, secret)
+            api("Secret").create(secret, namespace)
 
 
 def pod(page: str, metadata: dict) -> dict:
@@ -123,17 +133,17 @@ def scale(name: str, namespace: str, replicas: int) -> None:
     wanted = [f"{name}-{number}" for number in range(replicas)]
     for one in wanted:
         with unless(409):
-            CoreV1Api().create_namespaced_pod(namespace, pod(name, {"name": one}))
-    for found in CoreV1Api().list_namespaced_pod(namespace, label_selector=f"page={name}").items:
+            api("Pod").create(pod(name, {"name": one}), namespace)
+    for found in api("Pod").get(namespace=namespace, label_selector=f"page={name}").items:
         if found.metadata.name not in wanted:
             with unless(404):
-                CoreV1Api().delete_namespaced_pod(found.metadata.name, namespace, body=exactly(found))
+                api("Pod").delete(found.metadata.name, namespace, body=exactly(found))
 
 
 def remove_entry(name: str, **_: object) -> None:
     with unless(404):
-        entry = CoreV1Api().read_namespaced_config_map(name, PUBLIC)
-        CoreV1Api().delete_namespaced_config_map(name, PUBLIC, body=exactly(entry))
+        entry = api("ConfigMap").get(name, PUBLIC)
+        api("ConfigMap").delete(name, PUBLIC, body=exactly(entry))
 
 
 if BUG == "missed-state":  # the bug: without a finalizer, the operator can miss the deletion
@@ -147,7 +157,7 @@ def follow_pods() -> None:
     while True:
         try:
             count_pods()
-            for _ in kubernetes.watch.Watch().stream(CoreV1Api().list_pod_for_all_namespaces, timeout_seconds=3600):
+            for _ in api("Pod").watch(timeout=3600):
                 count_pods()
         except ApiException:
             log.exception("cannot count the pods")
@@ -162,10 +172,10 @@ def follow_pods() -> None:
 
 
 def count_pods() -> None:
-    for page in CustomObjectsApi().list_cluster_custom_object(*PAGES)["items"]:
+    for page in api("Page").get().to_dict()["items"]:
         name, namespace = page["metadata"]["name"], page["metadata"]["namespace"]
-        pods = CoreV1Api().list_namespaced_pod(namespace, label_selector=f"page={name}").items
-        running = sum(one.status.phase == "Running" and not one.metadata.deletion_timestamp for one in pods)
+        pods = api("Pod").get(namespace=namespace, label_selector=f"page={name}").items
+        running = sum(one.status.phase == "Running" and not one.metadata.deletionTimestamp for one in pods)
         if page.setdefault("status", {}).get("running") != running:
             page["status"]["running"] = running
-            CustomObjectsApi().replace_namespaced_custom_object_status(*PAGES[:2], namespace, PAGES[2], name, page)
+            api("Page").status.replace(page)

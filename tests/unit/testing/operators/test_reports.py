@@ -61,7 +61,13 @@ def test_junit_has_a_case_for_each_trial() -> None:
     ],
 )
 def test_passing_needs_a_trial_that_has_passed_and_none_that_could_not_run(statuses, code) -> None:
-    assert SweepResult(trials=dict(zip(POINTS, statuses, strict=False))).exit_code == code
+    assert SweepResult(trials=dict(zip(POINTS, statuses, strict=False)), has_learned=True).exit_code == code
+
+
+def test_there_is_no_pass_before_all_scenarios_are_learned() -> None:
+    result = SweepResult(trials={POINTS[0]: TrialStatus.PASSED})
+    assert result.exit_code == 2
+    assert "other scenarios were not learned" in summary_text(result)
 
 
 def test_a_trial_that_looks_wrong_prevents_a_pass_if_the_budget_allowed_no_finding() -> None:

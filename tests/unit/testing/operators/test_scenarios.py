@@ -113,6 +113,13 @@ def test_a_new_target_is_tried_before_a_known_one_in_another_step() -> None:
     assert [one.target for one in in_order(points, ["silent-watch"])[:2]] == ["Page", "Pod"]
 
 
+def test_a_seed_gives_its_own_order_of_the_same_points() -> None:
+    points = [(1.0, FaultPoint("s", 1, "crash", f"create/Pod/{number}")) for number in range(20)]
+    orders = [tuple(in_order(points, ["crash"], seed)) for seed in (0, 1, 2, 2)]
+    assert len(set(orders)) == 3
+    assert len(set(map(frozenset, orders))) == 1
+
+
 def test_stale_lists_and_two_leaders_are_planned_only_where_kubernetes_allows_them() -> None:
     assert {one.fault for one in planned(may_be_stale=True, has_lock=True)} == set(OperatorFault)
     left_out = set(OperatorFault) - {one.fault for one in planned(may_be_stale=False, has_lock=False)}
