@@ -10,6 +10,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from controlplane.kube.encoding.values import at
+from controlplane.kube.quantity import canonical
 from controlplane.testing.operators.records import ObjectName
 from controlplane.testing.operators.scenario import Manifest
 
@@ -22,6 +23,8 @@ _MASKS: Final = (
     (re.compile(r"(?<![\w.])(?:10|127)(?:\.\d{1,3}){3}(?!\w)"), "<address>"),
     (re.compile(r"kube-api-access-\w{5}"), "kube-api-access"),
 )
+#: An operator in Go rewrites ``2000m`` as ``2`` whenever it updates an object.
+_QUANTITY: Final = re.compile(r"\d{1,9}(\.\d{1,3})?(m|k|Ki|[MG]i?)")
 #: Fields whose values depend on the way to a state, and not only on the state.
 _HISTORY: Final = re.compile(
     r"(resource-?version|revision|generation|nodeport|nodename|(retry|retries|attempts?|restart|reconcile)_?(count)?s?)$"
@@ -122,6 +125,8 @@ def _flatten(path: str, value: Any) -> Iterator[tuple[str, str]]:
         # The order of finalizers, and of names in a status, depends on the order of events.
         is_set = path.startswith(("status.", "metadata."))
         yield path, json.dumps(sorted(value, key=str) if is_set else value, ensure_ascii=False)
+    elif isinstance(value, str) and _QUANTITY.fullmatch(value):
+        yield path, json.dumps(canonical(value))
     elif value not in (None, "", []):
         yield path, json.dumps(value, ensure_ascii=False)
 

@@ -121,3 +121,11 @@ def test_a_wanted_condition_may_be_anywhere_in_its_list() -> None:
     conditions = [{"type": "A", "status": "False"}, {"type": "Ready", "status": "True"}]
     assert contains(conditions, [{"type": "Ready", "status": True}])
     assert not contains(conditions, [{"type": "A", "status": "True"}])
+
+
+def test_two_spellings_of_a_quantity_are_equal() -> None:
+    """Regression: an operator in Go had rewritten 2000m as 2, and that was reported as a finding."""
+    assert comparable({"spec": {"cpu": "2000m", "memory": "1024Mi"}}) == comparable(
+        {"spec": {"cpu": "2", "memory": "1Gi"}}
+    )
+    assert comparable({"spec": {"cpu": "200m"}}) != comparable({"spec": {"cpu": "2"}})
