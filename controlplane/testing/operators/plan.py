@@ -58,7 +58,7 @@ def in_order(points: Iterable[Rated], faults: Collection[str], seed: int = 0) ->
     A seed other than 0 draws the order by lot, in which promising points have better chances.
     """
     if seed:
-        points = [(rating * _luck(point, seed), point) for rating, point in points]
+        points = [(rating * _sampling_factor(point, seed), point) for rating, point in points]
     by_fault: dict[OperatorFault, list[Rated]] = defaultdict(list)
     taken = Counter[tuple[str, str, int | str]]()
     for rating, point in sorted(points, key=lambda one: -one[0]):
@@ -75,7 +75,7 @@ def in_order(points: Iterable[Rated], faults: Collection[str], seed: int = 0) ->
     return [point for _, point in sorted(turns, key=lambda one: one[0])]
 
 
-def _luck(point: FaultPoint, seed: int) -> float:
+def _sampling_factor(point: FaultPoint, seed: int) -> float:
     """Return a factor for weighted sampling. It does not depend on the other points, which are learned one by one."""
     number = int.from_bytes(hashlib.sha256(f"{seed} {point}".encode()).digest()[:4])
     return -1 / math.log((number + 0.5) / 2**32)

@@ -144,7 +144,7 @@ class OperatorSweep:
         options, result = self._options, self.result
         self._learned, result.scenarios, result.trials, result.has_learned = {}, [], {}, False
         trials = self._spawn(self._try_all())
-        await asyncio.gather(*(self._spawn(self._learn(one, place)) for place, one in enumerate(scenarios)))
+        await asyncio.gather(*(self._spawn(self._learn(one, rank)) for rank, one in enumerate(scenarios)))
         if options.replay:
             self._check_replay(options.replay)
             result.trials = {options.replay: TrialStatus.NOT_TRIED}
@@ -170,7 +170,9 @@ class OperatorSweep:
         trials: dict[FaultPoint, asyncio.Task[None]] = {}
         while True:
             self._planned.clear()
-            if point := next((one for one in self.result.trials if one not in trials), None):
+            # With few jobs, trials that wait for a repair could use up the budget before all scenarios are learned.
+            may_begin = self.result.has_learned or self._workers.jobs is None
+            if may_begin and (point := next((one for one in self.result.trials if one not in trials), None)):
                 started = asyncio.Event()
                 trials[point] = self._spawn(self._try(point, (len(trials) + 1) / _TRIALS_PER_SCENARIO, started))
                 await started.wait()
@@ -214,7 +216,7 @@ class OperatorSweep:
         return task
 
     async def _run(self, scenario: Scenario, **fields: Any) -> TrialRecord:
-        hooks = {name: fields.pop(name) for name in ("place", "on_start", "on_idle") if name in fields}
+        hooks = {name: fields.pop(name) for name in ("rank", "on_start", "on_idle") if name in fields}
         order = TrialOrder(scenario, self.result.quiet_s, isolated=self._isolated, **fields)
         record = await self._workers.run(order, **hooks)
         self.result.permissions |= permissions_in(record.calls)
@@ -247,8 +249,8 @@ class OperatorSweep:
                 f"does not run in a network of its own ({problem}). Switch its ports off to test faster."
             )
 
-    async def _learn(self, scenario: Scenario, place: int) -> None:
-        runs = await asyncio.gather(*(self._spawn(self._run(scenario, place=place)) for _ in range(_REFERENCE_RUNS)))
+    async def _learn(self, scenario: Scenario, rank: int) -> None:
+        runs = await asyncio.gather(*(self._spawn(self._run(scenario, rank=rank)) for _ in range(_REFERENCE_RUNS)))
         if scenario.is_guess and (refused := next((run for run in runs if run.step_refused), None)):
             self._note(f"The made-up scenario {scenario.name} was left out: {refused.error}")
             return
@@ -267,7 +269,7 @@ class OperatorSweep:
         self._plan()
         is_create = self._options.made_up and scenario.name == "create"
         if is_create and (finishing := finishing_scenario(scenario, good[0].objects)):
-            await self._learn(finishing, place)
+            await self._learn(finishing, rank)
 
     def _reject(self, scenario: Scenario, runs: list[TrialRecord]) -> None:
         """Report a scenario that goes wrong without faults."""
@@ -281,7 +283,7 @@ class OperatorSweep:
 
     # -- with faults ---------------------------------------------------------------------------------------------------
 
-    async def _try(self, point: FaultPoint, place: float, started: asyncio.Event) -> None:
+    async def _try(self, point: FaultPoint, rank: float, started: asyncio.Event) -> None:
         if (learned := self._learned.get(point.scenario)) is None:
             started.set()
             return
@@ -300,7 +302,7 @@ class OperatorSweep:
                 self._control(learned, step, lingers=True)
 
         try:
-            first = await attempt(place=place, on_start=started.set, on_idle=on_idle)
+            first = await attempt(rank=rank, on_start=started.set, on_idle=on_idle)
             if first.error:
                 status = TrialStatus.FAILED
                 self._note(f"The trial {point} could not run: {first.error}")

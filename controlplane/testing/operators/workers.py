@@ -74,17 +74,17 @@ class TrialWorkers:
         self,
         order: TrialOrder,
         *,
-        place: float = 0,
+        rank: float = 0,
         on_start: Callable[[], None] = lambda: None,
         on_idle: Callable[[int], None] = lambda step: None,
     ) -> TrialRecord:
         """Wait for room, and run a trial. Cancelling this call ends the trial.
 
         Args:
-            place: trials with a lower place start first.
+            rank: trials with a lower rank start first.
             on_idle: gets the number of a step after which the trial only waits for a repair.
         """
-        await self._wait_for_room(place)
+        await self._wait_for_room(rank)
         self._running += 1
         self._working += 1
         is_working = True
@@ -109,9 +109,9 @@ class TrialWorkers:
             self._running -= 1
             self._working -= is_working
 
-    async def _wait_for_room(self, place: float) -> None:
+    async def _wait_for_room(self, rank: float) -> None:
         self._tickets += 1
-        self._queue.append(ticket := (place, self._tickets))
+        self._queue.append(ticket := (rank, self._tickets))
         try:
             while ticket != min(self._queue) or not self._has_room():
                 await self._clock.sleep(_POLL_S)

@@ -55,6 +55,15 @@ def secrets(cluster) -> list[str]:
     return [one["metadata"]["name"] for one in ask(cluster, "/api/v1/namespaces/default/secrets")["items"]]
 
 
+@pytest.mark.timeout(300)
+def test_a_sweep_finds_a_crash_bug_without_a_hint(quarterdeck_operator, tmp_path, definition) -> None:
+    steps = scenario(tmp_path, "- wait: ConfigMap/a\n")
+    with pytest.raises(AssertionError, match="When the operator crashes after `create ConfigMap/a`, Secret/a is miss"):
+        quarterdeck_operator.sweep(
+            small_operator("crash"), apply=definition, scenario=steps, faults="crash", quiet=2, patience=5
+        )
+
+
 @pytest.mark.long
 def test_the_command_finds_a_crash_bug_and_passes_the_other_crash(tmp_path: Path, definition: Path) -> None:
     words = ["test", "--apply", definition, "--scenario", scenario(tmp_path), "--faults", "crash", "--quiet", "0.5"]

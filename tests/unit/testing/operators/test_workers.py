@@ -9,7 +9,7 @@ from controlplane.testing.operators.records import TrialOrder, TrialRecord, json
 from controlplane.testing.operators.scenario import Scenario
 
 
-async def test_a_waiting_trial_makes_room_for_the_one_with_the_lowest_place(tmp_path, monkeypatch) -> None:
+async def test_a_waiting_trial_makes_room_for_the_one_with_the_lowest_rank(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(workers, "usable_cores", lambda: 0.5)
     monkeypatch.setattr(workers, "free_bytes", lambda: 1 << 40)
     monkeypatch.chdir(tmp_path)  # the path of a socket must be short
@@ -22,8 +22,8 @@ async def test_a_waiting_trial_makes_room_for_the_one_with_the_lowest_place(tmp_
     pool = workers.TrialWorkers("socket", None)
     order = TrialOrder(Scenario("create", ()), 1)
     async with await asyncio.start_unix_server(accept, "socket"), asyncio.TaskGroup() as trials:
-        for place in (1, 3, 2):
-            trials.create_task(pool.run(order, place=place, on_start=lambda place=place: started.append(place)))
+        for rank in (1, 3, 2):
+            trials.create_task(pool.run(order, rank=rank, on_start=lambda rank=rank: started.append(rank)))
         writers = []
         for expected in ([1], [1, 2], [1, 2, 3]):
             writers.append(await processes.get())
