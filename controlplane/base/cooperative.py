@@ -34,6 +34,9 @@ Parts = Generator[None, None, T]
 
 #: How long all such work together may run before other tasks run. The last part may exceed it.
 _STEP_S: Final = 0.002
+#: On a busy loop, a step lasts for this share of the time since the previous one, up to the second number. Otherwise
+#: long work would hardly advance there.
+_SHARE, _STEP_S_MAX = 1 / 3, 0.02
 #: The longest gap between two steps.
 _GAP_S: Final = 0.004
 _MACHINE: Final = SystemClock()
@@ -45,18 +48,23 @@ class _Crowd:
 
     def __init__(self) -> None:
         self._begun_s: float | None = None
+        self._step_s = _STEP_S
+        #: When the previous step ended, if it left work undone.
+        self._paused_s: float | None = None
         self._gap = Gap(_GAP_S)
         #: The clock of the task that began the gap. In virtual time, a gap must not depend on the machine's speed.
         self._gap_clock: Clock = _MACHINE
         #: Futures of the tasks that wait to continue. The first one continues in the next iteration.
         self._waiting: deque[asyncio.Future[None]] = deque()
 
-    def worked_s(self, now_s: float) -> float:
-        """Return how long the step of this iteration has taken so far. The step begins with the first call."""
+    def step_is_over(self, now_s: float) -> bool:
+        """Return whether the step of this iteration has used its time. The step begins with the first call."""
         if self._begun_s is None:
-            self._begun_s = now_s
+            waited_s = 0.0 if self._paused_s is None else now_s - self._paused_s
+            self._begun_s, self._paused_s = now_s, None
+            self._step_s = min(_STEP_S_MAX, max(_STEP_S, _SHARE * waited_s))
             asyncio.get_running_loop().call_soon(self._end)
-        return now_s - self._begun_s
+        return now_s - self._begun_s > self._step_s
 
     def _end(self) -> None:
         self._begun_s = None
@@ -71,8 +79,8 @@ class _Crowd:
         turn = loop.create_future()
         self._waiting.append(turn)
         if has_worked:
-            self._gap_clock = clock
-            self._gap.begin(clock.monotonic())
+            self._gap_clock, self._paused_s = clock, clock.monotonic()
+            self._gap.begin(self._paused_s)
         if len(self._waiting) == 1:
             loop.call_soon(self._next)
         await turn
@@ -106,7 +114,7 @@ class CooperativeLoop:
     @property
     def are_over(self) -> bool:
         """Whether other tasks have waited long enough."""
-        return self._crowd.worked_s(self._clock.monotonic()) > _STEP_S
+        return self._crowd.step_is_over(self._clock.monotonic())
 
     async def give(self) -> None:
         """Let other tasks run, if they have waited long enough. Call this before each part of the work."""
@@ -117,7 +125,7 @@ class CooperativeLoop:
         """Let other tasks run now. Call this before a part that takes a whole step: such parts run one at a time,
         however many tasks have one."""
         await self._crowd.wait(self._clock, has_worked=self._has_waited)
-        self._crowd.worked_s(self._clock.monotonic())
+        self._crowd.step_is_over(self._clock.monotonic())
         self._has_waited = True
 
 
