@@ -142,17 +142,25 @@ class ApiServer:
         api = self.acting_as(is_reviewed=False, manager=API_SERVER)
         await self.chain.earlier_rules.end()
         for name in lifecycle.PROTECTED_NAMESPACES:
-            namespace = Namespace()
-            namespace.metadata.name = name
-            account = api_pb2.Unstructured(api_version="v1", kind="ServiceAccount")
-            account.metadata.name, account.metadata.namespace = "default", name
-            accounts = [api_pb2.Object(unstructured=account)] if defaults else []
-            for wrapped in (api_pb2.Object(namespace=namespace), *accounts):
+            if await self._lacks("namespaces", "", name):
+                namespace = Namespace()
+                namespace.metadata.name = name
                 with suppress(AlreadyExistsError):
-                    await api.create(api_pb2.CreateRequest(object=wrapped))
+                    await api.create(api_pb2.CreateRequest(object=api_pb2.Object(namespace=namespace)))
+            if defaults and await self._lacks("serviceaccounts", name, "default"):
+                account = api_pb2.Unstructured(api_version="v1", kind="ServiceAccount")
+                account.metadata.name, account.metadata.namespace = "default", name
+                with suppress(AlreadyExistsError):
+                    await api.create(api_pb2.CreateRequest(object=api_pb2.Object(unstructured=account)))
         if defaults:
             await self._make_roles_and_classes(api)
         await self.addresses.reserve_stored_ports()
+
+    async def _lacks(self, resource: str, namespace: str, name: str) -> bool:
+        """Whether an object is missing in this replica's store. Controllers wait for the bootstrap of each new leader,
+        and a refused create would cost it a round of Raft."""
+        found, _ = await self._store.find(self.served_kinds.of_resource(resource), namespace, name, serializable=True)
+        return found is None
 
     async def _make_roles_and_classes(self, api: ApiServer) -> None:
         await make_default_roles(api, self._store, now_s=self._now_s(), rand=self._rand)

@@ -52,12 +52,12 @@ async def make_default_roles(calls: ResourceCalls, store: ObjectStore, *, now_s:
     The binding that allows users everything is created only once in the life of a cluster.
     """
     kinds = ServedKinds()
-    wanted = [decode(manifest, kinds.of_manifest) for manifest in DEFAULTS]
-    keys = [storage.storage_key(one.kind, one.message.metadata.namespace, one.message.metadata.name) for one in wanted]
+    keys = [_key_of(manifest, kinds) for manifest in DEFAULTS]
     ranges = [etcd.RangeRequest(key=key, keys_only=True) for key in (*keys, _IN_FORCE_KEY)]
     (*there, in_force), _ = await _read_all(store.kv, ranges)
 
-    async def make(message: Any) -> None:
+    async def make(manifest: Mapping[str, Any]) -> None:
+        message = decode(manifest, kinds.of_manifest).message
         try:
             await calls.create(api_pb2.CreateRequest(object=api_pb2.Object(unstructured=message)))
         except ApiError as error:
@@ -67,7 +67,7 @@ async def make_default_roles(calls: ResourceCalls, store: ObjectStore, *, now_s:
                 raise
 
     # Create them concurrently, because each write waits for the disk.
-    await asyncio.gather(*(make(one.message) for one, found in zip(wanted, there, strict=True) if not found))
+    await asyncio.gather(*(make(one) for one, found in zip(DEFAULTS, there, strict=True) if not found))
     if not in_force:
         made = decode(OPEN_BINDING, kinds.of_manifest)
         kind, opened = made.kind, made.message
@@ -76,6 +76,11 @@ async def make_default_roles(calls: ResourceCalls, store: ObjectStore, *, now_s:
         value, _ = storage.encode(kind, opened)
         binding = put_op(storage.storage_key(kind, "", opened.metadata.name), value)
         await store.commit({_IN_FORCE_KEY: 0}, [binding, put_op(_IN_FORCE_KEY, b"1")])
+
+
+def _key_of(manifest: Mapping[str, Any], kinds: ServedKinds) -> bytes:
+    kind, metadata = kinds.of_manifest(manifest["apiVersion"], manifest["kind"]), manifest["metadata"]
+    return storage.storage_key(kind, metadata.get("namespace", ""), metadata["name"])
 
 
 async def enforce_roles(store: ObjectStore) -> None:
