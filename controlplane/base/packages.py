@@ -32,4 +32,4 @@ def with_our_node(python_path: str) -> str:
 
 def _is_ours(origin: str | None) -> bool:
     """Whether a module's file belongs to the agent, here or in another copy of this project."""
-    return origin is not None and Path(origin).with_name("pod_scope.py").is_file()
+    return origin is not None and Path(origin).with_name("kubelet_network.py").is_file()

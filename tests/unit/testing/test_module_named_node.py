@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from controlplane.base.packages import NODE_PACKAGE, with_our_node
+from controlplane.base.packages import NODE_PACKAGE, is_node_hidden, with_our_node
 
 PROGRAM = """
 {before}
@@ -43,3 +44,10 @@ def test_the_module_path_of_agents_changes_only_if_it_hides_their_package(tmp_pa
     (project := tmp_path / "project").mkdir()
     (project / "node.py").touch()
     assert with_our_node(str(project)) == f"{NODE_PACKAGE.parent}:{project}"
+
+
+def test_the_agents_package_and_its_compiled_copy_are_recognized(tmp_path: Path) -> None:
+    """Regression: the sources came before the compiled copy, so local clusters never ran compiled modules."""
+    assert not is_node_hidden()
+    shutil.copytree(NODE_PACKAGE, tmp_path / "node", ignore=shutil.ignore_patterns("__pycache__"))
+    assert with_our_node(str(tmp_path)) == str(tmp_path)
