@@ -142,12 +142,12 @@ class ApiServer:
         api = self.acting_as(is_reviewed=False, manager=API_SERVER)
         await self.chain.earlier_rules.end()
         for name in lifecycle.PROTECTED_NAMESPACES:
-            if await self._lacks("namespaces", "", name):
+            if await self._is_missing("namespaces", "", name):
                 namespace = Namespace()
                 namespace.metadata.name = name
                 with suppress(AlreadyExistsError):
                     await api.create(api_pb2.CreateRequest(object=api_pb2.Object(namespace=namespace)))
-            if defaults and await self._lacks("serviceaccounts", name, "default"):
+            if defaults and await self._is_missing("serviceaccounts", name, "default"):
                 account = api_pb2.Unstructured(api_version="v1", kind="ServiceAccount")
                 account.metadata.name, account.metadata.namespace = "default", name
                 with suppress(AlreadyExistsError):
@@ -156,9 +156,9 @@ class ApiServer:
             await self._make_roles_and_classes(api)
         await self.addresses.reserve_stored_ports()
 
-    async def _lacks(self, resource: str, namespace: str, name: str) -> bool:
-        """Whether an object is missing in this replica's store. Controllers wait for the bootstrap of each new leader,
-        and a refused create would cost it a round of Raft."""
+    async def _is_missing(self, resource: str, namespace: str, name: str) -> bool:
+        """Whether this replica's store lacks an object. Controllers wait for the bootstrap of each new leader, and this
+        read is faster than a create that Raft refuses."""
         found, _ = await self._store.find(self.served_kinds.of_resource(resource), namespace, name, serializable=True)
         return found is None
 

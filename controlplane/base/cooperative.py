@@ -32,11 +32,12 @@ T = TypeVar("T")
 #: Work that is divided into parts.
 Parts = Generator[None, None, T]
 
-#: How long all such work together may run before other tasks run. The last part may exceed it.
+#: The usual time for which all such work together may run before other tasks run. The last part may exceed it.
 _STEP_S: Final = 0.002
-#: On a busy loop, a step lasts for this share of the time since the previous one, up to the second number. Otherwise
-#: long work would hardly advance there.
-_SHARE, _STEP_S_MAX = 1 / 3, 0.02
+#: On a busy loop, a step lasts for this share of the time since the previous one. Otherwise long work would starve.
+_BUSY_SHARE: Final = 1 / 3
+#: The most time that this adds to a step.
+_EXTRA_S_MAX: Final = 0.018
 #: The longest gap between two steps.
 _GAP_S: Final = 0.004
 _MACHINE: Final = SystemClock()
@@ -48,9 +49,9 @@ class _Crowd:
 
     def __init__(self) -> None:
         self._begun_s: float | None = None
-        self._step_s = _STEP_S
-        #: When the previous step ended, if it left work undone.
-        self._paused_s: float | None = None
+        self._extra_s = 0.0
+        #: When the latest step ended that left work undone.
+        self._paused_s = float("-inf")
         self._gap = Gap(_GAP_S)
         #: The clock of the task that began the gap. In virtual time, a gap must not depend on the machine's speed.
         self._gap_clock: Clock = _MACHINE
@@ -58,16 +59,24 @@ class _Crowd:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     def step_is_over(self, now_s: float) -> bool:
-        """Return whether the step of this iteration has used its time. The step begins with the first call."""
+        """Return whether the step of this iteration has used its time."""
+        return now_s - self._begin(now_s) > _STEP_S + self._extra_s
+
+    def resume(self, now_s: float, waiting_since_s: float) -> None:
+        """Begin the step of a task that has waited. The longer other work has run meanwhile, the longer the step."""
+        self._begin(now_s)
+        share_s = _BUSY_SHARE * (now_s - max(waiting_since_s, self._paused_s))
+        self._extra_s = min(_EXTRA_S_MAX, max(0.0, share_s - _STEP_S))
+
+    def _begin(self, now_s: float) -> float:
+        """Return when the step of this iteration began. It begins with the first call."""
         if self._begun_s is None:
-            waited_s = 0.0 if self._paused_s is None else now_s - self._paused_s
-            self._begun_s, self._paused_s = now_s, None
-            self._step_s = min(_STEP_S_MAX, max(_STEP_S, _SHARE * waited_s))
+            self._begun_s = now_s
             asyncio.get_running_loop().call_soon(self._end)
-        return now_s - self._begun_s > self._step_s
+        return self._begun_s
 
     def _end(self) -> None:
-        self._begun_s = None
+        self._begun_s, self._extra_s = None, 0.0
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -124,8 +133,9 @@ class CooperativeLoop:
     async def pause(self) -> None:
         """Let other tasks run now. Call this before a part that takes a whole step: such parts run one at a time,
         however many tasks have one."""
+        since_s = self._clock.monotonic()
         await self._crowd.wait(self._clock, has_worked=self._has_waited)
-        self._crowd.step_is_over(self._clock.monotonic())
+        self._crowd.resume(self._clock.monotonic(), since_s)
         self._has_waited = True
 
 

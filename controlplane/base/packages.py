@@ -31,5 +31,6 @@ def with_our_node(python_path: str) -> str:
 
 
 def _is_ours(origin: str | None) -> bool:
-    """Whether a module's file belongs to the agent, here or in another copy of this project."""
+    """Whether a module's file belongs to the agent, here or in another copy of this project. The file that marks the
+    package cannot move, because machines start it with ``python -m``."""
     return origin is not None and Path(origin).with_name("kubelet_network.py").is_file()
