@@ -95,7 +95,7 @@ def on_each(method: str, namespace: str, names: Iterable[str]) -> Iterator[Reque
 def patches(namespace: str, names: Iterable[str]) -> Iterator[Request]:
     """Return merge patches that each change something."""
     for number, name in enumerate(names):
-        patch = json.dumps({"metadata": {"annotations": {"example.com/revision": f"{number}"}}}).encode()
+        patch = json.dumps({"metadata": {"annotations": {"example.com/revision": f"p{number}"}}}).encode()
         yield "PATCH", f"{_pods(namespace)}/{name}", patch, _MERGE
 
 

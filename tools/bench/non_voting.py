@@ -35,6 +35,8 @@ _WRITERS: Final = 3
 _NAMES: Final = tuple(f"pod-{number}" for number in range(20))
 _PODS: Final = "/api/v1/namespaces/default/pods"
 _POLL_S: Final = 0.02
+#: The time limit for the events that are still on their way after the last change.
+_CATCH_UP_S: Final = 60.0
 
 
 async def non_voting(context: BenchContext) -> None:
@@ -123,7 +125,10 @@ class _ReadLoad:
         """Change the pods again and again. Return the events per second, until every watch has had every change."""
         self._events, began_s = 0, time.monotonic()
         changes = len((await self._send(_WRITERS, self._changes)).latencies_s)
+        end_s = time.monotonic() + _CATCH_UP_S
         while self._events < changes * _WATCHES:
+            if time.monotonic() > end_s:
+                raise RuntimeError(f"the watches got only {self._events:,} of {changes * _WATCHES:,} events")
             await asyncio.sleep(_POLL_S)
         return self._events / (time.monotonic() - began_s)
 
