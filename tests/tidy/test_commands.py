@@ -36,7 +36,7 @@ def unknown(command: click.Command, arguments: str) -> Iterator[str]:
     """The options and sub-commands that do not exist."""
     options: dict[str, click.Option] = {}
     is_value = False
-    for word in arguments.split():
+    for word in arguments.partition(" -- ")[0].split():  # the rest belongs to another program
         for option in (each for each in command.params if isinstance(each, click.Option)):
             options |= dict.fromkeys((*option.opts, *option.secondary_opts), option)
         name, has_value, _ = word.strip("[]|,.:").partition("=")
