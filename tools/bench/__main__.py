@@ -1,6 +1,6 @@
 """`make bench`: compare Quarterdeck with etcd 3.7 and with Kubernetes' control plane on this machine.
 
-Without options, this measures all sections of the benchmark page in about 40 minutes. Each case starts its own
+Without options, this measures all sections of the benchmark page in about 45 minutes. Each case starts its own
 clusters, and has a time limit. With --out, a finished case replaces its own section of that page, and the other
 sections stay. The cases from `steady` on are for developers: they run only with --only, and are only printed.
 

@@ -113,7 +113,7 @@ _METHOD: Final = (
     "divided by the second. [Sizing](../operating/sizing.md) says what a cluster needs."
 )
 _COMMAND: Final = (
-    "`make bench` measures everything in about 40 minutes, and writes this page and [its data]({link}). It builds etcd "
+    "`make bench` measures everything in about 45 minutes, and writes this page and [its data]({link}). It builds etcd "
     "3.7 and KWOK with Go, and needs etcdctl, restic and Kubernetes' programs on PATH. The name below a table renews "
     'only that section: `make bench BENCH="--only NAME"`.'
 )
