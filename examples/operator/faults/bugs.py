@@ -71,6 +71,17 @@ def cached_pods(name: str, namespace: str, labels: kopf.Labels, **_: object) -> 
     return {(namespace, labels["page"]): name}
 
 
+@kopf.on.event(*PAGES)
+def cause_another_event(patch: kopf.Patch, meta: kopf.Meta, **_: object) -> None:
+    """Work around a bug that the fault lost-answer finds in kopf 1.45 itself.
+
+    If the answer to the patch that adds its finalizer is lost, kopf keeps that patch, and skips all handlers until the
+    patch causes an event. But the finalizer is there already, so no event comes. kopf removes this annotation again.
+    """
+    if patch.fns:
+        patch.metadata.annotations["kopf.zalando.org/touch-dummy"] = meta["resourceVersion"]
+
+
 @kopf.on.create(*PAGES, backoff=1)
 @kopf.on.update(*PAGES, backoff=1)
 def reconcile(
