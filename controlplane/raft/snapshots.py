@@ -45,7 +45,7 @@ _U32 = struct.Struct("<I")
 _PREFIX = struct.Struct("<8sII")
 #: Length of the checksum at the end of the file.
 DIGEST_BYTES = 32
-_READ_BYTES = MIB
+_READ_BYTES = 2 * MIB
 #: Level 1 is twice as fast as level 3, and the result is no larger, because chunks are small.
 _LEVEL = 1
 
@@ -167,7 +167,7 @@ def _read_header(read: ReadAt, header_bytes: int, where: str) -> SnapshotHeader:
 
 
 def _chunks(read: ReadAt, at: int, file_bytes: int, where: str) -> Iterator[bytes]:
-    end = file_bytes - DIGEST_BYTES
+    end, read = file_bytes - DIGEST_BYTES, _reading_ahead(read)
     while True:
         prefix = read(at, _U32.size)
         if len(prefix) < _U32.size:
@@ -182,6 +182,19 @@ def _chunks(read: ReadAt, at: int, file_bytes: int, where: str) -> Iterator[byte
             raise CorruptStateError(f"snapshot {where} has a chunk of {length} bytes at {at}, past its end")
         yield _decompress(read(at, length), f"{where} at {at}")
         at += length
+
+
+def _reading_ahead(read: ReadAt) -> ReadAt:
+    """Serve ascending reads from a few large ones. After each system call, a thread waits for the interpreter."""
+    window, window_at = b"", 0
+
+    def buffered(offset: int, length: int) -> bytes:
+        nonlocal window, window_at
+        if offset + length > window_at + len(window):
+            window, window_at = read(offset, max(length, _READ_BYTES)), offset
+        return window[offset - window_at : offset - window_at + length]
+
+    return buffered
 
 
 def _decompress(data: bytes, where: str) -> bytes:

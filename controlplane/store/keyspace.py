@@ -461,20 +461,17 @@ class Keyspace:
         if revision == self.compact_revision:
             self._log = [tuple(KeyEvent(key, version, None) for key, version in versions)]
             return
-        key, version = versions[0]
-        if len(versions) == 1 and version.version == 1 and key not in self._live and key not in self._old:
-            # Most events create a new key, which needs no look-up and replaces no version.
-            self._live[key] = version
-            self._order.add(key)
-            self.size_bytes += _VERSION_BYTES + len(version.frame)
-            self._log.append((tuple.__new__(KeyEvent, (key, version, None)),))
-            self.revision += 1
-            return
         if len(versions) > _CHUNK_KEYS and not any(version.version for _, version in versions):
             self._load_deletes(versions)
         else:
             for key, version in versions:
-                self._record(key, version, self._live.get(key))
+                before = self._live.get(key)
+                if before is None and version.version == 1 and key not in self._old:
+                    # Most events create a new key, which replaces no version.
+                    self.load_key(key, version)
+                    self._open.append(tuple.__new__(KeyEvent, (key, version, None)))
+                else:
+                    self._record(key, version, before)
         self.commit()
 
     def _load_deletes(self, versions: list[tuple[bytes, Version]]) -> None:
