@@ -14,6 +14,7 @@ import socket
 import ssl
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from typing import Any, Final, cast
 
 from prometheus_client import Counter
@@ -40,6 +41,11 @@ _SESSION_ID_AT: Final = 43
 _HANDSHAKE_S: Final = 10.0
 #: The handshakes that may wait for their clients. Each takes about 50 KiB.
 _HANDSHAKES_MAX: Final = 1_024
+#: While this number of an origin's handshakes wait for their clients, its other connections wait too. A program that
+#: opens thousands of connections therefore gets its answers as fast as it can process them, and the port spends no time
+#: on handshakes that would expire. A handshake counts only for the second number, so silent clients stop nobody.
+_UNFINISHED_MAX, _UNFINISHED_S = 16, 0.2
+_ANSWERED: Final = ", answered"
 _ACCEPTED_IN_A_TURN: Final = 32
 #: A caller with no more connections than this never loses one to a new connection.
 _FEW_CONNECTIONS: Final = 8
@@ -84,9 +90,11 @@ class PacedPort:
         self._scheduler = TurnScheduler(self._after_turns)
         self._acceptors: list[_Acceptor] = []
         self._callers: dict[tuple[Lane, str], PortCaller] = {}
-        #: The connections of each caller, and the handshakes that have begun. The oldest is first.
+        #: The connections of each caller, and the handshakes that have begun, with that time. The oldest is first.
         self._members: dict[PortCaller, dict[PacedTransport, None]] = {}
-        self._handshakes: dict[PacedTransport, None] = {}
+        self._handshakes: dict[PacedTransport, float] = {}
+        #: The unfinished handshakes of an origin -> its new connections, which wait, and the end of that wait.
+        self._waits: dict[PortCaller, tuple[PortCaller, asyncio.TimerHandle]] = {}
         self._count = 0
         #: The bytes of each connection at the last audit, and for how long they have not shrunk.
         self._held: dict[PacedTransport, tuple[int, float]] = {}
@@ -160,14 +168,17 @@ class PacedPort:
                 transport.context = None
             library = _library_of(first) if is_tls else "none"
             self._move(transport, self._caller(Lane.HANDSHAKES, f"{transport.address[0]} with TLS library {library}"))
+            self._wait_for_clients(transport.caller)
 
     def on_handshake_begun(self, transport: PacedTransport) -> None:
         """Note that the server has answered a ClientHello. The rest of the handshake does not wait behind new ones."""
-        transport.deadline_s = SOCKET_CLOCK.monotonic() + _HANDSHAKE_S
-        self._move(transport, self._caller(Lane.HANDSHAKES, f"{transport.caller.name}, answered"))
-        self._handshakes[transport] = None
+        now_s, origin = SOCKET_CLOCK.monotonic(), transport.caller
+        transport.deadline_s = now_s + _HANDSHAKE_S
+        self._move(transport, self._caller(Lane.HANDSHAKES, origin.name + _ANSWERED))
+        self._handshakes[transport] = now_s
         if len(self._handshakes) > _HANDSHAKES_MAX:
             self._evict(next(iter(self._handshakes)), "handshakes")
+        self._wait_for_clients(origin)
 
     def on_handshake_failed(self, transport: PacedTransport, reason: str) -> None:
         """Count and log a failed handshake."""
@@ -207,10 +218,29 @@ class PacedPort:
         caller = transport.caller
         members = self._members[caller]
         del members[transport]
+        self._end_wait(caller)
         if not members:
             del self._members[caller], self._callers[caller.lane, caller.name]
 
     # -- limits
+
+    def _wait_for_clients(self, origin: PortCaller) -> None:
+        """Hold the new connections of an origin while too many of its handshakes are unfinished."""
+        answered = self._callers.get((Lane.HANDSHAKES, origin.name + _ANSWERED))
+        if answered is None or origin.is_held:
+            return
+        oldest = next(islice(reversed(self._members[answered]), _UNFINISHED_MAX - 1, None), None)
+        if oldest is not None and (wait_s := self._handshakes[oldest] + _UNFINISHED_S - SOCKET_CLOCK.monotonic()) > 0:
+            self._end_wait(answered)
+            self._scheduler.hold(origin)
+            self._waits[answered] = origin, self._loop.call_later(wait_s, self._end_wait, answered)
+
+    def _end_wait(self, answered: PortCaller) -> None:
+        """Let an origin begin another handshake, because one of its unfinished ones has ended or is old."""
+        if (wait := self._waits.pop(answered, None)) is not None:
+            origin, timer = wait
+            timer.cancel()
+            self._scheduler.release(origin)
 
     def _admit(self, connection: socket.socket, address: Any, context: ssl.SSLContext | None) -> None:
         if self._count >= self._connections_max and not self._make_room():

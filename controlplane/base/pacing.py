@@ -66,9 +66,10 @@ class PortCaller:
 
     Attributes:
         is_known: whether a certificate or a token proves the name. Otherwise the name only describes an origin.
+        is_held: whether its connections get no turns for now.
     """
 
-    __slots__ = ("alternates", "asked_s", "is_known", "lane", "name", "takes_newest", "waiting")
+    __slots__ = ("alternates", "asked_s", "is_held", "is_known", "lane", "name", "takes_newest", "waiting")
 
     def __init__(self, name: str, lane: Lane, *, is_known: bool) -> None:
         self.name = name
@@ -76,7 +77,7 @@ class PortCaller:
         self.is_known = is_known
         self.waiting: deque[Paced] = deque()
         self.alternates = lane is Lane.HANDSHAKES
-        self.takes_newest = False
+        self.takes_newest = self.is_held = False
         #: When a caller of the cluster's lane began to wait for its next turn.
         self.asked_s = 0.0
 
@@ -117,11 +118,26 @@ class TurnScheduler:
 
     def ask(self, caller: PortCaller, paced: Paced) -> None:
         """Queue a socket for one turn."""
-        if not caller.waiting:
-            self._lanes[caller.lane].append(caller)
-            if caller.lane is Lane.CLUSTER:
-                caller.asked_s = self._now_s()
         caller.waiting.append(paced)
+        if len(caller.waiting) == 1 and not caller.is_held:
+            self._queue(caller)
+
+    def hold(self, caller: PortCaller) -> None:
+        """Give a caller no turns until :meth:`release`."""
+        if caller.waiting and not caller.is_held:
+            self._lanes[caller.lane].remove(caller)
+        caller.is_held = True
+
+    def release(self, caller: PortCaller) -> None:
+        """Give a caller its turns again."""
+        if caller.waiting and caller.is_held:
+            self._queue(caller)
+        caller.is_held = False
+
+    def _queue(self, caller: PortCaller) -> None:
+        self._lanes[caller.lane].append(caller)
+        if caller.lane is Lane.CLUSTER:
+            caller.asked_s = self._now_s()
         if not self._is_due:
             self._schedule(self._now_s())
 

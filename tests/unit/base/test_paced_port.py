@@ -213,6 +213,34 @@ async def test_handshakes_are_grouped_by_library_and_limited(rig: Rig, monkeypat
     assert first is second is not grpc
 
 
+async def say_hello(rig: Rig, *protocols: str) -> asyncio.Task[bytes]:
+    reader = await rig.open_silently()
+    rig.writers[-1].write(client_hello(*protocols))
+    return asyncio.create_task(reader.read(1))
+
+
+async def test_an_origin_with_many_unfinished_handshakes_waits_and_others_do_not(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(paced_port, "_UNFINISHED_MAX", 2)
+    monkeypatch.setattr(paced_port, "_UNFINISHED_S", 600)
+    for _ in range(2):
+        assert await (await say_hello(rig, "http/1.1"))
+    third = await say_hello(rig, "http/1.1")
+    assert await (await say_hello(rig, "h2"))
+    assert not third.done()
+    rig.writers[0].transport.abort()
+    assert await third
+
+
+async def test_silent_clients_delay_other_handshakes_of_their_origin_only_briefly(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(paced_port, "_UNFINISHED_MAX", 1)
+    assert all(await asyncio.gather(*[await say_hello(rig, "h2") for _ in range(3)]))
+    assert len(list(rig.port.connections())) == 3
+
+
 class Holding:
     """The buffers of a protocol."""
 
