@@ -122,7 +122,7 @@ _CATCH_UP_TRIES: Final = 5
 _SETTLING_S: Final = 30.0
 #: How long agents may take to move from a stopping replica to another one, which then reports them to the leader.
 _MOVING_S = 2.0
-#: Delay before a follower starts its manager process. While a cluster starts, other processes need the processor more.
+#: Delay before a spare manager process starts. While a cluster starts or fails over, others need the processor more.
 _MANAGER_DELAY_S = 3.0
 
 

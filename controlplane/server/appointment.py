@@ -175,6 +175,7 @@ class Appointer:
                 return other
             if healthy:
                 return healthy[0]
+            self._manager.start_now()
             await self._clock.sleep(_LOOK_S)
 
     async def _best_of_others(self) -> tuple[str, bool]:

@@ -13,6 +13,7 @@ from prometheus_client.core import GaugeMetricFamily
 
 from controlplane.api.flow.report import CallerLoads
 from controlplane.base.clock import Clock
+from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.shared import SharedInformers
 from controlplane.diagnosis import published, readings, workload
@@ -32,8 +33,8 @@ _NAME_CHARS_MAX: Final = 200
 _TIMEOUT_MS: Final = 1_000
 #: A link is judged by this many round trips.
 _ROUND_TRIPS: Final = 4
-#: Number of objects that are examined in one step of the event loop.
-_OBJECTS_PER_STEP: Final = 250
+#: Number of objects that are examined without a pause.
+_OBJECTS_AT_ONCE: Final = 10
 #: After examining this many objects, the leader leaves out one period. So a larger cluster costs it no more time.
 _OBJECTS_PER_PERIOD: Final = 2_500
 
@@ -146,11 +147,12 @@ class ReplicaDiagnosis:
         counts: Counter[tuple[str, str]] = Counter()
         nodes, pods, now_ms = self._nodes.list(), self._pods.list(), self._api_clock.wall_ms()
         self._periods_to_rest = (len(nodes) + len(pods)) // _OBJECTS_PER_PERIOD
-        for start in range(0, max(len(nodes), len(pods)), _OBJECTS_PER_STEP):
-            part = slice(start, start + _OBJECTS_PER_STEP)
+        turns = CooperativeLoop(self._clock)
+        for start in range(0, max(len(nodes), len(pods)), _OBJECTS_AT_ONCE):
+            part = slice(start, start + _OBJECTS_AT_ONCE)
             for one in (*workload.of_nodes(nodes[part]), *workload.of_pods(pods[part], now_ms)):
                 counts[one.cause, one.severity] += len(one.pods) or 1
-            await asyncio.sleep(0)
+            await turns.give()
         self._workload = counts
 
 

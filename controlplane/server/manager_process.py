@@ -126,11 +126,12 @@ class ManagerProcess(ManagerLink):
         """Keep a manager process running until cancelled.
 
         Args:
-            delay_s: delay of the first start, unless :meth:`start_now` is called.
+            delay_s: delay of each start, unless :meth:`start_now` is called. A start takes a second of processor time,
+                which would slow down the manager that takes over.
         """
-        await wait_event(self._wanted, self._clock, delay_s)
         pause_s = _RESTART_S_MIN
         while True:
+            await wait_event(self._wanted, self._clock, delay_s)
             started_s = self._clock.monotonic()
             try:
                 reason = await self._run_once()
@@ -138,6 +139,7 @@ class ManagerProcess(ManagerLink):
                 log.exception("event=manager_not_started")
                 reason = "failed"
                 self._note_end("")
+            self._wanted.clear()
             _ENDS.labels(reason.split()[0]).inc()
             if self._clock.monotonic() - started_s >= _STEADY_S:
                 pause_s = _RESTART_S_MIN
