@@ -37,6 +37,8 @@ _ROUND_TRIPS: Final = 4
 _OBJECTS_AT_ONCE: Final = 10
 #: After examining this many objects, the leader leaves out one period. So a larger cluster costs it no more time.
 _OBJECTS_PER_PERIOD: Final = 2_500
+#: It also leaves out one period for each such time that the examination has taken on a busy event loop, up to a limit.
+_BUSY_S, _BUSY_PERIODS_MAX = 0.25, 12
 
 
 class ReplicaDiagnosis:
@@ -147,13 +149,15 @@ class ReplicaDiagnosis:
         counts: Counter[tuple[str, str]] = Counter()
         nodes, pods, now_ms = self._nodes.list(), self._pods.list(), self._api_clock.wall_ms()
         self._periods_to_rest = (len(nodes) + len(pods)) // _OBJECTS_PER_PERIOD
-        turns = CooperativeLoop(self._clock)
+        turns, began_s = CooperativeLoop(self._clock), self._clock.monotonic()
         for start in range(0, max(len(nodes), len(pods)), _OBJECTS_AT_ONCE):
             part = slice(start, start + _OBJECTS_AT_ONCE)
             for one in (*workload.of_nodes(nodes[part]), *workload.of_pods(pods[part], now_ms)):
                 counts[one.cause, one.severity] += len(one.pods) or 1
             await turns.give()
         self._workload = counts
+        busy_periods = min(_BUSY_PERIODS_MAX, int((self._clock.monotonic() - began_s) / _BUSY_S))
+        self._periods_to_rest = max(self._periods_to_rest, busy_periods)
 
 
 async def _guarded(step: Callable[[], Awaitable[None]]) -> None:

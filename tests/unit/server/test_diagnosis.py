@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from prometheus_client import CollectorRegistry
 
 from controlplane.api.flow.report import CallerLoad
+from controlplane.base.clock import ManualClock
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.published import publish_request
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeResponse
@@ -95,6 +96,28 @@ async def test_the_leader_examines_a_large_cluster_less_often(monkeypatch) -> No
 
     await run_for(leader_with(pods, clock), clock, 41)
     assert len(looks) == 2
+
+
+async def test_other_tasks_run_while_the_leader_examines_pods_and_a_slow_examination_is_repeated_later(
+    monkeypatch,
+) -> None:
+    clock, seconds_per_pod, examined = ManualClock(), 0.001, []
+
+    def of_pods(pods, _now_ms):
+        clock.advance(seconds_per_pod * len(pods))
+        examined.extend(pods)
+        return []
+
+    monkeypatch.setattr("controlplane.diagnosis.workload.of_pods", of_pods)
+    diagnosis = leader_with(lambda: [Pod()] * 1_000, clock)
+    examining, longest_s = asyncio.create_task(diagnosis._examine_workload()), 0.0
+    while not examining.done():
+        before_s = clock.monotonic()
+        await asyncio.sleep(0)
+        longest_s = max(longest_s, clock.monotonic() - before_s)
+    assert longest_s < 0.05
+    await diagnosis._examine_workload()
+    assert len(examined) == 1_000
 
 
 def test_invalid_bytes_in_a_url_or_a_file_name_do_not_break_the_status() -> None:

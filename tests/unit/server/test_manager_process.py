@@ -67,10 +67,10 @@ class Site:
         )
         self.running: asyncio.Task[None] | None = None
 
-    def run(self, monkeypatch, start) -> None:
+    def run(self, monkeypatch, start, delay_s: float = 0.0) -> None:
         """Keep the manager running. ``start`` replaces the function that starts a process."""
         monkeypatch.setattr(manager_process.subprocess, "Popen", start)
-        self.running = asyncio.create_task(self.manager.run())
+        self.running = asyncio.create_task(self.manager.run(delay_s=delay_s))
 
     async def pass_time_until(self, reached: Callable[[], bool], within_s: float = 60.0) -> None:
         for _ in range(round(within_s / 0.1)):
@@ -100,6 +100,21 @@ async def test_a_replica_goes_on_when_no_manager_can_be_started(site, monkeypatc
     site.run(monkeypatch, start)
     await site.pass_time_until(lambda: len(starts) >= 3)
     assert not site.running.done()
+
+
+async def test_a_manager_that_has_ended_starts_again_after_the_delay_or_when_it_is_needed(site, monkeypatch):
+    starts_s = []
+
+    def start(*_args, **_options):
+        starts_s.append(site.clock.monotonic())
+        raise RuntimeError("can't start new thread")
+
+    site.manager.start_now()
+    site.run(monkeypatch, start, delay_s=3)
+    await site.pass_time_until(lambda: len(starts_s) == 2)
+    assert starts_s[1] - starts_s[0] >= 3
+    site.manager.start_now()
+    await site.pass_time_until(lambda: len(starts_s) == 3, within_s=1)
 
 
 async def test_a_manager_is_starting_until_it_has_failed_once(site, monkeypatch):
