@@ -21,25 +21,39 @@ __all__ = ["InProcessClient"]
 
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
+Pace = Callable[[str], Awaitable[None]]
 
 TIMEOUT_MS = 10_000
+_READS = ("Get", "List")
 
 
 class InProcessClient(TypedClient):
-    """An :class:`~controlplane.client.interface.ApiClient` for an API server in the same process."""
+    """An :class:`~controlplane.client.interface.ApiClient` for an API server in the same process.
+
+    Args:
+        pace: gets the name of a write, and returns when it may begin.
+    """
 
     def __init__(
-        self, api: ResourceCalls, *, clock: Clock, rand: Rand, timeout_ms: int = TIMEOUT_MS, field_manager: str = ""
+        self,
+        api: ResourceCalls,
+        *,
+        clock: Clock,
+        rand: Rand,
+        timeout_ms: int = TIMEOUT_MS,
+        field_manager: str = "",
+        pace: Pace | None = None,
     ) -> None:
-        calls = _RetriedCalls(api, timeout_s=timeout_ms / 1000, clock=clock, rand=rand)
+        calls = _RetriedCalls(api, pace, timeout_s=timeout_ms / 1000, clock=clock, rand=rand)
         super().__init__(calls, rand=rand, field_manager=field_manager)
 
 
 class _RetriedCalls:
     """``ResourceCalls`` with retries while the cluster has no leader."""
 
-    def __init__(self, api: ResourceCalls, *, timeout_s: float, clock: Clock, rand: Rand) -> None:
+    def __init__(self, api: ResourceCalls, pace: Pace | None, *, timeout_s: float, clock: Clock, rand: Rand) -> None:
         self._api = api
+        self._pace = pace
         self._timeout_s = timeout_s
         self._clock = clock
         self._rand = rand
@@ -81,7 +95,8 @@ class _RetriedCalls:
     async def _call(
         self, name: str, method: Callable[[RequestT], Awaitable[ResponseT]], request: RequestT
     ) -> ResponseT:
-        await share_loop()  # let other tasks run, because controllers start hundreds of writes at the same time
+        # Let other tasks run, because controllers start hundreds of calls at the same time.
+        await (share_loop() if self._pace is None or name in _READS else self._pace(name))
 
         async def attempt(remaining_s: float, number: int) -> ResponseT:
             return await method(request)

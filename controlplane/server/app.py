@@ -243,7 +243,7 @@ class App:
             # Without the tail of the log, the archive would get a gap.
             cut_snapshot=partial(raft.cut_snapshot, keep_tail=True) if raft is not None else None,
         )
-        self.client = InProcessClient(self.api, clock=clock, rand=rand)
+        self.client = InProcessClient(self.api, clock=clock, rand=rand, pace=self.flow.pace_own)
         self.informers = SharedInformers(self.client, clock=clock, rand=rand)
         if alone:  # only sessions of agents and the leader's controllers need all pods
             self.informers.of(Pod).defer()

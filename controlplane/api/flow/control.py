@@ -26,6 +26,7 @@ from controlplane.api.flow import metrics
 from controlplane.api.flow.capacity import Capacity
 from controlplane.api.flow.queues import Flow, PriorityLevel, RequestClass, Ticket
 from controlplane.api.flow.schemas import SEATS_MAX, Configuration, distinguisher
+from controlplane.api.request import CONTROL_PLANE
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.gaps import Gap
@@ -156,6 +157,10 @@ class FlowControl:
     async def pace(self, request_class: RequestClass) -> None:
         """Wait for a turn to start work of the control plane itself. Such work is never refused, and keeps no seat."""
         (self.start_now(request_class) or await self._queued(request_class, 0, None)).close()
+
+    async def pace_own(self, verb: str) -> None:
+        """Wait for a turn to start a write of a controller."""
+        await self.pace(self.classify(CONTROL_PLANE.user, Attributes(verb, resource="objects")))
 
     async def wait(self, request_class: RequestClass, body_bytes: int, timeout_s: float | None) -> Ticket:
         """Queue a request that :meth:`start_now` did not start. Raises as :meth:`enter`."""

@@ -7,7 +7,6 @@ compared with a clock. A Lease counts as renewed when a read finds a new ``renew
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -18,6 +17,7 @@ from controlplane.api.ownership.recording import FieldWriter, record_create
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import ObjectStore, Stale, kv_errors, put_op, read_or_skip
 from controlplane.base.clock import Clock
+from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.rand import Rand
 from controlplane.kube.encoding.unstructured import set_fields, text_at
 from controlplane.pb.etcd import rpc_pb2 as etcd
@@ -85,16 +85,17 @@ class NodeLeases:
         began_s = self._clock.monotonic()
         seen: dict[str, SeenLease] = {}
         request = etcd.RangeRequest(key=_PREFIX, range_end=storage.prefix_end(_PREFIX), limit=_LEASES_PER_READ)
+        turns = CooperativeLoop(self._clock)
         while True:
             with kv_errors():
                 page = await self._store.kv.range(request)
             for kv in page.kvs:
+                await turns.give()
                 _, name = storage.name_in_key(_LEASE, kv.key)
                 seen[name] = self._compared(self._seen.get(name), kv)
             if not page.more:
                 break
             request.key = page.kvs[-1].key + b"\0"
-            await asyncio.sleep(0)
         self._seen = seen
         if self.observed is None or self._clock.monotonic() - self.observed[1] > _INTERRUPTED_S:
             self.observed = began_s, began_s
@@ -124,7 +125,9 @@ class NodeLeases:
             ApiError: the store has refused the transaction, or could not be reached.
         """
         writes: dict[bytes, tuple[int, bytes]] = {}
+        turns = CooperativeLoop(self._clock)
         for node in nodes:
+            await turns.give()
             seen = self._seen.get(node.metadata.name) or SeenLease(0)
             key = storage.storage_key(_LEASE, lifecycle.NODE_LEASE_NAMESPACE, node.metadata.name)
             writes[key] = seen.mod_revision, storage.encode(_LEASE, self._renewed(node, seen))[0]
@@ -151,6 +154,8 @@ class NodeLeases:
         now = datetime.fromtimestamp(wall_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         set_fields(lease, {"spec": {"holderIdentity": name, "leaseDurationSeconds": _DURATION_S, "renewTime": now}})
         lease.metadata.annotations[_OUR_RENEWAL] = now
+        if seen.is_ours and [owner.uid for owner in lease.metadata.ownerReferences] == [node.metadata.uid]:
+            return lease  # its fields have the same owners as before, and computing them would take most of the time
         del lease.metadata.ownerReferences[:]
         lease.metadata.ownerReferences.add(apiVersion="v1", kind="Node", name=name, uid=node.metadata.uid)
         lease.metadata.ClearField("managedFields")

@@ -11,8 +11,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Iterable, Sequence
-from typing import Final
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final, TypeVar
 
 from controlplane.api.nodes.node_leases import NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
@@ -30,6 +30,7 @@ from controlplane.controllers.nodes.nodelifecycle_decide import (
     NodeHealth,
     decide,
     has_agent,
+    is_heard,
     is_marked_alive,
     judge,
     marked,
@@ -44,6 +45,8 @@ __all__ = ["NodeLifecycle"]
 
 log = logging.getLogger("quarterdeck.nodelifecycle")
 
+T = TypeVar("T")
+
 #: The only key. All nodes are evaluated together, because the eviction brake depends on all of them.
 _ALL: Final = "nodes"
 _BEAT_S_MIN: Final = 0.25
@@ -52,12 +55,13 @@ _BEAT_S_PER_NODE: Final = 0.0003
 #: If a periodic run starts this much too late, the process was stalled and could not receive heartbeats.
 _LATE_S: Final = 0.5
 #: Maximum number of concurrent writes. Writes in flight at the same time share a log entry.
-_PARALLEL: Final = 64
+_PARALLEL: Final = 32
 #: Interval between searches for pods whose Node object does not exist. A pod is deleted only if two searches in
 #: a row find its node missing.
 _ORPHAN_SCAN_S: Final = 5.0
 _ZONE_LABEL: Final = "topology.kubernetes.io/zone"
 
+_SILENT: Final = (NodeHealth.SUSPECT, NodeHealth.DEAD)
 _EVENTS: Final = {
     NodeHealth.ALIVE: ("Normal", "NodeReady"),
     NodeHealth.NOT_READY: ("Warning", "NodeNotReady"),
@@ -169,7 +173,7 @@ class NodeLifecycle(Controller):
         if decision.cut_off:
             self._cut_off_s = now_s
         self._note(decision, nodes)
-        await self._mark([i for i in decision.intents if isinstance(i, MarkNode)])
+        await _all(self._mark, [i for i in decision.intents if isinstance(i, MarkNode)])
         await self._evict([i for i in decision.intents if isinstance(i, EvictPods)], now_s)
         await self._remove_orphans(now_s)
         self._next_beat_s = self.env.clock.monotonic() + beat_s
@@ -196,12 +200,9 @@ class NodeLifecycle(Controller):
 
     # -- writes ----------------------------------------------------------------------------------------------------
 
-    async def _mark(self, intents: Sequence[MarkNode]) -> None:
-        await _all(self._mark_one(intent) for intent in intents)
-
-    async def _mark_one(self, intent: MarkNode) -> None:
+    async def _mark(self, intent: MarkNode) -> None:
         node = self._nodes.get(intent.node)
-        if node is None:
+        if node is None or (intent.health in _SILENT and self._is_heard(intent.node)):
             return
         wanted = marked(
             node,
@@ -230,6 +231,10 @@ class NodeLifecycle(Controller):
         kind, reason = _EVENTS[intent.health]
         self.env.events.event(node, kind, reason, f"Node {intent.node}: {intent.reason}")
 
+    def _is_heard(self, name: str) -> bool:
+        """Whether a node has returned since the decision. Marking hundreds of nodes takes seconds."""
+        return is_heard(self._table.contact(name), self.env.clock.monotonic(), self._config)
+
     async def _evict(self, intents: Sequence[EvictPods], now_s: float) -> None:
         self._evicting &= {intent.node for intent in intents}
         doomed: list[tuple[Pod, str]] = []
@@ -244,9 +249,10 @@ class NodeLifecycle(Controller):
                     continue
                 self._evicting.add(intent.node)
             doomed.extend((pod, intent.cause.name.lower()) for pod in pods)
-        await _all(
-            self._delete(pod, "node died", reason, by_force=not waits_for_its_node(pod)) for pod, reason in doomed
-        )
+        await _all(lambda one: self._evict_pod(*one), doomed)
+
+    async def _evict_pod(self, pod: Pod, reason: str) -> None:
+        await self._delete(pod, "node died", reason, by_force=not waits_for_its_node(pod))
 
     async def _delete(self, pod: Pod, why: str, reason: str, *, by_force: bool = True) -> None:
         meta = pod.metadata
@@ -283,7 +289,7 @@ class NodeLifecycle(Controller):
         missing = {name for name in self._pods.index_keys(BY_NODE) if name not in self._by_name}
         twice = [pod for name in sorted(missing & self._orphaned_nodes) for pod in self._pods.by_index(BY_NODE, name)]
         self._orphaned_nodes = missing
-        await _all(self._delete(pod, "node no longer exists", metrics.NODE_DELETED) for pod in twice)
+        await _all(lambda pod: self._delete(pod, "node no longer exists", metrics.NODE_DELETED), twice)
 
     # -- metrics and events ----------------------------------------------------------------------------------------
 
@@ -317,15 +323,17 @@ def _zone(node: Node | None) -> str:
     return node.metadata.labels.get(_ZONE_LABEL, "") if node is not None else ""
 
 
-async def _all(work: Iterable[Awaitable[None]]) -> None:
-    """Await all items with limited concurrency. If some fail, raise the first error after all have ended."""
-    slots = asyncio.Semaphore(_PARALLEL)
+async def _all(action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
+    """Act on all items with limited concurrency. If some fail, raise the first error after all have ended."""
+    rest, errors = iter(items), []
 
-    async def one(item: Awaitable[None]) -> None:
-        async with slots:
-            await item
+    async def worker() -> None:
+        for item in rest:
+            try:
+                await action(item)
+            except Exception as error:  # noqa: BLE001 - raised again below
+                errors.append(error)
 
-    results = await asyncio.gather(*(one(item) for item in work), return_exceptions=True)
-    for result in results:
-        if isinstance(result, BaseException):
-            raise result
+    await asyncio.gather(*(worker() for _ in range(min(_PARALLEL, len(items)))))
+    if errors:
+        raise errors[0]

@@ -55,6 +55,18 @@ async def test_other_callers_and_renewals_start_during_a_flood(replica, flooder,
     assert len(started(others)) == len(asked)
 
 
+async def test_renewals_get_more_turns_than_other_requests_when_a_replica_has_time_for_few(replica):
+    order = []
+
+    async def send(request):
+        (await replica.flow.enter(replica.flow.classify(NOISY, request))).close()
+        order.append(request)
+        replica.clock.advance(0.005)
+
+    await asyncio.gather(*(send(request) for request in (GET,) * 100 + (RENEW,) * 100))
+    assert order[:100].count(RENEW) > 60
+
+
 async def test_two_flows_of_one_level_take_turns(replica):
     first = replica.send(POLITE, GET, 300)
     await replica.settle()
