@@ -35,6 +35,9 @@ method:
   - type: action
     name: the new r1 gets 30 % of a processor
     provider: {type: python, module: chaos.ctk.actions, func: cpu_throttle, arguments: {target: r1, percent: 30}}
+  - type: probe
+    name: every replica serves before r2 is replaced
+    provider: {type: python, module: chaos.ctk.probes, func: replicas_whole, arguments: {within_s: 45}}
   - type: action
     name: r2 loses its machine
     provider: {type: python, module: chaos.ctk.actions, func: member_replace, arguments: {target: r2}}
@@ -44,6 +47,9 @@ method:
   - type: action
     name: the new r2 gets 30 % of a processor
     provider: {type: python, module: chaos.ctk.actions, func: cpu_throttle, arguments: {target: r2, percent: 30}}
+  - type: probe
+    name: every replica serves before r3 is replaced
+    provider: {type: python, module: chaos.ctk.probes, func: replicas_whole, arguments: {within_s: 45}}
   - type: action
     name: r3 loses its machine
     provider: {type: python, module: chaos.ctk.actions, func: member_replace, arguments: {target: r3}}
