@@ -35,6 +35,8 @@ _REQUEST_S: Final = 30.0
 #: The shortest pause after a failure, and the back-off of client-go's informers.
 _PAUSE_S: Final = 0.01
 _BACKOFF_S, _BACKOFF_S_MAX = 0.8, 30.0
+#: The limit of an agent's back-off. With the jitter, it pauses for up to 4 s, as a real one does.
+_AGENT_BACKOFF_S_MAX: Final = 2.0
 #: An agent gives a replica this time for the connection and the welcome.
 _WELCOME_S: Final = 3.0
 #: A careless resolver repeats its query after this time.
@@ -58,7 +60,9 @@ class Crowd:
             self.tls.load_cert_chain(*order.certificate[:2])
             self.tls.set_alpn_protocols(["h2"])
 
-    async def keep(self, number: int, connection: Callable[[str], Awaitable[None]]) -> None:
+    async def keep(
+        self, number: int, connection: Callable[[str], Awaitable[None]], backoff_s_max: float = _BACKOFF_S_MAX
+    ) -> None:
         """Run a client's connection again and again, with pauses. As behind a load balancer, the clients of a dead
         replica spread over the others."""
         endpoints, backoff_s = self.order.endpoints, _BACKOFF_S
@@ -78,7 +82,7 @@ class Crowd:
             if time.monotonic() - began_s > _BACKOFF_S_MAX:
                 backoff_s = _BACKOFF_S
             await asyncio.sleep(self.order.retry_s or backoff_s * (1 + random.random()))  # noqa: S311
-            backoff_s = min(2 * backoff_s, _BACKOFF_S_MAX)
+            backoff_s = min(2 * backoff_s, backoff_s_max)
 
     def fail(self, why: str) -> None:
         """Count a failure that is not a refusal."""
@@ -255,7 +259,7 @@ async def _be_agent(crowd: Crowd, number: int) -> None:
             session.cancel()
             welcome.cancel()
 
-    await crowd.keep(number, connection)
+    await crowd.keep(number, connection, _AGENT_BACKOFF_S_MAX)
 
 
 async def _resolve(crowd: Crowd, number: int) -> None:
