@@ -35,7 +35,7 @@ _REQUEST_S: Final = 30.0
 #: The shortest pause after a failure, and the back-off of client-go's informers.
 _PAUSE_S: Final = 0.01
 _BACKOFF_S, _BACKOFF_S_MAX = 0.8, 30.0
-#: The limit of an agent's back-off. With the jitter, it pauses for up to 4 s, as a real one does.
+#: The limit of an agent's back-off. A real agent also returns within seconds, unlike an informer.
 _AGENT_BACKOFF_S_MAX: Final = 2.0
 #: An agent gives a replica this time for the connection and the welcome.
 _WELCOME_S: Final = 3.0

@@ -33,6 +33,7 @@ class Rig:
     raft: FakeRaft
     client: InProcessClient
     clock: ManualClock
+    api: ApiServer
 
 
 @pytest.fixture
@@ -42,7 +43,7 @@ async def rig() -> Rig:
     raft = FakeRaft(store)
     api = ApiServer(LocalKV(raft, store, clock=clock, rand=SeededRand("kv")), clock=clock, rand=SeededRand("api"))
     await api.bootstrap()
-    return Rig(raft, InProcessClient(api, clock=clock, rand=SeededRand("client"), timeout_ms=1_000), clock)
+    return Rig(raft, InProcessClient(api, clock=clock, rand=SeededRand("client"), timeout_ms=1_000), clock, api)
 
 
 def config_map(name: str = "a", **data: str) -> ConfigMap:
@@ -153,3 +154,19 @@ async def test_many_writes_that_begin_together_let_other_tasks_run(rig: Rig) -> 
         in_a_row.append(written - before)
     assert written == 250
     assert max(in_a_row) <= 2 * STEPS_A_PASS
+
+
+async def test_writes_wait_for_their_turn_and_reads_do_not(rig: Rig) -> None:
+    turn, asked = asyncio.Event(), []
+
+    async def pace(verb: str) -> None:
+        asked.append(verb)
+        await turn.wait()
+
+    client = InProcessClient(rig.api, clock=rig.clock, rand=SeededRand("paced"), pace=pace)
+    creating = asyncio.create_task(client.create(config_map()))
+    await asyncio.sleep(0)
+    assert not (await client.list(ConfigMap, namespace="default")).items
+    turn.set()
+    await creating
+    assert asked == ["Create"]

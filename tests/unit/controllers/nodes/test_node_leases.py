@@ -111,6 +111,7 @@ async def test_the_leases_of_agents_are_renewed_in_one_write_until_an_agent_is_s
         assert a1.metadata.resourceVersion == a2.metadata.resourceVersion != a3.metadata.resourceVersion
         assert fields_of(a1)["spec"]["renewTime"] > fields_of(before)["spec"]["renewTime"]
         assert a1.metadata.uid == before.metadata.uid
+        assert [one.manager for one in a1.metadata.managedFields] == ["kubelet"]
         assert (await c.state("a3"))[0] == "Unknown"
 
 

@@ -221,6 +221,33 @@ async def test_pods_stay_on_a_node_that_returns_while_it_is_marked_dead(monkeypa
         assert await s.node("n0") == RECOVERED
 
 
+async def test_a_node_that_returns_while_others_are_marked_is_not_marked(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("controlplane.controllers.nodes.nodelifecycle._PARALLEL", 1)
+    async with ship() as s:
+        first, second, *living = await s.agents(5)
+        client, majority = s.lifecycles[0].env.client, asyncio.Event()
+        store = client.update_status
+
+        async def wait_and_store(node: Node) -> Node:
+            await majority.wait()
+            return await store(node)
+
+        monkeypatch.setattr(client, "update_status", wait_and_store)
+        await first.hang_up()
+        await second.hang_up()
+        deciding = None
+        while deciding is None or deciding.done():
+            await s.rig.pass_time(0.1, 0.1, *living)
+            deciding = asyncio.ensure_future(s.lifecycles[0].reconcile("nodes"))
+            await settle()
+        again = s.rig.agent("n1", replica=1, boot_id="b2")
+        await again.hello()
+        await s.rig.pass_time(0.5, 0.1, again, *living)
+        majority.set()
+        await deciding
+        assert (await s.node("n0"), await s.node("n1")) == (SUSPECT, ALIVE)
+
+
 async def test_a_node_that_returns_is_cleared() -> None:
     async with ship() as s:
         dying, *living = await s.agents(3)
