@@ -70,7 +70,7 @@ class ManagerFault(Fault):
         return {"bit": not alive, "alive": alive}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
-        """This fault needs no undo: the replica has already started another manager."""
+        """This fault needs no undo: the replica starts another manager by itself."""
 
 
 class KillManager(ManagerFault):

@@ -41,10 +41,13 @@ _SESSION_ID_AT: Final = 43
 _HANDSHAKE_S: Final = 10.0
 #: The handshakes that may wait for their clients. Each takes about 50 KiB.
 _HANDSHAKES_MAX: Final = 1_024
-#: While this number of an origin's handshakes wait for their clients, its other connections wait too. A program that
-#: opens thousands of connections therefore gets its answers as fast as it can process them, and the port spends no time
-#: on handshakes that would expire. A handshake counts only for the second number, so silent clients stop nobody.
-_UNFINISHED_MAX, _UNFINISHED_S = 16, 0.2
+#: While this number of an origin's recent handshakes wait for their clients, its other connections wait too. So a
+#: program that opens thousands of connections gets its answers only as fast as it can process them.
+_UNFINISHED_MAX: Final = 16
+#: A handshake counts as recent for this time.
+_UNFINISHED_S: Final = 0.2
+#: An origin with this number of unfinished handshakes has silent clients. The others do not wait for those.
+_SILENT_MIN: Final = 256
 _ANSWERED: Final = ", answered"
 _ACCEPTED_IN_A_TURN: Final = 32
 #: A caller with no more connections than this never loses one to a new connection.
@@ -93,7 +96,7 @@ class PacedPort:
         #: The connections of each caller, and the handshakes that have begun, with that time. The oldest is first.
         self._members: dict[PortCaller, dict[PacedTransport, None]] = {}
         self._handshakes: dict[PacedTransport, float] = {}
-        #: The unfinished handshakes of an origin -> its new connections, which wait, and the end of that wait.
+        #: Maps the caller of an origin's answered handshakes to the held origin, and the timer that releases it.
         self._waits: dict[PortCaller, tuple[PortCaller, asyncio.TimerHandle]] = {}
         self._count = 0
         #: The bytes of each connection at the last audit, and for how long they have not shrunk.
@@ -227,7 +230,7 @@ class PacedPort:
     def _wait_for_clients(self, origin: PortCaller) -> None:
         """Hold the new connections of an origin while too many of its handshakes are unfinished."""
         answered = self._callers.get((Lane.HANDSHAKES, origin.name + _ANSWERED))
-        if answered is None or origin.is_held:
+        if answered is None or origin.is_held or len(self._members[answered]) >= _SILENT_MIN:
             return
         oldest = next(islice(reversed(self._members[answered]), _UNFINISHED_MAX - 1, None), None)
         if oldest is not None and (wait_s := self._handshakes[oldest] + _UNFINISHED_S - SOCKET_CLOCK.monotonic()) > 0:

@@ -31,7 +31,7 @@ class InProcessClient(TypedClient):
     """An :class:`~controlplane.client.interface.ApiClient` for an API server in the same process.
 
     Args:
-        pace: gets the name of a write, and returns when it may begin.
+        pace: is awaited before each write, with the name of the method.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class _RetriedCalls:
         self, name: str, method: Callable[[RequestT], Awaitable[ResponseT]], request: RequestT
     ) -> ResponseT:
         # Let other tasks run, because controllers start hundreds of calls at the same time.
-        await (share_loop() if self._pace is None or name in _READS else self._pace(name))
+        await (share_loop() if self._pace is None or name in _READS else self._pace(method.__name__))
 
         async def attempt(remaining_s: float, number: int) -> ResponseT:
             return await method(request)

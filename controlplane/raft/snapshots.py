@@ -185,7 +185,7 @@ def _chunks(read: ReadAt, at: int, file_bytes: int, where: str) -> Iterator[byte
 
 
 def _reading_ahead(read: ReadAt) -> ReadAt:
-    """Serve ascending reads from a few large ones. After each system call, a thread waits for the interpreter."""
+    """Serve ascending reads from a few large ones. Each system call releases the GIL, and getting it back is slow."""
     window, window_at = b"", 0
 
     def buffered(offset: int, length: int) -> bytes:

@@ -42,6 +42,7 @@ from controlplane.api.nodes.agents import Agents
 from controlplane.api.nodes.running import AgentCalls
 from controlplane.api.nodes.sessions import SessionConfig, Sessions
 from controlplane.api.ownership.managers import KUBELET
+from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.server import ApiServer
 from controlplane.api.stored.encrypted_store import EncryptedStore
 from controlplane.api.stored.encryption_at_rest import Encryption
@@ -243,7 +244,8 @@ class App:
             # Without the tail of the log, the archive would get a gap.
             cut_snapshot=partial(raft.cut_snapshot, keep_tail=True) if raft is not None else None,
         )
-        self.client = InProcessClient(self.api, clock=clock, rand=rand, pace=self.flow.pace_own)
+        pace = partial(self.flow.pace_leader, CONTROL_PLANE.user)
+        self.client = InProcessClient(self.api, clock=clock, rand=rand, pace=pace)
         self.informers = SharedInformers(self.client, clock=clock, rand=rand)
         if alone:  # only sessions of agents and the leader's controllers need all pods
             self.informers.of(Pod).defer()

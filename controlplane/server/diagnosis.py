@@ -37,8 +37,9 @@ _ROUND_TRIPS: Final = 4
 _OBJECTS_AT_ONCE: Final = 10
 #: After examining this many objects, the leader leaves out one period. So a larger cluster costs it no more time.
 _OBJECTS_PER_PERIOD: Final = 2_500
-#: It also leaves out one period for each such time that the examination has taken on a busy event loop, up to a limit.
-_BUSY_S, _BUSY_PERIODS_MAX = 0.25, 12
+#: On a busy event loop, it leaves out one period for every ``_BUSY_S`` that the examination has taken. The limit keeps
+#: a single result from lasting as long as the alert waits.
+_BUSY_S, _BUSY_PERIODS_MAX = 0.25, 6
 
 
 class ReplicaDiagnosis:

@@ -28,11 +28,13 @@ from prometheus_client import Counter, Gauge
 
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.nodes.running import AgentCalls
+from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.server import ApiServer
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.work_marks import EXIT_OUT_OF_MEMORY, MARK_BYTES, read_mark
 from controlplane.client.socket_client import encode_error
 from controlplane.kube.kinds import KindInfo
+from controlplane.kube.users import Attributes
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2, operator_pb2
@@ -141,7 +143,7 @@ class ManagerProcess(ManagerLink):
             _ENDS.labels(reason.split()[0]).inc()
             if self._clock.monotonic() - started_s >= _STEADY_S:
                 pause_s = _RESTART_S_MIN
-            log.warning("event=manager_ended reason=%s restart_s=%g", reason, pause_s)
+            log.warning("event=manager_ended reason=%s restart_s=%g", reason, pause_s + delay_s)
             await self._clock.sleep(pause_s)
             pause_s = min(2 * pause_s, _RESTART_S_MAX)
 
@@ -274,9 +276,10 @@ def _method(request: type[Any], answer: Callable[[Any], Awaitable[Any]]) -> Unar
 def _write(flow: FlowControl, request: type[Any], answer: Callable[[Any], Awaitable[Any]]) -> UnaryMethod:
     """A method that takes turns with the requests of clients, because a manager sends hundreds of them at once."""
     method = _method(request, answer)
+    operation = Attributes(answer.__name__, resource="objects")
 
     async def write(payload: bytes) -> bytes:
-        await flow.pace_own(answer.__name__)
+        await flow.pace(flow.classify(CONTROL_PLANE.user, operation))
         return await method(payload)
 
     return write

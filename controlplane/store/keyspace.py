@@ -449,7 +449,7 @@ class Keyspace:
         return not (self._log or self._sweeping or self._live or self._old)
 
     def load_key(self, key: bytes, version: Version) -> None:
-        """Load a key as it was at the compact revision."""
+        """Load a key that has no earlier version."""
         self._live[key] = version
         self._order.add(key)
         self.size_bytes += _VERSION_BYTES + len(version.frame)

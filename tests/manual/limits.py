@@ -103,6 +103,9 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         ),
         "connections of the HTTP port": f"{http._CONNECTIONS_MAX:,}, or {http._FILES_SHARE:.0%} of that limit",
         "TLS handshakes in progress on a port": paced_port._HANDSHAKES_MAX,
+        f"handshakes that one address may leave unfinished for {paced_port._UNFINISHED_S:g} s; further ones wait": (
+            paced_port._UNFINISHED_MAX
+        ),
         "buffers of stalled connections": _size(paced_port._STALLED_BYTES_MAX),
         "buffers of all connections, apart from one large answer": _size(paced_port._BYTES_MAX),
         "open gRPC calls": shares._CALLS_MAX,

@@ -26,7 +26,6 @@ from controlplane.api.flow import metrics
 from controlplane.api.flow.capacity import Capacity
 from controlplane.api.flow.queues import Flow, PriorityLevel, RequestClass, Ticket
 from controlplane.api.flow.schemas import SEATS_MAX, Configuration, distinguisher
-from controlplane.api.request import CONTROL_PLANE
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.gaps import Gap
@@ -67,6 +66,8 @@ _EXAMINED_MAX: Final = 32
 #: While requests wait for room, the capacity is adjusted this often, even if no request ends.
 _RECHECK_S: Final = 0.025
 _CLASSES_MAX: Final = 16_384
+#: No namespace has this name.
+_LEADERS_FLOW: Final = "(leader)"
 _LISTS: Final = ("list", "watch", "deletecollection")
 
 
@@ -158,9 +159,12 @@ class FlowControl:
         """Wait for a turn to start work of the control plane itself. Such work is never refused, and keeps no seat."""
         (self.start_now(request_class) or await self._queued(request_class, 0, None)).close()
 
-    async def pace_own(self, verb: str) -> None:
-        """Wait for a turn to start a write of a controller."""
-        await self.pace(self.classify(CONTROL_PLANE.user, Attributes(verb, resource="objects")))
+    async def pace_leader(self, user: UserInfo, verb: str) -> None:
+        """Wait for a turn to start a write of the leader's own controllers. They have a flow of their own, so they do
+        not wait behind the manager. They need no seat, because they must be able to repair a level without seats."""
+        request_class = self.classify(user, Attributes(verb, resource="objects", namespace=_LEADERS_FLOW))
+        request_class.needs_seat = False
+        await self.pace(request_class)
 
     async def wait(self, request_class: RequestClass, body_bytes: int, timeout_s: float | None) -> Ticket:
         """Queue a request that :meth:`start_now` did not start. Raises as :meth:`enter`."""
@@ -202,7 +206,7 @@ class FlowControl:
     def _has_room(self, ticket: Ticket) -> bool:
         request_class = ticket.request_class
         flow = request_class.flow
-        if not self._has_seat(flow):
+        if request_class.needs_seat and not self._has_seat(flow):
             self._is_short_of_seats = True
             return False
         size = _BODY_COPIES * ticket.body_bytes + request_class.answer_bytes

@@ -118,6 +118,7 @@ class RequestClass:
     started: int = 0
     refused: int = 0
     has_answered: bool = False
+    needs_seat: bool = True
 
     @classmethod
     def of(cls, flow: Flow, caller: str, operation: str, *, seats: float, is_list: bool) -> RequestClass:

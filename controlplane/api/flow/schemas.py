@@ -25,9 +25,8 @@ ObjectT = TypeVar("ObjectT", FlowSchema, PriorityLevelConfiguration)
 SEATS_MAX: Final = 600
 #: How many requests of administrators may wait: in each of their flows, and in all of them.
 _EXEMPT_WAITING_MAX: Final = (5_000, 20_000)
-#: The levels of Lease renewals and heartbeats. They need few seats, but a late one unseats a leader or fails a node. So
-#: they have the weight of all levels together, like administrators.
-_URGENT_LEVELS: Final = ("leader-election", "node-high")
+#: Lease renewals need few seats, but a late one unseats a leader. So their level gets more turns than its shares say.
+_RENEWALS, _RENEWALS_FACTOR = "leader-election", 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +105,7 @@ def _limits(levels: Collection[PriorityLevelConfiguration]) -> dict[str, LevelLi
         queuing = spec.limitResponse.queuing
         length = queuing.queueLengthLimit if spec.limitResponse.type == "Queue" else 0
         waiting = queuing.handSize * length, queuing.queues * length
-        weight = total if name in _URGENT_LEVELS else shares[name]
+        weight = shares[name] * (_RENEWALS_FACTOR if name == _RENEWALS else 1)
         found[name] = LevelLimits(uid, False, weight, nominal[name], nominal[name] + borrowed, *waiting)
     return found
 

@@ -154,8 +154,10 @@ class NodeLeases:
         now = datetime.fromtimestamp(wall_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         set_fields(lease, {"spec": {"holderIdentity": name, "leaseDurationSeconds": _DURATION_S, "renewTime": now}})
         lease.metadata.annotations[_OUR_RENEWAL] = now
-        if seen.is_ours and [owner.uid for owner in lease.metadata.ownerReferences] == [node.metadata.uid]:
-            return lease  # its fields have the same owners as before, and computing them would take most of the time
+        owners = [owner.uid for owner in lease.metadata.ownerReferences]
+        if seen.is_ours and owners == [node.metadata.uid] and len(lease.metadata.managedFields) == 1:
+            lease.metadata.managedFields[0].time.seconds = wall_ms // 1000
+            return lease  # the managed fields are the same, and computing them is slow
         del lease.metadata.ownerReferences[:]
         lease.metadata.ownerReferences.add(apiVersion="v1", kind="Node", name=name, uid=node.metadata.uid)
         lease.metadata.ClearField("managedFields")

@@ -232,7 +232,7 @@ class NodeLifecycle(Controller):
         self.env.events.event(node, kind, reason, f"Node {intent.node}: {intent.reason}")
 
     def _is_heard(self, name: str) -> bool:
-        """Whether a node has returned since the decision. Marking hundreds of nodes takes seconds."""
+        """Whether a node has returned since the decision. Hundreds of writes take seconds."""
         return is_heard(self._table.contact(name), self.env.clock.monotonic(), self._config)
 
     async def _evict(self, intents: Sequence[EvictPods], now_s: float) -> None:
@@ -252,7 +252,8 @@ class NodeLifecycle(Controller):
         await _all(lambda one: self._evict_pod(*one), doomed)
 
     async def _evict_pod(self, pod: Pod, reason: str) -> None:
-        await self._delete(pod, "node died", reason, by_force=not waits_for_its_node(pod))
+        if not self._is_heard(pod.spec.nodeName):
+            await self._delete(pod, "node died", reason, by_force=not waits_for_its_node(pod))
 
     async def _delete(self, pod: Pod, why: str, reason: str, *, by_force: bool = True) -> None:
         meta = pod.metadata

@@ -169,4 +169,4 @@ async def test_writes_wait_for_their_turn_and_reads_do_not(rig: Rig) -> None:
     assert not (await client.list(ConfigMap, namespace="default")).items
     turn.set()
     await creating
-    assert asked == ["Create"]
+    assert asked == ["create"]

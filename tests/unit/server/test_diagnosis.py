@@ -98,9 +98,7 @@ async def test_the_leader_examines_a_large_cluster_less_often(monkeypatch) -> No
     assert len(looks) == 2
 
 
-async def test_other_tasks_run_while_the_leader_examines_pods_and_a_slow_examination_is_repeated_later(
-    monkeypatch,
-) -> None:
+async def test_a_slow_examination_of_pods_leaves_time_to_other_tasks(monkeypatch) -> None:
     clock, seconds_per_pod, examined = ManualClock(), 0.001, []
 
     def of_pods(pods, _now_ms):

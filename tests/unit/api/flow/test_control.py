@@ -55,7 +55,7 @@ async def test_other_callers_and_renewals_start_during_a_flood(replica, flooder,
     assert len(started(others)) == len(asked)
 
 
-async def test_renewals_get_more_turns_than_other_requests_when_a_replica_has_time_for_few(replica):
+async def test_renewals_get_half_of_the_turns_when_a_replica_has_time_for_few(replica):
     order = []
 
     async def send(request):
@@ -64,7 +64,14 @@ async def test_renewals_get_more_turns_than_other_requests_when_a_replica_has_ti
         replica.clock.advance(0.005)
 
     await asyncio.gather(*(send(request) for request in (GET,) * 100 + (RENEW,) * 100))
-    assert order[:100].count(RENEW) > 60
+    assert order[:100].count(RENEW) > 40
+
+
+async def test_the_leader_writes_even_if_its_level_has_no_seats(replica):
+    replica.flow.configure(slowed_down(nominalConcurrencyShares=0, borrowingLimitPercent=0, limitResponse=QUEUE))
+    writing = asyncio.gather(*(replica.flow.pace_leader(NOISY, "update") for _ in range(200)))
+    await replica.settle(2_000)
+    assert writing.done()
 
 
 async def test_two_flows_of_one_level_take_turns(replica):
