@@ -29,9 +29,9 @@ from prometheus_client import (
     CONTENT_TYPE_LATEST,
     REGISTRY,
     CollectorRegistry,
-    Gauge,
     disable_created_metrics,
 )
+from prometheus_client.core import GaugeMetricFamily
 
 from controlplane.base.exposition import SharedRendering, merged, metrics_text
 from controlplane.base.listener import bind_http
@@ -63,8 +63,24 @@ _CERTIFICATES_PERIOD_S = 5.0
 #: Default ports. Clients may include them in Origin and omit them in Host.
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
-_BUILD = Gauge("kubernetes_build_info", "1, labelled with the running version.", ["git_version", "platform"])
-_BUILD.labels(f"v{version()}", f"{platform.system().lower()}/{platform.machine()}").set(1)
+
+class _BuildInfo:
+    """The metric with the version. An import must not compute that, because it takes a tenth of a start."""
+
+    def describe(self) -> list[GaugeMetricFamily]:
+        return [
+            GaugeMetricFamily(
+                "kubernetes_build_info", "1, labelled with the running version.", labels=["git_version", "platform"]
+            )
+        ]
+
+    def collect(self) -> list[GaugeMetricFamily]:
+        (metric,) = self.describe()
+        metric.add_metric([f"v{version()}", f"{platform.system().lower()}/{platform.machine()}"], 1)
+        return [metric]
+
+
+REGISTRY.register(_BuildInfo())
 
 
 class ObservabilityServer:

@@ -56,7 +56,7 @@ from controlplane.base.identity import Identity, member
 from controlplane.base.limits import MIB
 from controlplane.base.listener import bind_http
 from controlplane.base.options import split_address
-from controlplane.base.process import KUBERNETES, GcPauses, GcTuning, watch_loop
+from controlplane.base.process import KUBERNETES, GcPauses, GcTuning, version, watch_loop
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.base.signals import STOP_S, on_signals
 from controlplane.client.caches import Caches
@@ -137,6 +137,7 @@ def run(config: ReplicaConfig) -> None:
     failpoints.arm_from_environment()
     if failpoints.FILE_VARIABLE in os.environ and not os.environ.get(failpoints.VARIABLE):
         failpoints.arm_from_file()
+    version()  # now, because it would block the loop later, and an upgrade may have replaced the files by then
     uvloop.run(_run(config))
 
 
