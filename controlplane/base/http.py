@@ -65,7 +65,7 @@ _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 class _BuildInfo:
-    """The metric with the version. An import must not compute that, because it takes a tenth of a start."""
+    """The metric with the version. It is not computed at the import, because hashing the sources slows every start."""
 
     def describe(self) -> list[GaugeMetricFamily]:
         return [

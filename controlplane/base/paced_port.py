@@ -48,6 +48,7 @@ _UNFINISHED_MAX: Final = 16
 _UNFINISHED_S: Final = 0.2
 #: An origin with this number of unfinished handshakes has silent clients. The others do not wait for those.
 _SILENT_MIN: Final = 256
+#: After the server has answered a ClientHello, the connection belongs to a caller whose name ends with this.
 _ANSWERED: Final = ", answered"
 _ACCEPTED_IN_A_TURN: Final = 32
 #: A caller with no more connections than this never loses one to a new connection.

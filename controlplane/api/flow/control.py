@@ -66,7 +66,7 @@ _EXAMINED_MAX: Final = 32
 #: While requests wait for room, the capacity is adjusted this often, even if no request ends.
 _RECHECK_S: Final = 0.025
 _CLASSES_MAX: Final = 16_384
-#: No namespace has this name.
+#: The leader's own writes use this as their namespace, to get a flow of their own. No real namespace has this name.
 _LEADERS_FLOW: Final = "(leader)"
 _LISTS: Final = ("list", "watch", "deletecollection")
 

@@ -107,6 +107,7 @@ class RequestClass:
         answer_bytes: the expected memory of an answer; 0 if answers are small.
         start_s: the measured processor time of a request's first step.
         started, refused: the number of requests since ``report`` last took them.
+        needs_seat: whether its requests wait for a free seat. The leader's own writes wait only for their turn.
     """
 
     flow: Flow

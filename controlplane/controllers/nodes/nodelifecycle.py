@@ -232,7 +232,7 @@ class NodeLifecycle(Controller):
         self.env.events.event(node, kind, reason, f"Node {intent.node}: {intent.reason}")
 
     def _is_heard(self, name: str) -> bool:
-        """Whether a node has returned since the decision. Hundreds of writes take seconds."""
+        """Whether a node sends heartbeats. It may have returned while the writes for other nodes were running."""
         return is_heard(self._table.contact(name), self.env.clock.monotonic(), self._config)
 
     async def _evict(self, intents: Sequence[EvictPods], now_s: float) -> None:

@@ -241,7 +241,9 @@ async def test_silent_clients_delay_other_handshakes_of_their_origin_only_briefl
     assert len(list(rig.port.connections())) == 3
 
 
-async def test_nobody_waits_for_many_silent_clients(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_port_does_not_hold_an_origin_with_many_silent_clients(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in (("_UNFINISHED_MAX", 3), ("_UNFINISHED_S", 600), ("_SILENT_MIN", 3)):
         monkeypatch.setattr(paced_port, name, value)
     for _ in range(5):

@@ -55,7 +55,7 @@ async def test_other_callers_and_renewals_start_during_a_flood(replica, flooder,
     assert len(started(others)) == len(asked)
 
 
-async def test_renewals_get_half_of_the_turns_when_a_replica_has_time_for_few(replica):
+async def test_lease_renewals_get_about_half_of_the_turns_on_a_busy_replica(replica):
     order = []
 
     async def send(request):
