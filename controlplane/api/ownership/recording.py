@@ -127,11 +127,11 @@ def _changed_parts(
         if field.name not in ("metadata", "api_version", "kind")
         and path_of(field.name) not in reset
         and not (is_status and field.name == "status")
-        and getattr(sent, field.name) != getattr(old, field.name)
+        and _value_of(sent, field.name) != _value_of(old, field.name)
     ]
     if not is_status and (names or sent.metadata.labels != old.metadata.labels):  # some labels have defaults
         sent = _with_defaults(kind, sent)
-    before, after = ({name: getattr(obj, name) for name in names} for obj in (old, sent))
+    before, after = ({name: _value_of(obj, name) for name in names} for obj in (old, sent))
     if is_status and new.status != old.status:
         before["status"], after["status"] = old.status, new.status
     # Without a resource version, a write of the status may have left the metadata alone.
@@ -147,6 +147,12 @@ def _changed_parts(
         given, kept = (_values_of(kind, {"status": obj.status}).get("status", {}) for obj in (sent, new))
         values["status"] = given | kept
     return _values_of(kind, before), values
+
+
+def _value_of(obj: Any, name: str) -> Any:
+    """A top-level field of an object. None if it is absent, because Go's pointers tell that from false or empty."""
+    is_optional = name != "status" and obj.DESCRIPTOR.fields_by_name[name].has_presence
+    return None if is_optional and not obj.HasField(name) else getattr(obj, name)
 
 
 def _with_defaults(kind: Kind, sent: Any) -> Any:

@@ -178,3 +178,26 @@ async def test_the_error_for_an_existing_name_says_if_the_object_is_being_delete
     assert (await site.ask("POST", MAPS, held))[1][
         "message"
     ] == 'object is being deleted: configmaps "x" already exists'
+
+
+async def test_a_removed_top_level_mapping_loses_its_owner(site):
+    """The client that removed ``related`` from an Event became its owner."""
+    events = "/api/v1/namespaces/default/events"
+    event = {"metadata": {"name": "a"}, "involvedObject": {"namespace": "default"}, "related": {"name": "b"}}
+    await site.ask("POST", f"{events}?fieldManager=first", event)
+    await site.ask("PATCH", f"{events}/a?fieldManager=second", {"related": None}, MERGE)
+    assert await owners_of(site, "events", "a") == {"first": {".involvedObject"}}
+
+
+async def test_a_removed_immutable_false_loses_its_owner(site):
+    made = config_map("a", key="value")
+    made.immutable = False
+    await site.cluster.create(made, field_manager="first")
+    patched = await site.cluster.patch("configmaps", "a", {"immutable": None})
+    assert owned(patched) == {"first": {".data", ".data.key"}}
+
+
+async def test_an_added_immutable_false_gets_an_owner(site):
+    await site.cluster.create(config_map("a", key="value"), field_manager="first")
+    await site.ask("PATCH", f"{MAPS}/a?fieldManager=second", {"immutable": False}, MERGE)
+    assert (await owners_of(site, "configmaps", "a"))["second"] == {".immutable"}
