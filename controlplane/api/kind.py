@@ -14,12 +14,13 @@ from controlplane.api.columns import Column, Columns
 from controlplane.base.errors import Code
 from controlplane.kube.errors import ErrorSubject, InvalidError
 from controlplane.kube.field_errors import FieldErrors
-from controlplane.kube.names import check_name_subdomain
+from controlplane.kube.names import check_name_subdomain, check_path_segment
 from controlplane.kube.validation import (
     forgive_stored,
     validate_finalizer_domains,
     validate_meta,
     validate_name,
+    validate_name_prefix,
     validate_new_finalizers,
 )
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -44,6 +45,16 @@ UNCONVERTED: Final = "_stored"
 EVERYTHING: Final = "*"
 #: The verbs of the subresource ``proxy``.
 PROXY_VERBS: Final = ("create", "delete", "get", "patch", "update")
+#: In an update of these resources and of custom ones, Kubernetes accepts any path segment as ``generateName``. For all
+#: others it applies the kind's rule for names again.
+_ANY_PREFIX_IN_UPDATES: Final = frozenset(
+    {
+        "certificatesigningrequests", "cronjobs", "csidrivers", "customresourcedefinitions", "daemonsets",
+        "deployments", "events", "horizontalpodautoscalers", "leases", "poddisruptionbudgets", "podtemplates",
+        "priorityclasses", "replicasets", "resourcequotas", "resourceslices", "servicecidrs", "services",
+        "statefulsets",
+    }
+)  # fmt: skip
 
 
 #: Takes warnings for the client of a request.
@@ -167,6 +178,7 @@ class Kind:
         with_status: whether status is a subresource.
         columns: the columns of its table after the name; None: only the age.
         acted_on: whether objects of this kind have any effect here.
+        validate_applied: adds the errors of the plain values that a server-side apply has merged, with their nulls.
         schema: returns the schema of its fields; None: any fields are accepted.
         model: Kubernetes' message of the kind. All rules then get this message in place of the object.
         rules_read_json: whether the rules get the ``Unstructured`` object in spite of a ``model``.
@@ -225,6 +237,7 @@ class Kind:
     scale: ScalePaths | None = None
     columns: tuple[Column, ...] | None = None
     acted_on: bool = True
+    validate_applied: Callable[[Mapping[str, Any], FieldErrors], None] | None = None
     schema: Callable[[], Any] | None = None
     ask_rules: Callable[[Any, Any, FieldErrors], None] = no_rule
     model: type[Any] | None = None
@@ -313,6 +326,7 @@ class Kind:
         """Raise InvalidError if a new object breaks a rule. ``warn`` gets the warnings."""
         faults = FieldErrors()
         validate_name(obj.metadata, self.check_name, faults)
+        faults.at_least("metadata.generation", obj.metadata.generation, 0)
         self.validate_metadata(obj, faults)
         own = FieldErrors(by_control_plane=by_control_plane)
         self.validate(obj, own)
@@ -361,13 +375,17 @@ class Kind:
         self.validate_metadata(new, faults)
         forgive_stored(faults, lambda before: self.validate_metadata(old, before))
         validate_new_finalizers(new.metadata, old.metadata, faults)
+        if new.metadata.generateName != old.metadata.generateName:
+            is_free = self.is_custom or self.resource in _ANY_PREFIX_IN_UPDATES
+            validate_name_prefix(new.metadata, check_path_segment if is_free else self.check_name, faults)
         return faults
 
     def _content(self, obj: Any) -> Any:
         """The parts of an object that ``validate`` and ``validate_update`` judge."""
         if self.is_typed and not hasattr(obj, "spec"):
             return obj
-        return obj.spec if self.is_typed else (obj.fields, obj.status), obj.metadata.labels, obj.metadata.annotations
+        meta = obj.metadata
+        return obj.spec if self.is_typed else (obj.fields, obj.status), meta.labels, meta.annotations, meta.generateName
 
     def _report(self, obj: Any, faults: FieldErrors, warn: Warn) -> None:
         warn(faults.warnings)

@@ -24,6 +24,7 @@ __all__ = [
     "validate_labels",
     "validate_meta",
     "validate_name",
+    "validate_name_prefix",
     "validate_new_finalizers",
 ]
 
@@ -36,14 +37,22 @@ def validate_name(
     meta: ObjectMeta, check: Callable[[str], str | None], faults: FieldErrors, path: str = "metadata"
 ) -> None:
     """Validate the name of a new object. ``check`` is the rule of its kind."""
-    if prefix := meta.generateName:
-        # A suffix will follow, so a prefix may end with a dash or consist of dots.
-        whole = f"{prefix[:-2]}a" if len(prefix) > 1 and prefix.endswith("-") else prefix
-        faults.check(f"{path}.generateName", prefix, check(f"{prefix}a" if check is check_path_segment else whole))
+    validate_name_prefix(meta, check, faults, path)
     if meta.name:
         faults.check(f"{path}.name", meta.name, check(meta.name) or check_path_segment(meta.name))
     else:
         faults.required(f"{path}.name", "name or generateName is required")
+
+
+def validate_name_prefix(
+    meta: ObjectMeta, check: Callable[[str], str | None], faults: FieldErrors, path: str = "metadata"
+) -> None:
+    """Validate ``generateName``. ``check`` is the rule for whole names."""
+    if prefix := meta.generateName:
+        # A suffix will follow, so a prefix may end with a dash or consist of dots.
+        whole = f"{prefix[:-2]}a" if len(prefix) > 1 and prefix.endswith("-") else prefix
+        problem = None if check is check_path_segment else check(whole)
+        faults.check(f"{path}.generateName", prefix, problem or check_path_segment(f"{prefix}a"))
 
 
 def validate_meta(meta: ObjectMeta, faults: FieldErrors, path: str = "metadata") -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from controlplane.api.kind import ScalePaths
 from controlplane.kube.encoding.jsonpb import FAULTS_MAX, MessageReader
 from controlplane.kube.encoding.schema import Schema
-from controlplane.kube.encoding.structural import WHOLE, check, nested_values
+from controlplane.kube.encoding.structural import WHOLE, check, nested_values, null_errors
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import FieldCause, bad_request
 from controlplane.kube.field_errors import FieldErrors
@@ -81,6 +81,12 @@ class ObjectRules:
             found = self.expressions.check(values, before)
             faults.causes += found.causes
             faults.warnings += found.warnings
+
+    def validate_nulls(self, values: Mapping[str, Any], faults: FieldErrors) -> None:
+        """Refuse the nulls that the schema does not allow. Only server-side apply does so; other writes drop them."""
+        faults.causes += null_errors(self.schema, values)
+        if self.expressions and any(map(_is_blocking, faults.causes)):
+            faults.causes.append(_NOT_CHECKED)
 
     def _beyond_schema(self, values: Mapping[str, Any], faults: FieldErrors) -> None:
         if self.scale is not None:

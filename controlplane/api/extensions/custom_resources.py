@@ -181,6 +181,7 @@ def _kind(
         from controlplane.api.extensions.custom_rules import rules_of
 
         rules = rules_of(node)  # compiled now, so that the first write of an object does not have to wait
+    checks = ObjectRules(schema, scale, rules, has_status, b'"x-kubernetes-embedded-resource"' in text)
     return Kind(
         f"{group}/{version['name']}",
         names["kind"],
@@ -205,7 +206,8 @@ def _kind(
         schema=lambda: schema,
         default=default,
         on_status=_drop_absent_status,
-        ask_rules=ObjectRules(schema, scale, rules, has_status, b'"x-kubernetes-embedded-resource"' in text).validate,
+        ask_rules=checks.validate,
+        validate_applied=checks.validate_nulls,
     )
 
 

@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Any, Final
 
 from controlplane.api.codec import load_json, read_object
-from controlplane.api.kind import Kind
+from controlplane.api.kind import Kind, invalid
 from controlplane.api.lifecycle import conflict
 from controlplane.api.ownership import upgrade
 from controlplane.api.ownership.entries import (
@@ -18,7 +18,7 @@ from controlplane.api.ownership.entries import (
     read_entries,
     write_entries,
 )
-from controlplane.api.ownership.fields import Fields, Path, applied_fields, compare, schema_errors
+from controlplane.api.ownership.fields import Fields, Path, applied_fields, compare, merged, schema_errors
 from controlplane.api.ownership.go_values import empty_values, go_values, schema_of
 from controlplane.api.ownership.recording import FieldWriter, in_current_schema
 from controlplane.api.ownership.reset_fields import ownable, reset_fields
@@ -31,6 +31,7 @@ from controlplane.kube.encoding.documents import load_yaml_documents
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.encoding.unstructured import go_json
 from controlplane.kube.errors import ApiError, bad_request
+from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 
 __all__ = ["first_entries", "read_configuration", "server_side_applied"]
@@ -51,6 +52,7 @@ def server_side_applied(
 
     Raises:
         ConflictError: other managers own fields that would change, or the configuration is for another state.
+        InvalidError: the configuration of a custom object has a null that its schema does not allow.
         ApiError: the configuration cannot be read, or describes another object.
     """
     schema, reset = schema_of(kind), reset_fields(kind, writer.subresource)
@@ -81,6 +83,7 @@ def server_side_applied(
         _check_new(kind, new, request)
     else:
         check_identity(kind, new, old)
+    _check_nulls(kind, live, config, request.name, writer.subresource)
     if writer.manager == _KUBECTL and new.metadata.annotations.get(LAST_APPLIED):
         _remember(new.metadata.annotations, sent)
     write_entries(new.metadata, entries)
@@ -123,6 +126,26 @@ def first_entries(
     """The entries for an object that has none: one manager stands for all earlier writers."""
     earlier = writer._replace(manager=BEFORE_FIRST_APPLY).entry(api_version)
     return after_update((), earlier, ownable(compare(empty, live, schema), reset))
+
+
+def _check_nulls(kind: Kind, live: Values, config: Values, name: str, subresource: str) -> None:
+    """Refuse the nulls that a configuration puts into the part of a custom object that this write can change.
+
+    The nulls that remain of a mapping or list whose content the apply removes are dropped later. Kubernetes refuses
+    these too, although no client has sent them.
+    """
+    if kind.validate_applied is None:
+        return
+    if subresource:
+        fields = {"status": config["status"]} if config.get("status") else {}
+    else:
+        fields = {top: value for top, value in config.items() if top != "status" or not kind.has_status}
+    kind.validate_applied(fields, faults := FieldErrors())
+    if faults.causes:  # a null may still have no effect, because it does not replace a mapping or list with content
+        values = merged({top: live[top] for top in fields if top in live}, fields, schema_of(kind))
+        kind.validate_applied(values, faults := FieldErrors())
+    if faults.causes:
+        raise invalid(kind, name, faults)
 
 
 def _check_new(kind: Kind, new: Any, request: PatchRequest) -> None:

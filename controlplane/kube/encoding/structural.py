@@ -14,6 +14,7 @@ import json
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from fractions import Fraction
@@ -38,6 +39,7 @@ __all__ = [
     "Checked",
     "check",
     "nested_values",
+    "null_errors",
     "pruned",
     "unknown_fields",
     "violations",
@@ -106,6 +108,34 @@ def violations(schema: Schema, value: Any, path: str, steps: Steps) -> list[Fiel
     judge = _Judge(steps, path)
     judge.judge(schema, value, path)
     return judge.faults.causes
+
+
+def null_errors(schema: Schema, values: Any) -> list[FieldCause]:
+    """Return the errors of the fields that are null, but are not nullable and have no default."""
+    judge = _Judge(_steps(), "")
+    with suppress(TooManyStepsError):  # the check of the whole object has the same limit
+        for holder, name, field, path in _null_fields(schema, values, ""):
+            if holder.is_embedded and name in ("apiVersion", "kind"):
+                judge.faults.invalid(path, "null", "must be a string")
+            elif not field.nullable and field.node.get("default") is None:
+                judge.judge(field, None, path)
+    return judge.faults.causes[:FAULTS_MAX]
+
+
+def _null_fields(schema: Schema, value: Any, path: str) -> Iterator[tuple[Schema, str, Schema, str]]:
+    """Yield the fields that are null, outside of metadata: the schema of the mapping, the name, schema and path."""
+    let_others_run()
+    if isinstance(value, dict):
+        for name, item in value.items():
+            if (field := schema.field(name)) is None or field.lenient:
+                continue
+            if item is None:
+                yield schema, name, field, _below(path, name)
+            elif isinstance(item, dict | list):
+                yield from _null_fields(field, item, _below(path, name))
+    elif isinstance(value, list) and (items := schema.items) is not None:
+        for at, item in enumerate(value):
+            yield from _null_fields(items, item, f"{path}[{at}]")
 
 
 def unknown_fields(schema: Schema, value: Any, steps: Steps) -> list[str]:

@@ -6,6 +6,7 @@ import pytest
 
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.kinds import BUILT_IN
+from controlplane.api.registry import kind_of
 from controlplane.base.errors import Code
 from controlplane.base.limits import MIB
 from controlplane.kube.errors import AlreadyExistsError, ApiError, ConflictError, InvalidError, NotFoundError
@@ -324,3 +325,33 @@ async def test_the_kinds_are_listed_with_their_short_names(cluster: Cluster) -> 
         "apps/v1", "deployments", ["deploy"], True,
     )  # fmt: skip
     assert len({k.resource for k in kinds}) == len(kinds)
+
+
+async def test_negative_generation_of_a_new_object_is_refused(cluster: Cluster) -> None:
+    """A kind without a generation of its own stored the client's -1."""
+    asked = config_map("a")
+    asked.metadata.generation = -1
+    with pytest.raises(InvalidError, match=r"metadata\.generation: Invalid value: -1"):
+        await cluster.create(asked)
+
+
+@pytest.mark.parametrize(
+    ("resource", "prefix"), [("configmaps", "Bad_"), ("configmaps", "a/b"), ("deployments", "a/b")]
+)
+async def test_update_with_malformed_generate_name_is_refused(cluster: Cluster, resource: str, prefix: str) -> None:
+    await cluster.create(config_map("web"))
+    await cluster.create(deployment())
+    with pytest.raises(InvalidError, match=r"metadata\.generateName: Invalid value"):
+        await cluster.patch(resource, "web", {"metadata": {"generateName": prefix}})
+
+
+async def test_update_of_a_deployment_accepts_any_path_segment_as_generate_name(cluster: Cluster) -> None:
+    await cluster.create(deployment())
+    patched = await cluster.patch("deployments", "web", {"metadata": {"generateName": "Bad_"}})
+    assert patched.metadata.generateName == "Bad_"
+
+
+def test_stored_malformed_generate_name_does_not_prevent_updates() -> None:
+    old, new = config_map("a"), config_map("a", key="value")
+    old.metadata.generateName = new.metadata.generateName = "a/b"
+    kind_of(old).check_update(new, old)
