@@ -49,6 +49,7 @@ from controlplane.kube.errors import (
     AlreadyExistsError,
     ApiError,
     ConflictError,
+    ExpiredError,
     InvalidError,
     UnavailableError,
     bad_request,
@@ -394,12 +395,26 @@ class Writes:
         the case if the revision of the commit is not newer than our read; then the object of that revision is
         returned."""
         if options.born_index or 0 < committed.revision <= read_revision:
-            meta = obj.metadata
-            earlier = await self._store.get(kind, meta.namespace, meta.name, revision=committed.revision)
+            earlier = await self._as_committed(kind, obj.metadata, committed)
             if earlier is not None:
                 return earlier.message()
         obj.metadata.resourceVersion = str(committed.revision)
         return obj
+
+    async def _as_committed(self, kind: Kind, meta: Any, committed: Committed) -> Stored | None:
+        """Read an object as a committed write has left it. If that state is lost, raise an ApiError with
+        ``unknown_outcome``, because every other error tells the client that its write had no effect."""
+        try:
+            return await self._store.get(kind, meta.namespace, meta.name, revision=committed.revision)
+        except ExpiredError as error:
+            present = await self._store.get(kind, meta.namespace, meta.name)
+            if present is not None and present.mod_revision <= committed.revision:
+                return present
+            text = (
+                f'the write of {kind.qualified} "{meta.name}" was applied at revision {committed.revision}, but its '
+                "result is compacted; read the object again"
+            )
+            raise ApiError(Code.INTERNAL, text, reason="InternalError", unknown_outcome=True) from error
 
     async def _first_outcome(
         self, error: ApiError, kind: Kind, meta: Any, request_id: bytes, options: api_pb2.WriteOptions
@@ -420,7 +435,7 @@ class Writes:
             first_attempt_index=options.born_index,
         )
         if isinstance(first, Committed):
-            stored = await self._store.get(kind, meta.namespace, meta.name, revision=first.revision)
+            stored = await self._as_committed(kind, meta, first)
             if stored is not None:  # None: the first attempt was a deletion
                 return WriteResult(stored.message(), True)
         raise error

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from controlplane.kube.errors import FencedError, UnavailableError
+from controlplane.kube.errors import ApiError, FencedError, UnavailableError
+from controlplane.pb.etcd.rpc_pb2 import CompactionRequest
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, config_map, pod
@@ -56,6 +57,32 @@ async def test_an_update_retried_under_its_request_id_is_no_conflict_with_itself
     again = await cluster.update(made, request_id=RID)
     assert again == await cluster.get("configmaps", "c")
     assert again.data["k"] == "2"
+
+
+async def lose_the_answer_of_an_update(cluster: Cluster) -> Any:
+    sent = await cluster.create(config_map("c", k="1"))
+    sent.data["k"] = "2"
+    cluster.raft.lose_next(applied=True)
+    with pytest.raises(UnavailableError):
+        await cluster.update(sent, request_id=RID)
+    return sent
+
+
+async def test_a_retry_after_a_compaction_returns_the_object_if_it_is_unchanged(cluster: Cluster) -> None:
+    sent = await lose_the_answer_of_an_update(cluster)
+    await cluster.create(config_map("other"))
+    await cluster.kv.compact(CompactionRequest(revision=cluster.kv.revision))
+    assert await cluster.update(sent, request_id=RID) == await cluster.get("configmaps", "c")
+
+
+async def test_a_retry_whose_result_is_compacted_is_not_reported_as_refused(cluster: Cluster) -> None:
+    sent = await lose_the_answer_of_an_update(cluster)
+    await cluster.patch("configmaps", "c", {"data": {"k": "3"}})
+    await cluster.kv.compact(CompactionRequest(revision=cluster.kv.revision))
+    with pytest.raises(ApiError, match="was applied at revision") as caught:
+        await cluster.update(sent, request_id=RID)
+    assert caught.value.unknown_outcome
+    assert (await cluster.get("configmaps", "c")).data["k"] == "3"
 
 
 async def test_a_retried_json_patch_that_adds_to_a_list_adds_once(cluster: Cluster) -> None:
