@@ -21,6 +21,8 @@ def split_address(address: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
+#: The default of ``--auto-compaction-retention``.
+RETENTION_DEFAULT: Final = "5m"
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600}
 _PART = re.compile(r"(\d+)([smh])")
 

@@ -7,8 +7,8 @@ services to a server, and ``calls`` checks each call before it is served.
   as JSON.
 - Watches: ``local_watch`` serves callers in this process, ``wake_queue`` wakes a few watches at a time, and ``streams``
   has helpers for all streaming calls.
-- Work in the background: ``lessor`` expires leases, ``compaction`` removes old history, and ``integrity`` compares the
-  states of the replicas.
+- Work in the background: ``lessor`` expires leases, ``compaction`` removes old history, ``history_limit`` limits its
+  size, and ``integrity`` compares the states of the replicas.
 - Whole states: ``database`` exports one in etcd's format, and ``restore`` replaces that of a running cluster.
 - ``metrics`` has etcd's metrics.
 """

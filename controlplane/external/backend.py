@@ -96,6 +96,10 @@ class ExternalBackend:
     def routes(self) -> Iterable[Any]:
         return ()
 
+    def history_grows_too_fast(self) -> bool:
+        """Return False, because etcd keeps the history on its disk."""
+        return False
+
     def add_services(self, server: grpc.aio.Server) -> None:
         """Add the gRPC services of this process. The etcd API is not among them, because clients can use the etcd
         cluster directly."""

@@ -220,7 +220,7 @@ class App:
         self.group = self.backend.group
         self.agents = Agents(self.tls)
         self._nodes: AgentCalls = agents or self.agents
-        self.flow = FlowControl(machine_clock, rand)
+        self.flow = FlowControl(machine_clock, rand, self.backend.history_grows_too_fast)
         self.caller_loads = CallerLoads(self.flow, machine_clock)
         self.api = ApiServer(
             self.kv,

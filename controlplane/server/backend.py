@@ -23,7 +23,7 @@ from controlplane.api.replica_group import ReplicaGroup
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StatusError
 from controlplane.base.limits import MIB
-from controlplane.base.options import parse_retention
+from controlplane.base.options import RETENTION_DEFAULT, parse_retention
 from controlplane.base.process import Check
 from controlplane.base.rand import Rand
 from controlplane.client.fence import acquire_fence
@@ -31,6 +31,7 @@ from controlplane.config import ReplicaConfig
 from controlplane.etcd import service as etcd_service
 from controlplane.etcd.cluster import ETCD_VERSION
 from controlplane.etcd.compaction import AutoCompactor
+from controlplane.etcd.history_limit import HistoryLimiter
 from controlplane.etcd.integrity import CorruptMemberError, Integrity
 from controlplane.etcd.kv import LocalKV
 from controlplane.etcd.metrics import StateMetrics
@@ -123,6 +124,10 @@ class Backend(Protocol):
     describe: Callable[[operator_pb2.StatusResponse], None]
     #: Returns the status of this replica.
     status: Callable[[], operator_pb2.StatusResponse]
+
+    def history_grows_too_fast(self) -> bool:
+        """Return whether large writes must be slowed down, so that the store's history stays within its limit."""
+        ...
 
     def add_services(self, server: grpc.aio.Server) -> None:
         """Add the gRPC services of the store and for the other replicas."""
@@ -242,10 +247,11 @@ class EmbeddedBackend:
         #: Log index of the last restore before this term began.
         self._known_restore = 0
         self.store.leases.listen(lambda _: self._note_replaced())
-        self.compactor = AutoCompactor(
-            self.kv, clock, self._leads,
-            parse_retention(config.auto_compaction_mode, config.auto_compaction_retention),
-        )  # fmt: skip
+        retention = parse_retention(config.auto_compaction_mode, config.auto_compaction_retention)
+        self.compactor = AutoCompactor(self.kv, clock, self._leads, retention)
+        self._history = HistoryLimiter(self.kv, self.store, clock, self._leads)
+        #: An operator who has chosen a retention gets all of it, as in etcd.
+        self._limits_history = retention == parse_retention("periodic", RETENTION_DEFAULT)
         self._work: tuple[asyncio.Task[None], ...] = ()
         self._failed: asyncio.Future[BaseException] | None = None
         self.services = etcd_service.SERVICE_NAMES
@@ -281,6 +287,9 @@ class EmbeddedBackend:
     def failed(self) -> asyncio.Future[BaseException]:
         return self._failed or self.raft.failed
 
+    def history_grows_too_fast(self) -> bool:
+        return self._history.grows_too_fast
+
     def add_services(self, server: grpc.aio.Server) -> None:
         etcd_service.add_services(
             FanOutRegistrar(server, self._gateway_table), self.kv, self.raft, self.store, clock=self._clock,
@@ -301,6 +310,7 @@ class EmbeddedBackend:
         self._work = (
             loop.create_task(self.integrity.run(), name="integrity"),
             loop.create_task(self.compactor.run(), name="compactor"),
+            *([loop.create_task(self._history.run(), name="history-limit")] if self._limits_history else []),
             loop.create_task(self.kv.sweep(), name="sweep"),
             loop.create_task(self.restoring.run(), name="restoring"),
             loop.create_task(self._clocks.run(), name="peer-clocks"),

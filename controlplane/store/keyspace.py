@@ -117,6 +117,8 @@ class Keyspace:
         self.revision = 1
         self.compact_revision = 0
         self.size_bytes = 0
+        #: The size of all versions that have ever become history in this object. Compaction does not lower it.
+        self.superseded_bytes = 0
         self._live: dict[bytes, Version] = {}
         self._order: Any = SortedList()
         self._old: dict[bytes, list[Version]] = {}
@@ -192,8 +194,10 @@ class Keyspace:
             if old is None:
                 old = self._old[key] = []
             old.append(before)
+            self.superseded_bytes += _VERSION_BYTES + len(before.frame)
             if not after.version:
                 old.append(after)
+                self.superseded_bytes += _VERSION_BYTES + len(after.frame)
         if after.version:
             self._live[key] = after
         elif before is not None:

@@ -116,6 +116,11 @@ class Store:
         return self._keyspace.size_bytes + LEASE_BYTES * len(self.leases.by_id)
 
     @property
+    def superseded_bytes(self) -> int:
+        """Size of all versions that have become history since this state was loaded, compacted or not."""
+        return self._keyspace.superseded_bytes
+
+    @property
     def snapshot_bytes(self) -> int:
         """Size of the data in a snapshot. This includes remembered requests, and a restore that is under way."""
         staged = self._pending.keyspace.size_bytes if self._pending is not None else 0

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import count
 from typing import Final
 
@@ -52,9 +52,12 @@ _BODY_COPIES: Final = 8
 _FLOW_BYTES_MAX: Final = 48 * MIB
 _BYTES_MAX: Final = 192 * MIB
 _SMALL_BYTES: Final = 128 * 1024
+_LARGE_BODY_BYTES: Final = _SMALL_BYTES // _BODY_COPIES
 #: While a flow's started requests have this much in bodies, its large writes wait. Otherwise all other writes would
 #: wait behind them in Raft's log.
 _FLOW_BODY_BYTES_MAX: Final = MIB // 2
+#: The rate of a flow's large writes while the store's history grows too fast.
+_SLOWED_BYTES_PER_S: Final = MIB
 #: For a quiet flow's request up to this size, no other flow counts with more than its limit. Otherwise one large list,
 #: which a client reads slowly, would stop the lists and watches of all clients.
 _MODEST_BYTES: Final = 8 * MIB
@@ -76,9 +79,11 @@ class OverloadedError(ApiError):
 
 
 class FlowControl:
-    """The one place at which the requests of a replica wait. ``clock`` must follow real time."""
+    """The one place at which the requests of a replica wait. ``clock`` must follow real time.
+    ``slows_large_writes`` returns whether the store needs fewer large writes at the moment."""
 
-    def __init__(self, clock: Clock, rand: Rand) -> None:
+    def __init__(self, clock: Clock, rand: Rand, slows_large_writes: Callable[[], bool] = lambda: False) -> None:
+        self._slows_large_writes = slows_large_writes
         self._now_s = clock.monotonic
         self._rand = rand
         self.capacity = Capacity()
@@ -212,6 +217,8 @@ class FlowControl:
         size = _BODY_COPIES * ticket.body_bytes + request_class.answer_bytes
         if size < _SMALL_BYTES:
             return True
+        if ticket.body_bytes >= _LARGE_BODY_BYTES and self._now_s() < flow.next_large_write_s:
+            return False
         if flow.body_bytes >= _FLOW_BODY_BYTES_MAX and ticket.body_bytes:
             return False
         if not flow.bytes:  # a request may be larger than the limits, and a quiet flow must not wait for noisy ones
@@ -233,6 +240,8 @@ class FlowControl:
         request_class.started += 1
         flow.executing += 1
         flow.body_bytes += ticket.body_bytes
+        if ticket.body_bytes >= _LARGE_BODY_BYTES and self._slows_large_writes():
+            flow.next_large_write_s = now_s + ticket.body_bytes / _SLOWED_BYTES_PER_S
         flow.seats += seats
         self._count_bytes(flow, ticket.bytes)
         level.seats += seats
@@ -285,7 +294,7 @@ class FlowControl:
             flow.waiting >= limits.flow_waiting_max
             or level.waiting >= room * limits.waiting_max
             or (flow.waiting and flow.waiting_bytes + body_bytes > _FLOW_WAITING_BYTES_MAX)
-            or (body_bytes > _SMALL_BYTES // _BODY_COPIES and self._waiting_bytes > room * _WAITING_BYTES_MAX)
+            or (body_bytes > _LARGE_BODY_BYTES and self._waiting_bytes > room * _WAITING_BYTES_MAX)
         )
         return "queue-full" if is_full else ""
 

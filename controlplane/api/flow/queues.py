@@ -64,6 +64,7 @@ class Flow:
         waiting, waiting_bytes: the number of waiting requests, and the size of their bodies.
         executing, bytes: the number of requests that have seats, and the memory of all that have started.
         body_bytes: the size of the bodies of the requests that have seats.
+        next_large_write_s: the time before which no large write may start.
     """
 
     level: PriorityLevel
@@ -78,6 +79,7 @@ class Flow:
     seats: float = 0.0
     bytes: int = 0
     body_bytes: int = 0
+    next_large_write_s: float = float("-inf")
     virtual_s: float = 0.0
     is_in_heap: bool = False
     _retry_s: int = 1

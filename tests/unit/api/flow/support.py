@@ -46,7 +46,8 @@ class Replica:
 
     def __init__(self):
         self.clock = ManualClock()
-        self.flow = FlowControl(self.clock, SeededRand(1))
+        self.history_grows_too_fast = False
+        self.flow = FlowControl(self.clock, SeededRand(1), lambda: self.history_grows_too_fast)
         self.requests = []
 
     def send(self, user, operation, count=1, body_bytes=0, timeout_s=None):

@@ -111,6 +111,19 @@ async def test_large_bodies_are_limited_by_their_bytes(replica):
     assert sum(not one.done() for one in requests) == 32
 
 
+async def test_large_writes_of_a_flow_are_slowed_down_while_the_history_grows_too_fast(replica):
+    replica.history_grows_too_fast = True
+    first, second = replica.send(NOISY, PATCH, 2, body_bytes=MIB // 10)
+    others = replica.send(NOISY, RENEW, body_bytes=500) + replica.send(POLITE, PATCH, body_bytes=MIB // 10)
+    await replica.settle()
+    assert len(started([first, *others])) == 3
+    assert not second.done()
+    replica.clock.advance(0.11)
+    first.result().close()
+    await replica.settle()
+    assert started([second])
+
+
 async def test_the_size_of_earlier_lists_limits_the_next_ones(replica):
     for size_bytes, at_once in ((15 * MIB, 1), (2 * MIB, 8)):
         user = user_named(f"lists {size_bytes}")
