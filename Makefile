@@ -115,7 +115,7 @@ test-long: setup-dev ## Tests that CI has no time for: applications, drills, Kub
 	@$(MAKE) --no-print-directory clients lowest pythons sim
 
 release-check: setup-dev kube-apiserver ## Everything that CI has no time for, before a release; hours (root). STEPS= chooses some
-	@$(BIN)/python tools/release_check.py $(STEPS)
+	@$(BIN)/python -m tools.release_check $(STEPS)
 
 test-native: export PYTHONPATH := $(abspath $(COMPILED)):$(CURDIR)
 # Or the sources in this folder would come first.

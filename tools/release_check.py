@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import os
 import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -18,15 +19,21 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.errors import ConfigError
+from tools.bench.go_programs import current_kwok
+
 _ROOT: Final = Path(__file__).resolve().parent.parent
 _PORT_BASE: Final = os.environ.get("PORT_BASE", "7400")
 _UPGRADE_TESTS: Final = ("tests/e2e/test_release_upgrade.py", "tests/integration/test_rolling_upgrade.py")
+_CONDA_PACKAGES: Final = ("kubernetes-server=1.34.3", "kubernetes-node=1.34.3", "coredns")
+#: The programs that only the long tests need, and their Debian packages.
+_DEBIAN_PACKAGES: Final = {"cpio": "cpio", "psql": "postgresql", "qemu-system-x86_64": "qemu-system-x86"}
 
 
-def _run(*command: object, cwd: Path = _ROOT) -> None:
+def _run(*command: object, cwd: Path = _ROOT, env: Mapping[str, str] | None = None) -> None:
     words = [str(word) for word in command]
     print(f"$ {shlex.join(words)}", flush=True)
-    subprocess.run(words, cwd=cwd, check=True)
+    subprocess.run(words, cwd=cwd, env=env, check=True)
 
 
 def _make(target: str) -> None:
@@ -66,7 +73,16 @@ def _from_git_url() -> None:
         _install_and_start(f"git+{_ROOT.as_uri()}", Path(name))
 
 
-#: The steps, in their order. Each raises CalledProcessError if it fails.
+def _long_tests() -> None:
+    """Install Kubernetes' programs and KWOK into the virtual environment, and run the long tests without skipping."""
+    conda = Path(sys.prefix) / "long-tests"
+    if not (conda / "bin" / "coredns").exists():
+        _run("micromamba", "create", "--yes", "--quiet", "--prefix", conda, "--channel=conda-forge", *_CONDA_PACKAGES)
+    path = os.pathsep.join((os.environ["PATH"], str(conda / "bin"), str(Path(current_kwok(print)).parent)))
+    _run("make", "--no-print-directory", "test-long", env={**os.environ, "PATH": path, "QD_SKIP_NO_TEST": "1"})
+
+
+#: The steps, in their order. Each raises CalledProcessError, OSError or ConfigError if it fails.
 STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "install-wheel": _from_wheel,
     "install-git": _from_git_url,
@@ -74,7 +90,7 @@ STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "conformance": partial(_make, "conformance"),
     "api-diff": partial(_make, "api-diff"),
     "dr-drill": partial(_make, "dr-drill"),
-    "test-long": partial(_make, "test-long"),
+    "test-long": _long_tests,
 }
 
 
@@ -90,6 +106,8 @@ def run_steps(steps: Mapping[str, Callable[[], None]]) -> bool:
                 step()
             except subprocess.CalledProcessError as error:
                 results[name] = f"FAILED: {shlex.join(error.cmd)} exited with {error.returncode}"
+            except (OSError, ConfigError) as error:
+                results[name] = f"FAILED: {error}"
             else:
                 results[name] = f"passed in {time.monotonic() - began:.0f} s"
     finally:
@@ -107,6 +125,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error(f"there is no step {unknown[0]!r}; the steps are {', '.join(STEPS)}")
     if os.geteuid() != 0 and not all(name.startswith("install-") for name in chosen):
         parser.error("only the installations work without root; the other steps would skip most of their tests")
+    missing = [package for program, package in _DEBIAN_PACKAGES.items() if shutil.which(program) is None]
+    if missing and "test-long" in chosen:
+        parser.error(f"the long tests need more programs than CI installs: apt install {' '.join(missing)}")
     try:
         return 0 if run_steps({name: STEPS[name] for name in chosen}) else 1
     except KeyboardInterrupt:

@@ -24,6 +24,14 @@ def test_later_steps_run_after_a_failure_and_the_check_fails(capsys: pytest.Capt
     assert "passed" in second
 
 
+def test_a_missing_program_fails_only_its_step(capsys: pytest.CaptureFixture[str]) -> None:
+    assert not run_steps({"first": lambda: subprocess.run(["no-such-program"], check=True), "second": lambda: None})
+    first, second = capsys.readouterr().out.splitlines()[-2:]
+    assert "FAILED" in first
+    assert "no-such-program" in first
+    assert "passed" in second
+
+
 def test_the_check_passes_if_every_step_passes() -> None:
     assert run_steps({"first": lambda: None})
 
