@@ -1,8 +1,9 @@
 """Rules for all tests.
 
 ``make test`` runs the quick tests, and ``make test-all`` the slow ones. A test is slow if it is marked so, or if it is
-not in one of the folders ``unit``, ``tidy`` and ``sim``. The marker ``quick`` overrules the folder. Only
-``make test-long`` runs the tests with the marker ``long``: whole applications, drills, and Kubernetes' own programs.
+not in one of the folders ``unit``, ``tidy`` and ``sim``. The unit tests that start many processes are slow, too. The
+marker ``quick`` overrules the folder. Only ``make test-long`` runs the tests with the marker ``long``: whole
+applications, drills, and Kubernetes' own programs.
 
 ``@pytest.mark.needs("etcdctl", "etcd-client")`` skips the test where the program is missing, and says which Debian
 package has it. ``@pytest.mark.hosts`` is the same for tests that need network namespaces. In CI (the
@@ -32,6 +33,7 @@ from controlplane.local.hosts import missing
 _MORE_PATHS = ("/usr/local/sbin", "/usr/sbin", "/sbin")
 
 _QUICK_FOLDERS = {"unit", "tidy", "sim"}
+_SLOW_UNIT_TESTS = ("tests/unit/node/runtime/", "tests/unit/testing/")
 
 #: About half of the tests that start whole clusters. Those with the same ports are in the same half.
 _FIRST_HALF = {
@@ -102,7 +104,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     # The tests of applications share a cluster, so no other test may run between them.
     items.sort(key=lambda item: (not _times_clusters(item), "apps" in item.path.parts))
     for item in items:
-        if _QUICK_FOLDERS.isdisjoint(item.path.parts) and item.get_closest_marker("quick") is None:
+        is_in_slow_folder = _QUICK_FOLDERS.isdisjoint(item.path.parts) or item.nodeid.startswith(_SLOW_UNIT_TESTS)
+        if is_in_slow_folder and item.get_closest_marker("quick") is None:
             item.add_marker(pytest.mark.slow)
         item.add_marker(pytest.mark.xdist_group(_group(item)))
 
@@ -119,8 +122,8 @@ def _times_clusters(item: pytest.Item) -> bool:
 
 
 def not_run(why: str) -> None:
-    """Skip this test for the given reason. In CI, the test fails instead."""
+    """Skip this test for the given reason. In CI and in the release check, the test fails instead."""
     reason = f"NOT RUN: {why}"
-    if os.environ.get("CI"):
-        pytest.fail(f"{reason}; CI skips nothing", pytrace=False)
+    if os.environ.get("CI") or os.environ.get("QD_SKIP_NO_TEST"):
+        pytest.fail(f"{reason}; CI and the release check skip nothing", pytrace=False)
     pytest.skip(reason)

@@ -9,7 +9,7 @@ from tests.fakes.socket_pair import socket_client
 from tests.unit.controllers import real_api_support
 
 
-@pytest.fixture(params=["in-process", "socket"])
+@pytest.fixture(params=["in-process", pytest.param("socket", marks=pytest.mark.slow)])
 def each_client(request, monkeypatch):
     """First the client of controllers that run inside a replica (tests, notebooks), and then that of a manager
     process."""
