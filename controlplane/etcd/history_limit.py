@@ -70,7 +70,7 @@ class HistoryLimiter:
         now = _Sample(self._clock.monotonic(), self._store.revision, self._store.superseded_bytes)
         self._record(now)
         history_bytes = now.superseded_bytes - self._compacted_bytes
-        limit = max(self._bytes_max, self._store.size_bytes - history_bytes)
+        limit = max(self._bytes_max, self._store.present_bytes)
         old = next((one for one in reversed(self._samples) if one.time_s <= now.time_s - _KEPT_S), None)
         recent_bytes = now.superseded_bytes - (old or self._samples[0]).superseded_bytes
         self._set_grows_too_fast(recent_bytes > limit // 2, recent_bytes)

@@ -119,6 +119,7 @@ class Keyspace:
         self.size_bytes = 0
         #: The size of all versions that have ever become history in this object. Compaction does not lower it.
         self.superseded_bytes = 0
+        self._freed_bytes = 0
         self._live: dict[bytes, Version] = {}
         self._order: Any = SortedList()
         self._old: dict[bytes, list[Version]] = {}
@@ -284,6 +285,11 @@ class Keyspace:
     def key_count(self) -> int:
         return len(self._live)
 
+    @property
+    def present_bytes(self) -> int:
+        """The part of ``size_bytes`` that is not history."""
+        return self.size_bytes - (self.superseded_bytes - self._freed_bytes)
+
     def events(self, revision: int) -> tuple[KeyEvent, ...]:
         """The events of a retained revision. Empty if the revision has no events or is no longer retained."""
         at = revision - self._log_first
@@ -402,7 +408,9 @@ class Keyspace:
                 gone += 1
         if gone <= 0:
             return 0
-        self.size_bytes -= sum(_VERSION_BYTES + len(version.frame) for version in islice(old, gone))
+        freed_bytes = sum(_VERSION_BYTES + len(version.frame) for version in islice(old, gone))
+        self.size_bytes -= freed_bytes
+        self._freed_bytes += freed_bytes
         if gone < len(old):
             del old[:gone]
             return gone

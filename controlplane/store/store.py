@@ -116,6 +116,11 @@ class Store:
         return self._keyspace.size_bytes + LEASE_BYTES * len(self.leases.by_id)
 
     @property
+    def present_bytes(self) -> int:
+        """Size of the newest version of every key that exists."""
+        return self._keyspace.present_bytes
+
+    @property
     def superseded_bytes(self) -> int:
         """Size of all versions that have become history since this state was loaded, compacted or not."""
         return self._keyspace.superseded_bytes

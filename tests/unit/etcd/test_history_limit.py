@@ -76,6 +76,14 @@ async def test_a_large_state_may_have_as_much_history_as_present_data(replica):
     assert not replica.limiter.grows_too_fast
 
 
+async def test_history_that_a_backup_keeps_in_memory_does_not_raise_the_limit(replica):
+    backup = replica.store.history()
+    await replica.overwrite(seconds=120, bytes_per_s=50_000)
+    assert replica.store.present_bytes < 30_000
+    assert replica.limiter.grows_too_fast
+    backup.close()
+
+
 async def test_a_follower_slows_writes_down_but_compacts_only_when_it_leads(replica):
     replica.leads = False
     await replica.overwrite(seconds=60, bytes_per_s=50_000)
