@@ -87,8 +87,9 @@ async def init(context: click.Context, days: int, force: bool) -> None:
         trusted = _trusted(made)
         err.print(
             f"The old and the new authority are both trusted now. Next:\n  1. copy {trusted} to all machines and "
-            "clients that have a copy\n  2. qd certs renew, and copy the new certificates and keys to their "
-            f"machines\n  3. qd certs retire, and copy {trusted} again: from then on, certificates of the old "
+            "clients that have a copy, and ca.key to the machines that have the old one\n  2. qd certs renew on each "
+            "machine with ca.key; issue new certificates for the other machines and for users\n"
+            f"  3. qd certs retire, and copy {trusted} again: from then on, certificates of the old "
             "authority are refused"
         )
 

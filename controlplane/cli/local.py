@@ -149,6 +149,8 @@ async def _show(settings: CliSettings, cluster: LocalCluster) -> None:
     scoped = CliSettings(tuple(cluster.spec.endpoints), cluster.root)
     from controlplane.cli import status as status_module
 
+    shared = await shared_address(cluster, timeout_s=_SHARED_START_S)
+    kubeconfig = write_kubeconfig(cluster, shared)  # before any output, because a pipe such as `| head` may close
     found = await status_module.gather(scoped)
     status_module.render(found, console)
     spec = cluster.spec
@@ -158,7 +160,6 @@ async def _show(settings: CliSettings, cluster: LocalCluster) -> None:
         console.print(f"etcd     {', '.join(spec.kv_endpoints)}  (an etcd cluster, which holds the state)")
     else:
         console.print(f"gRPC     {', '.join(spec.endpoints)}  (etcd v3 and quarterdeck.v1 on each)")
-    shared = await shared_address(cluster, timeout_s=_SHARED_START_S)
     contexts = ", ".join(replica.name for replica in spec.replicas)
     if shared is not None:
         console.print(f"kubectl  {shared}  (works while any replica runs; for one replica: --context {contexts})")
@@ -176,7 +177,7 @@ async def _show(settings: CliSettings, cluster: LocalCluster) -> None:
     console.print(f"         {qd} console  (shows the cluster in a browser, with buttons to break it)")
     console.print("         kubectl get pods -o wide  (with the line below)")
     console.print()
-    console.print(f"export KUBECONFIG={shlex.quote(str(write_kubeconfig(cluster, shared)))}")
+    console.print(f"export KUBECONFIG={shlex.quote(str(kubeconfig))}")
 
 
 @local.command()

@@ -56,8 +56,9 @@ async def recover(data_dirs: tuple[Path, ...], yes: bool) -> None:
     backup = carry_out(decided, clock=SystemClock())
     click.echo(f"\nDone. The original data of {decided.chosen.data_dir} is in {backup}")
     click.echo(
-        f"Start {decided.chosen.name} as before. Then run `qd member add` for each of the others, with empty data "
-        "directories. For a local cluster, `qd local up` does both."
+        f"Start {decided.chosen.name} as before. Then add the others again, with empty data directories: on machines "
+        "with `qd token create` and `qd join`, elsewhere with `qd member add`. For a local cluster, `qd local up` does "
+        "both."
     )
 
 

@@ -386,9 +386,9 @@ class _Run:
             f"{log.log_path(REPLICA)}:\n{log.log_tail(REPLICA, 5)}\nDo not upgrade other machines before this is "
             "fixed. Then start `qd server` here, if it has ended, and run `qd upgrade` again.\nTo go back: install "
             f"{old} here, and start `qd server` again. If it refuses files that {version()} has written: run `qd "
-            f"member remove {name}` on another machine, remove {self.folder} here, and join again.\nOnce every "
-            f"replica runs {version()}, the only way back is the snapshot {self.folder}/before-upgrade-of-*.qdsnap, "
-            "without later writes"
+            f"member remove {name}` on another machine, remove {self.folder} here, and join again.\nOnly if the "
+            f"earlier release refuses the data of every replica, restore {self.folder}/before-upgrade-of-*.qdsnap, "
+            "which lacks all later writes"
         )
 
     async def _tell_next(self, *, has_changed: bool) -> None:

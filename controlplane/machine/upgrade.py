@@ -53,7 +53,7 @@ class UpgradeStep(Enum):
     """The steps of an upgrade on one machine, in this order. The values are shown to users."""
 
     TRY = "check that the programs of the new release start"
-    SNAPSHOT = "save a snapshot; once every replica is new, it is the only way back"
+    SNAPSHOT = "save a snapshot of the state before the upgrade"
     HAND_OVER = "move leadership to another replica"
     REPLACE = "replace the old replica, then the old agent; the pods continue to run"
     WAIT = "wait until the replica has caught up, and the node and its pods are Ready again"

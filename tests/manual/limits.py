@@ -12,7 +12,7 @@ from controlplane.api.stored import conversion
 from controlplane.base import http, limits, paced_port
 from controlplane.cli import manifests
 from controlplane.console import server as console
-from controlplane.etcd import kv
+from controlplane.etcd import history_limit, kv
 from controlplane.kube.encoding import documents, structural
 from controlplane.rest import aggregator, flow, relay
 from controlplane.rest import exec as rest_exec
@@ -95,6 +95,11 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "memory of one flow's running requests": _size(control._FLOW_BYTES_MAX),
         "memory of all running requests": _size(control._BYTES_MAX),
         "bodies of one flow's running writes, before its next large write waits": _size(control._FLOW_BODY_BYTES_MAX),
+        "history of the store, with the default retention": (
+            f"{_size(history_limit._HISTORY_BYTES_MAX)}, or the size of the present data if that is larger"
+        ),
+        f"one flow's writes from {_size(control._LARGE_BODY_BYTES)} on, while the last {history_limit._KEPT_S:g} s "
+        "have filled half of that history": (f"{_size(control._SLOWED_BYTES_PER_S)} a second"),
         "bodies of one flow's waiting requests": _size(control._FLOW_WAITING_BYTES_MAX),
         "bodies of all waiting requests": _size(control._WAITING_BYTES_MAX),
         "time for a client to read a list": f"{limits.UNREAD_S_MAX:g} s",

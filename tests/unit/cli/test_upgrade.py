@@ -209,7 +209,7 @@ async def test_a_release_that_does_not_start_is_told_with_its_last_words_and_the
         "`qd server` has ended",
         "the disk is full",
         f"install {OLD} here",
-        "the only way back is the snapshot",
+        "before-upgrade-of-*.qdsnap",
     ):
         assert said in str(ended.value)
 
