@@ -51,9 +51,9 @@ class Clocks:
             marker.touch()
         else:
             marker.unlink(missing_ok=True)
-        text = f"{offset_s:+.3f}s" if rate == 1.0 else f"{offset_s:+.3f}s x{rate:g}"
         temporary = self._folder / f"{name}.tmp"
-        temporary.write_text(f"{text}\n")
+        # A rate of 1 is written too: if the file names no rate, libfaketime keeps the previous one.
+        temporary.write_text(f"{offset_s:+.3f}s x{rate:g}\n")
         os.replace(temporary, self._file(name))
         (self._folder / f"{name}{_UNTIL_STARTED}").unlink(missing_ok=True)
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -84,10 +85,48 @@ def test_a_process_gets_a_clock_of_its_own_only_if_there_is_a_file_for_it(tmp_pa
     assert clocks.environment("r1") == {}
     clocks.set("r1", offset_s=5)
     clocks.right("r1")
-    assert (tmp_path / "r1.clock").read_text() == "+0.000s\n"  # a process that runs with libfaketime reads this file
+    assert (tmp_path / "r1.clock").read_text() == "+0.000s x1\n"  # a process under libfaketime reads this file
     assert clocks.environment("r1") == {}  # a process that starts now does not use libfaketime
     clocks.set("r1", offset_s=5)
     assert bool(clocks.environment("r1")) == (library() is not None)
+
+
+#: For each line of input, the program prints the time of its wall clock.
+_TELLING_TIME = """
+import sys, time
+for _ in sys.stdin:
+    print(time.time(), flush=True)
+"""
+
+
+@pytest.mark.skipif(library() is None and "CI" not in os.environ, reason="libfaketime is not installed")
+def test_a_corrected_clock_of_a_running_process_has_the_right_rate_and_time(tmp_path: Path) -> None:
+    """Regression: after clock-skew was healed, libfaketime kept the last rate that the file had named."""
+    clocks = Clocks(tmp_path)
+    clocks.set("r1", rate=10)
+    with subprocess.Popen(
+        [sys.executable, "-c", _TELLING_TIME], env={**os.environ, **clocks.environment("r1")},
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0,
+    ) as process:  # fmt: skip
+
+        def is_right() -> bool:
+            assert process.stdin is not None
+            assert process.stdout is not None
+            before_s = time.time()
+            process.stdin.write(b"\n")
+            return before_s - 0.01 <= float(process.stdout.readline()) <= time.time() + 0.01
+
+        def wait_for(*, right: bool) -> None:
+            deadline_s = time.monotonic() + 10
+            while is_right() != right:
+                assert time.monotonic() < deadline_s, f"the clock is still {'wrong' if right else 'right'}"
+                time.sleep(0.05)
+
+        wait_for(right=False)
+        clocks.right("r1")
+        wait_for(right=True)
+        time.sleep(0.2)
+        assert is_right()
 
 
 #: Two threads that pass the interpreter's lock back and forth for half a second. The program prints how often.
