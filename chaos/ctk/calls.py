@@ -18,6 +18,7 @@ import os
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import Any, Final
@@ -38,6 +39,23 @@ __all__ = ["function", "on_trial"]
 _BY: Final = "chaos-toolkit"
 _SETTLE_S: Final = 1.0
 _ENDS_S: Final = 10.0
+
+
+@dataclass(slots=True)
+class _Memory:
+    """The results of earlier calls that later calls need, and that are not in the undo list.
+
+    They end with the process, so that a later run cannot restore an outdated snapshot.
+    """
+
+    snapshot: Path | None = None
+    observed: dict[str, Any] = field(default_factory=dict)
+    saved: dict[str, Any] = field(default_factory=dict)
+
+
+@cache
+def _memory(folder: Path) -> _Memory:
+    return _Memory()
 
 
 class _Loop:
@@ -73,7 +91,7 @@ def _loop() -> _Loop:
 
 
 def on_trial(work: Callable[[Trial], Awaitable[Any]]) -> Any:
-    """Open the cluster with the faults of earlier calls, run ``work`` on it, and close it.
+    """Open the cluster with the faults and results of earlier calls, run ``work`` on it, and close it.
 
     Raises:
         ConfigError: there is no cluster here, or a chaos run is active on it.
@@ -84,6 +102,7 @@ def on_trial(work: Callable[[Trial], Awaitable[Any]]) -> Any:
         raise ConfigError(f"no local cluster here: start one with {hints.start()}, or set QD_FOLDER")
     local = LocalCluster.open(folder)
     app = os.environ.get("QD_CHAOS_APP", WORKLOAD)
+    memory = _memory(folder.resolve())
 
     async def do() -> Any:
         async with (
@@ -91,7 +110,11 @@ def on_trial(work: Callable[[Trial], Awaitable[Any]]) -> Any:
             ReplicaObserver(cluster.replicas, cluster.clock, lambda *_: None) as lookout,
         ):
             trial = await _trial(cluster, lookout)
-            return await work(trial)
+            cluster.snapshot, trial.observed, trial.saved = memory.snapshot, memory.observed, memory.saved
+            try:
+                return await work(trial)
+            finally:
+                memory.snapshot, memory.observed, memory.saved = cluster.snapshot, trial.observed, trial.saved
 
     with only_one(folder / "chaos"):
         return _loop().run(do())

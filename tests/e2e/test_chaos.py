@@ -102,6 +102,21 @@ def test_the_real_chaos_run_runs_an_experiment_file_unchanged(qd: Qd) -> None:
     assert qd.status()["leader"] != before
 
 
+def test_the_real_chaos_run_restores_the_snapshot_that_an_earlier_action_saved(tmp_path: Path) -> None:
+    """Regression: each action forgot the snapshot, so the loss of the control plane was refused."""
+    qd = Qd(tmp_path)
+    try:
+        qd.ok("local", "up", "--port-base", str(PORT_BASE + 200), "--apply", str(WEB))
+        journal = chaos_run(qd, str(FOLDER / "disaster.yaml"), QD_CHAOS_ALLOW_QUORUM_LOSS="1")
+        assert (journal["status"], journal["deviated"]) == ("completed", False), journal
+        assert [activity["status"] for activity in journal["run"] + journal["rollbacks"]] == ["succeeded"] * 5
+        assert journal["run"][2]["output"]["revision"] > journal["run"][0]["output"]["revision"]
+        assert undo_list(qd) == []
+    finally:
+        qd.clean_up()
+    assert qd.processes() == []
+
+
 def random_faults(qd: Qd, **arguments: Any) -> str:
     raw = yaml.safe_load((FOLDER / "everything-at-once.yaml").read_text())
     raw["method"][0]["provider"]["arguments"] = {"duration_s": 6, "every_s": 2, "at_most": 1, **arguments}
