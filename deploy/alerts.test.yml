@@ -79,6 +79,65 @@ tests:
         eval_time: 1m
         exp_samples: [{labels: "{}", value: 1}]
 
+  - name: two of three voters are down, and two non-voting replicas run
+    interval: 15s
+    input_series:
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r1"}', values: '1x20'}
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r2"}', values: '1 0x19'}
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r3"}', values: '1 0x19'}
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="n1"}', values: '1x20'}
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="n2"}', values: '1x20'}
+      - {series: 'etcd_server_is_learner{cluster="c",instance="r1"}', values: '0x20'}
+      - {series: 'etcd_server_is_learner{cluster="c",instance="r2"}', values: '0 stale'}
+      - {series: 'etcd_server_is_learner{cluster="c",instance="r3"}', values: '0 stale'}
+      - {series: 'etcd_server_is_learner{cluster="c",instance="n1"}', values: '1x20'}
+      - {series: 'etcd_server_is_learner{cluster="c",instance="n2"}', values: '1x20'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing", alertname="QuarterdeckNoMajority"})
+        eval_time: 1m
+        exp_samples: [{labels: "{}", value: 1}]
+
+  - name: one of three voters and two non-voting replicas have been down for an hour
+    interval: 15s
+    input_series:
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r1"}', values: '1x240'}
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r2"}', values: '1x240'}
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r3"}', values: '1 0x239'}
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="n1"}', values: '1 0x239'}
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="n2"}', values: '1 0x239'}
+      - {series: 'etcd_server_is_learner{cluster="c",instance="r1"}', values: '0x240'}
+      - {series: 'etcd_server_is_learner{cluster="c",instance="r2"}', values: '0x240'}
+      - {series: 'etcd_server_is_learner{cluster="c",instance="r3"}', values: '0 stale'}
+      - {series: 'etcd_server_is_learner{cluster="c",instance="n1"}', values: '1 stale'}
+      - {series: 'etcd_server_is_learner{cluster="c",instance="n2"}', values: '1 stale'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing", alertname="QuarterdeckNoMajority"})
+        eval_time: 1h
+        exp_samples: []
+
+  - name: a learner is promoted, and then one of the two voters is down
+    interval: 15s
+    input_series:
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r1"}', values: '1x20'}
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r2"}', values: '1 1 0x18'}
+      - {series: 'etcd_server_is_learner{cluster="c",instance="r1"}', values: '0x20'}
+      - {series: 'etcd_server_is_learner{cluster="c",instance="r2"}', values: '1 0 stale'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing", alertname="QuarterdeckNoMajority"})
+        eval_time: 2m
+        exp_samples: [{labels: "{}", value: 1}]
+
+  - name: all replicas are down
+    interval: 15s
+    input_series:
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r1"}', values: '0x20'}
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r2"}', values: '0x20'}
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r3"}', values: '0x20'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing", alertname="QuarterdeckNoMajority"})
+        eval_time: 1m
+        exp_samples: [{labels: "{}", value: 1}]
+
   - name: QuarterdeckProblem
     interval: 15s
     input_series:

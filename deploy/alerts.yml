@@ -23,12 +23,14 @@ groups:
   - name: quarterdeck-control-plane
     rules:
       - alert: QuarterdeckNoMajority
-        expr: count by (cluster) (up{job="kube-apiserver"} == 1) <= count by (cluster) (up{job="kube-apiserver"}) / 2
-          or count by (cluster) (up{job="kube-apiserver"} == 0) == count by (cluster) (up{job="kube-apiserver"})
+        # Only voters count. A replica that is down cannot report its role, so its last report applies. After a day
+        # without a report it counts as a voter, which can cause a false alarm but cannot hide a lost majority.
+        expr: avg by (cluster) (up{job="kube-apiserver"}
+          unless on (cluster, instance) last_over_time(etcd_server_is_learner[1d]) == 1) <= 0.5
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: Most replicas of {{ $labels.cluster }} are down, and nothing can be written.
+          summary: At least half of the voting replicas of {{ $labels.cluster }} are down, and nothing can be written.
           action: Start them again with their data directories. qd status says more.
       - alert: QuarterdeckReplicaDown
         expr: up{job="kube-apiserver"} == 0
