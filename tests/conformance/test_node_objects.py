@@ -1,6 +1,7 @@
 """The API of nodes and of the kinds that pods refer to."""
 
 from tests.conformance.node_objects_support import MERGE, discovered, lifecycle
+from tests.conformance.objects import update
 from tests.conformance.pods import gone, look, named, place
 from tests.conformance.support import pod, unique
 
@@ -216,9 +217,10 @@ def test_node_lifecycle(api):
             == name
         )
         (found,) = api.ok("GET", chosen)["items"]
-        found["metadata"]["labels"]["updated"] = "yes"
-        found["metadata"].pop("resourceVersion")  # the control plane writes to it too
-        assert api.ok("PUT", one, found)["metadata"]["labels"]["updated"] == "yes"
+        assert found["metadata"]["name"] == name
+        # A controller assigns podCIDR at any moment. A write without resourceVersion would then try to remove it.
+        updated = update(api, one, lambda node: node["metadata"]["labels"].update(updated="yes"))
+        assert updated["metadata"]["labels"]["updated"] == "yes"
         assert api.ok("GET", one)["metadata"]["labels"]["updated"] == "yes"
     finally:
         api.ok("DELETE", one)
