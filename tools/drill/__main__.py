@@ -65,10 +65,7 @@ def main(
 async def _run(
     rows: list[DrillRow], names: Sequence[str], fleet_keys: int, keys: Sequence[int], port_base: int
 ) -> None:
-    me = asyncio.current_task()
-    assert me is not None
-    for signum in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(signum, me.cancel)
+    _cancel_on_first_signal()
     if chosen := [name for name in names if name in DRILLS]:
         await _on_fleet(rows, chosen, fleet_keys, port_base)
     if chosen := [name for name in names if name in DATA_DRILLS]:
@@ -83,6 +80,22 @@ async def _run(
         await _beside(rows, size, port_base + 300, missing)
 
 
+def _cancel_on_first_signal() -> None:
+    """Cancel the current task on SIGINT or SIGTERM. Further signals are ignored, because they would cancel the
+    cleanup."""
+    task = asyncio.current_task()
+    assert task is not None
+    is_cancelled = False
+
+    def cancel() -> None:
+        nonlocal is_cancelled
+        if not is_cancelled:
+            is_cancelled = task.cancel()
+
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(signum, cancel)
+
+
 async def _on_fleet(rows: list[DrillRow], names: Sequence[str], fleet_keys: int, port_base: int) -> None:
     with tempfile.TemporaryDirectory(prefix="qd-drill-") as folder:
         fleet = Fleet(Path(folder), port_base)
@@ -93,7 +106,9 @@ async def _on_fleet(rows: list[DrillRow], names: Sequence[str], fleet_keys: int,
                 row = DrillRow(name, fleet_keys)
                 await _drill(rows, row, partial(DRILLS[name], fleet, row, Path(folder)))
         finally:
-            await asyncio.to_thread(fleet.down)
+            # This blocks on purpose. If a signal cancelled the wait for a thread, the folder would be deleted with the
+            # records of processes that still run.
+            fleet.down()
 
 
 async def _with_data(rows: list[DrillRow], names: Sequence[str], port_base: int) -> None:
