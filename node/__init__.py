@@ -9,7 +9,8 @@
   ``agent_network`` connects them.
 * ``serving``: the agent's own port, for logs, commands and metrics
 
-``edge``, ``kubelet_network`` and ``cleanup`` are small programs of their own.
+``config`` has the agent's settings, ``layout`` its files, and ``metrics`` its metrics. ``runtime_start`` waits for the
+container runtime. ``edge``, ``kubelet_network`` and ``cleanup`` are small programs of their own.
 """
 
 import controlplane  # noqa: F401 - makes the old names of moved modules importable

@@ -5,4 +5,6 @@
 * ``release_check``: everything that CI has no time for
 * ``image``, with ``debian`` and ``oci``: the container image
 * ``kubernetes_schemas``: moves the API to another release of Kubernetes
+
+Each tool is a program of its own. Start with its target in the Makefile.
 """

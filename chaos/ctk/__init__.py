@@ -4,6 +4,8 @@ run`` and ``discover``.
 Chaos Toolkit needs plain synchronous functions, so each function here wraps the asynchronous function of our engine.
 All of them share the undo list in the cluster's folder: ``heal`` (or ``qd chaos heal``) undoes what an action has
 injected. There is no load and no verdict here; only ``qd chaos run`` has them.
+
+Start with ``calls``, which creates the wrappers. Experiments name the modules ``actions`` and ``probes``.
 """
 
 from __future__ import annotations

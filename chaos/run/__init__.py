@@ -1,8 +1,11 @@
 """Runs experiments.
 
-``runner`` plays a whole run, and ``play`` one trial step by step; ``trial`` has the state of a trial. ``actions`` and
-``probes`` are what experiments may call. ``observers`` watches the cluster during a run, and ``overload`` during a
-flood. ``display`` shows a run in the terminal, and ``progress`` shows it to another process.
+Start with ``runner``, which plays a whole run. ``play`` plays one trial step by step; ``trial`` has the state of a
+trial. ``actions`` and ``probes`` are what experiments may call. ``observers`` watches the cluster during a run, and
+``overload`` during a flood. ``display`` shows a run in the terminal, and ``progress`` shows it to another process.
 
-A run writes a history, which ``judge`` reads.
+``steady_state`` is checked before and after the faults, and ``manager_probes`` has the probes of controllers. ``soak``
+plays random faults for hours, and ``describe`` explains experiments without playing them.
+
+A run writes a history, which ``chaos.judge`` reads, and a ``journal`` in the format of Chaos Toolkit.
 """

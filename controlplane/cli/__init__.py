@@ -8,4 +8,11 @@ replica could be reached, or the outcome of a write is unknown; 130 interrupted.
 
 Start with ``main``, which lists the commands. Most commands have a module or a package with their name. ``common`` has
 the settings and the error handling that all of them share.
+
+The other modules support the commands:
+
+- Arguments: ``lazy``, ``options``, ``candidates``, ``kinds``, ``manifests``, ``examples``.
+- Output: ``objects``, ``tables``, ``live_view``, ``live_status``; the reason why no replica answers: ``reach``.
+- Local clusters: ``bring_up``, ``waiting``, ``local_restore``, ``rejoin``.
+- Parts of one command: ``bundle`` (``qd doctor``), ``kubeadm`` (``qd token``), ``server_restore`` (``qd server``).
 """

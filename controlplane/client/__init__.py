@@ -1,4 +1,4 @@
-"""The client of the API, for all other packages. ``interface.py`` has the protocol that all clients implement.
+"""The client of the API, for all other packages. Start with ``interface``, the protocol of all clients.
 
 Processes that run an API server import the in-process client (``controlplane.client.inprocess``) explicitly.
 
@@ -8,6 +8,8 @@ Processes that run an API server import the in-process client (``controlplane.cl
 - Fail-over: ``endpoints``, ``replicas``, ``retry``, ``backoff``, ``status``.
 - For controllers: ``informer``, ``shared``, ``caches``, ``workqueue``, ``events``; for leaders: ``fence``, ``fenced``.
 - Particular objects: ``storage_objects``, ``backup_objects``.
+
+``metrics`` has the clients' metrics, and ``charge`` keeps the old names of ``fence``.
 """
 
 from __future__ import annotations

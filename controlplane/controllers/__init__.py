@@ -10,4 +10,7 @@
 * ``nodes``: the health of nodes, and what happens to the pods of a dead one
 * ``access``: service accounts, roles and certificates
 * ``cluster``: what concerns objects of all kinds, such as garbage collection and quotas
+
+Controllers share ``expectations`` (writes that the cache does not show yet), ``gathering`` (delayed reconciles),
+``indexes``, ``ownership`` and ``workload_objects``.
 """

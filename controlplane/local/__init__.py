@@ -12,4 +12,11 @@ Start with ``cluster``. ``spec`` has its names and addresses, and ``programs`` t
 - Restores: ``restore``, ``etcd_restore``, ``snapshot_file``, ``trial``.
 - Faults: ``relay``, ``hosts``, ``clocks``, ``damage``, ``pods``, ``unhealed``.
 - Messages: ``hints``, ``facts``.
+
+``relay``, ``clocks`` and ``damage`` serve chaos runs, but the import contracts keep them out of ``chaos``:
+
+- ``cluster`` configures and starts the ``relay`` for ``qd local up --hosts links``, and the product must not need
+  ``chaos``.
+- ``cluster`` reads the ``clocks`` whenever it starts a process, so that a wrong clock survives a restart.
+- ``damage`` parses the files of ``controlplane.raft``, which ``chaos`` must not import.
 """

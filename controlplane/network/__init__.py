@@ -1,6 +1,6 @@
 """The pod network of a cluster on several machines: routes, a VXLAN tunnel, and the CNI network for containers.
 
-``plan`` decides what a machine needs, ``kernel`` applies and removes it, and ``follower`` keeps it up to date.
-``firewall`` lets the packets of pods pass the rules of other programs, and ``commands`` runs ``ip`` and ``nft``.
-``stand_in`` serves Services while an agent is replaced.
+Start with ``plan``, which decides what a machine needs. ``kernel`` applies and removes it, and ``follower`` keeps it up
+to date. ``firewall`` lets the packets of pods pass the rules of other programs, and ``commands`` runs ``ip`` and
+``nft``. ``stand_in`` serves Services while an agent is replaced.
 """

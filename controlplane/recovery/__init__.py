@@ -1,5 +1,7 @@
 """Backup and restore, including recovery after a majority of the replicas is lost.
 
+Start with ``backups`` for saving, and with ``restore`` for restoring.
+
 Saving, in a running replica::
 
     backups ─┬─ archiver    the log, continuously
@@ -17,4 +19,7 @@ a replica from starting if its state is not trusted.
 
 ``place`` and ``place_archive`` write to the place of ``qd backup enable``, and ``audit`` verifies backups.
 ``etcd_snapshot`` and ``bolt_file`` convert a snapshot of etcd.
+
+``recording`` notes the revision and the state hash after each log entry. ``config`` has the settings, and ``metrics``
+the metrics.
 """

@@ -5,4 +5,5 @@
 - ``table`` keeps the nodes and their pods; a ``snapshot`` of it consists of ``nodesets`` and ``resources``.
 - ``volumes`` turns the claims of a pod into constraints, and requests volumes.
 - ``preemptor`` evicts the pods that ``preemption`` chooses.
+- ``metrics`` has kube-scheduler's metrics.
 """

@@ -1,5 +1,7 @@
 """Images for the ``process`` runtime. They come from files on the node or from registries, without a further program.
 
+Start with ``store``.
+
 | job | modules |
 |---|---|
 | find an image by its name, and unpack it once for all pods | ``store``, ``unpack`` |

@@ -1,4 +1,4 @@
-"""Serves Ingresses on ports 80 and 443 of a node.
+"""Serves Ingresses on ports 80 and 443 of a node. Start reading at ``server``.
 
 The server is a process of its own, so that no client and no Ingress can stop the agent or delay its heartbeats. The
 agent runs it (``process``) only while an Ingress has the address of this node in its status (``watch``). In the server

@@ -1,1 +1,4 @@
-"""Enforces NetworkPolicies for the pods of one node: ``rules`` creates an nftables table, and ``enforcer`` loads it."""
+"""Enforces NetworkPolicies for the pods of one node.
+
+Start with ``rules``, which creates an nftables table. ``enforcer`` loads the table.
+"""

@@ -4,4 +4,9 @@ In the mode ``userspace``, each agent listens on all Service addresses and forwa
 needs no root. In the mode ``nftables``, the kernel forwards them. An agent creates a
 :class:`~node.proxy.userspace.UserspaceProxy` or a :class:`~node.proxy.nftables.NftablesProxy`, and calls ``start()``
 and ``stop()``.
+
+- Both modes: start with ``table``, which computes the frontends. ``follower`` keeps them up to date. ``health_checks``
+  answers load balancers, ``taken_ports`` finds ports in use, and ``metrics`` has the metrics.
+- ``userspace`` forwards with ``tcp`` and ``udp``, to the endpoints that ``balancer`` chooses.
+- ``nftables`` loads the rules of ``nft_rules``, and ``conntrack`` removes stale UDP streams.
 """

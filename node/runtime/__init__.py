@@ -6,5 +6,6 @@
 - Commands, probes and hooks: ``entering``, ``execute``.
 - Networks: ``routed_networks``, ``pod_networks`` with ``network_helper``.
 - Limits: ``run_limits``, ``control_groups``, ``memory``.
+- Output: ``logs``, ``log_times``, ``log_watcher``.
 - Linux: ``procs``, ``signals``, ``kernel``.
 """

@@ -11,8 +11,8 @@
                verdict checks for each trial
     stateful   never two pods with the same ordinal at the same time
 
-A rule is left out of the report if the history has no data for it. The rules of ``fresh`` are always included, because
-every run writes.
+Start with ``fresh``. A rule is left out of the report if the history has no data for it. The rules of ``fresh`` are
+always included, because every run writes.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The commands only write settings, requests and orders (``kube.backups``), and follow the reports. Replicas and agents do
 the work. ``common`` has what the commands share, and ``orders`` gives and follows restore orders.
+
+Start with ``enable``. ``show`` has ``list`` and ``status``, and ``move`` restores the volumes of a lost machine
+elsewhere. ``restore`` uses ``namespaces`` to read the objects of a namespace from a backup.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """``qd snapshot`` saves the state of a running cluster, manages backups, and restores a state.
 
 Each sub-command has its own module, which is imported when it is used. This module only lists them.
+
+Start with ``save`` and ``restore``. The sub-commands share ``place``, which finds the backups and their keys, and
+``source``, which provides the snapshot that a command reads.
 """
 
 from __future__ import annotations

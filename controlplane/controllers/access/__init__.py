@@ -1,4 +1,5 @@
 """The controllers that provide identities and permissions.
 
-They maintain service accounts, aggregate ClusterRoles, approve and sign certificates, and publish the cluster's CA.
+Start with ``serviceaccounts``. ``clusterroles`` aggregates ClusterRoles, ``certificate_approver`` and
+``certificate_signer`` approve and sign certificates, and ``root_certificates`` publishes the cluster's CA.
 """

@@ -2,4 +2,5 @@
 form.
 
 ``load_balancer`` publishes the addresses of nodes, and ``api_service`` those of the replicas.
+``endpointslice_mirroring`` creates slices from Endpoints that users write.
 """

@@ -1,4 +1,7 @@
 """The controllers of persistent storage.
 
 Start reading at ``volumes``, which binds claims to volumes, and creates and deletes local volumes.
+
+``ephemeral_volumes`` creates the claims of ephemeral volumes, and ``attribute_classes`` protects
+VolumeAttributesClasses that are in use.
 """

@@ -2,4 +2,9 @@
 
 They share ``pod_control``, which writes pods, and ``revisions``, which keeps the history of templates.
 ``podautoscaler`` and ``disruption`` work on any kind that has a scale (``scales``).
+
+- Other kinds: ``deployment``, ``statefulset`` with ``statefulset_claims``, ``daemonset``, ``job``, ``cronjob``,
+  ``replication_controller``.
+- ``readiness`` measures how long pods have been ready.
+- The autoscaler reads from extension servers with ``podautoscaler_metrics`` and ``podautoscaler_usage``.
 """

@@ -1,4 +1,4 @@
-"""The rules of the scheduler, as one list of plugins.
+"""The rules of the scheduler, as one list of plugins. Start with ``base``.
 
 To add a rule, subclass ``base.Plugin`` and add the class to :data:`PLUGINS`. Nothing else has to change.
 

@@ -11,5 +11,5 @@ One trial, in a process of its own (``workers``, ``worker``), as far as the ``ca
 The verdict, in pure functions:
     ``records`` is what a trial returns, ``fields`` makes objects comparable, and ``compare`` finds the differences.
 For people:
-    ``cli``, ``testers`` (pytest), ``report``, ``report_files`` and ``role``.
+    ``cli``, ``testers`` (pytest), ``options``, ``results``, ``report``, ``report_files`` and ``role``.
 """

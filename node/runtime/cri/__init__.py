@@ -1,5 +1,10 @@
 """The ``cri`` runtime. containerd or CRI-O runs the containers, which the agent controls through Kubernetes' CRI.
 
-``runtime`` implements :class:`~node.runtime.base.Runtime`. ``messages`` creates CRI messages from pods. ``images``
-pulls and removes images. ``streams`` transports the input and output of commands. ``logs`` reads log files.
+Start with ``runtime``, which implements :class:`~node.runtime.base.Runtime`. ``messages`` creates CRI messages from
+pods. ``images`` pulls and removes images. ``streams`` transports the input and output of commands. ``logs`` reads log
+files.
+
+- The connection: ``client``, ``health``.
+- Mounts: ``image_volumes``, ``parts`` (``subPath``).
+- ``pod_logs`` stores logs where log collectors expect them, and ``leftovers`` kills processes that containerd has lost.
 """
