@@ -85,6 +85,11 @@ class ObjectRules:
     def validate_nulls(self, values: Mapping[str, Any], faults: FieldErrors) -> None:
         """Refuse the nulls that the schema does not allow. Only server-side apply does so; other writes drop them."""
         faults.causes += null_errors(self.schema, values)
+        if self.scale is not None:
+            refused = {cause.field for cause in faults.causes}
+            for path in map(".".join, (self.scale.replicas, self.scale.status_replicas, self.scale.selector)):
+                if path in refused:
+                    faults.invalid(f".{path}", "null", "the subresource scale needs a value")
         if self.expressions and any(map(_is_blocking, faults.causes)):
             faults.causes.append(_NOT_CHECKED)
 

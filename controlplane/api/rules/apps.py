@@ -17,8 +17,9 @@ from controlplane.api.rules.workloads import (
     validate_not_negative,
     validate_selects_template,
 )
+from controlplane.base.errors import Code
 from controlplane.kube.encoding.presence import same
-from controlplane.kube.errors import bad_request
+from controlplane.kube.errors import DecodingError
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_label
 from controlplane.kube.validation import immutable
@@ -211,7 +212,8 @@ def keep_template_generation(new: DaemonSet, old: DaemonSet) -> None:
 
 def _check_template_generation(daemon_set: DaemonSet) -> None:
     if not _INTEGER.fullmatch(daemon_set.metadata.annotations[_TEMPLATE_GENERATION]):
-        raise bad_request(f"the annotation {_TEMPLATE_GENERATION} must be an integer")
+        text = f"the annotation {_TEMPLATE_GENERATION} must be an integer"
+        raise DecodingError(Code.INVALID_ARGUMENT, text, reason="BadRequest")
 
 
 def validate_daemon_set(daemon_set: DaemonSet, faults: FieldErrors) -> None:

@@ -501,7 +501,7 @@ def _is_multiple(value: float, factor: float) -> bool:
     if isinstance(value, int) and isinstance(factor, int):
         return value % factor == 0
     times = Fraction(value) / Fraction(factor)
-    return abs(times - round(times)) <= Fraction(1, 10**9)
+    return not times or (round(times) != 0 and abs(times - round(times)) <= Fraction(1, 10**9))
 
 
 def _same(one: Any, other: Any) -> bool:

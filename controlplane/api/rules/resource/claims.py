@@ -140,12 +140,13 @@ def _request(request: DeviceRequest, path: str, faults: FieldErrors, steps: Step
     why = "exactly one of `exactly` or `firstAvailable` is required"
     if request.HasField("exactly") and request.firstAvailable:
         faults.invalid(path, "<value omitted>", f"{why}, but multiple fields are set")
-    elif request.HasField("exactly"):
+    if request.HasField("exactly"):
         _choice(request.exactly, f"{path}.exactly", faults, steps)
-    elif faults.present(path, request.firstAvailable, why):
-        for at, one in items_of(request.firstAvailable, f"{path}.firstAvailable", faults, _ALTERNATIVES_MAX, _NAME):
-            validate_label(one.name, f"{at}.name", faults)
-            _choice(one, at, faults, steps)
+    else:
+        faults.present(path, request.firstAvailable, why)
+    for at, one in items_of(request.firstAvailable, f"{path}.firstAvailable", faults, _ALTERNATIVES_MAX, _NAME):
+        validate_label(one.name, f"{at}.name", faults)
+        _choice(one, at, faults, steps)
 
 
 def _choice(choice: ExactDeviceRequest | DeviceSubRequest, path: str, faults: FieldErrors, steps: Steps) -> None:

@@ -7,14 +7,18 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from controlplane.api.codec import read_object
+from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.nodes.pod_status import PodStatusWriter
 from controlplane.api.ownership.entries import read_entries
 from controlplane.api.ownership.fields import shown
 from controlplane.api.ownership.managers import KUBELET, manager_of
+from controlplane.api.ownership.recording import FieldWriter, record_create, record_update
 from controlplane.base.clock import SystemClock
 from controlplane.base.limits import OBJECT_BYTES_MAX
 from controlplane.kube.errors import NotFoundError
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
+from tests.unit.api.extensions.custom_resources_support import created, definition
 from tests.unit.api.support import config_map, pod
 from tests.unit.rest.server_support import DEPLOYMENTS, MAPS, WEB, Site
 
@@ -201,3 +205,11 @@ async def test_an_added_immutable_false_gets_an_owner(site):
     await site.cluster.create(config_map("a", key="value"), field_manager="first")
     await site.ask("PATCH", f"{MAPS}/a?fieldManager=second", {"immutable": False}, MERGE)
     assert (await owners_of(site, "configmaps", "a"))["second"] == {".immutable"}
+
+
+async def test_an_empty_list_does_not_clear_the_owners_of_a_custom_object():
+    (kind,) = kinds_of(await created(definition()))
+    old, new = (read_object(kind, {"metadata": {"managedFields": none}, "spec": {"crew": 1}}) for none in (None, []))
+    record_create(kind, old, FieldWriter("first", 1))
+    record_update(kind, new, new, old, FieldWriter("second", 2))
+    assert ".spec.crew" in owned(new)["first"]

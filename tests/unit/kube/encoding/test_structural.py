@@ -94,6 +94,7 @@ def test_null_is_no_value_unless_the_schema_takes_it() -> None:
         ),
         ({**WHOLE, "multipleOf": 5}, [10], 7, "Invalid value: 7: x in body should be a multiple of 5"),
         ({"type": "number", "multipleOf": 0.1}, [0.3], 0.25, "0.25: x in body should be a multiple of 0.1"),
+        ({"type": "number", "multipleOf": 2**31}, [0.0], 1.5, "1.5: x in body should be a multiple of 2147483648"),
         ({**TEXT, "enum": ["a", "b"]}, ["a"], "c", 'Unsupported value: "c": supported values: "a", "b"'),
         ({**TEXT, "pattern": "^a+$"}, ["aa"], "b", "Invalid value: \"b\": x in body should match '^a+$'"),
         ({**TEXT, "minLength": 2}, ["ab"], "a", 'Invalid value: "a": x in body should be at least 2 chars long'),
