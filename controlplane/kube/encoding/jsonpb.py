@@ -321,6 +321,8 @@ class MessageReader:
             known = fields.get(name)
             if known is None:
                 if name in ("apiVersion", "kind") and message.DESCRIPTOR.full_name in _WITH_TYPE:
+                    if not isinstance(value, str | None):
+                        self._fault(_below(path, name), f"must be a string, not {_shown(value)}")
                     continue
                 at = _below(path, name)
                 if self.unknown is None:
