@@ -40,3 +40,40 @@
   case: ': status = [^{]'
   name: too lax|cause missing
   path: ^status$
+- deliberate: A list as the default of a mapping is refused for its type alone, not also for unknown fields.
+  kind: ^CustomResourceDefinition$
+  case: 'wrong type: \S+\.default = \[\{'
+  name: other type
+  path: \.default$
+  kubernetes: ^FieldValueInvalid, FieldValueTypeInvalid$
+  quarterdeck: ^FieldValueTypeInvalid$
+- deliberate: No field manager owns the first status of a CustomResourceDefinition, because its creation sets it.
+  kind: ^CustomResourceDefinition$
+  name: owners not recorded
+  kubernetes: ^\["kube-apiserver/Update/status/[^"]*"\]$
+- deliberate: No field manager owns the first status of a CustomResourceDefinition, because its creation sets it.
+  kind: ^CustomResourceDefinition$
+  mode: ^apply$
+  name: too lax
+  kubernetes: '^409 .* conflicts? with "kube-apiserver" with subresource "status"'
+- deliberate: >-
+    An apply that has both a conflict and a number in place of a formatted string is refused for the type. Kubernetes
+    reports the conflict first.
+  kind: ^Gizmo$
+  mode: ^apply$
+  case: 'wrong type: formats\.'
+  name: ^400 instead of 409$
+- deliberate: >-
+    Unreadable metadata of an embedded object gets status 400 in an apply, as in other writes. Kubernetes answers 422 to
+    an apply.
+  kind: ^(Gizmo|Widget)$
+  mode: apply$
+  name: ^400 instead of 422$
+  quarterdeck: 'cannot be read: \S+\.metadata\.'
+- deliberate: >-
+    The warning about an unknown field in a schema has the whole path. After a strategic merge patch, Kubernetes leaves
+    out the names of the properties.
+  kind: ^CustomResourceDefinition$
+  mode: ^strategic patch$
+  name: ^warning (extra|missing)$
+  path: ^unknown field "spec\.versions\[\]\.schema\.openAPIV3Schema\.\S*properties\.

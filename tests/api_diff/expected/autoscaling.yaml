@@ -25,3 +25,14 @@
   case: autoscaling\.alpha\.kubernetes\.io/(metrics|behavior)|metadata\.annotations =
   name: owner missing|owner extra
   path: targetCPUUtilizationPercentage|autoscaling\.alpha\.kubernetes\.io
+- version: autoscalers have a generation
+  kind: Autoscaler
+  case: ^metadata of
+  name: generation
+  kubernetes: ^7$  # the sample's own value, which 1.34 stores as it is
+  quarterdeck: ^[12]$
+- version: autoscalers may scale to zero
+  kind: Autoscaler
+  name: cause missing
+  path: ^spec\.minReplicas$
+  kubernetes: "minReplicas: Invalid value: 0"

@@ -48,3 +48,9 @@
   kind: ^Service$
   name: 409 instead of 422
   path: create twice
+- deliberate: A failed precondition of the deletion of an Event in `events.k8s.io` names that group, not the core group.
+  kind: ^Event$
+  mode: ^deletion$
+  name: other details of 409
+  path: ^group$
+  quarterdeck: ^"events\.k8s\.io"

@@ -16,3 +16,29 @@
   path: ^spec\.tolerations\[\]\.tolerationSeconds$
   kubernetes: ^300$
   quarterdeck: ^0$
+- deliberate: >-
+    Of warnings that exceed 4,096 characters together, other ones are left out, because their wording and order differ.
+  kind: ^(Pod|PersistentVolume)$
+  case: 'many entries: spec\.(affinity\.pod|nodeAffinity\.|containers\[0\]\.ports )'
+  name: ^warning (extra|missing)$
+  path: Affinity\.|\.ports\[\]$|^spec\.topologySpreadConstraints\[\]\.labelSelector$
+- deliberate: The answer to an update lacks the client's `selfLink` also in a dry run. Neither server stores that field.
+  name: other value
+  path: ^metadata\.selfLink$
+  case: 'metadata\.selfLink = '
+  quarterdeck: ^absent$
+- deliberate: >-
+    When a deletion removes the last finalizer, `foregroundDeletion`, the answer is the object without it. Kubernetes
+    returns the object with the finalizer, and in a dry run an empty object.
+  kind: ^VolumeAttachment$
+  mode: ^deletion$
+  case: 'finalizers \[''foregroundDeletion''\]; DELETE \{"propagationPolicy": "Background"\}$'
+  name: other value
+  path: ^metadata\.finalizers$
+- deliberate: >-
+    When a deletion removes the last finalizer, `foregroundDeletion`, the answer is the object without it. Kubernetes
+    returns the object with the finalizer, and in a dry run an empty object.
+  kind: ^CSIDriver$
+  mode: ^deletion$
+  case: 'finalizers \[''foregroundDeletion''\]; DELETE \{"orphanDependents": false, "dryRun": \["All"\]\}$'
+  kubernetes: ^(absent|\[\])$

@@ -11,7 +11,7 @@
     A write of `scale` that does not change the replicas leaves their owner alone. Kubernetes splits that owner's entry
     in two, and loses the part with the replicas at the next write.
   mode: sequence
-  case: (PUT|merge-patch)/scale by
+  case: (PUT|merge-patch|apply-patch)/scale by
   name: owner extra
   path: ^spec\.(replicas|size\.count)$
   quarterdeck: ^(alice|bob|operator)/Update/
@@ -28,3 +28,18 @@
   kind: ^Pod$
   name: owner extra
   path: ^status\.(conditions\[\]\.)?observedGeneration$
+- deliberate: >-
+    For the owners of fields, a list that a client sends empty equals an absent one, as it does in the stored object.
+    Kubernetes tells them apart for the few lists that it writes as `null`, such as the `endpoints` of an EndpointSlice.
+  kind: ^CSINode$
+  case: 'spec\.drivers( = \[\]|\[0\] = absent)$'
+  name: owners not recorded
+- deliberate: A ServiceAccount with a nameless entry in `secrets` keeps its `managedFields`. Kubernetes loses them all.
+  kind: ^ServiceAccount$
+  case: 'secrets\[\d\]( = null|\.name = (""|absent))$'
+  name: owners recorded
+- version: a write of a ServiceCIDR owns no status, and a write of its status owns no spec
+  kind: ^ServiceCIDR$
+  case: spec through the status
+  name: owner extra
+  path: ^spec\.cidrs$

@@ -66,3 +66,8 @@
   kind: ^Pod$
   name: owner missing
   kubernetes: owns spec/resources/requests
+- deliberate: A pod whose `runtimeClassName` has a slash gets 403, as for any missing class. Kubernetes answers 500.
+  kind: ^Pod$
+  name: ^403 instead of 500$
+  kubernetes: invalid resource name
+  quarterdeck: RuntimeClass .* not found

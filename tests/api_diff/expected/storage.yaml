@@ -21,3 +21,9 @@
   name: other type
   path: persistentVolumeName$
   quarterdeck: FieldValueInvalid
+- version: an update of a VolumeAttachment checks the form of the volume's name too
+  kind: ^VolumeAttachment$
+  mode: ^update$
+  name: cause extra
+  path: ^spec\.source\.persistentVolumeName$
+  kubernetes: field is immutable$

@@ -1,0 +1,33 @@
+- deliberate: >-
+    An apply or a strategic merge patch with a number that exceeds the 32 bits of its field is refused. Kubernetes keeps
+    only 32 bits, and so may scale to another number.
+  mode: ^subresource$
+  case: '(apply|strategic patch) with too large: (spec\.replicas|status\.replicas|spec\.expirationSeconds) = \d+$'
+  name: ^(too strict|other path|other details of 422|400 instead of 422)$
+  quarterdeck: must be an integer from -2147483648 to 2147483647
+- deliberate: An eviction whose options repeat `All` in `dryRun` is a dry run. Kubernetes answers 500.
+  mode: ^subresource$
+  name: too lax
+  kubernetes: '^500 .*Non-matching dry-run options .*: \[All\] and \[All All\]$'
+- deliberate: Server-side apply of a custom resource's `scale` works also with null as the replicas. Kubernetes answers 500.
+  kind: ^Widget$
+  mode: ^subresource$
+  case: 'apply with null: spec\.replicas = null$'
+  name: too lax
+  kubernetes: ^500 .*request to convert CR to an invalid group/version
+- deliberate: A resize that adds a container is refused without the errors in the images of the init containers.
+  mode: ^subresource$
+  case: '^resize: '
+  name: cause missing
+  path: ^spec\.initContainers\[\]\.image$
+  quarterdeck: containers may not be added or removed on resize
+- deliberate: In the answer to a request for a token with an empty list of audiences, nobody owns the default audiences.
+  mode: ^subresource$
+  case: 'spec\.audiences( = \[\]|\[0\] = absent)$'
+  name: owner missing
+  path: ^spec\.audiences$
+- version: an ephemeral container may not have a restartPolicy, which 1.34 drops
+  mode: ^subresource$
+  name: too strict
+  path: ^spec\.ephemeralContainers\[\]\.restartPolicy$
+  quarterdeck: cannot be set for an Ephemeral Container$
