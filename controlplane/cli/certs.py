@@ -86,11 +86,12 @@ async def init(context: click.Context, days: int, force: bool) -> None:
     if replaces:
         trusted = _trusted(made)
         err.print(
-            f"The old and the new authority are both trusted now. Next:\n  1. copy {trusted} to all machines and "
-            "clients that have a copy, and ca.key to the machines that have the old one\n  2. qd certs renew on each "
-            "machine with ca.key; issue new certificates for the other machines and for users\n"
-            f"  3. qd certs retire, and copy {trusted} again: from then on, certificates of the old "
-            "authority are refused"
+            "The old and the new authority are both trusted now. Next:\n"
+            f"  1. copy {trusted} to all machines that have a copy, and ca.key to those that have the old one\n"
+            "  2. issue a new kubeconfig to each user, and wait two minutes, until pods trust the new authority\n"
+            "  3. qd certs renew admin NAME on each machine with ca.key; issue new certificates for the others\n"
+            f"  4. qd certs retire, and copy {trusted} again: from then on, certificates of the old authority are "
+            "refused"
         )
 
 

@@ -19,7 +19,7 @@ from controlplane.client.interface import ApiError, UnavailableError
 from controlplane.client.status import to_api_error
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.rpc_pb2_grpc import ClusterStub, MaintenanceStub
-from controlplane.transport.channel import Credentials, new_channel
+from controlplane.transport.channel import ChannelCache, Credentials
 
 __all__ = ["MembersClient"]
 
@@ -45,7 +45,7 @@ class MembersClient:
         self._endpoints = list(endpoints)
         self._timeout_s = timeout_ms / 1000
         self._credentials = credentials
-        self._channels: dict[str, grpc.aio.Channel] = {}
+        self._channels = ChannelCache(CLIENT_CHANNEL_OPTIONS, credentials)
 
     async def members(self) -> list[e.Member]:
         """All members, as read from a quorum."""
@@ -123,7 +123,7 @@ class MembersClient:
         request = e.MoveLeaderRequest(targetID=target_id)
         endpoint = urlsplit(leader.clientURLs[0]).netloc
         try:
-            await MaintenanceStub(self._channel(endpoint)).MoveLeader(request, timeout=self._timeout_s)
+            await MaintenanceStub(self._channels.to(endpoint)).MoveLeader(request, timeout=self._timeout_s)
         except grpc.aio.AioRpcError as error:
             raise to_api_error(error, write=True) from error
 
@@ -131,7 +131,7 @@ class MembersClient:
         failure: StatusError | None = None
         for endpoint in self._endpoints:
             try:
-                return await call(self._channel(endpoint))
+                return await call(self._channels.to(endpoint))
             except grpc.aio.AioRpcError as error:
                 failure = to_api_error(error, write=write)
                 if not isinstance(failure, UnavailableError) or failure.unknown_outcome:
@@ -140,18 +140,9 @@ class MembersClient:
             raise StatusError(Code.UNAVAILABLE, "no endpoint is given")
         raise failure
 
-    def _channel(self, endpoint: str) -> grpc.aio.Channel:
-        channel = self._channels.get(endpoint)
-        if channel is None:
-            channel = new_channel(endpoint, CLIENT_CHANNEL_OPTIONS, credentials=self._credentials)
-            self._channels[endpoint] = channel
-        return channel
-
     async def close(self) -> None:
         """Close all connections."""
-        for channel in self._channels.values():
-            await channel.close()
-        self._channels.clear()
+        await self._channels.close()
 
     async def __aenter__(self) -> Self:
         return self

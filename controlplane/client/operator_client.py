@@ -16,7 +16,7 @@ from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS
 from controlplane.client.status import to_api_error
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 from controlplane.pb.quarterdeck.v1.operator_pb2_grpc import OperatorStub
-from controlplane.transport.channel import Credentials, new_channel
+from controlplane.transport.channel import ChannelCache, Credentials
 
 __all__ = ["OperatorClient", "disk_problem", "leader_of"]
 
@@ -59,8 +59,7 @@ class OperatorClient:
     def __init__(self, endpoint: str, *, timeout_ms: int = 2_000, credentials: Credentials | None = None) -> None:
         self.endpoint = endpoint
         self._timeout_s = timeout_ms / 1000
-        self._credentials = credentials
-        self._channel: grpc.aio.Channel | None = None
+        self._channels = ChannelCache(CLIENT_CHANNEL_OPTIONS, credentials)
 
     async def status(self) -> operator_pb2.StatusResponse:
         """Get the status of the replica."""
@@ -105,15 +104,11 @@ class OperatorClient:
         return response
 
     def _stub(self) -> Any:
-        if self._channel is None:
-            self._channel = new_channel(self.endpoint, CLIENT_CHANNEL_OPTIONS, credentials=self._credentials)
-        return OperatorStub(self._channel)
+        return OperatorStub(self._channels.to(self.endpoint))
 
     async def close(self) -> None:
         """Close the connection."""
-        if self._channel is not None:
-            await self._channel.close()
-            self._channel = None
+        await self._channels.close()
 
     async def __aenter__(self) -> Self:
         return self

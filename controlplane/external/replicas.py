@@ -28,7 +28,7 @@ from controlplane.pb.etcd import kv_pb2, rpc_pb2
 from controlplane.pb.quarterdeck.internal.v1 import peers_pb2, peers_pb2_grpc
 from controlplane.raft.types import PeerHandler
 from controlplane.store.kv import KVStore
-from controlplane.transport.channel import Credentials, new_channel
+from controlplane.transport.channel import ChannelCache, Credentials
 
 #: Keys of the form ``/quarterdeck/replicas/NAME``, whose values are RosterEntry messages.
 REPLICAS_PREFIX: Final = b"/quarterdeck/replicas/"
@@ -160,9 +160,8 @@ class ReplicaCalls(peers_pb2_grpc.PeersServicer):
         self._replicas = replicas
         self._name = name
         self._token = token
-        self._credentials = credentials
         self._handlers: dict[str, PeerHandler] = {}
-        self._channels: dict[str, grpc.aio.Channel] = {}
+        self._channels = ChannelCache(CLIENT_CHANNEL_OPTIONS, credentials)
 
     def serve(self, channel: str, handler: PeerHandler) -> None:
         """Register the handler for requests on a channel."""
@@ -180,7 +179,7 @@ class ReplicaCalls(peers_pb2_grpc.PeersServicer):
                 Code.UNAVAILABLE, f"{peer!r} is not a known replica: it has not started, or it has stopped"
             )
         request = peers_pb2.PeerCall(caller=self._name, channel=channel, payload=payload, token=entry.token)
-        stub: Any = peers_pb2_grpc.PeersStub(self._channel(entry.client_endpoint))
+        stub: Any = peers_pb2_grpc.PeersStub(self._channels.to(entry.client_endpoint))
         try:
             answer: peers_pb2.PeerAnswer = await stub.Call(request, timeout=timeout_ms / 1000)
         except grpc.aio.AioRpcError as error:
@@ -201,20 +200,10 @@ class ReplicaCalls(peers_pb2_grpc.PeersServicer):
 
     async def close(self) -> None:
         """Close every connection."""
-        channels = list(self._channels.values())
-        self._channels.clear()
-        for channel in channels:
-            await channel.close()
+        await self._channels.close()
 
     async def _handle(self, caller: str, channel: str, payload: bytes) -> bytes:
         handler = self._handlers.get(channel)
         if handler is None:
             raise StatusError(Code.UNIMPLEMENTED, f"{self._name!r} does not support the channel {channel!r}")
         return await handler(caller, payload)
-
-    def _channel(self, endpoint: str) -> grpc.aio.Channel:
-        channel = self._channels.get(endpoint)
-        if channel is None:
-            channel = new_channel(endpoint, CLIENT_CHANNEL_OPTIONS, credentials=self._credentials)
-            self._channels[endpoint] = channel
-        return channel

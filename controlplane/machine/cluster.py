@@ -96,18 +96,8 @@ class ClusterClient:
         self._rand = rand
         self._etcd = EtcdClient([endpoint], credentials=admin, clock=clock, rand=rand)
         self.api = GrpcClient([endpoint], credentials=admin)
-        self._credentials = admin.channel_credentials()
-        #: The last client has the current certificate. The others stay open, because calls may be in flight.
-        self._members_clients = [MembersClient([endpoint], credentials=admin)]
+        self._members = MembersClient([endpoint], credentials=admin)
         self.tokens = JoinTokens(self._etcd, clock=clock, rand=rand)
-
-    @property
-    def _members(self) -> MembersClient:
-        """A client with the current certificate and authorities. A MembersClient keeps those of its first call."""
-        if (credentials := self._admin.channel_credentials()) is not self._credentials:
-            self._credentials = credentials
-            self._members_clients.append(MembersClient([self._endpoint], credentials=self._admin))
-        return self._members_clients[-1]
 
     async def known(self, token: JoinToken) -> StoredToken | None:
         return await self.tokens.check(token)
@@ -192,9 +182,7 @@ class ClusterClient:
 
     async def close(self) -> None:
         """Close all connections."""
-        await self._etcd.close()
-        await self.api.close()
-        for client in self._members_clients:
+        for client in (self._etcd, self.api, self._members):
             await client.close()
 
 

@@ -6,6 +6,7 @@ because only they know which calls are safe to repeat.
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 from typing import Final
 
@@ -13,12 +14,14 @@ import grpc
 
 from controlplane.transport.tls import Reloader
 
-__all__ = ["ChannelOptions", "Credentials", "credentials_now", "new_channel"]
+__all__ = ["ChannelCache", "ChannelOptions", "Credentials", "credentials_now", "new_channel"]
 
 #: The credentials of a channel: either fixed ones, or a Reloader that reads the current files for each new channel.
 Credentials = grpc.ChannelCredentials | Reloader
 
 _UNLIMITED: Final = -1
+#: The time that running calls get to end after their channel was replaced.
+_GRACE_S: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,3 +105,43 @@ def new_channel(
 def credentials_now(credentials: Credentials | None) -> grpc.ChannelCredentials | None:
     """The current credentials. The result is the same object until they change."""
     return credentials.channel_credentials() if isinstance(credentials, Reloader) else credentials
+
+
+class ChannelCache:
+    """One channel for each endpoint. Close the cache after use.
+
+    A channel keeps its first certificate and authorities, and could not connect again after these have expired or were
+    replaced. So the cache replaces a channel when the credentials have changed.
+    """
+
+    def __init__(self, options: ChannelOptions, credentials: Credentials | None) -> None:
+        self._options = options
+        self._credentials = credentials
+        self._channels: dict[str, tuple[grpc.aio.Channel, grpc.ChannelCredentials | None]] = {}
+        self._closing: dict[asyncio.Task[None], grpc.aio.Channel] = {}
+
+    def to(self, endpoint: str) -> grpc.aio.Channel:
+        """Return a channel to ``host:port`` that has the current credentials."""
+        current = credentials_now(self._credentials)
+        if endpoint in self._channels:
+            channel, credentials = self._channels[endpoint]
+            if credentials is current:
+                return channel
+            closing = asyncio.create_task(channel.close(_GRACE_S))
+            self._closing[closing] = channel
+            closing.add_done_callback(self._closing.pop)
+        channel = new_channel(endpoint, self._options, credentials=current)
+        self._channels[endpoint] = channel, current
+        return channel
+
+    async def close(self) -> None:
+        """Close all channels, and cancel their calls."""
+        closing = dict(self._closing)
+        channels = [*closing.values(), *(channel for channel, _ in self._channels.values())]
+        self._channels.clear()
+        for channel in channels:
+            await channel.close()
+        for task in closing:
+            task.cancel()
+        if closing:
+            await asyncio.wait(closing)
