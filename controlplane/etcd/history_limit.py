@@ -23,7 +23,7 @@ __all__ = ["HistoryLimiter"]
 _log = logging.getLogger("quarterdeck.compactor")
 
 #: The history may have this size, or that of the present objects if they are larger.
-_HISTORY_BYTES_MAX: Final = 128 * MIB
+_HISTORY_BYTES_MAX: Final = 96 * MIB
 #: The history of this time is kept, unless it exceeds the limit by the factor below.
 _KEPT_S: Final = 30.0
 #: Small requests that change large objects are not slowed down, and can make the history grow that far.

@@ -57,7 +57,7 @@ _LARGE_BODY_BYTES: Final = _SMALL_BYTES // _BODY_COPIES
 #: wait behind them in Raft's log.
 _FLOW_BODY_BYTES_MAX: Final = MIB // 2
 #: The rate of a flow's large writes while the store's history grows too fast.
-_SLOWED_BYTES_PER_S: Final = MIB
+_SLOWED_BYTES_PER_S: Final = 3 * MIB // 4
 #: For a quiet flow's request up to this size, no other flow counts with more than its limit. Otherwise one large list,
 #: which a client reads slowly, would stop the lists and watches of all clients.
 _MODEST_BYTES: Final = 8 * MIB

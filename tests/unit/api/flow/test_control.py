@@ -118,7 +118,7 @@ async def test_large_writes_of_a_flow_are_slowed_down_while_the_history_grows_to
     await replica.settle()
     assert len(started([first, *others])) == 3
     assert not second.done()
-    replica.clock.advance(0.11)
+    replica.clock.advance(0.14)
     first.result().close()
     await replica.settle()
     assert started([second])
