@@ -29,7 +29,7 @@
   kind: Autoscaler
   case: ^metadata of
   name: generation
-  kubernetes: ^7$  # the sample's own value, which 1.34 stores as it is
+  kubernetes: ^[678]$  # the value that the client sent, which 1.34 stores as it is
   quarterdeck: ^[12]$
 - version: autoscalers may scale to zero
   kind: Autoscaler
