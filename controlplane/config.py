@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import MIB, QUOTA_BYTES_DEFAULT, REQUEST_BYTES_MAX
-from controlplane.base.options import RETENTION_DEFAULT, parse_retention, split_address
+from controlplane.base.options import RETENTION_DEFAULT_S, parse_retention, split_address
 from controlplane.external.config import StoreConfig
 from controlplane.kube.admission_plugins import parse_plugins
 from controlplane.raft.config import MemberConfig, RaftConfig
@@ -140,7 +140,7 @@ class ReplicaConfig:
     quota_backend_bytes: int = QUOTA_BYTES_DEFAULT
     max_request_bytes: int = REQUEST_BYTES_MAX
     auto_compaction_mode: str = "periodic"
-    auto_compaction_retention: str = RETENTION_DEFAULT
+    auto_compaction_retention: str = f"{RETENTION_DEFAULT_S // 60}m"
     store: StoreConfig | None = None
     initial_cluster_state: str = "new"
     join: tuple[str, ...] = ()

@@ -22,7 +22,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 #: The default of ``--auto-compaction-retention``.
-RETENTION_DEFAULT: Final = "5m"
+RETENTION_DEFAULT_S: Final = 300
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600}
 _PART = re.compile(r"(\d+)([smh])")
 

@@ -1,8 +1,8 @@
 """Keep the history small while clients overwrite large values quickly.
 
 A retention in time does not limit memory. One client could fill the quota with old versions within minutes, and then
-nobody could write. So a large history is compacted early, but its last seconds are kept, because watchers and lists in
-pages need them. While these seconds alone are large, flow control slows the large writes down.
+nobody could write. So a large history is compacted early, but its last seconds are kept, because watchers and
+paginated lists need them. While these seconds alone are large, flow control slows the large writes down.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _HISTORY_BYTES_MAX: Final = 96 * MIB
 #: The history of this time is kept, unless it exceeds the limit by the factor below.
 _KEPT_S: Final = 30.0
 #: Small requests that change large objects are not slowed down, and can make the history grow that far.
-_EXCESS_MAX: Final = 2
+_EXCESS_FACTOR_MAX: Final = 2
 _CHECK_S: Final = 0.5
 
 
@@ -76,7 +76,7 @@ class HistoryLimiter:
         self._set_grows_too_fast(recent_bytes > limit // 2, recent_bytes)
         if history_bytes <= limit:
             return 0
-        if recent_bytes > _EXCESS_MAX * limit:
+        if recent_bytes > _EXCESS_FACTOR_MAX * limit:
             return self._revision_that_leaves(limit)
         return 0 if old is None else min(old.revision, self._revision_that_leaves(limit // 2))
 

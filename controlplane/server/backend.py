@@ -23,7 +23,7 @@ from controlplane.api.replica_group import ReplicaGroup
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StatusError
 from controlplane.base.limits import MIB
-from controlplane.base.options import RETENTION_DEFAULT, parse_retention
+from controlplane.base.options import RETENTION_DEFAULT_S, parse_retention
 from controlplane.base.process import Check
 from controlplane.base.rand import Rand
 from controlplane.client.fence import acquire_fence
@@ -250,8 +250,8 @@ class EmbeddedBackend:
         retention = parse_retention(config.auto_compaction_mode, config.auto_compaction_retention)
         self.compactor = AutoCompactor(self.kv, clock, self._leads, retention)
         self._history = HistoryLimiter(self.kv, self.store, clock, self._leads)
-        #: An operator who has chosen a retention gets all of it, as in etcd.
-        self._limits_history = retention == parse_retention("periodic", RETENTION_DEFAULT)
+        #: An operator who has asked for more history than the default gets all of it, as in etcd.
+        self._limits_history = retention.seconds is not None and retention.seconds <= RETENTION_DEFAULT_S
         self._work: tuple[asyncio.Task[None], ...] = ()
         self._failed: asyncio.Future[BaseException] | None = None
         self.services = etcd_service.SERVICE_NAMES

@@ -95,11 +95,13 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "memory of one flow's running requests": _size(control._FLOW_BYTES_MAX),
         "memory of all running requests": _size(control._BYTES_MAX),
         "bodies of one flow's running writes, before its next large write waits": _size(control._FLOW_BODY_BYTES_MAX),
-        "history of the store, with the default retention": (
+        "history of the store, with a retention of at most five minutes": (
             f"{_size(history_limit._HISTORY_BYTES_MAX)}, or the size of the present data if that is larger"
         ),
         f"one flow's writes from {_size(control._LARGE_BODY_BYTES)} on, while the last {history_limit._KEPT_S:g} s "
-        "have filled half of that history": (f"{_size(control._SLOWED_BYTES_PER_S)} a second"),
+        "have filled half of that history": (
+            f"{_size(control._SLOWED_BYTES_PER_S)} a second, after {_size(control._SLOWED_BURST_BYTES)}"
+        ),
         "bodies of one flow's waiting requests": _size(control._FLOW_WAITING_BYTES_MAX),
         "bodies of all waiting requests": _size(control._WAITING_BYTES_MAX),
         "time for a client to read a list": f"{limits.UNREAD_S_MAX:g} s",

@@ -31,6 +31,7 @@ from controlplane.base.errors import Code
 from controlplane.base.gaps import Gap
 from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand
+from controlplane.base.rate import TokenBucket
 from controlplane.kube.errors import ApiError
 from controlplane.kube.users import Attributes, UserInfo
 
@@ -52,12 +53,13 @@ _BODY_COPIES: Final = 8
 _FLOW_BYTES_MAX: Final = 48 * MIB
 _BYTES_MAX: Final = 192 * MIB
 _SMALL_BYTES: Final = 128 * 1024
+#: A write with a body of this size or more is large.
 _LARGE_BODY_BYTES: Final = _SMALL_BYTES // _BODY_COPIES
 #: While a flow's started requests have this much in bodies, its large writes wait. Otherwise all other writes would
 #: wait behind them in Raft's log.
 _FLOW_BODY_BYTES_MAX: Final = MIB // 2
-#: The rate of a flow's large writes while the store's history grows too fast.
-_SLOWED_BYTES_PER_S: Final = 3 * MIB // 4
+#: The rate and the burst of a flow's large writes while the store's history grows too fast.
+_SLOWED_BYTES_PER_S, _SLOWED_BURST_BYTES = 3 * MIB // 4, 4 * MIB
 #: For a quiet flow's request up to this size, no other flow counts with more than its limit. Otherwise one large list,
 #: which a client reads slowly, would stop the lists and watches of all clients.
 _MODEST_BYTES: Final = 8 * MIB
@@ -79,11 +81,12 @@ class OverloadedError(ApiError):
 
 
 class FlowControl:
-    """The one place at which the requests of a replica wait. ``clock`` must follow real time.
-    ``slows_large_writes`` returns whether the store needs fewer large writes at the moment."""
+    """The one place at which the requests of a replica wait. ``clock`` must follow real time. Large writes are slowed
+    down while ``history_grows_too_fast`` returns True."""
 
-    def __init__(self, clock: Clock, rand: Rand, slows_large_writes: Callable[[], bool] = lambda: False) -> None:
-        self._slows_large_writes = slows_large_writes
+    def __init__(self, clock: Clock, rand: Rand, history_grows_too_fast: Callable[[], bool] = lambda: False) -> None:
+        self._history_grows_too_fast = history_grows_too_fast
+        self._clock = clock
         self._now_s = clock.monotonic
         self._rand = rand
         self.capacity = Capacity()
@@ -143,6 +146,8 @@ class FlowControl:
         now_s, turn_s = self._now_s(), self._turn_s
         if turn_s is not None and (now_s - turn_s > _STARTS_S or self._starts >= _STARTS_MAX):
             return None
+        if body_bytes >= _LARGE_BODY_BYTES and self._history_grows_too_fast():
+            return None
         ticket = Ticket(request_class, body_bytes, now_s, self._release)
         if request_class.flow.level.waiting or not self._has_room(ticket):
             return None
@@ -176,7 +181,27 @@ class FlowControl:
         if reason := self._why_full(request_class, body_bytes):
             raise self._refusal(request_class, reason, 0.0)
         wait_s = WAIT_S_MAX if timeout_s is None else min(WAIT_S_MAX, timeout_s / 4)
+        if body_bytes >= _LARGE_BODY_BYTES and self._history_grows_too_fast():
+            wait_s -= await self._slow_down(request_class, body_bytes, wait_s / 2)
         return await self._queued(request_class, body_bytes, wait_s)
+
+    async def _slow_down(self, request_class: RequestClass, body_bytes: int, delay_s_max: float) -> float:
+        """Delay a large write until its flow's rate allows it, and return the delay. The write waits outside the
+        flow's queue, where it would block the small requests behind it."""
+        flow, now_s = request_class.flow, self._now_s()
+        if flow.large_writes is None:
+            flow.large_writes = TokenBucket(_SLOWED_BURST_BYTES, _SLOWED_BYTES_PER_S)
+        delay_s = flow.large_writes.spend(body_bytes, now_s)
+        if delay_s > delay_s_max:
+            flow.large_writes.spend(-body_bytes, now_s)
+            raise self._refusal(request_class, "queue-full", 0.0)
+        if delay_s:
+            self._waiting_bytes += body_bytes
+            try:
+                await self._clock.sleep(delay_s)
+            finally:
+                self._waiting_bytes -= body_bytes
+        return delay_s
 
     # -- classes and levels -------------------------------------------------------------------------------------------
 
@@ -217,8 +242,6 @@ class FlowControl:
         size = _BODY_COPIES * ticket.body_bytes + request_class.answer_bytes
         if size < _SMALL_BYTES:
             return True
-        if ticket.body_bytes >= _LARGE_BODY_BYTES and self._now_s() < flow.next_large_write_s:
-            return False
         if flow.body_bytes >= _FLOW_BODY_BYTES_MAX and ticket.body_bytes:
             return False
         if not flow.bytes:  # a request may be larger than the limits, and a quiet flow must not wait for noisy ones
@@ -240,8 +263,6 @@ class FlowControl:
         request_class.started += 1
         flow.executing += 1
         flow.body_bytes += ticket.body_bytes
-        if ticket.body_bytes >= _LARGE_BODY_BYTES and self._slows_large_writes():
-            flow.next_large_write_s = now_s + ticket.body_bytes / _SLOWED_BYTES_PER_S
         flow.seats += seats
         self._count_bytes(flow, ticket.bytes)
         level.seats += seats
@@ -294,7 +315,7 @@ class FlowControl:
             flow.waiting >= limits.flow_waiting_max
             or level.waiting >= room * limits.waiting_max
             or (flow.waiting and flow.waiting_bytes + body_bytes > _FLOW_WAITING_BYTES_MAX)
-            or (body_bytes > _LARGE_BODY_BYTES and self._waiting_bytes > room * _WAITING_BYTES_MAX)
+            or (body_bytes >= _LARGE_BODY_BYTES and self._waiting_bytes > room * _WAITING_BYTES_MAX)
         )
         return "queue-full" if is_full else ""
 

@@ -15,6 +15,7 @@ from typing import Final
 from controlplane.api.flow.metrics import SchemaMetrics
 from controlplane.api.flow.schemas import LevelLimits
 from controlplane.base.limits import MIB
+from controlplane.base.rate import TokenBucket
 
 __all__ = ["LIST_COPIES", "Flow", "PriorityLevel", "RequestClass", "Ticket"]
 
@@ -64,7 +65,7 @@ class Flow:
         waiting, waiting_bytes: the number of waiting requests, and the size of their bodies.
         executing, bytes: the number of requests that have seats, and the memory of all that have started.
         body_bytes: the size of the bodies of the requests that have seats.
-        next_large_write_s: the time before which no large write may start.
+        large_writes: limits the rate of large writes. None until they are slowed down for the first time.
     """
 
     level: PriorityLevel
@@ -79,7 +80,7 @@ class Flow:
     seats: float = 0.0
     bytes: int = 0
     body_bytes: int = 0
-    next_large_write_s: float = float("-inf")
+    large_writes: TokenBucket | None = None
     virtual_s: float = 0.0
     is_in_heap: bool = False
     _retry_s: int = 1

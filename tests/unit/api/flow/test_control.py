@@ -111,17 +111,33 @@ async def test_large_bodies_are_limited_by_their_bytes(replica):
     assert sum(not one.done() for one in requests) == 32
 
 
-async def test_large_writes_of_a_flow_are_slowed_down_while_the_history_grows_too_fast(replica):
+async def use_up_the_burst_of_large_writes(replica):
     replica.history_grows_too_fast = True
-    first, second = replica.send(NOISY, PATCH, 2, body_bytes=MIB // 10)
-    others = replica.send(NOISY, RENEW, body_bytes=500) + replica.send(POLITE, PATCH, body_bytes=MIB // 10)
+    for _ in range(4):
+        (await replica.send(NOISY, PATCH, body_bytes=MIB)[0]).close()
+
+
+async def test_slowed_large_writes_delay_neither_small_requests_of_their_flow_nor_other_flows(replica):
+    await use_up_the_burst_of_large_writes(replica)
+    slowed = replica.send(NOISY, PATCH, 2, body_bytes=MIB // 10)
+    others = replica.send(NOISY, PATCH, body_bytes=500) + replica.send(POLITE, PATCH, body_bytes=MIB // 10)
     await replica.settle()
-    assert len(started([first, *others])) == 3
-    assert not second.done()
-    replica.clock.advance(0.14)
-    first.result().close()
+    assert (len(started(slowed)), len(started(others))) == (0, 2)
+    for count in (1, 2):
+        replica.clock.advance(0.14)
+        await replica.settle()
+        assert len(started(slowed)) == count
+
+
+async def test_a_slowed_write_that_would_wait_too_long_is_refused_and_delays_no_later_one(replica):
+    await use_up_the_burst_of_large_writes(replica)
+    hasty = replica.send(NOISY, PATCH, 20, body_bytes=MIB, timeout_s=1)
+    patient = replica.send(NOISY, PATCH, body_bytes=MIB)
     await replica.settle()
-    assert started([second])
+    assert len(refused(hasty)) == 20
+    replica.clock.advance(1.4)
+    await replica.settle()
+    assert started(patient)
 
 
 async def test_the_size_of_earlier_lists_limits_the_next_ones(replica):
