@@ -402,18 +402,24 @@ class Writes:
         return obj
 
     async def _as_committed(self, kind: Kind, meta: Any, committed: Committed) -> Stored | None:
-        """Read an object as a committed write has left it. If that state is lost, raise an ApiError with
-        ``unknown_outcome``, because every other error tells the client that its write had no effect."""
+        """Read an object as a committed write has left it. Every error has ``unknown_outcome``, because other errors
+        tell the client that its write had no effect."""
+        read = partial(self._store.get, kind, meta.namespace, meta.name)
         try:
-            return await self._store.get(kind, meta.namespace, meta.name, revision=committed.revision)
-        except ExpiredError as error:
-            present = await self._store.get(kind, meta.namespace, meta.name)
-            if present is not None and present.mod_revision <= committed.revision:
+            try:
+                return await read(revision=committed.revision)
+            except ExpiredError:
+                present = await read()
+                if present is None or present.mod_revision > committed.revision:
+                    raise
                 return present
+        except ApiError as error:
             text = (
                 f'the write of {kind.qualified} "{meta.name}" was applied at revision {committed.revision}, but its '
-                "result is compacted; read the object again"
+                f"result cannot be read ({error.message}); read the object again"
             )
+            if isinstance(error, UnavailableError):  # the client's next retry may get the result
+                raise UnavailableError(error.code, text, reason=error.reason, unknown_outcome=True) from error
             raise ApiError(Code.INTERNAL, text, reason="InternalError", unknown_outcome=True) from error
 
     async def _first_outcome(
