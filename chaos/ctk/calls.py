@@ -42,10 +42,10 @@ _ENDS_S: Final = 10.0
 
 
 @dataclass(slots=True)
-class _Memory:
+class _EarlierResults:
     """The results of earlier calls that later calls need, and that are not in the undo list.
 
-    They end with the process, so that a later run cannot restore an outdated snapshot.
+    They are not saved, so a later run cannot restore an outdated snapshot.
     """
 
     snapshot: Path | None = None
@@ -54,8 +54,8 @@ class _Memory:
 
 
 @cache
-def _memory(folder: Path) -> _Memory:
-    return _Memory()
+def _earlier_results(folder: Path) -> _EarlierResults:
+    return _EarlierResults()
 
 
 class _Loop:
@@ -102,7 +102,9 @@ def on_trial(work: Callable[[Trial], Awaitable[Any]]) -> Any:
         raise ConfigError(f"no local cluster here: start one with {hints.start()}, or set QD_FOLDER")
     local = LocalCluster.open(folder)
     app = os.environ.get("QD_CHAOS_APP", WORKLOAD)
-    memory = _memory(folder.resolve())
+    earlier = _earlier_results(folder.resolve())
+    if earlier.snapshot is not None and not earlier.snapshot.exists():  # the cluster was created anew
+        earlier.snapshot = None
 
     async def do() -> Any:
         async with (
@@ -110,11 +112,11 @@ def on_trial(work: Callable[[Trial], Awaitable[Any]]) -> Any:
             ReplicaObserver(cluster.replicas, cluster.clock, lambda *_: None) as lookout,
         ):
             trial = await _trial(cluster, lookout)
-            cluster.snapshot, trial.observed, trial.saved = memory.snapshot, memory.observed, memory.saved
+            cluster.snapshot, trial.observed, trial.saved = earlier.snapshot, earlier.observed, earlier.saved
             try:
                 return await work(trial)
             finally:
-                memory.snapshot, memory.observed, memory.saved = cluster.snapshot, trial.observed, trial.saved
+                earlier.snapshot, earlier.observed, earlier.saved = cluster.snapshot, trial.observed, trial.saved
 
     with only_one(folder / "chaos"):
         return _loop().run(do())

@@ -132,7 +132,11 @@ async def _with_data(rows: list[DrillRow], names: Sequence[str], port_base: int)
                     row = DrillRow(waiting.pop(0), 0)
                     await _drill(rows, row, partial(run, drills, row, is_first=len(rows) == count))
             finally:
-                await drills.down()
+                stopping = asyncio.create_task(drills.down())
+                try:
+                    await asyncio.shield(stopping)
+                finally:
+                    await stopping  # after a signal, the machines must still stop before their folder is deleted
 
 
 def _missing_etcd() -> str:
