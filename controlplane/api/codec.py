@@ -189,8 +189,8 @@ def read_object(
             reader.faults = [replace(one, message=one.message.partition(", not ")[0]) for one in reader.faults]
         error = invalid(kind, _name(manifest), FieldErrors(reader.faults))
         raise DecodingError(error.code, error.message, reason=error.reason, causes=error.causes)
-    is_built_in = not kind.is_custom or kind.to_stored is not None  # Kubernetes drops an empty list of a custom object
-    if is_built_in and (manifest.get("metadata") or {}).get("managedFields") == []:
+    # Kubernetes drops an empty list of a custom object.
+    if kind.has_go_type and (manifest.get("metadata") or {}).get("managedFields") == []:
         # An empty entry stands for an empty list, which clears the managed fields; a message cannot hold an empty list.
         obj.metadata.managedFields.add()
     return obj

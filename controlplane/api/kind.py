@@ -287,6 +287,11 @@ class Kind:
         return bool(self.stored_version)
 
     @property
+    def has_go_type(self) -> bool:
+        """Whether the kind is built into Kubernetes, even if it is served here like a custom one."""
+        return not self.is_custom or self.to_stored is not None
+
+    @property
     def is_unconverted(self) -> bool:
         """Whether this kind returns the fields of each object as they are stored, whatever their version is.
 

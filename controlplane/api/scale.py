@@ -17,7 +17,6 @@ from controlplane.api.lifecycle import conflict
 from controlplane.api.ownership import upgrade
 from controlplane.api.ownership.entries import APPLY, OwnerEntry, after_update, read_entries, write_entries
 from controlplane.api.ownership.fields import compare, path_of
-from controlplane.api.ownership.go_values import is_built_in
 from controlplane.api.ownership.recording import FieldWriter
 from controlplane.api.patches.applying import first_entries, read_configuration
 from controlplane.api.patches.patch import merge_patch
@@ -92,7 +91,7 @@ def scaled(kind: Kind, old: Any, request: PatchRequest, writer: FieldWriter, war
     assert kind.scale is not None
     whole, path = as_answered(old), path_of(*kind.scale.replicas)
     live = scale_of(kind, whole)
-    if not is_built_in(kind) and at(whole, *kind.scale.replicas) is None:
+    if not kind.has_go_type and at(whole, *kind.scale.replicas) is None:
         live["spec"] = _spec(_NOT_SET)
     stored = entries = read_entries(old.metadata)
     if upgrade.has_unknown_owners(old, stored):
@@ -139,7 +138,7 @@ def _check(kind: Kind, scale: Scale, old: Any) -> None:
         raise conflict(kind, name, why)
     check_identity(kind, scale, old)
     faults = FieldErrors()
-    if is_built_in(kind):  # the replicas of a custom resource are validated with the resource
+    if kind.has_go_type:  # the replicas of a custom resource are validated with the resource
         validate_meta(scale.metadata, faults)
         faults.at_least("spec.replicas", replicas, 0)
     elif replicas == _NOT_SET:

@@ -171,6 +171,7 @@ class Server:
 def _has_own_status(answer: Answer) -> bool:
     """Whether a kube-apiserver has finished the status of a new object."""
     obj = answer.body
+    assert "kind" in obj, f"a GET was answered without an object: {answer}: {brief(obj, 2000)}"
     conditions = {one["type"]: one["status"] for one in obj.get("status", {}).get("conditions") or ()}
     if obj["kind"] != "CustomResourceDefinition":
         return bool(conditions)

@@ -14,12 +14,7 @@ from controlplane.api.kind import Kind
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.schema import Schema, published
 
-__all__ = ["empty_values", "go_values", "is_built_in", "schema_of"]
-
-
-def is_built_in(kind: Kind) -> bool:
-    """Whether Kubernetes has a Go type for the kind."""
-    return not kind.is_custom or kind.to_stored is not None
+__all__ = ["empty_values", "go_values", "schema_of"]
 
 
 def schema_of(kind: Kind) -> Schema | None:
@@ -36,7 +31,7 @@ def go_values(obj: Any) -> dict[str, Any]:
 
 def empty_values(kind: Kind) -> dict[str, Any]:
     """The object with which a new object is compared."""
-    if not is_built_in(kind):
+    if not kind.has_go_type:
         return {"metadata": {}}
     message = message_class(kind)
     if message is None:

@@ -17,7 +17,7 @@ from controlplane.api.kind import Kind
 from controlplane.api.ownership import upgrade
 from controlplane.api.ownership.entries import PATH_BYTES, UPDATE, OwnerEntry, after_update, read_entries, write_entries
 from controlplane.api.ownership.fields import ChangedFields, Fields, Path, compare, path_of, up_to_atomic
-from controlplane.api.ownership.go_values import empty_values, go_values, is_built_in, schema_of
+from controlplane.api.ownership.go_values import empty_values, go_values, schema_of
 from controlplane.api.ownership.reset_fields import ownable, reset_fields
 from controlplane.api.ownership.shapes import shape_of
 from controlplane.base.byte_limited_cache import ByteLimitedCache
@@ -123,7 +123,7 @@ def _changed_parts(
     is_status = _SPEC in reset and _STATUS not in reset
     names = [
         field.name
-        for field in (() if is_status and is_built_in(kind) else sent.DESCRIPTOR.fields)
+        for field in (() if is_status and kind.has_go_type else sent.DESCRIPTOR.fields)
         if field.name not in ("metadata", "api_version", "kind")
         and path_of(field.name) not in reset
         and not (is_status and field.name == "status")
@@ -176,7 +176,7 @@ def in_current_schema(kind: Kind, entries: Iterable[OwnerEntry]) -> list[OwnerEn
     """Drop the entries of versions that do not exist. If the definition of a custom kind has made a mapping or list
     atomic, the owners of its content get the whole value."""
     known = [one for one in entries if one.api_version == kind.api_version or _is_version_of(kind, one.api_version)]
-    if is_built_in(kind) or (schema := schema_of(kind)) is None:
+    if kind.has_go_type or (schema := schema_of(kind)) is None:
         return known
     for index, entry in enumerate(known):
         if entry.api_version == kind.api_version:
@@ -189,7 +189,7 @@ def in_current_schema(kind: Kind, entries: Iterable[OwnerEntry]) -> list[OwnerEn
 
 
 def _is_version_of(kind: Kind, api_version: str) -> bool:
-    if is_built_in(kind):
+    if kind.has_go_type:
         return f"{api_version}/{kind.kind}" in published_kinds()  # `published` would cache each version of a client
     if kind.conversion is not None:
         return api_version in kind.conversion.versions

@@ -13,7 +13,7 @@ from typing import Any
 from controlplane.api.kind import Kind
 from controlplane.api.ownership.entries import OwnerEntry, read_entries, taken_from, write_entries
 from controlplane.api.ownership.fields import compare
-from controlplane.api.ownership.go_values import go_values, is_built_in, schema_of
+from controlplane.api.ownership.go_values import go_values, schema_of
 from controlplane.api.patches.server_side_apply import check_conflicts
 from controlplane.api.registry import built_in
 from controlplane.api.stored.conversion import Converter
@@ -44,7 +44,7 @@ async def take_from_other_versions(converter: Converter, kind: Kind, new: Any, o
                 if not force:
                     raise
                 continue  # no conflict is possible, so the write is worth more than exact owners
-        elif is_built_in(kind) and (found := built_in(version, kind.kind)) is not None:
+        elif kind.has_go_type and (found := built_in(version, kind.kind)) is not None:
             other = found
             before, after = [await call_cooperatively(size_bytes, _converted, obj, kind, other) for obj in (old, new)]
         else:

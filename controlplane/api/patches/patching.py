@@ -9,7 +9,7 @@ from typing import Any, Final
 from controlplane.api.codec import as_answered, load_json, read_object
 from controlplane.api.kind import Kind, invalid
 from controlplane.api.lifecycle import POD_PARTS, conflict
-from controlplane.api.ownership.go_values import is_built_in, schema_of
+from controlplane.api.ownership.go_values import schema_of
 from controlplane.api.ownership.managers import check_manager, invalid_options
 from controlplane.api.patches.json_patch import json_patch
 from controlplane.api.patches.patch import merge_patch
@@ -40,7 +40,7 @@ def check_patch(kind: Kind, request: PatchRequest) -> None:
     if request.subresource not in supported:
         texts = " and ".join(f'"{name}"' for name in supported)
         raise bad_request(f'subresource: Unsupported value: "{request.subresource}": supported values: {texts}')
-    if request.type == PatchRequest.STRATEGIC and not is_built_in(kind):
+    if request.type == PatchRequest.STRATEGIC and not kind.has_go_type:
         text = (
             "the body of the request was in an unknown format - accepted media types include: "
             "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml"
@@ -103,7 +103,7 @@ def patched_values(values: dict[str, Any], patch: Any, request: PatchRequest, sc
 
 def _check_type(kind: Kind, values: dict[str, Any], name: str) -> None:
     given = values.get("kind")
-    if not is_built_in(kind) and isinstance(given, str) and given not in ("", kind.kind):
+    if not kind.has_go_type and isinstance(given, str) and given not in ("", kind.kind):
         faults = FieldErrors()
         faults.invalid("kind", given, f"must be {kind.kind}")
         raise invalid(replace(kind, kind=given[:_SHOWN_CHARS_MAX]), name, faults)

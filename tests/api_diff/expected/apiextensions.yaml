@@ -51,7 +51,9 @@
   kind: ^CustomResourceDefinition$
   name: owners not recorded
   kubernetes: ^\["kube-apiserver/Update/status/[^"]*"\]$
-- deliberate: No field manager owns the first status of a CustomResourceDefinition, because its creation sets it.
+- deliberate: >-
+    An apply to the conditions of a CustomResourceDefinition succeeds without force, because no field manager owns its
+    first status. Kubernetes reports a conflict.
   kind: ^CustomResourceDefinition$
   mode: ^apply$
   name: too lax

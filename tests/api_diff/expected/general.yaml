@@ -22,7 +22,7 @@
   case: 'many entries: spec\.(affinity\.pod|nodeAffinity\.|containers\[0\]\.ports )'
   name: ^warning (extra|missing)$
   path: Affinity\.|\.ports\[\]$|^spec\.topologySpreadConstraints\[\]\.labelSelector$
-- deliberate: The answer to an update lacks the client's `selfLink` also in a dry run. Neither server stores that field.
+- deliberate: The answer to a write never has the client's `selfLink`. Neither server stores that field.
   name: other value
   path: ^metadata\.selfLink$
   case: 'metadata\.selfLink = '

@@ -30,7 +30,7 @@
   path: ^status\.(conditions\[\]\.)?observedGeneration$
 - deliberate: >-
     For the owners of fields, a list that a client sends empty equals an absent one, as it does in the stored object.
-    Kubernetes tells them apart for the few lists that it writes as `null`, such as the `endpoints` of an EndpointSlice.
+    Kubernetes tells them apart for the few lists that it writes as `null`, such as the `drivers` of a CSINode.
   kind: ^CSINode$
   case: 'spec\.drivers( = \[\]|\[0\] = absent)$'
   name: owners not recorded
