@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import math
+from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import count
 from typing import Final
@@ -80,13 +81,17 @@ class OverloadedError(ApiError):
     """Flow control has refused a request, which therefore had no effect."""
 
 
+def _queue_of(ticket: Ticket) -> deque[Ticket]:
+    flow = ticket.request_class.flow
+    return flow.large_writes if ticket.body_bytes >= _LARGE_BODY_BYTES else flow.queue
+
+
 class FlowControl:
     """The one place at which the requests of a replica wait. ``clock`` must follow real time. Large writes are slowed
     down while ``history_grows_too_fast`` returns True."""
 
     def __init__(self, clock: Clock, rand: Rand, history_grows_too_fast: Callable[[], bool] = lambda: False) -> None:
         self._history_grows_too_fast = history_grows_too_fast
-        self._clock = clock
         self._now_s = clock.monotonic
         self._rand = rand
         self.capacity = Capacity()
@@ -146,7 +151,7 @@ class FlowControl:
         now_s, turn_s = self._now_s(), self._turn_s
         if turn_s is not None and (now_s - turn_s > _STARTS_S or self._starts >= _STARTS_MAX):
             return None
-        if body_bytes >= _LARGE_BODY_BYTES and self._history_grows_too_fast():
+        if body_bytes >= _LARGE_BODY_BYTES and now_s < request_class.flow.next_large_write_s:
             return None
         ticket = Ticket(request_class, body_bytes, now_s, self._release)
         if request_class.flow.level.waiting or not self._has_room(ticket):
@@ -181,27 +186,7 @@ class FlowControl:
         if reason := self._why_full(request_class, body_bytes):
             raise self._refusal(request_class, reason, 0.0)
         wait_s = WAIT_S_MAX if timeout_s is None else min(WAIT_S_MAX, timeout_s / 4)
-        if body_bytes >= _LARGE_BODY_BYTES and self._history_grows_too_fast():
-            wait_s -= await self._slow_down(request_class, body_bytes, wait_s / 2)
         return await self._queued(request_class, body_bytes, wait_s)
-
-    async def _slow_down(self, request_class: RequestClass, body_bytes: int, delay_s_max: float) -> float:
-        """Delay a large write until its flow's rate allows it, and return the delay. The write waits outside the
-        flow's queue, where it would block the small requests behind it."""
-        flow, now_s = request_class.flow, self._now_s()
-        if flow.large_writes is None:
-            flow.large_writes = TokenBucket(_SLOWED_BURST_BYTES, _SLOWED_BYTES_PER_S)
-        delay_s = flow.large_writes.spend(body_bytes, now_s)
-        if delay_s > delay_s_max:
-            flow.large_writes.spend(-body_bytes, now_s)
-            raise self._refusal(request_class, "queue-full", 0.0)
-        if delay_s:
-            self._waiting_bytes += body_bytes
-            try:
-                await self._clock.sleep(delay_s)
-            finally:
-                self._waiting_bytes -= body_bytes
-        return delay_s
 
     # -- classes and levels -------------------------------------------------------------------------------------------
 
@@ -263,6 +248,9 @@ class FlowControl:
         request_class.started += 1
         flow.executing += 1
         flow.body_bytes += ticket.body_bytes
+        if ticket.body_bytes >= _LARGE_BODY_BYTES and self._history_grows_too_fast():
+            flow.large_write_rate = flow.large_write_rate or TokenBucket(_SLOWED_BURST_BYTES, _SLOWED_BYTES_PER_S)
+            flow.next_large_write_s = now_s + flow.large_write_rate.spend(ticket.body_bytes, now_s)
         flow.seats += seats
         self._count_bytes(flow, ticket.bytes)
         level.seats += seats
@@ -344,7 +332,7 @@ class FlowControl:
     def _enqueue(self, ticket: Ticket) -> None:
         flow = ticket.request_class.flow
         level = flow.level
-        flow.queue.append(ticket)
+        _queue_of(ticket).append(ticket)
         self._count_waiting(ticket, 1)
         # Idle time earns no credit: a flow or level that begins to wait is next, but only once.
         if not flow.is_in_heap:
@@ -357,7 +345,7 @@ class FlowControl:
     def _dequeue(self, ticket: Ticket) -> None:
         ticket.turn = None
         self._count_waiting(ticket, -1)
-        queue = ticket.request_class.flow.queue
+        queue = _queue_of(ticket)
         while queue and queue[0].turn is None:
             queue.popleft()
 
@@ -410,7 +398,7 @@ class FlowControl:
             self._schedule_turn(now_s)
             return
         woken, planned_s = 0, 0.0
-        while planned_s < _STARTS_S and woken < _STARTS_MAX and (ticket := self._next()) is not None:
+        while planned_s < _STARTS_S and woken < _STARTS_MAX and (ticket := self._next(now_s)) is not None:
             turn = ticket.turn
             assert turn is not None
             self._dequeue(ticket)
@@ -439,10 +427,10 @@ class FlowControl:
             ended.start_s += (now_s - began_s - ended.start_s) / 4
         self._measured = None if starting is None else (starting, now_s)
 
-    def _next(self) -> Ticket | None:
+    def _next(self, now_s: float) -> Ticket | None:
         """Choose the next request that has room, and advance the virtual times by its cost."""
         for level in sorted(self._waiting_levels, key=lambda one: one.virtual_s):
-            ticket = self._next_of(level)
+            ticket = self._next_of(level, now_s)
             if not level.waiting_flows:
                 del self._waiting_levels[level]
             if ticket is not None:
@@ -451,7 +439,7 @@ class FlowControl:
                 return ticket
         return None
 
-    def _next_of(self, level: PriorityLevel) -> Ticket | None:
+    def _next_of(self, level: PriorityLevel, now_s: float) -> Ticket | None:
         heap, found = level.waiting_flows, None
         passed: list[Flow] = []
         while heap and found is None and len(passed) < _EXAMINED_MAX:
@@ -460,8 +448,9 @@ class FlowControl:
                 flow.is_in_heap = False
                 continue
             passed.append(flow)
-            if self._has_room(flow.queue[0]):
-                found = flow.queue[0]
+            first = flow.first(now_s)
+            if first is not None and self._has_room(first):
+                found = first
                 level.flows_virtual_s = max(level.flows_virtual_s, flow.virtual_s)
                 flow.virtual_s = level.flows_virtual_s + found.request_class.cost_s
         for flow in passed:

@@ -61,11 +61,13 @@ class Flow:
     """The requests that share one queue.
 
     Attributes:
-        queue: the waiting requests in the order of their arrival. Those that have left are removed when they are first.
+        queue, large_writes: the waiting requests in the order of their arrival. Those that have left are removed when
+            they are first. Large writes wait apart, so that other requests can pass them while they are slowed down.
         waiting, waiting_bytes: the number of waiting requests, and the size of their bodies.
         executing, bytes: the number of requests that have seats, and the memory of all that have started.
         body_bytes: the size of the bodies of the requests that have seats.
-        large_writes: limits the rate of large writes. None until they are slowed down for the first time.
+        large_write_rate: limits the rate of large writes. None until they are slowed down for the first time.
+        next_large_write_s: the time before which no large write may start.
     """
 
     level: PriorityLevel
@@ -74,13 +76,15 @@ class Flow:
     distinguisher: str
     metrics: SchemaMetrics
     queue: deque[Ticket] = field(default_factory=deque)
+    large_writes: deque[Ticket] = field(default_factory=deque)
     waiting: int = 0
     waiting_bytes: int = 0
     executing: int = 0
     seats: float = 0.0
     bytes: int = 0
     body_bytes: int = 0
-    large_writes: TokenBucket | None = None
+    large_write_rate: TokenBucket | None = None
+    next_large_write_s: float = float("-inf")
     virtual_s: float = 0.0
     is_in_heap: bool = False
     _retry_s: int = 1
@@ -89,6 +93,19 @@ class Flow:
     @property
     def is_idle(self) -> bool:
         return not (self.is_in_heap or self.executing or self.bytes)
+
+    def first(self, now_s: float) -> Ticket | None:
+        """Return the request that has waited longest, leaving out large writes that may not start yet."""
+        other = self.queue[0] if self.queue else None
+        if not self.large_writes or now_s < self.next_large_write_s:
+            return other
+        large = self.large_writes[0]
+        return large if other is None or large.arrived_s <= other.arrived_s else other
+
+    def waiting_tickets(self) -> list[Ticket]:
+        """Return the waiting requests in the order of their arrival."""
+        tickets = (one for one in (*self.large_writes, *self.queue) if one.turn is not None)
+        return sorted(tickets, key=lambda one: one.arrived_s)
 
     def retry_after_s(self, now_s: float) -> int:
         """Return how long a refused client should wait. The time doubles while the clients come back to a full queue,

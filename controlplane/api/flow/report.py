@@ -101,7 +101,7 @@ def _requests(control: FlowControl, clock: Clock) -> _Rows:
     offset_s = clock.wall_ms() / 1000 - clock.monotonic()
     for name, level in sorted(control.levels.items()):
         for index, flow in enumerate(level.flows.values()):
-            for place, ticket in enumerate(one for one in flow.queue if one.turn is not None):
+            for place, ticket in enumerate(flow.waiting_tickets()):
                 arrived, of = time_text(int(ticket.arrived_s + offset_s)), ticket.request_class
                 yield name, flow.schema, index, place, flow.distinguisher, arrived, of.caller, of.operation
 

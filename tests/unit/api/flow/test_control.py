@@ -113,8 +113,8 @@ async def test_large_bodies_are_limited_by_their_bytes(replica):
 
 async def use_up_the_burst_of_large_writes(replica):
     replica.history_grows_too_fast = True
-    for _ in range(4):
-        (await replica.send(NOISY, PATCH, body_bytes=MIB)[0]).close()
+    for size_bytes in (MIB, MIB, MIB, MIB, MIB // 10):
+        (await replica.send(NOISY, PATCH, body_bytes=size_bytes)[0]).close()
 
 
 async def test_slowed_large_writes_delay_neither_small_requests_of_their_flow_nor_other_flows(replica):
@@ -125,19 +125,20 @@ async def test_slowed_large_writes_delay_neither_small_requests_of_their_flow_no
     assert (len(started(slowed)), len(started(others))) == (0, 2)
     for count in (1, 2):
         replica.clock.advance(0.14)
+        await asyncio.wait_for(slowed[count - 1], 5)
         await replica.settle()
         assert len(started(slowed)) == count
 
 
-async def test_a_slowed_write_that_would_wait_too_long_is_refused_and_delays_no_later_one(replica):
-    await use_up_the_burst_of_large_writes(replica)
-    hasty = replica.send(NOISY, PATCH, 20, body_bytes=MIB, timeout_s=1)
-    patient = replica.send(NOISY, PATCH, body_bytes=MIB)
+async def test_large_writes_that_already_wait_are_slowed_down_too(replica):
+    requests = replica.send(NOISY, PATCH, 20, body_bytes=MIB)
     await replica.settle()
-    assert len(refused(hasty)) == 20
-    replica.clock.advance(1.4)
-    await replica.settle()
-    assert started(patient)
+    replica.history_grows_too_fast = True
+    for _ in requests:
+        for ticket in started(requests):
+            ticket.close()
+        await replica.settle()
+    assert len(started(requests)) == 6, "one before the slowdown, the burst of four, and one that overdraws it"
 
 
 async def test_the_size_of_earlier_lists_limits_the_next_ones(replica):
