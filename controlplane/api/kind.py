@@ -288,7 +288,7 @@ class Kind:
 
     @property
     def has_go_type(self) -> bool:
-        """Whether the kind is built into Kubernetes, even if it is served here like a custom one."""
+        """Whether Kubernetes has a Go type for the kind, even if Quarterdeck serves it like a custom kind."""
         return not self.is_custom or self.to_stored is not None
 
     @property

@@ -290,6 +290,10 @@ class FlowControl:
         """Return the reason to refuse a request in place of queuing it, or an empty string."""
         flow = request_class.flow
         level, limits = flow.level, flow.level.limits
+        is_large = body_bytes >= _LARGE_BODY_BYTES
+        # Slowed writes wait long, so they must leave room for other requests.
+        if is_large and len(flow.large_writes) > limits.flow_waiting_max // 2 and self._history_grows_too_fast():
+            return "queue-full"
         if not limits.flow_waiting_max:  # such a level waits only for its turn, never for a seat
             return (
                 "" if self._has_seat(flow) and level.seats + level.waiting < limits.seats_max else "concurrency-limit"
@@ -303,7 +307,7 @@ class FlowControl:
             flow.waiting >= limits.flow_waiting_max
             or level.waiting >= room * limits.waiting_max
             or (flow.waiting and flow.waiting_bytes + body_bytes > _FLOW_WAITING_BYTES_MAX)
-            or (body_bytes >= _LARGE_BODY_BYTES and self._waiting_bytes > room * _WAITING_BYTES_MAX)
+            or (is_large and self._waiting_bytes > room * _WAITING_BYTES_MAX)
         )
         return "queue-full" if is_full else ""
 
@@ -442,14 +446,18 @@ class FlowControl:
     def _next_of(self, level: PriorityLevel, now_s: float) -> Ticket | None:
         heap, found = level.waiting_flows, None
         passed: list[Flow] = []
-        while heap and found is None and len(passed) < _EXAMINED_MAX:
+        examined = 0
+        while heap and found is None and examined < _EXAMINED_MAX:
             flow = heapq.heappop(heap)[2]
             if not flow.waiting:
                 flow.is_in_heap = False
                 continue
             passed.append(flow)
             first = flow.first(now_s)
-            if first is not None and self._has_room(first):
+            if first is None:  # it has only slowed writes
+                continue
+            examined += 1
+            if self._has_room(first):
                 found = first
                 level.flows_virtual_s = max(level.flows_virtual_s, flow.virtual_s)
                 flow.virtual_s = level.flows_virtual_s + found.request_class.cost_s

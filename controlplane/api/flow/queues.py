@@ -58,7 +58,7 @@ class PriorityLevel:
 
 @dataclass(slots=True, eq=False)
 class Flow:
-    """The requests that share one queue.
+    """The requests of one FlowSchema and distinguisher.
 
     Attributes:
         queue, large_writes: the waiting requests in the order of their arrival. Those that have left are removed when

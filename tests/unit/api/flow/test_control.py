@@ -111,10 +111,10 @@ async def test_large_bodies_are_limited_by_their_bytes(replica):
     assert sum(not one.done() for one in requests) == 32
 
 
-async def use_up_the_burst_of_large_writes(replica):
+async def use_up_the_burst_of_large_writes(replica, user=NOISY):
     replica.history_grows_too_fast = True
     for size_bytes in (MIB, MIB, MIB, MIB, MIB // 10):
-        (await replica.send(NOISY, PATCH, body_bytes=size_bytes)[0]).close()
+        (await replica.send(user, PATCH, body_bytes=size_bytes)[0]).close()
 
 
 async def test_slowed_large_writes_delay_neither_small_requests_of_their_flow_nor_other_flows(replica):
@@ -128,6 +128,30 @@ async def test_slowed_large_writes_delay_neither_small_requests_of_their_flow_no
         await asyncio.wait_for(slowed[count - 1], 5)
         await replica.settle()
         assert len(started(slowed)) == count
+
+
+async def test_many_slowed_flows_do_not_hide_another_flow_of_their_level(replica):
+    writers = [user_named(f"system:serviceaccount:apps:writer-{number}") for number in range(40)]
+    for writer in writers:
+        await use_up_the_burst_of_large_writes(replica, writer)
+    for writer in writers:
+        replica.send(writer, PATCH, body_bytes=MIB // 10)
+    for _ in range(20):
+        read = replica.send(POLITE, GET)
+        await replica.settle(10)
+        (ticket,) = started(read)
+        ticket.close()
+
+
+@pytest.mark.parametrize("response", [QUEUE, {"type": "Reject"}])
+async def test_slowed_large_writes_leave_room_for_other_requests_to_wait(replica, response):
+    replica.flow.configure(slowed_down(nominalConcurrencyShares=1, borrowingLimitPercent=0, limitResponse=response))
+    await use_up_the_burst_of_large_writes(replica)
+    slowed = replica.send(NOISY, PATCH, 50, body_bytes=MIB // 10)
+    read = replica.send(NOISY, GET)
+    await replica.settle()
+    assert refused(slowed)
+    assert started(read)
 
 
 async def test_large_writes_that_already_wait_are_slowed_down_too(replica):
