@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import subprocess
 import sys
 from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Final
 
@@ -20,24 +22,24 @@ _ERROR_LINES_MAX: Final = 50
 class TetheredProgram:
     """A running program. ``errors`` has the last lines of its standard error, and ``error_count`` counts all."""
 
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
-        assert process.stdout is not None
+    def __init__(
+        self, process: subprocess.Popen[bytes], output: asyncio.StreamReader, errors: asyncio.StreamReader
+    ) -> None:
         self._process = process
-        self.output = process.stdout
+        self.output = output
         self.errors: deque[str] = deque(maxlen=_ERROR_LINES_MAX)
         self.error_count = 0
-        self._reading = asyncio.ensure_future(self._read_errors())
+        self._reading = asyncio.ensure_future(self._read_errors(errors))
 
-    async def _read_errors(self) -> None:
-        assert self._process.stderr is not None
-        async for line in self._process.stderr:
+    async def _read_errors(self, errors: asyncio.StreamReader) -> None:
+        async for line in errors:
             if text := line.decode(errors="replace").strip():
                 self.errors.append(text)
                 self.error_count += 1
 
     @property
     def has_ended(self) -> bool:
-        return self._process.returncode is not None
+        return self._process.poll() is not None
 
     def interrupt(self) -> None:
         """Send SIGINT, and SIGKILL after five seconds."""
@@ -49,7 +51,16 @@ class TetheredProgram:
         while await self.output.read(1 << 20):
             pass
         await asyncio.shield(self._reading)
-        return await self._process.wait()
+        return await asyncio.to_thread(self._process.wait)  # it has closed its output, so it ends in a moment
+
+
+async def _channel(ours: ExitStack, theirs: ExitStack) -> tuple[asyncio.StreamReader, int]:
+    """Return a reader and the descriptor that writes to it. uvloop would close a pipe twice, so they are sockets."""
+    reading, writing = socket.socketpair()
+    theirs.enter_context(writing)
+    reader, writer = await asyncio.open_unix_connection(sock=reading, limit=_LINE_BYTES_MAX)
+    ours.callback(writer.close)
+    return reader, writing.fileno()
 
 
 @asynccontextmanager
@@ -61,14 +72,18 @@ async def tethered(
     Args:
         prefix: a command that runs its further arguments as another user.
     """
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(
-        *prefix, sys.executable, "-IS", _HELPER, *argv,
-        stdin=pipe, stdout=pipe, stderr=pipe, env=env, cwd=cwd, limit=_LINE_BYTES_MAX, start_new_session=True,
-    )  # fmt: skip
-    program = TetheredProgram(process)
-    try:
-        yield program
-    finally:
-        program.interrupt()
-        await program.wait()
+    with ExitStack() as ours:
+        with ExitStack() as theirs:
+            output, stdout = await _channel(ours, theirs)
+            errors, stderr = await _channel(ours, theirs)
+            # Popen uses vfork. uvloop's subprocesses use fork, and gRPC's fork handlers then crash some of them.
+            process = subprocess.Popen(  # noqa: ASYNC220 - returns once the program is loaded
+                [*prefix, sys.executable, "-IS", _HELPER, *argv],
+                stdin=subprocess.PIPE, stdout=stdout, stderr=stderr, env=env, cwd=cwd, start_new_session=True,
+            )  # fmt: skip
+        program = TetheredProgram(process, output, errors)
+        try:
+            yield program
+        finally:
+            program.interrupt()
+            await program.wait()

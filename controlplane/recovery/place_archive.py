@@ -213,8 +213,8 @@ class PlaceArchive:
         try:
             async with tethered(argv, env={**os.environ, TRIAL_VARIABLE: json.dumps(task)}) as program:
                 output = await program.output.read()
-                if await program.wait() != 0:
-                    return False, program.errors[-1][:1_000] if program.errors else "its process was killed"
+                if code := await program.wait():
+                    return False, program.errors[-1][:1_000] if program.errors else f"its process exited with {code}"
         except OSError as error:
             return False, f"cannot start its process: {error}"
         finally:
