@@ -111,7 +111,7 @@ test-all: setup-dev ## All other tests that CI runs, about 20 minutes
 	@$(MAKE) --no-print-directory test-native
 
 test-long: setup-dev ## Tests that CI has no time for: applications, drills, Kubernetes' own programs, etcd's clients (root)
-	@$(BIN)/python -m pytest -m long
+	@$(BIN)/python -m pytest -m long -o faulthandler_timeout=0
 	@$(MAKE) --no-print-directory clients lowest pythons sim
 
 release-check: setup-dev kube-apiserver ## Everything that CI has no time for, before a release; hours (root). STEPS= chooses some

@@ -51,9 +51,9 @@ def stays(at, wanted, seconds=8):
         time.sleep(1)
 
 
-def history(at, version, until):
+def history(at, version, until, seconds=10):
     """The events of the pods since a version."""
-    return at.api.watch(f"{at.path('pods')}?watch=1&labelSelector=app=app&resourceVersion={version}", 10, until=until)
+    return at.api.watch(f"{at.path('pods')}?watch=1&labelSelector=app=app&resourceVersion={version}", seconds, until)
 
 
 def version(at):
@@ -112,11 +112,13 @@ def test_statefulset_failed_pod(at):
     ports = {"ports": [{"containerPort": port, "hostPort": port}]}
     at.create("pods", pod("first", "exec sleep 100000", container=ports))
     node = at.ready("app=first", 1)[0]["spec"]["nodeName"]
-    at.create(
-        "statefulsets", statefulset(container=ports, template={"nodeName": node})
-    )  # which must reject it: the port is taken
-    first = at.api.wait(lambda: at.list("pods", "app=app"), 30)[0]["metadata"]["uid"]
-    at.api.wait(lambda: uids(at.list("pods", "app=app")) - {first}, 60, "the rejected pod to be made anew")
+    # The node rejects each pod, because the port is taken. A pod exists so briefly that only a watch sees it for sure.
+    created = at.create("statefulsets", statefulset(container=ports, template={"nodeName": node}))
+    since = created["metadata"]["resourceVersion"]
+    event, rejected = history(at, since, lambda event, _: event == "DELETED", 60)[-1]
+    assert (event, rejected["status"]["phase"]) == ("DELETED", "Failed")
+    since = rejected["metadata"]["resourceVersion"]
+    assert [event for event, _ in history(at, since, lambda *_: True, 60)] == ["ADDED"]
     at.delete("pods", "first")
     at.ready("app=app", 1)
 
