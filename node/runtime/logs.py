@@ -17,7 +17,7 @@ import ctypes
 import fcntl
 import os
 import select
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -25,7 +25,7 @@ from typing import Final
 from controlplane.base.clock import Clock
 from node.runtime.log_times import LogTimes, time_text
 
-__all__ = ["FOLLOW_POLL_S", "Reading", "follow", "generations", "note_growth", "read", "rotate", "tail"]
+__all__ = ["FOLLOW_POLL_S", "Reading", "follow", "generations", "head", "note_growth", "read", "rotate", "tail"]
 
 #: The polling interval for a log that is followed.
 FOLLOW_POLL_S: Final = 0.1
@@ -177,6 +177,15 @@ def tail(files: list[Path], lines: int) -> Reading:
                 missing, end = missing - found, start
         plan.insert(0, (path, 0))
     return plan
+
+
+async def head(chunks: AsyncIterator[bytes], lines: int) -> AsyncGenerator[bytes, None]:
+    """Yield the chunks up to the end of the first ``lines`` lines."""
+    while lines > 0 and (chunk := await anext(chunks, None)) is not None:
+        if chunk.count(b"\n") >= lines:
+            chunk = chunk.removesuffix(chunk.split(b"\n", lines)[-1])
+        lines -= chunk.count(b"\n")
+        yield chunk
 
 
 async def read(

@@ -291,8 +291,10 @@ class AgentServer(AgentServicer):
                 since_ms=request.since_ms or None,
                 timestamps=request.timestamps,
             )
-        async with aclosing(source), aclosing(output):
-            async for chunk in output:
+        # The container may write more lines after the start of the tail was found.
+        limited = output if request.follow or tail_lines is None else logs.head(output, tail_lines)
+        async with aclosing(source), aclosing(output), aclosing(limited):
+            async for chunk in limited:
                 yield chunk
 
 

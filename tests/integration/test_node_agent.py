@@ -294,6 +294,23 @@ async def test_logs_are_served_with_tail_previous_and_follow(tmp_path: Path, rep
             assert "there are: main" in (unknown.value.details() or "")
 
 
+async def test_the_tail_of_a_growing_log_has_no_more_lines_than_asked_for(tmp_path: Path, replica: FakeReplica) -> None:
+    async with an_agent(tmp_path, replica):
+        await eventually(lambda: replica.hellos)
+        replica.assign(make_pod("a", *python("import os, time\nwhile os.write(1, b'line\\n'): time.sleep(0.0001)")))
+        await eventually(lambda: replica.phase("uid-a") == "Running")
+        port = replica.hellos[0].node.status.daemonEndpoints.kubeletEndpoint.Port
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+
+            async def count(lines: int) -> int:
+                request = LogsRequest(namespace="default", pod="a", tail_lines=lines)
+                return sum([chunk.data.count(b"\n") async for chunk in AgentStub(channel).Logs(request)])
+
+            while await count(2) < 2:
+                pass  # the program has not written two lines yet
+            assert {(await count(0), await count(2)) for _ in range(20)} == {(0, 2)}
+
+
 async def test_an_image_that_is_not_host_is_refused_with_a_reason(tmp_path: Path, replica: FakeReplica) -> None:
     async with an_agent(tmp_path, replica):
         replica.assign(make_pod("a", image="nginx:1.27"))
