@@ -187,15 +187,24 @@ class DataDrills:
         database = min(
             (one for one in site.processes(node) if _name(one) == "postgres"), key=lambda one: one.create_time()
         )
-        backup = asyncio.ensure_future(site.qd("backup", "now"))
+        # On a busy machine, the new agent starts so slowly that its node is not ready for a while.
+        not_ready = f"its node {node} is not ready"
+
+        async def backs_up() -> bool:
+            return not_ready not in await site.qd("backup", "now", may_fail_with=not_ready)
+
+        backup = asyncio.ensure_future(backs_up())
         try:
             await until("the database is paused", lambda: database.status() == psutil.STATUS_STOPPED, 0.01)
             agent.kill()
             await self.db.wait_for_rows()
-            await backup
+            is_complete = await backup
         finally:
             backup.cancel()
         row.notes.append("the paused database went on")
+        if not is_complete:
+            row.notes.append("the backup failed because the node was not ready, and was repeated")
+            await until("a backup succeeds", backs_up)
         await self._restore_claim(row)
 
     async def agent_killed_in_restore(self, row: DrillRow) -> None:

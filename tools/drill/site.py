@@ -81,8 +81,9 @@ class DrillSite:
         expect(command.returncode is None, f"{name} has ended: {log.read_text()}")
         return log.read_text()
 
-    async def qd(self, *words: str, fails: bool = False) -> str:
-        """Run ``qd`` on the first machine, and return its output. It must fail if and only if ``fails``."""
+    async def qd(self, *words: str, fails: bool = False, may_fail_with: str = "") -> str:
+        """Run ``qd`` on the first machine, and return its output. It must fail if and only if ``fails``, or its
+        output contains ``may_fail_with``."""
         command = await asyncio.create_subprocess_exec(
             _QD, "--folder", self._first, *words,
             cwd=self.folder, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE,
@@ -96,6 +97,7 @@ class DrillSite:
         finally:
             if command.returncode is None:
                 command.kill()
+        fails = fails or (bool(may_fail_with) and may_fail_with in output)
         expect(bool(command.returncode) == fails, f"qd {' '.join(words)} ended with {command.returncode}: {output}")
         return output
 
