@@ -17,6 +17,8 @@ __all__ = ["TetheredProgram", "tethered"]
 _HELPER: Final = Path(__file__).with_name("tether_helper.py")
 _LINE_BYTES_MAX: Final = 4 << 20
 _ERROR_LINES_MAX: Final = 50
+#: The event loop keeps only weak references to tasks, and these may outlive a cancelled caller.
+_endings: Final[set[asyncio.Task[None]]] = set()
 
 
 class TetheredProgram:
@@ -55,12 +57,18 @@ class TetheredProgram:
 
 
 async def _channel(ours: ExitStack, theirs: ExitStack) -> tuple[asyncio.StreamReader, int]:
-    """Return a reader and the descriptor that writes to it. uvloop would close a pipe twice, so they are sockets."""
+    """Return a reader and the descriptor that writes to it. Use sockets, because uvloop closes a pipe twice."""
     reading, writing = socket.socketpair()
     theirs.enter_context(writing)
     reader, writer = await asyncio.open_unix_connection(sock=reading, limit=_LINE_BYTES_MAX)
     ours.callback(writer.close)
     return reader, writing.fileno()
+
+
+async def _close_after(program: TetheredProgram, channels: ExitStack) -> None:
+    """Keep the channels open until the program ends, because SIGPIPE would stop its cleanup."""
+    with channels:
+        await program.wait()
 
 
 @asynccontextmanager
@@ -86,4 +94,7 @@ async def tethered(
             yield program
         finally:
             program.interrupt()
-            await program.wait()
+            ending = asyncio.create_task(_close_after(program, ours.pop_all()))
+            _endings.add(ending)
+            ending.add_done_callback(_endings.discard)
+            await asyncio.shield(ending)

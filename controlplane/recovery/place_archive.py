@@ -214,7 +214,7 @@ class PlaceArchive:
             async with tethered(argv, env={**os.environ, TRIAL_VARIABLE: json.dumps(task)}) as program:
                 output = await program.output.read()
                 if code := await program.wait():
-                    return False, program.errors[-1][:1_000] if program.errors else f"its process exited with {code}"
+                    return False, program.errors[-1][:1_000] if program.errors else f"it exited with code {code}"
         except OSError as error:
             return False, f"cannot start its process: {error}"
         finally:

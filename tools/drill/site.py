@@ -82,8 +82,8 @@ class DrillSite:
         return log.read_text()
 
     async def qd(self, *words: str, fails: bool = False, may_fail_with: str = "") -> str:
-        """Run ``qd`` on the first machine, and return its output. It must fail if and only if ``fails``, or its
-        output contains ``may_fail_with``."""
+        """Run ``qd`` on the first machine, and return its output. It must fail if ``fails`` is true or its output
+        contains ``may_fail_with``, and succeed otherwise."""
         command = await asyncio.create_subprocess_exec(
             _QD, "--folder", self._first, *words,
             cwd=self.folder, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE,

@@ -6,6 +6,7 @@ import psutil
 import pytest
 
 from controlplane.base.tether import tethered
+from tests.unit.node.support import eventually
 
 
 async def test_a_program_reports_its_output_its_errors_and_its_exit_code():
@@ -15,7 +16,7 @@ async def test_a_program_reports_its_output_its_errors_and_its_exit_code():
     assert (list(program.errors), program.error_count, program.has_ended) == (["one", "two"], 2, True)
 
 
-async def test_the_end_of_the_block_interrupts_the_program_and_closes_its_pipes():
+async def test_the_end_of_the_block_interrupts_the_program_and_closes_its_descriptors():
     descriptors = psutil.Process().num_fds()
     async with tethered(["sh", "-c", "echo $$; exec sleep 60"]) as program:
         pid = int(await program.output.readline())
@@ -24,6 +25,20 @@ async def test_the_end_of_the_block_interrupts_the_program_and_closes_its_pipes(
     assert await program.wait() == 130
     assert not psutil.pid_exists(pid)
     assert psutil.Process().num_fds() == descriptors
+
+
+async def test_a_program_finishes_its_cleanup_if_the_caller_is_cancelled_meanwhile(tmp_path):
+    script = "trap 'touch began; sleep 0.2; echo cleaning; touch done; exit' INT; echo; while :; do sleep 0.02; done"
+
+    async def run():
+        async with tethered(["sh", "-c", script], cwd=tmp_path) as program:
+            await program.output.readline()
+
+    children, caller = psutil.Process().children(), asyncio.create_task(run())
+    await eventually((tmp_path / "began").exists)
+    caller.cancel()
+    await eventually(lambda: set(psutil.Process().children()) <= set(children))
+    assert (tmp_path / "done").exists()
 
 
 async def test_a_missing_directory_is_an_error_of_the_start(tmp_path):
