@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 import click
 
-from controlplane.base.clock import SystemClock
-from controlplane.cli.backup.common import connected, current_status
+from controlplane.base.clock import Clock, SystemClock
+from controlplane.cli.backup.common import ProgressLines, connected, current_status
 from controlplane.cli.backup.orders import follow_orders
 from controlplane.cli.common import Client, coroutine, err, fail
 from controlplane.cli.tables import table
@@ -27,6 +28,10 @@ from controlplane.kube.objects import node_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume
 
 __all__ = ["check_movable", "move", "move_living", "volumes_on"]
+
+#: The cluster asks an agent for its directories every 10 s, so it learns late that one is missing.
+_REPORT_S: Final = 30.0
+_POLL_S: Final = 0.5
 
 
 async def volumes_on(client: Client, node: str) -> list[PersistentVolume]:
@@ -53,6 +58,20 @@ async def _last_seen_ms(client: Client, name: str) -> int | None:
     return 1000 * (since_s + 1) if since_s else SystemClock().wall_ms()
 
 
+async def _missing(
+    client: Client, node: str, volumes: Sequence[PersistentVolume], clock: Clock
+) -> list[PersistentVolume]:
+    """Return the volumes whose directories a ready node lacks. If none is known, wait for the node's next report."""
+    lines, deadline_s = ProgressLines(), clock.monotonic() + _REPORT_S
+    while True:
+        failures = (await current_status(client)).volumes.failures
+        missing = [one for one in volumes if DIRECTORY_MISSING in failures.get(claim_of(one), "")]
+        if missing or clock.monotonic() >= deadline_s:
+            return missing
+        lines.show({f"node {node}": f"is ready; waiting up to {_REPORT_S:g} s for it to report missing volumes"})
+        await clock.sleep(_POLL_S)
+
+
 @click.command()
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...")
 @click.option("--dry-run", is_flag=True, help="Only show how much each volume would lose.")
@@ -75,9 +94,7 @@ async def move(context: click.Context, nodes: Sequence[str], dry_run: bool, yes:
             if not volumes:
                 err.print(f"node {node} has no volumes")
             elif seen_ms is None:
-                volumes = [
-                    one for one in volumes if DIRECTORY_MISSING in status.volumes.failures.get(claim_of(one), "")
-                ]
+                volumes = await _missing(client, node, volumes, SystemClock())
                 if not volumes:
                     fail(
                         f"node {node} is ready and has its volumes; to move them, run `qd drain {node} --move-volumes`"
