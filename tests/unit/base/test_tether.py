@@ -1,3 +1,5 @@
+"""Programs that must not outlive their parent."""
+
 import asyncio
 import subprocess
 import sys
