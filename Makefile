@@ -110,6 +110,7 @@ test-all: setup-dev ## All other tests that CI runs, about 20 minutes
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(if $(call said,SEEDS,yes),$(SEEDS),80)
 	@$(MAKE) --no-print-directory test-native
 
+# Many of these tests take longer than faulthandler_timeout, which would print their stacks as if they hung.
 test-long: setup-dev ## Tests that CI has no time for: applications, drills, Kubernetes' own programs, etcd's clients (root)
 	@$(BIN)/python -m pytest -m long -o faulthandler_timeout=0
 	@$(MAKE) --no-print-directory clients lowest pythons sim

@@ -214,7 +214,8 @@ class PlaceArchive:
             async with tethered(argv, env={**os.environ, TRIAL_VARIABLE: json.dumps(task)}) as program:
                 output = await program.output.read()
                 if code := await program.wait():
-                    return False, program.errors[-1][:1_000] if program.errors else f"it exited with code {code}"
+                    why = program.errors[-1] if program.errors else f"its process exited with code {code}"
+                    return False, why[:1_000]
         except OSError as error:
             return False, f"cannot start its process: {error}"
         finally:

@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from controlplane.base.clock import Clock, SystemClock
-from controlplane.cli.backup.common import ProgressLines, connected, current_status
+from controlplane.cli.backup.common import POLL_S, ProgressLines, connected, current_status
 from controlplane.cli.backup.orders import follow_orders
 from controlplane.cli.common import Client, coroutine, err, fail
 from controlplane.cli.tables import table
@@ -31,7 +31,6 @@ __all__ = ["check_movable", "move", "move_living", "volumes_on"]
 
 #: The cluster asks an agent for its directories every 10 s, so it learns late that one is missing.
 _REPORT_S: Final = 30.0
-_POLL_S: Final = 0.5
 
 
 async def volumes_on(client: Client, node: str) -> list[PersistentVolume]:
@@ -69,7 +68,7 @@ async def _missing(
         if missing or clock.monotonic() >= deadline_s:
             return missing
         lines.show({f"node {node}": f"is ready; waiting up to {_REPORT_S:g} s for it to report missing volumes"})
-        await clock.sleep(_POLL_S)
+        await clock.sleep(POLL_S)
 
 
 @click.command()

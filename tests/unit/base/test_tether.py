@@ -26,7 +26,7 @@ async def test_the_end_of_the_block_interrupts_the_program_and_closes_its_descri
     await asyncio.sleep(0)
     assert await program.wait() == 130
     assert not psutil.pid_exists(pid)
-    assert psutil.Process().num_fds() == descriptors
+    assert psutil.Process().num_fds() <= descriptors  # garbage of earlier tests may have closed some
 
 
 async def test_a_program_finishes_its_cleanup_if_the_caller_is_cancelled_meanwhile(tmp_path):

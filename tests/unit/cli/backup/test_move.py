@@ -34,10 +34,10 @@ def volume(claim):
 async def test_a_missing_volume_is_found_as_soon_as_the_node_reports_it(learns_s):
     cluster = LateCluster(learns_s)
     assert await _missing(cluster, "n1", [volume("kept"), volume("lost")], cluster) == [volume("lost")]
-    assert cluster.now_s == learns_s
+    assert cluster.now_s == pytest.approx(learns_s, abs=0.1)
 
 
 async def test_the_wait_for_a_node_with_all_its_volumes_ends():
     cluster = LateCluster(0)
     assert await _missing(cluster, "n1", [volume("kept")], cluster) == []
-    assert cluster.now_s == 30
+    assert cluster.now_s == pytest.approx(30, abs=0.1)
