@@ -18,11 +18,11 @@ def counted(port: str) -> float:
 def test_each_is_counted_and_few_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     clock = ManualClock()
     refusals = Refusals("test", clock)
-    assert counted("test") == 0.0
+    before = counted("test")
     for _ in range(1_000):
         refusals.note("127.0.0.1:7", "no certificate")
         clock.advance(0.011)
-    assert counted("test") == 1_000
+    assert counted("test") - before == 1_000
     lines = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
     assert len(lines) == 2
     assert "port=test remote=127.0.0.1:7 reason='no certificate'" in lines[0]
