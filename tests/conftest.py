@@ -15,6 +15,7 @@ which mostly wait. Then both take the rest, file by file.
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import shutil
@@ -61,6 +62,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # If a shell runs the tests in the background, they ignore Ctrl-C, and so do all programs that they start.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# With Python's default of 700, the garbage collector takes a tenth of the time of the unit tests.
+gc.set_threshold(20_000)
 
 #: Clusters run the sources under test, even if `make native` has left a compiled copy here.
 os.environ["QD_NATIVE"] = "off"

@@ -10,9 +10,11 @@ from typing import Any
 
 import yaml
 
+from controlplane.api.access.default_roles import DEFAULTS
 from controlplane.api.nodes.running import AgentCalls
 from controlplane.api.registry import kind_of
 from controlplane.api.server import ApiServer
+from controlplane.api.stored.objects import put_op
 from controlplane.base.clock import ManualClock
 from controlplane.base.process import uncollected
 from controlplane.base.rand import SeededRand
@@ -24,6 +26,9 @@ from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft
 
 __all__ = ["Cluster", "config_map", "node", "pod", "service", "within"]
+
+_EVERYTHING = etcd.RangeRequest(key=b"\0", range_end=b"\0")
+_stored_roles: list[etcd.RequestOp] = []
 
 
 @contextmanager
@@ -71,6 +76,17 @@ def node(name: str, **labels: str) -> Node:
     return made
 
 
+async def _default_roles() -> list[etcd.RequestOp]:
+    """Return the writes that store the default roles and their bindings."""
+    if not _stored_roles:
+        template = Cluster(seed=0)
+        await template.api.bootstrap()
+        names = tuple(f"/{manifest['metadata']['name']}".encode() for manifest in DEFAULTS)
+        stored = (await template.kv.range(_EVERYTHING)).kvs
+        _stored_roles[:] = [put_op(one.key, one.value) for one in stored if one.key.endswith(names)]
+    return _stored_roles
+
+
 class Cluster:
     """One replica, or with ``join`` another replica of the same cluster."""
 
@@ -102,6 +118,10 @@ class Cluster:
         )
 
     async def start(self) -> Cluster:
+        """Bootstrap the API. An empty store gets copies of the default roles first, because creating them would take
+        most of the time of a short test."""
+        if not (await self.kv.range(_EVERYTHING)).kvs:
+            await self.kv.txn(etcd.TxnRequest(success=await _default_roles()))
         await self.api.bootstrap()
         return self
 

@@ -48,7 +48,7 @@ class Site:
 
     async def __aenter__(self) -> Self:
         await self._server.start()
-        await self.cluster.api.bootstrap()
+        await self.cluster.start()
         return self
 
     async def __aexit__(self, *_: object) -> None:

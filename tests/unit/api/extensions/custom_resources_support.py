@@ -56,7 +56,6 @@ def version(name: str = "v1", **changed: Any) -> dict[str, Any]:
 async def created(manifest: dict[str, Any]) -> api_pb2.Unstructured:
     from json import dumps
 
-    cluster = Cluster()
-    await cluster.api.bootstrap()
+    cluster = await Cluster().start()
     answer = await cluster.api.apply(api_pb2.ApplyRequest(manifest=dumps(manifest).encode()))
     return answer.object.unstructured
