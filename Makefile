@@ -123,7 +123,8 @@ test-native: export PYTHONPATH := $(abspath $(COMPILED)):$(CURDIR)
 test-native: export PYTHONSAFEPATH := 1
 test-native: setup-dev native ## The tests of the compiled modules, on them, and histories of replicas that run them
 	@$(BIN)/python -c 'from controlplane.store import store; assert store.__file__.endswith(".so"), store.__file__'
-	@$(BIN)/python -m pytest $(TWO_WORKERS) --import-mode=append -m "not interpreted" $(addprefix tests/unit/,store raft transport etcd api/patches/test_codec.py kube/test_quantity.py) \
+	@$(BIN)/python -m pytest $(TWO_WORKERS) --import-mode=append -m "not interpreted" $(addprefix tests/unit/,store raft transport etcd) \
+	  $(addprefix tests/unit/,api/flow api/patches/test_codec.py kube/test_quantity.py rest/test_server.py) \
 	  tests/integration/test_histories_under_faults.py
 
 # Without debug information, a first build is faster.

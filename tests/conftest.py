@@ -34,7 +34,13 @@ from controlplane.local.hosts import missing
 _MORE_PATHS = ("/usr/local/sbin", "/usr/sbin", "/sbin")
 
 _QUICK_FOLDERS = {"unit", "tidy", "sim"}
-_SLOW_UNIT_TESTS = ("tests/unit/node/runtime/", "tests/unit/testing/")
+_SLOW_UNIT_TESTS = (
+    "tests/unit/base/test_signals.py",
+    "tests/unit/cli/test_shell.py",
+    "tests/unit/node/runtime/",
+    "tests/unit/test_broken_builds.py",
+    "tests/unit/testing/",
+)
 
 #: About half of the tests that start whole clusters. Those with the same ports are in the same half.
 _FIRST_HALF = {

@@ -24,8 +24,8 @@ from controlplane.api import metrics
 from controlplane.api.access.gate import VERBS, attributes_of
 from controlplane.api.access.node_access import check_node_request, check_pod_of_node, check_replaced_event
 from controlplane.api.access.pod_peers import reads_peers, reduced_event, reduced_list
+from controlplane.api.flow.calls import pushback
 from controlplane.api.flow.control import OverloadedError
-from controlplane.api.flow.interceptor import pushback
 from controlplane.api.lifecycle import POD_PARTS
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request, new_request_id

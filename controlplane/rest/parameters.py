@@ -75,7 +75,10 @@ class RequestTarget:
 
 def path_parts(request: web.Request) -> list[str]:
     """The segments of the path. Some clients write an empty namespace for all namespaces."""
-    return [part for part in _EMPTY_NAMESPACE.sub(r"\1", request.path).split("/") if part]
+    path = request.path
+    if "//" in path:
+        path = _EMPTY_NAMESPACE.sub(r"\1", path)
+    return [part for part in path.split("/") if part]
 
 
 def target_of(kinds: KindTable, api_version: str, parts: Sequence[str]) -> RequestTarget | None:

@@ -16,7 +16,7 @@ __all__ = ["LAG_S_MAX", "SEATS_MIN", "Capacity"]
 #: An iteration that takes longer is too long. A write needs about eight iterations on two replicas.
 LAG_S_MAX: Final = 0.01
 SEATS_MIN: Final = 8
-_SEATS_AT_FIRST: Final = 64
+_SEATS_AT_FIRST: Final = 64.0
 #: The seats change at most once in this time, so that a change takes effect before the next one.
 _PERIOD_S: Final = 0.025
 _SHRINK, _GROW = 0.7, 1.15
@@ -26,7 +26,7 @@ class Capacity:
     """The number of seats, and the longest iteration since it was last adjusted."""
 
     def __init__(self) -> None:
-        self.seats: float = _SEATS_AT_FIRST
+        self.seats = _SEATS_AT_FIRST
         self._lag_s = 0.0
         self._adjusted_s = float("-inf")
 

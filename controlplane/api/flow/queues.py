@@ -45,8 +45,8 @@ class PriorityLevel:
     name: str
     limits: LevelLimits
     seats: float = 0.0
-    own_seats: float = 0.0
-    seats_max: float = 0.0
+    own_seats: int = 0
+    seats_max: int = 0
     waiting: int = 0
     flows: dict[tuple[str, str], Flow] = field(default_factory=dict)
     waiting_flows: list[tuple[float, int, Flow]] = field(default_factory=list)
