@@ -101,7 +101,7 @@ TWO_WORKERS := -n 2 --dist loadgroup --no-loadscope-reorder
 # Tests run in a random order, but in CI always in the same one, so that a failure there can be repeated.
 TWO_WORKERS += $(if $(CI),--randomly-seed=1)
 
-test: setup-dev ## The quick tests: units, 20 simulated seeds, and one cluster; about 7 minutes
+test: setup-dev ## The quick tests: units, 20 simulated seeds, and one cluster; about 5 minutes
 	@$(BIN)/python -m pytest -m "not slow and not long" $(TWO_WORKERS)
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(if $(call said,SEEDS,yes),$(SEEDS),20)
 
@@ -124,7 +124,7 @@ test-native: export PYTHONSAFEPATH := 1
 test-native: setup-dev native ## The tests of the compiled modules, on them, and histories of replicas that run them
 	@$(BIN)/python -c 'from controlplane.store import store; assert store.__file__.endswith(".so"), store.__file__'
 	@$(BIN)/python -m pytest $(TWO_WORKERS) --import-mode=append -m "not interpreted" $(addprefix tests/unit/,store raft transport etcd) \
-	  $(addprefix tests/unit/,api/flow api/patches/test_codec.py kube/test_quantity.py rest/test_server.py) \
+	  $(addprefix tests/unit/,api/flow api/patches/test_codec.py kube/test_quantity.py rest/test_flow.py) \
 	  tests/integration/test_histories_under_faults.py
 
 # Without debug information, a first build is faster.

@@ -38,7 +38,8 @@ def slowed_down(**limited):
     """A configuration that gives the noisy account a priority level of its own."""
     account = {"kind": "ServiceAccount", "serviceAccount": {"namespace": "apps", "name": "noisy"}}
     level = read(PriorityLevelConfiguration(), "slow", {"type": "Limited", "limited": limited})
-    return Configuration([schema("noisy", "slow", account)], [level])
+    urls = [{"verbs": ["*"], "nonResourceURLs": ["*"]}]
+    return Configuration([schema("noisy", "slow", account, nonResourceRules=urls)], [level])
 
 
 class Replica:
