@@ -124,7 +124,8 @@ test-native: export PYTHONSAFEPATH := 1
 test-native: setup-dev native ## The tests of the compiled modules, on them, and histories of replicas that run them
 	@$(BIN)/python -c 'from controlplane.store import store; assert store.__file__.endswith(".so"), store.__file__'
 	@$(BIN)/python -m pytest $(TWO_WORKERS) --import-mode=append -m "not interpreted" $(addprefix tests/unit/,store raft transport etcd) \
-	  $(addprefix tests/unit/,api/flow api/patches/test_codec.py kube/test_quantity.py rest/test_flow.py) \
+	  $(addprefix tests/unit/,api/flow api/patches/test_codec.py base/test_gaps.py kube/test_quantity.py) \
+	  $(addprefix tests/unit/rest/,test_deletion.py test_flow.py test_parameters.py) \
 	  tests/integration/test_histories_under_faults.py
 
 # Without debug information, a first build is faster.

@@ -26,8 +26,8 @@ _READS: Final = (_RANGE, "/etcdserverpb.Watch/", "/etcdserverpb.Lease/", "/etcds
 
 
 class AdmittedMethod:
-    """Calls the handler ``inner`` once a call has started. ``user_of`` names the holder of a certificate, or a caller
-    without one."""
+    """A gRPC method whose handler ``inner`` runs only after flow control has started the call. ``user_of`` names the
+    holder of a certificate, or a caller without one."""
 
     def __init__(
         self, control: FlowControl, user_of: Callable[[Identity | None], UserInfo], method: str, inner: Any
@@ -58,13 +58,13 @@ class AdmittedMethod:
         return await self._inner(request, context)
 
     async def call_streaming(self, request: Any, context: Any) -> None:
-        """Write the responses of a stream. It keeps no seat."""
+        """Write the responses of a stream. The stream keeps no seat."""
         await self._take_turn(context)
         await respond(self._inner, request, context)
 
     def _classify(self, request: Any, context: Any) -> RequestClass:
         user, method = self._user_of(caller_of(context)), self._method
-        if (method == _RANGE and _reads_many(request)) or (method == _TXN and _has_range(request)):
+        if (method == _RANGE and _range_reads_many(request)) or (method == _TXN and _txn_reads_many(request)):
             return self._control.classify(user, self._operation, is_list=True, variant="many")
         return self._control.classify(user, self._operation, seats=_SEATS_OF_KEYS)
 
@@ -76,8 +76,7 @@ class AdmittedMethod:
         try:
             return await self._control.wait(request_class, size_bytes, context.time_remaining())
         except OverloadedError as error:
-            refused = error
-        raise _refusal(refused, self._method, context) from refused
+            raise _refusal(error, self._method, context) from error
 
 
 def pushback(error: ApiError) -> tuple[str, str]:
@@ -100,12 +99,12 @@ def _refusal(error: OverloadedError, method: str, context: Any) -> StatusError:
     return _RefusedError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests", error)
 
 
-def _reads_many(request: Any) -> bool:
+def _range_reads_many(request: Any) -> bool:
     """Whether a Range may return more than one key."""
     return bool(request.range_end) and not request.count_only and request.limit != 1
 
 
-def _has_range(request: Any) -> bool:
+def _txn_reads_many(request: Any) -> bool:
     """Whether an operation of a Txn may read a range of keys."""
     return any(op.request_range.range_end or op.HasField("request_txn") for op in (*request.success, *request.failure))
 

@@ -214,7 +214,7 @@ class FlowControl:
             limits = level.limits
             level.own_seats = math.ceil(limits.nominal_seats * share)
             level.seats_max = min(limits.seats_max, math.ceil(self.capacity.seats))
-            metrics.LIMIT.labels(level.name).value = int(level.seats_max)
+            metrics.LIMIT.labels(level.name).value = level.seats_max
 
     # -- room ---------------------------------------------------------------------------------------------------------
 
