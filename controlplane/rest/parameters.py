@@ -76,7 +76,7 @@ class RequestTarget:
 def path_parts(request: web.Request) -> list[str]:
     """The segments of the path. Some clients write an empty namespace for all namespaces."""
     path = request.path
-    if "//" in path:
+    if "//" in path:  # the pattern is slow, and few paths need it
         path = _EMPTY_NAMESPACE.sub(r"\1", path)
     return [part for part in path.split("/") if part]
 

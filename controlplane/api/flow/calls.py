@@ -1,4 +1,7 @@
-"""Pass the calls of one gRPC method through flow control, and choose the status for a refused call."""
+"""Pass the calls of one gRPC method through flow control, and choose the status for a refused call.
+
+This module is separate from ``interceptor`` so that it can be compiled (``tools/native.py``).
+"""
 
 from __future__ import annotations
 
