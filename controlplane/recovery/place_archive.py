@@ -116,12 +116,14 @@ class PlaceArchive:
                 founding.keep(cluster),
                 archiver.run(),
                 schedule.run(),
-                self._serve_requests(*tools("request")),
+                self._serve_requests(archiver, schedule, *tools("request")),
                 self._report(archiver, schedule),
                 self._run_trials(archiver, cluster),
             )
 
-    async def _serve_requests(self, repository: Repository, saver: Saver, worker: Worker) -> None:
+    async def _serve_requests(
+        self, archiver: Archiver, schedule: SnapshotSchedule, repository: Repository, saver: Saver, worker: Worker
+    ) -> None:
         """Save a snapshot for each ``qd backup now``, and keep an ObjectBackup for each snapshot."""
         listed_s = self._clock.monotonic() - OBJECTS_REPORT_S + 2
         while True:
@@ -132,6 +134,9 @@ class PlaceArchive:
             try:
                 if request != self._request or self._request_failure:
                     await saver.save()
+                    # The place works, so the answer must not name a failure from before its repair.
+                    await archiver.retry_now()
+                    await schedule.retry_now()
                 await self._show_snapshots(repository, worker)
                 self._request_failure = ""
             except ApiError as error:

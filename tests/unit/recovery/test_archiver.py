@@ -207,6 +207,19 @@ async def test_a_log_that_no_longer_reaches_back_begins_anew_with_a_snapshot_and
         rig.found(4)
 
 
+@pytest.mark.parametrize("is_repaired", [True, False])
+async def test_a_retry_on_request_skips_the_delay_and_gives_the_present_result(rig, is_repaired):
+    async with rig.running():
+        rig.objects.refuse = True
+        rig.life.put(b"k")
+        await rig.passes(40)
+        rig.objects.refuse, steps = not is_repaired, rig.objects.steps
+        await asyncio.wait_for(rig.archiver.retry_now(), 5)
+        assert rig.objects.steps > steps
+        assert rig.archiver.failure == ("" if is_repaired else "the archive is away")
+        assert (rig.archiver.revision == rig.life.store.revision) == is_repaired
+
+
 async def test_a_first_snapshot_is_gone_on_from_even_if_a_later_one_is_there(rig: Rig) -> None:
     """The schedule may create a snapshot between the archive's first snapshot and its first segment."""
     gaps = count(metrics.ARCHIVE_GAPS)
