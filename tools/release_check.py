@@ -86,7 +86,7 @@ def _long_tests() -> None:
 STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "install-wheel": _from_wheel,
     "install-git": _from_git_url,
-    "upgrade": partial(_run, sys.executable, "-m", "pytest", *_UPGRADE_TESTS),
+    "upgrade": partial(_run, sys.executable, "-m", "pytest", "-o", "faulthandler_timeout=0", *_UPGRADE_TESTS),
     "conformance": partial(_make, "conformance"),
     "api-diff": partial(_make, "api-diff"),
     "dr-drill": partial(_make, "dr-drill"),
