@@ -84,7 +84,7 @@ async def tethered(
         with ExitStack() as theirs:
             output, stdout = await _channel(ours, theirs)
             errors, stderr = await _channel(ours, theirs)
-            # Popen uses vfork. uvloop's subprocesses use fork, and gRPC's fork handlers then crash some of them.
+            # Popen uses vfork. uvloop's subprocesses may use fork, and gRPC's fork handlers then crash some of them.
             process = subprocess.Popen(  # noqa: ASYNC220 - returns once the program is loaded
                 [*prefix, sys.executable, "-IS", _HELPER, *argv],
                 stdin=subprocess.PIPE, stdout=stdout, stderr=stderr, env=env, cwd=cwd, start_new_session=True,

@@ -50,7 +50,7 @@ async def test_a_missing_directory_is_an_error_of_the_start(tmp_path):
 
 
 def test_no_fork_handler_runs_when_a_replica_starts_a_program():
-    """The handlers of gRPC crash the child now and then. Replicas run on uvloop, whose own subprocesses run them."""
+    """The handlers of gRPC crash the child now and then. Replicas run on uvloop, whose subprocesses may run them."""
     script = """
 import os, uvloop
 from controlplane.base.tether import tethered
