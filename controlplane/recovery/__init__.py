@@ -20,6 +20,6 @@ a replica from starting if its state is not trusted.
 ``place`` and ``place_archive`` write to the place of ``qd backup enable``, and ``audit`` verifies backups.
 ``etcd_snapshot`` and ``bolt_file`` convert a snapshot of etcd.
 
-``recording`` notes the revision and the state hash after each log entry. ``pause`` is the wait between two attempts of
+``recording`` notes the revision and the state hash after each log entry. ``delay`` is the wait between two attempts of
 ``archiver`` and ``backups``. ``config`` has the settings, and ``metrics`` the metrics.
 """

@@ -33,8 +33,8 @@ from controlplane.base.limits import MIB
 from controlplane.pb.quarterdeck.internal.v1.archive_pb2 import ArchivedEntry, SegmentHeader
 from controlplane.raft.types import LogTail, RaftLogReader
 from controlplane.recovery import metrics
+from controlplane.recovery.delay import AttemptDelay
 from controlplane.recovery.names import ArchivedLog, SegmentName
-from controlplane.recovery.pause import AttemptPause
 from controlplane.recovery.recording import NOTES_MAX, AppliedEntryNote, RecordingStore
 from controlplane.recovery.repository import PackedSegment, Repository
 from controlplane.recovery.saver import Saver, Worker
@@ -94,7 +94,7 @@ class Archiver:
         self._name = name
         self._period_s = _PERIOD * interval_s
         self._clock = clock
-        self._pause = AttemptPause(clock)
+        self._delay = AttemptDelay(clock)
         self._position: _Position | None = None
         self._retry_s = _RETRY_MIN_S
         self._leads_since_ms: int | None = None
@@ -121,9 +121,9 @@ class Archiver:
             self._leads_since_ms = None
 
     async def retry_now(self) -> None:
-        """If the last attempt has failed, make the next one at once and wait for it."""
+        """If the last attempt failed, retry without a delay and wait for the result."""
         if self.failure:
-            await self._pause.skip()
+            await self._delay.skip()
 
     async def _run(self) -> None:
         while True:
@@ -146,11 +146,11 @@ class Archiver:
                     self._repository.url, self._retry_s, self.lag_s(), str(error),
                     exc_info=None if isinstance(error, QuarterdeckError) else error,
                 )  # fmt: skip
-                await self._pause.sleep(self._retry_s)
+                await self._delay.sleep(self._retry_s)
                 self._retry_s = min(2 * self._retry_s, _RETRY_MAX_S)
                 continue
             self._retry_s, self.failure = _RETRY_MIN_S, ""
-            await self._pause.sleep(0.0 if more else max(0.0, self._period_s - (self._clock.monotonic() - began_s)))
+            await self._delay.sleep(0.0 if more else max(0.0, self._period_s - (self._clock.monotonic() - began_s)))
 
     async def _step(self) -> bool:
         """Archive one segment. Return whether more entries are waiting."""

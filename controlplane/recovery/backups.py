@@ -20,10 +20,10 @@ from controlplane.raft.types import RaftLogReader
 from controlplane.recovery import metrics
 from controlplane.recovery.archiver import Archiver
 from controlplane.recovery.config import BackupConfig, KeepRules
+from controlplane.recovery.delay import AttemptDelay
 from controlplane.recovery.encryption import read_recipients
 from controlplane.recovery.names import ArchivedLog, ClusterName
 from controlplane.recovery.object_store import BackupStorage, open_objects
-from controlplane.recovery.pause import AttemptPause
 from controlplane.recovery.recording import AppliedEntryNote
 from controlplane.recovery.repository import BackupKeys, Repository
 from controlplane.recovery.retention import prune
@@ -151,7 +151,7 @@ class SnapshotSchedule:
         #: Why the last run has failed, or an empty string.
         self.failure = ""
         self._clock = clock
-        self._pause = AttemptPause(clock)
+        self._delay = AttemptDelay(clock)
         self._rand = rand
 
     async def run(self) -> None:
@@ -168,12 +168,12 @@ class SnapshotSchedule:
                     exc_info=None if isinstance(error, QuarterdeckError) else error,
                 )  # fmt: skip
                 wait_s = min(_RETRY_S, self._every_s)
-            await self._pause.sleep(wait_s * (1 - _JITTER + 2 * _JITTER * self._rand.random()))
+            await self._delay.sleep(wait_s * (1 - _JITTER + 2 * _JITTER * self._rand.random()))
 
     async def retry_now(self) -> None:
-        """If the last run has failed, make the next one at once and wait for it."""
+        """If the last run failed, retry without a delay and wait for the result."""
         if self.failure:
-            await self._pause.skip()
+            await self._delay.skip()
 
     async def turn(self) -> float:
         """Save a snapshot if one is due, then remove expired snapshots. Return the seconds until the next run.

@@ -135,6 +135,7 @@ class PlaceArchive:
                 if request != self._request or self._request_failure:
                     await saver.save()
                     # The place works, so the answer must not name a failure from before its repair.
+                    self._request_failure = ""
                     await archiver.retry_now()
                     await schedule.retry_now()
                 await self._show_snapshots(repository, worker)

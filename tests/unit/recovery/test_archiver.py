@@ -208,7 +208,7 @@ async def test_a_log_that_no_longer_reaches_back_begins_anew_with_a_snapshot_and
 
 
 @pytest.mark.parametrize("is_repaired", [True, False])
-async def test_a_retry_on_request_skips_the_delay_and_gives_the_present_result(rig, is_repaired):
+async def test_retry_now_skips_the_delay_and_updates_the_failure(rig, is_repaired):
     async with rig.running():
         rig.objects.refuse = True
         rig.life.put(b"k")

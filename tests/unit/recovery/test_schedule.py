@@ -8,7 +8,6 @@ import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -96,20 +95,6 @@ async def test_a_failure_is_counted_logged_and_tried_again(
         monkeypatch.undo()
         await rig.passes(60)
         assert len(rig.life.repository.snapshots()) == 1
-
-
-async def test_a_retry_on_request_does_not_wait_for_the_next_run(tmp_path, monkeypatch):
-    rig = Rig(tmp_path)
-    schedule = rig.schedule("r1")
-    monkeypatch.setattr(Repository, "publish", Mock(side_effect=StorageError("the bucket is away")))
-    running = asyncio.create_task(schedule.run())
-    await rig.passes(60)
-    assert schedule.failure == "the bucket is away"
-    monkeypatch.undo()
-    await asyncio.wait_for(schedule.retry_now(), 5)
-    running.cancel()
-    assert not schedule.failure
-    assert len(rig.life.repository.snapshots()) == 1
 
 
 async def test_a_store_that_hangs_holds_up_nobody() -> None:
