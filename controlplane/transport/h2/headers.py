@@ -3,7 +3,8 @@
 The server announces a dynamic table of zero bytes. Once a peer complies, equal blocks have the same meaning at any time
 and on every connection. So a repeated block needs only one lookup, and a new block costs only the decoding of its new
 fields. Until the peer confirms that it does not use the table, the hpack library decodes its blocks. The first blocks
-may need the table, and some clients never comply (grpc-go before 1.8, and so the clients of etcd 3.3).
+may need the table, and some clients never comply (grpc-go before 1.8, and so the clients of etcd 3.3). The very first
+block finds an empty table, so the cache can usually decode it too. This keeps a storm of new connections cheap.
 
 The cache always returns the same result as decoding.
 """
@@ -29,10 +30,14 @@ LIST_BYTES_MAX: Final = 192 * 1024
 #: that a block between both limits is fully decoded and only its request is refused. If decoding stopped early, the
 #: HPACK table would be incomplete and the connection would have to end.
 BLOCK_BYTES_MAX: Final = 256 * 1024
-#: Maximum number of cached fields, and maximum size of a cached field.
-_MEMORY_FIELDS_MAX: Final = 4_096
-_FIELD_BYTES_MAX: Final = 256
+#: Maximum size of all cached fields. Each counts with its encoded and its decoded size, and with that of its objects.
+_MEMORY_BYTES_MAX: Final = 8 * 1024 * 1024
+_OBJECTS_BYTES: Final = 256
+#: Maximum encoded size of a cached field. A bearer token must fit: decoding one takes about as long as the rest of a
+#: small request.
+_FIELD_BYTES_MAX: Final = 4_096
 _STATIC_FIELDS: Final = 61
+_TABLE_SIZE_ZERO: Final = b"\x20"
 _ENTRY_OVERHEAD_BYTES: Final = 32
 
 Field = tuple[bytes, bytes]
@@ -50,6 +55,7 @@ class FieldMemory:
 
     def __init__(self) -> None:
         self.fields: dict[bytes, Field] = {}
+        self._bytes = 0
         self._decoder = Decoder(LIST_BYTES_MAX)
         self._decoder.max_allowed_table_size = 0
         self._decoder.header_table_size = 0
@@ -90,8 +96,11 @@ class FieldMemory:
             raise _broken(str(error)) from error
         field = (bytes(name), bytes(value))
         if len(span) <= _FIELD_BYTES_MAX:
-            if len(self.fields) >= _MEMORY_FIELDS_MAX:
+            size_bytes = len(span) + len(name) + len(value) + _OBJECTS_BYTES
+            if self._bytes + size_bytes > _MEMORY_BYTES_MAX:
                 self.fields.clear()
+                self._bytes = 0
+            self._bytes += size_bytes
             self.fields[span] = field
         return field
 
@@ -99,11 +108,14 @@ class FieldMemory:
 class HeaderReader:
     """The header decoder of a connection."""
 
-    __slots__ = ("_acknowledged", "_decoder", "_memory", "stateless")
+    __slots__ = ("_acknowledged", "_decoder", "_first", "_memory", "stateless")
 
     def __init__(self, memory: FieldMemory) -> None:
         self._memory = memory
-        self._decoder: Decoder | None = Decoder(BLOCK_BYTES_MAX)
+        #: The decoder with the peer's dynamic table. It is created when a block needs it.
+        self._decoder: Decoder | None = None
+        #: The first block, if the cache has decoded it. Its fields are not in a table yet.
+        self._first = b""
         self._acknowledged = False
         #: Whether equal blocks have equal meanings from now on.
         self.stateless = False
@@ -120,20 +132,41 @@ class HeaderReader:
             H2Error: COMPRESSION_ERROR if the block cannot be decoded, or ENHANCE_YOUR_CALM if it is extremely large.
             OversizedError: the headers are too large.
         """
-        decoder = self._decoder
-        if decoder is None:
+        if self.stateless:
             return self._memory.decode(block)
+        empties_table = self._acknowledged and block[:1] == _TABLE_SIZE_ZERO
+        is_first = self._decoder is None and not self._first
+        if not (empties_table or is_first) or len(block) > _FIELD_BYTES_MAX:
+            return self._read_with_table(block)
         try:
+            fields = self._memory.decode(block)
+        except H2Error:  # the block is invalid, or it uses the table after all
+            return self._read_with_table(block)
+        if empties_table:
+            self._forget_table()
+        else:
+            self._first = block
+        return fields
+
+    def _read_with_table(self, block: bytes) -> list[Field]:
+        decoder = self._decoder
+        try:
+            if decoder is None:
+                decoder = self._decoder = Decoder(BLOCK_BYTES_MAX)
+                decoder.decode(self._first, raw=True)
             fields = [(bytes(name), bytes(value)) for name, value in decoder.decode(block, raw=True)]
         except OversizedHeaderListError as error:
             raise H2Error(ErrorCode.ENHANCE_YOUR_CALM, f"header list of more than {BLOCK_BYTES_MAX} bytes") from error
         except (HPACKError, ValueError, IndexError) as error:
             raise _broken(str(error)) from error
         if self._acknowledged and decoder.header_table_size == 0:
-            self._decoder, self.stateless = None, True
+            self._forget_table()
         if sum(len(name) + len(value) + _ENTRY_OVERHEAD_BYTES for name, value in fields) > LIST_BYTES_MAX:
             raise OversizedError
         return fields
+
+    def _forget_table(self) -> None:
+        self._decoder, self._first, self.stateless = None, b"", True
 
 
 def _field_end(block: bytes, at: int, end: int) -> int:
