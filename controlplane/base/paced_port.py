@@ -43,7 +43,7 @@ _HANDSHAKE_S: Final = 10.0
 _HANDSHAKES_MAX: Final = 1_024
 #: While this number of an origin's recent handshakes wait for their clients, its other connections wait too. So a
 #: program that opens thousands of connections gets its answers only as fast as it can process them.
-_UNFINISHED_MAX: Final = 16
+_UNFINISHED_MAX: Final = 8
 #: A handshake counts as recent for this time.
 _UNFINISHED_S: Final = 0.2
 #: An origin with this number of unfinished handshakes has silent clients. The others do not wait for those.

@@ -57,8 +57,9 @@ _SMALL_BYTES: Final = 128 * 1024
 #: A write with a body of this size or more is large.
 _LARGE_BODY_BYTES: Final = _SMALL_BYTES // _BODY_COPIES
 #: While a flow's started requests have this much in bodies, its large writes wait. Otherwise all other writes would
-#: wait behind them in Raft's log.
+#: wait behind them in Raft's log. The second limit applies while the loop lags, because the log moves slowly then.
 _FLOW_BODY_BYTES_MAX: Final = MIB // 2
+_LAGGING_BODY_BYTES_MAX: Final = 64 * 1024
 #: The rate and the burst of a flow's large writes while the store's history grows too fast.
 _SLOWED_BYTES_PER_S, _SLOWED_BURST_BYTES = 3 * MIB // 4, 4 * MIB
 #: For a quiet flow's request up to this size, no other flow counts with more than its limit. Otherwise one large list,
@@ -227,7 +228,8 @@ class FlowControl:
         size = _BODY_COPIES * ticket.body_bytes + request_class.answer_bytes
         if size < _SMALL_BYTES:
             return True
-        if flow.body_bytes >= _FLOW_BODY_BYTES_MAX and ticket.body_bytes:
+        body_bytes_max = _LAGGING_BODY_BYTES_MAX if self.capacity.lags else _FLOW_BODY_BYTES_MAX
+        if ticket.body_bytes and flow.body_bytes >= body_bytes_max:
             return False
         if not flow.bytes:  # a request may be larger than the limits, and a quiet flow must not wait for noisy ones
             held = self._bytes - (self._excess_bytes if size <= _MODEST_BYTES else 0)

@@ -111,6 +111,18 @@ async def test_large_bodies_are_limited_by_their_bytes(replica):
     assert sum(not one.done() for one in requests) == 32
 
 
+async def test_fewer_large_writes_of_a_flow_run_together_while_the_loop_lags(replica):
+    replica.flow.capacity.observe(replica.clock.monotonic(), 2 * LAG_S_MAX, in_use=1, is_short=False)
+    large = replica.send(NOISY, PATCH, 20, body_bytes=50_000)
+    small = replica.send(POLITE, PATCH, 10, body_bytes=1_000)
+    await replica.settle()
+    assert (len(started(large)), len(started(small))) == (2, 10)
+    replica.clock.advance(1.5)
+    started(small)[0].close()
+    await replica.settle()
+    assert len(started(large)) == 11
+
+
 async def use_up_the_burst_of_large_writes(replica, user=NOISY):
     replica.history_grows_too_fast = True
     for size_bytes in (MIB, MIB, MIB, MIB, MIB // 10):
