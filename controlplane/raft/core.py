@@ -29,6 +29,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -477,19 +478,17 @@ class Core:
 
     def next_wake(self) -> float:
         """Monotonic time at which the next step is due, even if no input arrives."""
-        times = [self.engine.next_wake()]
+        due = min(self.engine.next_wake(), self._reads.next_wake())
         if (deadline := self._proposals.next_deadline()) is not None:
-            times.append(deadline)
+            due = min(due, deadline)
         resend = self._proposals.next_resend(self.config.resend_ms / 1000)
         if resend is not None and self._route() is not None:
-            times.append(resend)
-        if (wake := self._reads.next_wake()) is not None:
-            times.append(wake)
+            due = min(due, resend)
         if (notice := self._notices.due) is not None:
-            times.append(notice)
+            due = min(due, notice)
         if self._transfer is not None:
-            times.append(self._transfer.deadline)
-        return min(times)
+            due = min(due, self._transfer.deadline)
+        return due
 
     # -- state -------------------------------------------------------------------------------------------------
 
@@ -1051,15 +1050,14 @@ class Reads:
         taken, self._results = self._results, []
         return taken
 
-    def next_wake(self) -> float | None:
-        times = []
-        if self._deadlines:
-            times.append(self._deadlines[0][0])
+    def next_wake(self) -> float:
+        """Return when a read expires or a message must be repeated, or infinity."""
+        due = self._deadlines[0][0] if self._deadlines else math.inf
         if self._round is not None:
-            times.append(self._round.at + self._resend_s)
+            due = min(due, self._round.at + self._resend_s)
         if self._asked is not None and self._asked.route is not None:
-            times.append(self._asked.at + self._resend_s)
-        return min(times, default=None)
+            due = min(due, self._asked.at + self._resend_s)
+        return due
 
     def abandon(self) -> None:
         """End all waiting reads with an error, because the replica stops."""
