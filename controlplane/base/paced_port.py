@@ -47,7 +47,7 @@ _UNFINISHED_MAX: Final = 8
 #: A handshake counts as recent for this time.
 _UNFINISHED_S: Final = 0.2
 #: An origin with this number of unfinished handshakes has silent clients. The others do not wait for those.
-_SILENT_MIN: Final = 256
+_SILENT_MIN: Final = 128
 #: After the server has answered a ClientHello, the connection belongs to a caller whose name ends with this.
 _ANSWERED: Final = ", answered"
 _ACCEPTED_IN_A_TURN: Final = 32

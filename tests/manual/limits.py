@@ -94,9 +94,8 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "the wait in a queue": f"{control.WAIT_S_MAX:g} s, or a quarter of the request's timeout",
         "memory of one flow's running requests": _size(control._FLOW_BYTES_MAX),
         "memory of all running requests": _size(control._BYTES_MAX),
-        "bodies of one flow's running writes, before its next large write waits": (
-            f"{_size(control._FLOW_BODY_BYTES_MAX)}; {_size(control._LAGGING_BODY_BYTES_MAX)} while the event loop lags"
-        ),
+        "bodies of one flow's running writes, before its next large write waits": _size(control._FLOW_BODY_BYTES_MAX),
+        "the same for its running large writes, while the event loop lags": _size(control._LAGGING_BODY_BYTES_MAX),
         "history of the store, with a retention of at most five minutes": (
             f"{_size(history_limit._HISTORY_BYTES_MAX)}, or the size of the present data if that is larger"
         ),

@@ -20,22 +20,24 @@ _SEATS_AT_FIRST: Final = 64.0
 #: The seats change at most once in this time, so that a change takes effect before the next one.
 _PERIOD_S: Final = 0.025
 _SHRINK, _GROW = 0.7, 1.15
-#: The loop counts as lagging for this time after a long iteration.
-_LAGS_S: Final = 1.0
+#: The loop lags if two iterations within this time were too long. A single one has another cause, such as a snapshot.
+_RECENT_S: Final = 1.0
 
 
 class Capacity:
     """The number of seats, and the longest iteration since it was last adjusted.
 
     Attributes:
-        lags: whether an iteration of the last second was too long.
+        is_lagging: whether several recent iterations were too long.
     """
 
     def __init__(self) -> None:
         self.seats = _SEATS_AT_FIRST
-        self.lags = False
+        self.is_lagging = False
         self._lag_s = 0.0
-        self._adjusted_s = self._lagged_s = float("-inf")
+        self._adjusted_s = float("-inf")
+        #: When the last two long iterations ended.
+        self._earlier_long_s = self._last_long_s = float("-inf")
 
     def observe(self, now_s: float, lag_s: float, *, in_use: float, is_short: bool) -> bool:
         """Record the length of an iteration, and return whether the number of seats has changed.
@@ -46,8 +48,8 @@ class Capacity:
         """
         self._lag_s = max(self._lag_s, lag_s)
         if lag_s > LAG_S_MAX:
-            self._lagged_s = now_s
-        self.lags = now_s - self._lagged_s < _LAGS_S
+            self._earlier_long_s, self._last_long_s = self._last_long_s, now_s
+        self.is_lagging = now_s - self._earlier_long_s < _RECENT_S
         if now_s - self._adjusted_s < _PERIOD_S:
             return False
         before = self.seats

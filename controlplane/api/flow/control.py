@@ -57,8 +57,9 @@ _SMALL_BYTES: Final = 128 * 1024
 #: A write with a body of this size or more is large.
 _LARGE_BODY_BYTES: Final = _SMALL_BYTES // _BODY_COPIES
 #: While a flow's started requests have this much in bodies, its large writes wait. Otherwise all other writes would
-#: wait behind them in Raft's log. The second limit applies while the loop lags, because the log moves slowly then.
+#: wait behind them in Raft's log.
 _FLOW_BODY_BYTES_MAX: Final = MIB // 2
+#: While the loop lags, the log moves slowly. Then they already wait while the flow's large writes have this much.
 _LAGGING_BODY_BYTES_MAX: Final = 64 * 1024
 #: The rate and the burst of a flow's large writes while the store's history grows too fast.
 _SLOWED_BYTES_PER_S, _SLOWED_BURST_BYTES = 3 * MIB // 4, 4 * MIB
@@ -152,7 +153,7 @@ class FlowControl:
         now_s, turn_s = self._now_s(), self._turn_s
         if turn_s is not None and (now_s - turn_s > _STARTS_S or self._starts >= _STARTS_MAX):
             return None
-        if body_bytes >= _LARGE_BODY_BYTES and now_s < request_class.flow.next_large_write_s:
+        if body_bytes >= _LARGE_BODY_BYTES and self._holds_large_writes(request_class.flow, now_s):
             return None
         ticket = Ticket(request_class, body_bytes, now_s, self._release)
         if request_class.flow.level.waiting or not self._has_room(ticket):
@@ -228,13 +229,18 @@ class FlowControl:
         size = _BODY_COPIES * ticket.body_bytes + request_class.answer_bytes
         if size < _SMALL_BYTES:
             return True
-        body_bytes_max = _LAGGING_BODY_BYTES_MAX if self.capacity.lags else _FLOW_BODY_BYTES_MAX
-        if ticket.body_bytes and flow.body_bytes >= body_bytes_max:
+        if flow.body_bytes >= _FLOW_BODY_BYTES_MAX and ticket.body_bytes:
             return False
         if not flow.bytes:  # a request may be larger than the limits, and a quiet flow must not wait for noisy ones
             held = self._bytes - (self._excess_bytes if size <= _MODEST_BYTES else 0)
             return held < (2 * _BYTES_MAX if flow.level.limits.is_exempt else _BYTES_MAX)
         return flow.bytes + size <= _FLOW_BYTES_MAX and self._bytes + size <= _BYTES_MAX // 2
+
+    def _holds_large_writes(self, flow: Flow, now_s: float) -> bool:
+        """Whether the large writes of a flow must wait. Its other requests pass them meanwhile."""
+        if self.capacity.is_lagging and flow.large_body_bytes >= _LAGGING_BODY_BYTES_MAX:
+            return True
+        return now_s < flow.next_large_write_s
 
     def _has_seat(self, flow: Flow) -> bool:
         level = flow.level
@@ -250,9 +256,11 @@ class FlowControl:
         request_class.started += 1
         flow.executing += 1
         flow.body_bytes += ticket.body_bytes
-        if ticket.body_bytes >= _LARGE_BODY_BYTES and self._history_grows_too_fast():
-            flow.large_write_rate = flow.large_write_rate or TokenBucket(_SLOWED_BURST_BYTES, _SLOWED_BYTES_PER_S)
-            flow.next_large_write_s = now_s + flow.large_write_rate.spend(ticket.body_bytes, now_s)
+        if ticket.body_bytes >= _LARGE_BODY_BYTES:
+            flow.large_body_bytes += ticket.body_bytes
+            if self._history_grows_too_fast():
+                flow.large_write_rate = flow.large_write_rate or TokenBucket(_SLOWED_BURST_BYTES, _SLOWED_BYTES_PER_S)
+                flow.next_large_write_s = now_s + flow.large_write_rate.spend(ticket.body_bytes, now_s)
         flow.seats += seats
         self._count_bytes(flow, ticket.bytes)
         level.seats += seats
@@ -278,6 +286,8 @@ class FlowControl:
             ticket.seats = 0.0
             flow.executing -= 1
             flow.body_bytes -= ticket.body_bytes
+            if ticket.body_bytes >= _LARGE_BODY_BYTES:
+                flow.large_body_bytes -= ticket.body_bytes
             flow.seats -= seats
             flow.level.seats -= seats
             flow.metrics.executing.value -= 1
@@ -455,8 +465,8 @@ class FlowControl:
                 flow.is_in_heap = False
                 continue
             passed.append(flow)
-            first = flow.first(now_s)
-            if first is None:  # it has only slowed writes
+            first = flow.first(skips_large_writes=self._holds_large_writes(flow, now_s))
+            if first is None:  # it has only large writes that must wait
                 continue
             examined += 1
             if self._has_room(first):

@@ -65,7 +65,7 @@ class Flow:
             they are first. Large writes wait apart, so that other requests can pass them while they are slowed down.
         waiting, waiting_bytes: the number of waiting requests, and the size of their bodies.
         executing, bytes: the number of requests that have seats, and the memory of all that have started.
-        body_bytes: the size of the bodies of the requests that have seats.
+        body_bytes, large_body_bytes: the size of the bodies of all requests that have seats, and of the large ones.
         large_write_rate: limits the rate of large writes. None until they are slowed down for the first time.
         next_large_write_s: the time before which no large write may start.
     """
@@ -83,6 +83,7 @@ class Flow:
     seats: float = 0.0
     bytes: int = 0
     body_bytes: int = 0
+    large_body_bytes: int = 0
     large_write_rate: TokenBucket | None = None
     next_large_write_s: float = float("-inf")
     virtual_s: float = 0.0
@@ -94,10 +95,10 @@ class Flow:
     def is_idle(self) -> bool:
         return not (self.is_in_heap or self.executing or self.bytes)
 
-    def first(self, now_s: float) -> Ticket | None:
-        """Return the request that has waited longest, leaving out large writes that may not start yet."""
+    def first(self, *, skips_large_writes: bool) -> Ticket | None:
+        """Return the request that has waited longest."""
         other = self.queue[0] if self.queue else None
-        if not self.large_writes or now_s < self.next_large_write_s:
+        if not self.large_writes or skips_large_writes:
             return other
         large = self.large_writes[0]
         return large if other is None or large.arrived_s <= other.arrived_s else other

@@ -30,12 +30,14 @@ LIST_BYTES_MAX: Final = 192 * 1024
 #: that a block between both limits is fully decoded and only its request is refused. If decoding stopped early, the
 #: HPACK table would be incomplete and the connection would have to end.
 BLOCK_BYTES_MAX: Final = 256 * 1024
-#: Maximum size of all cached fields. Each counts with its encoded and its decoded size, and with that of its objects.
+#: Maximum size of all cached fields. A field counts with its encoded size, its decoded size and this overhead.
 _MEMORY_BYTES_MAX: Final = 8 * 1024 * 1024
-_OBJECTS_BYTES: Final = 256
+_OBJECT_OVERHEAD_BYTES: Final = 256
 #: Maximum encoded size of a cached field. A bearer token must fit: decoding one takes about as long as the rest of a
 #: small request.
 _FIELD_BYTES_MAX: Final = 4_096
+#: Maximum size of a block that a connection with a table tries in the cache, because it may have to keep the block.
+_KEPT_BLOCK_BYTES_MAX: Final = 4_096
 _STATIC_FIELDS: Final = 61
 _TABLE_SIZE_ZERO: Final = b"\x20"
 _ENTRY_OVERHEAD_BYTES: Final = 32
@@ -74,7 +76,7 @@ class FieldMemory:
             begin, at = at, _field_end(block, at, end)
             # A table size update is allowed only before the first field, and only with size 0.
             if block[begin] & 0xE0 == 0x20:
-                if block[begin] != 0x20 or fields:
+                if block[begin:at] != _TABLE_SIZE_ZERO or fields:
                     raise _broken("dynamic table size update")
                 continue
             span = block[begin:at]
@@ -96,7 +98,7 @@ class FieldMemory:
             raise _broken(str(error)) from error
         field = (bytes(name), bytes(value))
         if len(span) <= _FIELD_BYTES_MAX:
-            size_bytes = len(span) + len(name) + len(value) + _OBJECTS_BYTES
+            size_bytes = len(span) + len(name) + len(value) + _OBJECT_OVERHEAD_BYTES
             if self._bytes + size_bytes > _MEMORY_BYTES_MAX:
                 self.fields.clear()
                 self._bytes = 0
@@ -136,11 +138,11 @@ class HeaderReader:
             return self._memory.decode(block)
         empties_table = self._acknowledged and block[:1] == _TABLE_SIZE_ZERO
         is_first = self._decoder is None and not self._first
-        if not (empties_table or is_first) or len(block) > _FIELD_BYTES_MAX:
+        if not (empties_table or is_first) or len(block) > _KEPT_BLOCK_BYTES_MAX:
             return self._read_with_table(block)
         try:
             fields = self._memory.decode(block)
-        except H2Error:  # the block is invalid, or it uses the table after all
+        except H2Error:  # the block is invalid or too large, or it uses the table after all
             return self._read_with_table(block)
         if empties_table:
             self._forget_table()
@@ -154,6 +156,7 @@ class HeaderReader:
             if decoder is None:
                 decoder = self._decoder = Decoder(BLOCK_BYTES_MAX)
                 decoder.decode(self._first, raw=True)
+                self._first = b""
             fields = [(bytes(name), bytes(value)) for name, value in decoder.decode(block, raw=True)]
         except OversizedHeaderListError as error:
             raise H2Error(ErrorCode.ENHANCE_YOUR_CALM, f"header list of more than {BLOCK_BYTES_MAX} bytes") from error

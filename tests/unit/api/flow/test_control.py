@@ -112,15 +112,22 @@ async def test_large_bodies_are_limited_by_their_bytes(replica):
 
 
 async def test_fewer_large_writes_of_a_flow_run_together_while_the_loop_lags(replica):
-    replica.flow.capacity.observe(replica.clock.monotonic(), 2 * LAG_S_MAX, in_use=1, is_short=False)
+    capacity = replica.flow.capacity
+    for is_lagging in (False, True):  # one long iteration is not enough
+        capacity.observe(replica.clock.monotonic(), 2 * LAG_S_MAX, in_use=1, is_short=False)
+        assert capacity.is_lagging is is_lagging
     large = replica.send(NOISY, PATCH, 20, body_bytes=50_000)
-    small = replica.send(POLITE, PATCH, 10, body_bytes=1_000)
+    others = replica.send(NOISY, PATCH, 10, body_bytes=1_000) + replica.send(NOISY, LIST, body_bytes=100)
     await replica.settle()
-    assert (len(started(large)), len(started(small))) == (2, 10)
+    assert (len(started(large)), len(started(others))) == (2, 11)
+    started(large)[0].close()
+    await replica.settle()
+    assert len(started(large)) == 3
     replica.clock.advance(1.5)
-    started(small)[0].close()
+    for ticket in started(others):
+        ticket.close()
     await replica.settle()
-    assert len(started(large)) == 11
+    assert len(started(large)) == 12
 
 
 async def use_up_the_burst_of_large_writes(replica, user=NOISY):

@@ -42,7 +42,7 @@ STEPS = st.lists(st.one_of(FIELDS, st.just("acknowledge"), st.just("comply")), m
 
 
 @given(STEPS)
-def test_blocks_are_decoded_whenever_the_peer_stops_using_the_table(steps: list) -> None:
+def test_blocks_are_decoded_before_and_after_the_peer_empties_its_table(steps: list) -> None:
     encoder, reader = hpack.Encoder(), HeaderReader(FieldMemory())
     for step in steps:
         if step == "acknowledge":
