@@ -1,6 +1,6 @@
 title: a program floods the etcd API
 description: >-
-  One user reads 2 MB from each of 300 connections, and then writes large values from as many. It repeats refused
+  One user reads 2 MB from each of 600 connections, and then writes large values from as many. It repeats refused
   calls at once. Other clients of the etcd API and of the Kubernetes API do not notice.
 tags: [set, overload]
 steady-state-hypothesis:
@@ -28,14 +28,14 @@ method:
       type: python
       module: chaos.ctk.actions
       func: flood
-      arguments: {requests: etcd-range, clients: 300, for_s: 8}
+      arguments: {requests: etcd-range, clients: 600, for_s: 8}
   - type: action
     name: flood with writes
     provider:
       type: python
       module: chaos.ctk.actions
       func: flood
-      arguments: {requests: etcd-put, clients: 300, for_s: 4}
+      arguments: {requests: etcd-put, clients: 600, for_s: 4}
   - type: probe
     name: all clients are served as before
     provider: {type: python, module: chaos.ctk.probes, func: load_recovers}

@@ -24,7 +24,7 @@ method:
     provider: {type: python, module: chaos.ctk.actions, func: tenant, arguments: {pods: 1000}}
   - type: action
     name: flood the API with lists
-    provider: {type: python, module: chaos.ctk.actions, func: flood, arguments: {requests: list, clients: 300}}
+    provider: {type: python, module: chaos.ctk.actions, func: flood, arguments: {requests: list, clients: 1200}}
     pauses: {after: 10}
   - type: action
     name: the administrator deletes the account
