@@ -222,6 +222,7 @@ class Pair:
         if obj["kind"] in OWN_STATUS and all(answer.accepted for answer in created):
             theirs = self.servers[0].wait_for(url, _has_own_status)
             if obj["kind"] == "FlowSchema":  # our controller also needs a moment
+                self.quarterdeck.close()  # the reference may have taken longer than we keep an idle connection
                 self.quarterdeck.wait_for(url, _has_own_status)
             answers = theirs, self.quarterdeck.send("GET", url)
         yield answers
