@@ -59,7 +59,7 @@ _LARGE_BODY_BYTES: Final = _SMALL_BYTES // _BODY_COPIES
 #: While a flow's started requests have this much in bodies, its large writes wait. Otherwise all other writes would
 #: wait behind them in Raft's log.
 _FLOW_BODY_BYTES_MAX: Final = MIB // 2
-#: While the loop lags, the log moves slowly. Then they already wait while the flow's large writes have this much.
+#: While the loop lags, Raft's log moves slowly. A large write then waits if its flow's running ones have this size.
 _LAGGING_BODY_BYTES_MAX: Final = 64 * 1024
 #: The rate and the burst of a flow's large writes while the store's history grows too fast.
 _SLOWED_BYTES_PER_S, _SLOWED_BURST_BYTES = 3 * MIB // 4, 4 * MIB

@@ -37,8 +37,8 @@ def test_the_cache_of_fields_has_a_limit_in_bytes() -> None:
     assert 0 < sum(len(span) + len(value) for span, (_, value) in memory.fields.items()) <= headers._MEMORY_BYTES_MAX
 
 
-FIELDS = st.lists(st.sampled_from([(b":method", b"GET"), (b"a", b"1"), (b"a", b"2"), (b"b", b"x" * 3_000), TOKEN]))
-STEPS = st.lists(st.one_of(FIELDS, st.just("acknowledge"), st.just("comply")), max_size=8)
+FIELD = st.sampled_from([(b":method", b"GET"), (b"a", b"1"), (b"a", b"2"), (b"b", b"x" * 3_000), TOKEN])
+STEPS = st.lists(st.one_of(st.lists(FIELD, max_size=10), st.just("acknowledge"), st.just("comply")), max_size=8)
 
 
 @given(STEPS)
