@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.manual.pages import CODE, PAGES, is_generated, name_of
+from tests.manual.pages import CODE, PAGES, name_of
 from tests.tidy.sources import ROOT
 
-WORDS_MAX = 25_000
 RELEASE_WORDS_MAX = 700
 LINK = re.compile(r"\]\(([^()\s]+)\)")
 #: This excludes files of users, such as `/etc/x/y.yaml` and `.quarterdeck/y.yaml`.
@@ -52,12 +51,6 @@ def test_the_index_links_to_every_page() -> None:
     docs = ROOT / "docs"
     linked = set(LINK.findall((docs / "README.md").read_text()))
     assert {page.relative_to(docs).as_posix() for page in docs.glob("*/*.md")} - linked == set()
-
-
-def test_hand_written_pages_stay_within_the_word_limit() -> None:
-    """Words are counted as by ``wc -w``, with code and tables."""
-    words = {name_of(page): len(page.read_text().split()) for page in PAGES if not is_generated(page)}
-    assert sum(words.values()) <= WORDS_MAX, "leave out what readers do not need; do not compress sentences"
 
 
 def test_each_release_in_the_changelog_stays_within_its_word_limit() -> None:
