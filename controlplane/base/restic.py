@@ -13,21 +13,20 @@ import re
 import shutil
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import parse_qsl, urlsplit
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.errors import QuarterdeckError
 from controlplane.base.limits import MIB
+from controlplane.base.restic_location import prepared, repository_in
 from controlplane.base.tether import TetheredProgram, tethered
 
 __all__ = ["INSTALL_HINT", "Restic", "ResticError", "ResticSnapshot", "repository_in"]
 
 INSTALL_HINT: Final = "restic is not installed: run `apt install restic`, `dnf install restic`, or see restic.net"
-_FOLDER: Final = "volumes"
 _INHERITED: Final = ("PATH", "HOME", "TMPDIR", "SSL_CERT_FILE", "HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY")
 #: A backup stops if the place's disk has less free space. The archive of the objects needs half of it.
 _RESERVE_BYTES: Final = 256 * MIB
@@ -52,21 +51,6 @@ class ResticSnapshot:
     unread: tuple[str, ...] = ()
 
 
-def repository_in(place: str, environment: Mapping[str, str]) -> tuple[str, dict[str, str]]:
-    """Return restic's name for the repository in a place, and the variables that it needs there. Raises ConfigError."""
-    if "://" not in place:
-        return os.path.join(place, _FOLDER), {}
-    url = urlsplit(place)
-    if url.scheme != "s3" or not url.netloc:
-        raise ConfigError(f"{url.scheme}://…: the place must be a directory or s3://BUCKET/PREFIX")
-    options = dict(parse_qsl(url.query))
-    endpoint = options.get("endpoint_url") or environment.get("AWS_ENDPOINT_URL") or "s3.amazonaws.com"
-    variables = {name: value for name, value in environment.items() if name.startswith("AWS_")}
-    if region := options.get("region") or environment.get("AWS_REGION"):
-        variables["AWS_DEFAULT_REGION"] = region
-    return f"s3:{endpoint.rstrip('/')}/{url.netloc}{url.path.rstrip('/')}/{_FOLDER}", variables
-
-
 @dataclass(frozen=True, slots=True)
 class Restic:
     """Runs restic on one repository. The coroutines raise ResticError, and stop restic if they are cancelled.
@@ -88,14 +72,18 @@ class Restic:
     def is_installed() -> bool:
         return shutil.which("restic") is not None
 
-    def _start(self, *arguments: str, cwd: Path | None = None) -> AbstractAsyncContextManager[TetheredProgram]:
+    @asynccontextmanager
+    async def _start(self, *arguments: str, cwd: Path | None = None) -> AsyncIterator[TetheredProgram]:
         if not self.is_installed():
             raise ResticError(INSTALL_HINT)
         env = {name: value for name, value in os.environ.items() if name.upper() in _INHERITED}
-        env |= {"RESTIC_REPOSITORY": self.location, "RESTIC_PASSWORD": self.password, **self.environment}
+        env |= {"RESTIC_REPOSITORY": self.location, "RESTIC_PASSWORD": self.password}
         env |= {"RESTIC_KEY_HINT": self.key_hint, "RESTIC_PROGRESS_FPS": "2"}
         cache = ["--no-cache"] if self.cache is None else ["--cache-dir", str(self.cache)]
-        return tethered(["restic", *cache, *arguments], env=env, cwd=cwd, prefix=self.as_root)
+        with prepared(self.environment) as (variables, extra_arguments):
+            argv = ["restic", *cache, *extra_arguments, *arguments]
+            async with tethered(argv, env=env | variables, cwd=cwd, prefix=self.as_root) as program:
+                yield program
 
     def _failure(self, verb: str, program: TetheredProgram) -> ResticError:
         lines = [line for line in program.errors if not _NOISE.fullmatch(line)]

@@ -28,6 +28,7 @@ class VolumeScan:
     Attributes:
         digest: changes when a file is created, removed or changed, except by a write to mapped memory.
         mapped: whether the volume has one of the given inodes.
+        modified_ms: the newest modification time of the directory and of everything below it.
     """
 
     digest: int
@@ -35,6 +36,7 @@ class VolumeScan:
     files: int
     sparse: bool
     mapped: bool
+    modified_ms: int = 0
 
 
 async def _run(*arguments: str) -> bytes:

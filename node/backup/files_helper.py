@@ -48,10 +48,11 @@ def _touch(path: str, facts: os.stat_result) -> os.stat_result:
 def _scan(top: str, options: str) -> None:
     touch_since_ns, inodes, before_touch = json.loads(options)
     mapped = set(inodes)
-    digest = size = files = 0
+    digest = size = files = modified_ms = 0
     sparse = has_mapped = False
     for path, found in _walk(top):
         facts = found
+        modified_ms = max(modified_ms, facts.st_mtime_ns // 1_000_000)
         if stat.S_ISREG(facts.st_mode):
             files += 1
             size += facts.st_size
@@ -65,7 +66,15 @@ def _scan(top: str, options: str) -> None:
         line = f"{path}\0{facts.st_ino} {facts.st_size} {facts.st_mode} {changed_ns}"
         digest += int.from_bytes(hashlib.sha256(os.fsencode(line)).digest())  # a sum does not depend on the order
     json.dump(
-        {"digest": digest, "size_bytes": size, "files": files, "sparse": sparse, "mapped": has_mapped}, sys.stdout
+        {
+            "digest": digest,
+            "size_bytes": size,
+            "files": files,
+            "sparse": sparse,
+            "mapped": has_mapped,
+            "modified_ms": modified_ms,
+        },
+        sys.stdout,
     )
 
 

@@ -71,19 +71,29 @@ async def _keep_flushing(directory: Path, clock: Clock) -> None:
             raise VolumeJobError(f"the disk of {directory.parent} is full")
 
 
-async def read_samples(restic: Restic, job: ReadBackups, rand: Rand, tell: Callable[[str], None]) -> str:
+def _refuse(_handle: str, why: str) -> None:
+    raise VolumeJobError(why)
+
+
+async def read_samples(
+    restic: Restic,
+    job: ReadBackups,
+    rand: Rand,
+    tell: Callable[[str], None],
+    unreadable: Callable[[str, str], object] = _refuse,
+) -> str:
     """Check the structure of the repository, and read samples. Return what was read. ``restic`` must have no cache,
-    which would hide damage."""
-    read_bytes = 0
+    which would hide damage. ``unreadable`` receives the handle of each volume that cannot be read, and the reason."""
+    read_bytes = count = 0
     for volume in job.volumes:
         tell(f"reading {volume.claim}")
         try:
             read_bytes += await _read_sample(restic, volume, rand)
-        except ResticError as error:
-            raise VolumeJobError(f"the backup of {volume.claim} cannot be read: {error}") from error
+            count += 1
+        except (ResticError, VolumeJobError) as error:
+            unreadable(volume.handle, f"the backup of {volume.claim} cannot be read: {error}")
     tell("checking the repository")
     await restic.run("check", "--no-lock", f"--read-data-subset={_CHECKED}")
-    count = len(job.volumes)
     return f"read {size_text(read_bytes)} of {count} volume{'s' * (count != 1)}, and checked the repository"
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -27,7 +27,7 @@ from node.backup import files, hooks, pause
 from node.layout import Layout, read_json, write_json
 from node.runtime.base import ContainerInfo, ContainerRuntimeError, ContainerState, Runtime
 
-__all__ = ["VolumeJobError", "VolumeSaver", "VolumeUsers"]
+__all__ = ["PauseLimitError", "VolumeJobError", "VolumeSaver", "VolumeUsers"]
 
 log = logging.getLogger("quarterdeck.backup")
 
@@ -40,6 +40,10 @@ _OUTPUT_MAX: Final = 200
 
 class VolumeJobError(QuarterdeckError):
     """A backup or a restore has failed."""
+
+
+class PauseLimitError(VolumeJobError):
+    """A backup has exceeded, or would exceed, the time for which it may pause a pod."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +101,12 @@ class VolumeSaver:
         self._journal.unlink()
 
     async def save(
-        self, restic: Restic, job: SaveVolumes, tell: Callable[[str], None], made: Callable[[str], object]
+        self,
+        restic: Restic,
+        job: SaveVolumes,
+        tell: Callable[[str], None],
+        made: Callable[[str], object],
+        turn: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
     ) -> SaveResult:
         """Make the snapshot. ``made`` receives the id of the snapshot of each pass, which is useless if this call
         fails. Raises VolumeJobError, ResticError or OSError."""
@@ -122,6 +131,7 @@ class VolumeSaver:
 
             async def come_to_rest() -> None:
                 if not at_rest:  # a repeated attempt of the pass finds the pods at rest
+                    await stack.enter_async_context(turn())
                     await stack.enter_async_context(self._at_rest(pods, result))
                     result.time_ms = result.time_ms or clock.wall_ms()
                     since_ms = began_ms - _COARSE_MS if result.method == "paused" else 0
@@ -205,7 +215,7 @@ class VolumeSaver:
                 async with pause.paused(containers, limit_s, self._clock):
                     yield
         except TimeoutError:
-            raise VolumeJobError(
+            raise PauseLimitError(
                 f"the last pass took more than {limit_s:g} s, so the pods were resumed; give them hooks, or a longer "
                 f"time in the annotation {hooks.PAUSE_LIMIT}"
             ) from None
