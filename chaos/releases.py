@@ -24,6 +24,7 @@ RELEASES: Final[Mapping[str, str]] = {
     "0.2.0": "c4fe91ba69c04c87a8c5b166dec76c5f81624a57",
     "0.3.0": "bc7f175ed2dc01745e9ee51abab9c1bcb6d9daeb",
     "0.4.0": "29af1ac19c1d954b501f58d6f9f61c7760cda6ea",
+    "0.5.0": "d21687f8e159228bb351e94d700550345b93ef8c",
 }
 #: The names that two releases had before they got numbers. Users' experiments may contain them.
 _OLD_NAMES: Final = {"c4fe91b": "0.2.0", "bc7f175": "0.3.0"}

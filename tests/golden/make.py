@@ -2,7 +2,7 @@
 
 The release's own code writes the files: one replica and one agent as processes, and a script in its source tree for the
 files of the local cluster's programs. ``tests/golden/VERSION/`` keeps everything that a later version must read, and
-``expected.json`` describes the contents. Run this program once for each release, on its tag. Existing fixtures are
+``expected.json`` describes the contents. Run this program once for each release, as root. Existing fixtures are
 never created again, because a release cannot change.
 """
 
@@ -30,6 +30,7 @@ from controlplane.pb.etcd import rpc_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 from controlplane.recovery.restore import plan_of
 from controlplane.transport.channel import new_channel
+from tests.golden.make_place import make_place
 
 FOLDER_HERE = Path(__file__).parent
 #: Some records contain absolute paths. These replace the folder and the interpreter that were used.
@@ -107,6 +108,7 @@ async def make(version: str, into: Path) -> None:
         (root / "cluster.json").write_bytes(written)
         _keep(root, into, folder)
         (into / "expected.json").write_text(json.dumps(expected, indent=1, sort_keys=True) + "\n")
+        await make_place(source, into, PORT_BASE + 200)
 
 
 async def _fill(cluster: LocalCluster) -> dict[str, Any]:

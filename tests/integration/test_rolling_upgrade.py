@@ -287,7 +287,9 @@ async def make_objects(client: GrpcClient) -> None:
             await client.apply(manifest)
 
 
-@pytest.mark.parametrize("version", [pytest.param("0.3.0", marks=pytest.mark.long), releases.newest()])
+@pytest.mark.parametrize(
+    "version", [*(pytest.param(one, marks=pytest.mark.long) for one in ("0.3.0", "0.4.0")), releases.newest()]
+)
 async def test_a_recent_release_is_upgraded_to_this_tree_and_back_under_load(tmp_path: Path, version: str) -> None:
     old = await asyncio.to_thread(releases.source_of, version, tmp_path / "old")
     # Snapshots are frequent, so that each version starts from its own snapshots and from those of the other version.
