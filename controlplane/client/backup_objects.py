@@ -4,32 +4,39 @@ from __future__ import annotations
 
 import base64
 import logging
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
 from controlplane.base.rand import SystemRand
 from controlplane.client.fenced import FencedClient
-from controlplane.client.interface import ApiClient, NotFoundError
+from controlplane.client.interface import ApiClient, ConflictError, NotFoundError
 from controlplane.client.storage_objects import read
 from controlplane.kube.backups import (
     GROUP,
     NAME,
     NAMESPACE,
+    NEXT_RESTORE,
     RESTORE,
     BackupSettings,
     BackupStatus,
     JsonRecord,
     RestoreOrder,
     VolumeBackup,
+    claim_of,
+    complete_backups,
+    current_backup,
     handle_of,
     is_local,
     moment_text,
+    order_of,
     size_text,
 )
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
+from controlplane.kube.volume_groups import claim_keys, volume_groups
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -48,6 +55,7 @@ CLAIMS: Final[Any] = info_of(PersistentVolumeClaim).as_type
 _SECRETS: Final[Any] = info_of(Secret).as_type
 _SETTINGS_KEY: Final = "settings.json"
 _PAGE: Final = 500
+_ORDER_TRIES: Final = 10
 #: The columns of ``kubectl get``: heading, type and field of the spec.
 _COLUMNS: Final = {
     VOLUME_BACKUPS: (
@@ -106,6 +114,11 @@ async def list_objects(client: ObjectClient, kind: Any, namespace: str = "") -> 
 
 async def list_backups(client: ObjectClient, place_id: str) -> list[VolumeBackup]:
     """List the backups of volumes in a place, the oldest first."""
+    return complete_backups(await list_records(client, place_id))
+
+
+async def list_records(client: ObjectClient, place_id: str) -> list[VolumeBackup]:
+    """Like :func:`list_backups`, but include the snapshots of which only some volumes are recorded."""
     try:
         objects = await list_objects(client, VOLUME_BACKUPS)
     except NotFoundError:  # a user has deleted the definition
@@ -126,6 +139,19 @@ def backup_in(obj: Unstructured) -> VolumeBackup | None:
 async def list_local_volumes(client: ObjectClient) -> list[PersistentVolume]:
     volumes = (read(one, PersistentVolume) for one in await list_objects(client, VOLUMES))
     return [volume for volume in volumes if volume is not None and is_local(volume)]
+
+
+async def list_groups(
+    client: ObjectClient, backups: Sequence[VolumeBackup], namespace: str = ""
+) -> list[list[PersistentVolume]]:
+    """List the bound local volumes of a namespace, or of all, in the groups that change together."""
+    pods = defaultdict(list)
+    for pod in await list_objects(client, Pod, namespace):
+        for claim in claim_keys(pod):
+            pods[claim].append(pod)
+    bound = (one for one in await list_local_volumes(client) if one.status.phase == "Bound")
+    volumes = [one for one in bound if namespace in ("", one.spec.claimRef.namespace)]
+    return volume_groups(volumes, lambda one: pods[claim_of(one)], lambda one: current_backup(one, backups))
 
 
 def settings_data(settings: BackupSettings) -> dict[str, str]:
@@ -159,12 +185,24 @@ async def write_settings(client: ApiClient, settings: BackupSettings) -> None:
 
 
 async def give_order(client: ApiClient, volume: PersistentVolume, order: RestoreOrder) -> None:
-    """Give a volume an order. Raises ConflictError if the volume has got another directory since it was read."""
+    """Give a volume an order, which supersedes an order in progress. One write gives it to its whole group.
+
+    Raises:
+        ConflictError: the volume has got another directory since it was read.
+    """
     order = order if order.id else replace(order, id=SystemRand().token(4).hex())
-    live = read(await client.get(VOLUMES, volume.metadata.name), PersistentVolume)
-    version = (live if live is not None and handle_of(live) == handle_of(volume) else volume).metadata.resourceVersion
-    patch = {"metadata": {"resourceVersion": version, "annotations": {RESTORE: order.encode()}}}
-    await client.patch(VOLUMES, volume.metadata.name, patch)
+    for tries_left in reversed(range(_ORDER_TRIES)):
+        live = read(await client.get(VOLUMES, volume.metadata.name), PersistentVolume)
+        seen = live if live is not None and handle_of(live) == handle_of(volume) else volume
+        annotations = {RESTORE if order_of(seen) is None else NEXT_RESTORE: order.encode()}
+        patch = {"metadata": {"resourceVersion": seen.metadata.resourceVersion, "annotations": annotations}}
+        try:
+            await client.patch(VOLUMES, volume.metadata.name, patch)
+        except ConflictError:
+            if seen is not live or not tries_left:
+                raise
+        else:
+            return
 
 
 async def claim_place(client: ObjectClient, cluster_id: str) -> None:

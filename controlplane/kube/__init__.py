@@ -8,7 +8,8 @@ Start with ``kinds`` for the names of the kinds, and ``objects`` for keys and fo
 - Pods and nodes: ``pod_amounts``, ``pod_states``, ``tolerations``, ``node_kinds``, ``node_selection``,
   ``agent_support``.
 - Other kinds: ``volumes``, ``ingresses``, ``network_policies``, ``load_balancers``, ``api_service``, ``quota_usage``.
-- Backups: ``backups``, ``backup_health``. The state of the pod network: ``network_condition``.
+- Backups: ``backups``, ``backup_health``, ``volume_groups``, ``volume_history``.
+- The state of the pod network: ``network_condition``.
 - Calls of the API and their errors: ``calls``, ``errors``, ``field_errors``, ``admission_plugins``.
 - JSON, YAML, protobuf and schemas: ``encoding``.
 """

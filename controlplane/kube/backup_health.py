@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from controlplane.kube.backups import BackupStatus, moment_text, span_text
+from controlplane.kube.backups import BackupStatus, is_overdue, moment_text, span_text
+from controlplane.kube.objects import split_key
 
 __all__ = ["OBJECTS_REPORT_S", "BackupProblem", "problems_of", "summary_of"]
 
 #: The leader repeats its report about the objects after this time.
 OBJECTS_REPORT_S: Final = 30
-#: Work is overdue after one and a half intervals, plus this time.
-_GRACE_S: Final = 120
 _SEE_STATUS: Final = "See `qd backup status`"
 
 
@@ -24,29 +23,33 @@ class BackupProblem(NamedTuple):
     remedy: str
 
 
-def _is_overdue(last_ms: int, every_s: int, now_ms: int) -> bool:
-    return now_ms > last_ms + 1000 * (1.5 * every_s + _GRACE_S)
-
-
 def problems_of(status: BackupStatus, now_ms: int) -> Iterator[BackupProblem]:
     """Yield the problems. Overdue work is found by the clock, so it is found even if its process has died."""
     plan, objects, volumes = status.plan, status.objects, status.volumes
     for subject, why in (*objects.failures.items(), *volumes.failures.items()):
         yield BackupProblem("backup_failed", f"{subject}: {why}", "When that is fixed, run `qd backup now`")
+    for claim, what in volumes.losses.items():
+        which = "-n {} --claim {}".format(*split_key(claim))
+        remedy = f"Run `qd backup undo {which}` for the replaced files, or `qd backup accept {which}`"
+        yield BackupProblem("volume_lost_writes", f"{claim} {what}", remedy)
+    for subject, what in volumes.warnings.items():
+        yield BackupProblem("volume_at_risk", f"{subject} {what}", _SEE_STATUS)
     if not plan.enabled:
         return
-    if _is_overdue(max(objects.checked_ms, plan.since_ms), OBJECTS_REPORT_S, now_ms):
+    if is_overdue(max(objects.checked_ms, plan.since_ms), OBJECTS_REPORT_S, now_ms):
         what = "no replica reports that it archives the objects"
         yield BackupProblem("backup_overdue", what, "Upgrade all replicas, and see the log of the leader")
-    if volumes.waiting_since_ms and _is_overdue(max(volumes.waiting_since_ms, plan.since_ms), plan.every_s, now_ms):
+    if volumes.waiting_since_ms and is_overdue(max(volumes.waiting_since_ms, plan.since_ms), plan.every_s, now_ms):
         what = f"a volume has had no backup since {moment_text(volumes.waiting_since_ms)}"
         yield BackupProblem("backup_overdue", what, _SEE_STATUS)
     for part, trial in status.trials.items():
         if trial.ended_ms and not trial.passed:
             what = f"the restore trial of the {part} failed: {trial.result}"
             remedy = "Repair the place, or choose a new one with `qd backup enable`; then run `qd backup trial`"
+            if trial.intact:
+                remedy = "When that is fixed, run `qd backup now` and `qd backup trial`"
             yield BackupProblem("backup_trial_failed", what, remedy)
-        elif _is_overdue(trial.ended_ms or plan.since_ms, plan.trial_every_s, now_ms):
+        elif is_overdue(trial.ended_ms or plan.since_ms, plan.trial_every_s, now_ms):
             what = f"the restore trial of the {part} is overdue"
             yield BackupProblem("backup_trial_overdue", what, "Run `qd backup trial`")
 

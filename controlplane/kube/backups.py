@@ -4,7 +4,7 @@
 - The ConfigMap with the same name has the :class:`BackupStatus`. Each of its keys has one writer: ``qd backup``, the
   backup controller, or the leading replica.
 - A VolumeBackup stands for one volume in a snapshot of restic, and an ObjectBackup for a snapshot of the store.
-- An annotation of a PersistentVolume has its :class:`RestoreOrder`.
+- Annotations of a PersistentVolume have its :class:`RestoreOrder`, and its history (``kube.volume_history``).
 
 All of them are JSON with Kubernetes' spelling of names. Readers ignore unknown fields.
 """
@@ -14,8 +14,10 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
+from functools import cache
 from typing import Any, Final, Self
 
 from controlplane.kube.encoding.jsonpb import time_text
@@ -28,8 +30,10 @@ NAME: Final = "quarterdeck-backup"
 #: Annotations or labels of a claim.
 EXCLUDE: Final = f"{GROUP}/exclude"
 FAILOVER: Final = f"{GROUP}/failover"
-#: Annotations of a PersistentVolume: the order in progress, and the last order that has ended.
+#: Annotations of a PersistentVolume: the order in progress, an order that supersedes it, and the last order that has
+#: ended.
 RESTORE: Final = f"{GROUP}/restore"
+NEXT_RESTORE: Final = f"{GROUP}/next-restore"
 RESTORED: Final = f"{GROUP}/restored"
 #: An agent pauses the pods of claims with :data:`FAILOVER` after this time without a session.
 FENCE_S: Final = 30.0
@@ -37,13 +41,20 @@ FENCE_S: Final = 30.0
 FAILOVER_S: Final = 60.0
 #: The progress of an order whose claim has no pod. The pod will choose the node.
 WAITS_FOR_POD: Final = "is restored when a pod uses it"
+#: The progress of a job that waits for other jobs of its agent.
+JOB_WAITS: Final = "waiting"
 #: Part of the failure of a volume whose node is ready, but has lost the files.
 DIRECTORY_MISSING: Final = "its directory is missing"
 #: The subject of the failure of a restored cluster that has not taken over the place.
 SUSPENDED: Final = "backups"
+#: The files that a restore or a fail-over has replaced are kept for at least this time.
+UNDO_MS: Final = 7 * 86_400_000
+#: Work is overdue after one and a half intervals, plus this time.
+_GRACE_S: Final = 120
 _VELERO_EXCLUDE: Final = "velero.io/exclude-from-backup"
 
 
+@cache
 def _camel(name: str) -> str:
     return re.sub(r"_([a-z])", lambda found: found[1].upper(), name)
 
@@ -77,7 +88,7 @@ class JsonRecord:
     def decode(cls, text: str) -> Self | None:
         """Return None if the text is empty or invalid."""
         try:
-            return cls.from_json(json.loads(text))
+            return cls.from_json(json.loads(text)) if text else None
         except (ValueError, RecursionError):
             return None
 
@@ -117,12 +128,14 @@ class BackupSettings(BackupPlan):
         environment: the variables with the credentials of a bucket.
         cluster_id: the cluster that may write to the place. Empty: the controller has not filled it in yet. A copy
             of the cluster that was restored from a snapshot has another id, and so leaves the place alone.
+        predecessor: the cluster from which this one was restored. The catalog starts with its backups.
     """
 
     key: str = field(default="", repr=False)
     node_key_id: str = ""
     environment: dict[str, str] = field(default_factory=dict, repr=False)
     cluster_id: str = ""
+    predecessor: str = ""
 
     @property
     def plan(self) -> BackupPlan:
@@ -148,8 +161,12 @@ class VolumeBackup(JsonRecord):
         time_ms: the recovery point. The backup has every write that ended before it.
         method: why the backup is consistent: ``unchanged``, ``paused`` or ``hooks``.
         added_bytes: the new data in the snapshot, which all volumes of a pod share.
-        draft: the snapshot of the first pass, until it is deleted.
+        draft: the snapshot of the first pass, which the next cleanup deletes.
         capacity, storage_class, reclaim_policy: for creating the volume again.
+        parts: the number of volumes in the snapshot. The backup counts only when all of them are recorded.
+        tried_ms: when a trial has read the backup.
+        replaced_ms: when the files were saved because a restore had replaced them.
+        orphaned_ms: when the controller noticed that the volume was deleted. Only the newest backup has it.
     """
 
     volume: str = ""
@@ -169,11 +186,29 @@ class VolumeBackup(JsonRecord):
     capacity: str = ""
     storage_class: str = ""
     reclaim_policy: str = "Retain"
+    parts: int = 1
+    tried_ms: int = 0
+    replaced_ms: int = 0
+    orphaned_ms: int = 0
 
     @property
     def name(self) -> str:
         """The name of its object."""
         return f"{self.volume[:200].rstrip('.-')}-{self.snapshot[:8]}"
+
+
+class OrderCause:
+    """The values of ``RestoreOrder.cause``. It is empty for a restore or a move that a user has ordered."""
+
+    #: The controller has given up the node. The order is cancelled if the node returns.
+    FAILOVER: Final = "failover"
+    #: A user has given up the node. The order is cancelled if the node returns with the directories.
+    LOST_NODE: Final = "lost-node"
+    #: All machines were lost. The order waits for a pod, because the other machines may not have joined yet.
+    NEW_CLUSTER: Final = "new-cluster"
+    UNDO: Final = "undo"
+    #: The objects were rewound, and the volume must get its present directory again.
+    REWIND: Final = "rewind"
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,11 +217,19 @@ class RestoreOrder(JsonRecord):
 
     Attributes:
         backup: the name of the VolumeBackup. Empty: move the volume, by a last backup after its pods have stopped.
-        lost: the old directory cannot be reached. Otherwise it is backed up first, and removed at the end.
+        lost: the order does not need the old directory, which stays on its node. Otherwise that directory is backed up
+            first, and removed at the end.
         node: the node of the new directory. Empty: the node that the scheduler chooses for the claim's pod.
         step: see ``controllers.backups.restores``.
         old_node, old_hostname, old_handle: the old directory.
         error: why the order has failed and was undone.
+        group: all volumes that change together, each with the name of its backup. Empty: the controller adds the
+            other volumes of the pod.
+        cause: see :class:`OrderCause`.
+        undoes: the id of the order whose replaced files come back.
+        new_handle: the new directory. The volume gets it when the directories of the whole group are complete.
+        failed_ms, switched_ms: when the old node has failed, if it has, and when the group got its new directories.
+        revision: the version of the volume when the order began.
     """
 
     id: str = ""
@@ -198,6 +241,13 @@ class RestoreOrder(JsonRecord):
     old_hostname: str = ""
     old_handle: str = ""
     error: str = ""
+    group: dict[str, str] = field(default_factory=dict)
+    cause: str = ""
+    undoes: str = ""
+    new_handle: str = ""
+    failed_ms: int = 0
+    switched_ms: int = 0
+    revision: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,6 +260,9 @@ class BackupReport(JsonRecord):
         waiting_since_ms: the same, but a volume without a backup counts with the time of its creation.
         request: the number of the last request that has been carried out.
         progress, failures, notes: messages by claim, or by another subject. A note needs no action.
+        losses: the writes that restores and fail-overs have lost or endangered, by claim. Each message stays until a
+            user accepts or undoes its cause.
+        warnings: other problems that no backup solves, each with its remedy.
     """
 
     checked_ms: int = 0
@@ -221,12 +274,20 @@ class BackupReport(JsonRecord):
     progress: dict[str, str] = field(default_factory=dict)
     failures: dict[str, str] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
+    losses: dict[str, str] = field(default_factory=dict)
+    warnings: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreTrial(JsonRecord):
-    """The result of the last trial of the objects, or of the volumes. ``result`` says what was read or what failed.
-    ``skipped``: there is nothing to try."""
+    """The result of the last trial of the objects, or of the volumes.
+
+    Attributes:
+        result: what was read, or what has failed.
+        skipped: there is nothing to try.
+        intact: the trial has failed, but has found no damage in the repository as a whole.
+        unreadable: why the backup of a volume cannot be read, by the name of the volume.
+    """
 
     ended_ms: int = 0
     took_ms: int = 0
@@ -234,6 +295,12 @@ class RestoreTrial(JsonRecord):
     result: str = ""
     request: int = 0
     skipped: bool = False
+    intact: bool = False
+    unreadable: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def found_damage(self) -> bool:
+        return bool(self.ended_ms) and not (self.passed or self.intact)
 
     @property
     def outcome(self) -> str:
@@ -277,6 +344,17 @@ class BackupStatus:
         return {"objects": self.objects_trial, "volumes": self.volumes_trial}
 
 
+def is_overdue(last_ms: int, every_s: int, now_ms: int) -> bool:
+    return now_ms > last_ms + 1000 * (1.5 * every_s + _GRACE_S)
+
+
+def complete_backups(backups: Iterable[VolumeBackup]) -> list[VolumeBackup]:
+    """Leave out the snapshots of which only some volumes are recorded, because a manager has ended in between."""
+    known = list(backups)
+    counts = Counter(one.snapshot for one in known)
+    return [one for one in known if counts[one.snapshot] >= one.parts]
+
+
 def is_trial_due(plan: BackupPlan, last: RestoreTrial, requests: BackupRequests, now_ms: int) -> bool:
     """Whether a trial must start. The first one starts after ten minutes, and a failed one is repeated every hour."""
     if requests.trial != last.request:
@@ -317,10 +395,13 @@ def _is_marked(claim: PersistentVolumeClaim, key: str) -> bool:
     return any(marks.get(key, "").lower() == "true" for marks in (claim.metadata.annotations, claim.metadata.labels))
 
 
+def is_ephemeral(claim: PersistentVolumeClaim) -> bool:
+    return any(owner.controller and owner.kind == "Pod" for owner in claim.metadata.ownerReferences)
+
+
 def is_excluded(claim: PersistentVolumeClaim) -> bool:
     """Whether a claim has opted out of backups. The claim of an ephemeral volume always has."""
-    is_ephemeral = any(owner.controller and owner.kind == "Pod" for owner in claim.metadata.ownerReferences)
-    return is_ephemeral or _is_marked(claim, EXCLUDE) or _is_marked(claim, _VELERO_EXCLUDE)
+    return is_ephemeral(claim) or _is_marked(claim, EXCLUDE) or _is_marked(claim, _VELERO_EXCLUDE)
 
 
 def wants_failover(claim: PersistentVolumeClaim) -> bool:
@@ -333,16 +414,27 @@ def current_backup(volume: PersistentVolume, backups: Iterable[VolumeBackup]) ->
     This is not always the newest backup. After a restore to an earlier time, the newest backup has the files that the
     user has discarded.
     """
-    order, restored, known = order_of(volume), order_of(volume, RESTORED), list(backups)
+    order = order_of(volume)
     if order is not None and order.backup and not order.error:
-        return next((one for one in known if one.name == order.backup), None)
-    handle = order.old_handle if order is not None and order.old_handle else handle_of(volume)
-    own = [one for one in known if (one.volume, one.handle) == (volume.metadata.name, handle)]
-    origin = (one for one in known if restored is not None and one.name == restored.backup)
-    return max(own, key=lambda one: one.time_ms, default=None) or next(origin, None)
+        return next((one for one in backups if one.name == order.backup), None)
+    return last_backup(volume, order.old_handle if order and order.old_handle else handle_of(volume), backups)
+
+
+def last_backup(volume: PersistentVolume, handle: str, backups: Iterable[VolumeBackup]) -> VolumeBackup | None:
+    """The newest backup of a directory of a volume, or else the backup from which the volume was last restored."""
+    name, known = volume.metadata.name, list(backups)
+    if own := [one for one in known if one.handle == handle and one.volume == name]:
+        return max(own, key=lambda one: one.time_ms)
+    restored = order_of(volume, RESTORED)
+    return next((one for one in known if one.name == restored.backup), None) if restored else None
 
 
 # -- words -----------------------------------------------------------------------------------------------------------
+
+
+def repeated_failure(order: RestoreOrder) -> str:
+    """The start of the message about a failed order that has no old directory to go back to."""
+    return f"the restore failed, and is repeated (order {order.id})"
 
 
 def moment_text(time_ms: int) -> str:

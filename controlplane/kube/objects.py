@@ -22,6 +22,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 __all__ = [
     "MIRROR_ANNOTATION",
     "SHUTTING_DOWN",
+    "STOPPED_ANNOTATION",
     "SUSPECT_CONDITION",
     "SUSPECT_TAINT",
     "UNFINISHED",
@@ -52,6 +53,8 @@ SUSPECT_CONDITION: Final = "Suspect"
 SUSPECT_TAINT: Final = ("quarterdeck.dev/suspect", "NoSchedule")
 #: Message of the Ready condition (False) of a node that is shutting down. Such a node stops its pods in several groups.
 SHUTTING_DOWN: Final = "node is shutting down"
+#: A Node has this annotation from the goodbye of its agent until an agent registers again.
+STOPPED_ANNOTATION: Final = "quarterdeck.dev/stopped"
 
 
 def queue_key(obj: K8sObject) -> str:

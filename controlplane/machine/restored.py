@@ -30,11 +30,15 @@ from controlplane.client.storage_objects import read
 from controlplane.kube.backups import (
     NAME,
     NAMESPACE,
+    NEXT_RESTORE,
+    RESTORE,
     RESTORED,
     BackupStatus,
     JsonRecord,
+    OrderCause,
     RestoreOrder,
     claim_of,
+    complete_backups,
     current_backup,
     handle_of,
     is_local,
@@ -102,7 +106,7 @@ def plan_recovery(
     stored = contents.objects.get(ObjectId("ConfigMap", NAMESPACE, NAME))
     place_id = BackupStatus.of(stored.data).plan.place_id if stored is not None else None
     backups = [one for one in map(backup_in, by_kind["VolumeBackup"]) if one is not None and one.place_id == place_id]
-    backups = [one for one in backups if present is None or one.snapshot[:8] in present]
+    backups = complete_backups(one for one in backups if present is None or one.snapshot[:8] in present)
     volumes = (read(one, PersistentVolume) for one in by_kind["PersistentVolume"])
     chosen, lines = {}, []
     for volume in sorted(
@@ -152,6 +156,7 @@ async def _carry_out(recovery: VolumeRecovery, client: ApiClient, clock: Clock) 
     settings = await read_settings(client)
     if settings is not None and recovery.place:
         moved = replace(settings, place=recovery.place, environment=recovery.environment or settings.environment)
+        moved = replace(moved, predecessor=settings.cluster_id or settings.predecessor)
         await write_settings(client, replace(moved, cluster_id="", since_ms=clock.wall_ms()))
     # Remove the nodes first: they still look ready, so the scheduler would choose them. Their pods are removed by a
     # controller, so list the pods before.
@@ -159,10 +164,17 @@ async def _carry_out(recovery: VolumeRecovery, client: ApiClient, clock: Clock) 
     for name, uid in recovery.nodes.items():
         with contextlib.suppress(NotFoundError, ConflictError):  # a new machine may have that name already
             await client.delete(Node, name, uid=uid)
+    groups = defaultdict(list)
     for volume in await list_local_volumes(client):
-        ids = {order.id for order in (order_of(volume), order_of(volume, RESTORED)) if order is not None}
-        if (backup := recovery.backups.get(volume.metadata.name)) and recovery.id not in ids:
-            await give_order(client, volume, RestoreOrder(recovery.id, backup, lost=True))
+        if backup := recovery.backups.get(volume.metadata.name):
+            groups[volume.spec.claimRef.namespace, backup.rpartition("-")[2]].append(volume)  # by snapshot
+    for volumes in groups.values():
+        orders = (order_of(one, annotation) for one in volumes for annotation in (RESTORE, NEXT_RESTORE, RESTORED))
+        if not any(order and order.id == recovery.id for order in orders):
+            group = {one.metadata.name: recovery.backups[one.metadata.name] for one in volumes}
+            first = group[volumes[0].metadata.name]
+            order = RestoreOrder(recovery.id, first, lost=True, group=group, cause=OrderCause.NEW_CLUSTER)
+            await give_order(client, volumes[0], order)
     for pod in pods:
         meta = pod.metadata
         with contextlib.suppress(NotFoundError, ConflictError):

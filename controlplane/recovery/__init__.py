@@ -18,7 +18,7 @@ After the loss of a majority, ``lost_quorum`` rebuilds a cluster from a survivor
 a replica from starting if its state is not trusted.
 
 ``place`` and ``place_archive`` write to the place of ``qd backup enable``, and ``audit`` verifies backups.
-``etcd_snapshot`` and ``bolt_file`` convert a snapshot of etcd.
+``etcd_snapshot`` and ``bolt_file`` convert a snapshot of etcd. ``volume_catalog`` lists the backups of volumes.
 
 ``recording`` notes the revision and the state hash after each log entry. ``delay`` is the wait between two attempts of
 ``archiver`` and ``backups``. ``config`` has the settings, and ``metrics`` the metrics.

@@ -26,6 +26,8 @@ log = logging.getLogger("quarterdeck.backup")
 _LOOK_S: Final = 1.0
 #: A new session must last this many looks before pods are resumed. By then its assignments have been applied.
 _LOOKS_WITH_SESSION: Final = 3
+#: A longer time without a session is an outage, and not only an election.
+_OUTAGE_S: Final = 10.0
 
 
 class VolumeFence:
@@ -55,6 +57,12 @@ class VolumeFence:
         self._closed: list[str] = stored.get("closed", [])
         self._looks = 0
         self._marks = ExitStack()
+        self._connected_since_s: float | None = None
+
+    @property
+    def connected_s(self) -> float:
+        """The time since the start of the agent's first session, or since the end of the last outage."""
+        return 0.0 if self._connected_since_s is None else self._clock.monotonic() - self._connected_since_s
 
     def watch(self, handles: Collection[str]) -> None:
         """Set the volumes that can move. Raises OSError."""
@@ -78,6 +86,10 @@ class VolumeFence:
         """Pause or resume the pods, as necessary. Raises OSError."""
         silent_s = self._silent_s()
         self._looks = 0 if silent_s else self._looks + 1
+        if silent_s >= _OUTAGE_S:
+            self._connected_since_s = None
+        elif not silent_s and self._connected_since_s is None:
+            self._connected_since_s = self._clock.monotonic()
         closes = silent_s >= FENCE_S and bool(self._handles) and not self._closed
         if closes:
             log.warning("event=pods_fenced volumes=%s silent_s=%.0f", ",".join(self._handles), silent_s)

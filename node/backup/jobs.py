@@ -5,8 +5,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final
 
 from controlplane.base import subordinate_ids
@@ -14,18 +16,20 @@ from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import Code, QuarterdeckError, StatusError
 from controlplane.base.rand import Rand
 from controlplane.base.restic import Restic
+from controlplane.kube.backups import JOB_WAITS
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.backup_pb2 import (
     ResticRepository,
+    RetireVolume,
     VolumeJob,
     VolumeJobsRequest,
     VolumeJobsResponse,
     VolumeJobStatus,
 )
-from node.backup import reading
+from node.backup import files, reading
 from node.backup.fence import VolumeFence
 from node.backup.pause import PausedContainers
-from node.backup.saving import VolumeJobError, VolumeSaver, VolumeUsers
+from node.backup.saving import PauseLimitError, VolumeJobError, VolumeSaver, VolumeUsers
 from node.layout import Layout
 from node.runtime.base import Runtime
 from node.storage.persistent_volumes import PersistentVolumes
@@ -34,15 +38,20 @@ __all__ = ["VolumeJobs"]
 
 log = logging.getLogger("quarterdeck.backup")
 
-#: An answer waits this long for the end of a job, so that the controller learns of it at once.
+#: An answer waits this long for the end of a job or a turn, so that the controller learns of it at once.
 _ANSWER_S: Final = 0.5
 _RESTORES_AT_ONCE: Final = 2
+_UNUSED_POLL_S: Final = 0.2
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _StartedJob:
+    """``turns`` counts the turns that the job has asked for, and ``has_turn`` is set during each of them."""
+
+    message: VolumeJob
     status: VolumeJobStatus
-    task: asyncio.Task[None]
+    turns: int = 0
+    has_turn: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class VolumeJobs:
@@ -74,9 +83,8 @@ class VolumeJobs:
         self._fence = VolumeFence(layout.persistent / ".fence.json", users.containers, silent_s, pauses, clock)
         self._jobs: dict[str, _StartedJob] = {}
         #: Also the cancelled jobs, until they have cleaned up.
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._ended = asyncio.Event()
-        self._saving = asyncio.Lock()
+        self._tasks: dict[asyncio.Task[None], _StartedJob] = {}
+        self._changed = asyncio.Event()
         self._restoring = asyncio.Semaphore(_RESTORES_AT_ONCE)
         self._accepts = False
 
@@ -92,8 +100,8 @@ class VolumeJobs:
             await self._fence.run()
         finally:
             self._accepts = False
-            for job in self._jobs.values():
-                job.task.cancel()
+            for job_id in list(self._jobs):
+                self._cancel(job_id)
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def answer(self, request: VolumeJobsRequest) -> VolumeJobsResponse:
@@ -102,36 +110,54 @@ class VolumeJobs:
         if not self._accepts:
             raise StatusError(Code.UNAVAILABLE, "the agent is starting or stopping")
         for unwanted in self._jobs.keys() - {job.id for job in request.jobs}:
-            self._jobs.pop(unwanted).task.cancel()
+            self._cancel(unwanted)
         for job in request.jobs:
             if job.id not in self._jobs:
-                status = VolumeJobStatus(id=job.id, progress="waiting")
-                task = asyncio.create_task(self._run_job(job, request.repository, status))
-                self._jobs[job.id] = _StartedJob(status, task)
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
+                self._jobs[job.id] = _StartedJob(job, VolumeJobStatus(id=job.id, progress=JOB_WAITS))
+                task = asyncio.create_task(self._run_job(self._jobs[job.id], request.repository))
+                self._tasks[task] = self._jobs[job.id]
+                task.add_done_callback(self._tasks.pop)
+            elif request.turns.get(job.id) == self._jobs[job.id].status.turn != 0:
+                self._jobs[job.id].has_turn.set()
         if self._jobs and not any(job.status.done for job in self._jobs.values()):
-            self._ended.clear()
-            await wait_event(self._ended, self._clock, _ANSWER_S)
+            self._changed.clear()
+            await wait_event(self._changed, self._clock, _ANSWER_S)
         try:
             self._fence.watch(request.fenced_handles)
-            return VolumeJobsResponse(jobs=[job.status for job in self._jobs.values()], handles=self._volumes.handles())
+            in_turn = [job for job in self._tasks.values() if job.has_turn.is_set()]
+            return VolumeJobsResponse(
+                jobs=[job.status for job in self._jobs.values()],
+                handles=self._volumes.handles(),
+                paused_handles=[handle for job in in_turn for handle in job.message.save.handles],
+                connected_ms=round(1000 * self._fence.connected_s),
+            )
         except OSError as error:
             raise StatusError(Code.FAILED_PRECONDITION, str(error)) from error
 
-    async def _run_job(self, job: VolumeJob, repository: ResticRepository, status: VolumeJobStatus) -> None:
+    def _cancel(self, job_id: str) -> None:
+        """Cancel a job. This happens only once, so that nothing interrupts its cleanup."""
+        unwanted = self._jobs.pop(job_id)
+        for task, job in self._tasks.items():
+            if job is unwanted:
+                task.cancel()
+
+    async def _run_job(self, started: _StartedJob, repository: ResticRepository) -> None:
+        job, status = started.message, started.status
         try:
-            await self._work(job, repository, status)
+            await self._work(started, repository)
         except Exception as error:  # catches defects too: the controller must learn that the job has ended
             status.error = str(error).encode(errors="replace").decode() or type(error).__name__
+            status.over_pause_limit = isinstance(error, PauseLimitError)
             is_expected = isinstance(error, QuarterdeckError | OSError)
             log.error("event=volume_job_failed id=%s reason=%r", job.id, status.error, exc_info=not is_expected)
         else:
             log.info("event=volume_job_done id=%s kind=%s", job.id, job.WhichOneof("kind"))
         status.done = True
-        self._ended.set()
+        self._changed.set()
 
-    async def _work(self, job: VolumeJob, repository: ResticRepository, status: VolumeJobStatus) -> None:
+    async def _work(self, started: _StartedJob, repository: ResticRepository) -> None:
+        job, status = started.message, started.status
+
         def tell(text: str) -> None:
             status.progress = text
 
@@ -144,17 +170,56 @@ class VolumeJobs:
         )  # fmt: skip
         match job.WhichOneof("kind"):
             case "save":
-                async with self._saving:
-                    status.saved.CopyFrom(await self._saver.save(restic, job.save, tell, made))
+                tell("starting")
+                await self._wait_for_earlier_saves(started)
+                turn = partial(self._turn, started) if job.save.takes_turns else nullcontext
+                status.saved.CopyFrom(await self._saver.save(restic, job.save, tell, made, turn))
+            case "retire":
+                tell("waiting until the pods have stopped")
+                status.modified_ms = await self._retire(job.retire)
             case "restore":
                 async with self._restoring:
                     await reading.restore(restic, job.restore, self._volumes, self._clock, tell)
             case "read":
-                tell(await reading.read_samples(replace(restic, cache=None), job.read, self._rand, tell))
+                uncached, unreadable = replace(restic, cache=None), status.unreadable.__setitem__
+                tell(await reading.read_samples(uncached, job.read, self._rand, tell, unreadable))
             case "forget":
                 await restic.run("unlock")  # removes only the locks of processes that have died
-                await restic.run("forget", "--", *job.forget.snapshots)
+                if job.forget.snapshots:  # only controllers of release 0.5.0 send them
+                    await restic.run("forget", "--", *job.forget.snapshots)
                 if job.forget.prune:
                     await restic.run("prune")
             case _:
                 raise VolumeJobError("this agent does not know the kind of the job; upgrade it")
+
+    async def _wait_for_earlier_saves(self, started: _StartedJob) -> None:
+        """Wait for cancelled jobs with the same volumes, which would resume the pods during this job's pause."""
+        handles = set(started.message.save.handles)
+        for task, job in list(self._tasks.items()):
+            if job is started:
+                return
+            if not handles.isdisjoint(job.message.save.handles):
+                await asyncio.wait({task})
+
+    @asynccontextmanager
+    async def _turn(self, job: _StartedJob) -> AsyncIterator[None]:
+        """Run a block when the controller allows it, so that no other pod of the workload is paused meanwhile."""
+        job.status.turn = job.turns = job.turns + 1
+        self._changed.set()
+        try:
+            await job.has_turn.wait()
+            yield
+        finally:
+            job.status.turn = 0
+            job.has_turn.clear()
+            self._changed.set()
+
+    async def _retire(self, job: RetireVolume) -> int:
+        """Rename a directory, and return the time of its last change. Raises OSError."""
+        target = self._volumes.path(job.new_handle)
+        if job.new_handle not in self._volumes.handles():
+            while self._volumes.users_of(job.handle):
+                await self._clock.sleep(_UNUSED_POLL_S)
+            await files.move(self._volumes.path(job.handle), target)
+        await files.flush(target.parent)
+        return (await files.scan(target)).modified_ms

@@ -33,6 +33,7 @@ from controlplane.kube.errors import (
 )
 from controlplane.kube.names import check_name_subdomain
 from controlplane.kube.network_condition import set_network_condition
+from controlplane.kube.objects import STOPPED_ANNOTATION
 from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.k8s.resource_pb2 import Quantity
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
@@ -164,6 +165,7 @@ def _describe(node: core_v1_pb2.Node, said: core_v1_pb2.Node) -> None:
     for key in said.metadata.labels.keys() - given.keys():
         log.warning("event=label_refused node=%s label=%r: only administrators give it", node.metadata.name, key)
     node.metadata.labels.update(given)
+    node.metadata.annotations.pop(STOPPED_ANNOTATION, None)
     for key, value in said.metadata.annotations.items():
         if key != LAST_APPLIED:
             node.metadata.annotations[key] = value

@@ -8,6 +8,7 @@ statuses.
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -21,7 +22,8 @@ from controlplane.api.nodes.pod_status import PodStatusWriter
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import Code, StatusError
 from controlplane.kube.calls import ResourceCalls
-from controlplane.kube.errors import UnavailableError
+from controlplane.kube.errors import ApiError, UnavailableError
+from controlplane.kube.objects import STOPPED_ANNOTATION
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 
@@ -80,6 +82,8 @@ class NodeSession:
         self._welcomed: node_pb2.Welcome | None = None
         self._renewal = asyncio.Event()
         self._unregistered = False
+        #: Whether the Node counts as stopped. The goodbye of an earlier agent may be stored after this registration.
+        self._marked_stopped = False
         self._batches: deque[node_pb2.StatusBatch] = deque()
         self._batches_changed = asyncio.Event()
         self._batches_stored = asyncio.Event()
@@ -128,6 +132,7 @@ class NodeSession:
         the session is renewed as in :meth:`renew` at the next message of the agent. An agent that is dead sends none,
         so its Node is not created again. A change of the extended resources is applied at once."""
         self._unregistered = node is None or not self._labels <= node.metadata.labels.keys()
+        self._marked_stopped = node is not None and STOPPED_ANNOTATION in node.metadata.annotations
         if node is not None and has_unapplied_capacity(node):
             self._status_outdated.set()
 
@@ -158,11 +163,14 @@ class NodeSession:
                     self._note_pressures(message.heartbeat.pressures)
                     self._note_network_problem(message.heartbeat.network_problem)
                     self._note_not_ready(message.heartbeat.not_ready[:_NOT_READY_CHARS_MAX])
+                    if self._marked_stopped:
+                        self._status_outdated.set()
                     self._to_send.set()
                 case "statuses":
                     self._accept(message.statuses)
                 case "goodbye":
                     self.goodbye = message.goodbye
+                    await self._mark_stopped()
                     await wait_event(self._batches_stored, self._clock, _GOODBYE_DRAIN_S)
                     return
                 case other:
@@ -170,6 +178,15 @@ class NodeSession:
                         Code.INVALID_ARGUMENT,
                         f"after the hello, a node session accepts only heartbeat, statuses and goodbye, not {other}",
                     )
+
+    async def _mark_stopped(self) -> None:
+        """Record that the stop was planned, so that the node's volumes do not fail over, whichever replica leads."""
+        patch = json.dumps({"metadata": {"annotations": {STOPPED_ANNOTATION: "true"}}}).encode()
+        merge = api_pb2.PatchRequest.MERGE
+        try:
+            await self._api.patch(api_pb2.PatchRequest(resource="nodes", name=self.node_name, type=merge, patch=patch))
+        except ApiError as error:
+            log.warning("event=node_stop_not_recorded node=%s reason=%r", self.node_name, str(error))
 
     def _note_pressures(self, pressures: Sequence[str]) -> None:
         """Note the current pressures, and register the node again if they have changed."""

@@ -17,6 +17,8 @@ __all__ = ["backup"]
 
 _HERE = "controlplane.cli.backup"
 _VERBS = {
+    "accept": (f"{_HERE}.accept", "accept", "Accept the losses of a fail-over or a restore"),
+    "adopt": (f"{_HERE}.adopt", "adopt", "Take over the volume backups of a cluster that is gone"),
     "enable": (f"{_HERE}.enable", "enable", "Back up objects and volumes to a directory or a bucket"),
     "disable": (f"{_HERE}.enable", "disable", "Make no more backups"),
     "now": (f"{_HERE}.requests", "now", "Back up all volumes and objects now"),

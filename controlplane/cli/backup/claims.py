@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from controlplane.base.errors import ConfigError
@@ -11,20 +11,21 @@ from controlplane.base.rand import SystemRand
 from controlplane.cli.backup.common import current_status
 from controlplane.cli.common import Client
 from controlplane.client import ApiError, NotFoundError
-from controlplane.client.backup_objects import CLAIMS, VOLUMES, give_order
+from controlplane.client.backup_objects import CLAIMS, VOLUMES, give_order, list_backups, list_groups
 from controlplane.client.storage_objects import read
 from controlplane.kube.backups import (
     DIRECTORY_MISSING,
-    RESTORE,
     RestoreOrder,
     VolumeBackup,
+    claim_of,
     is_local,
     moment_text,
     node_of,
     order_of,
 )
 from controlplane.kube.encoding.messages import as_unstructured
-from controlplane.kube.objects import node_serves
+from controlplane.kube.objects import node_serves, split_key
+from controlplane.kube.volume_groups import groups
 from controlplane.kube.volumes import LOCAL_PROVISIONER, class_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim
 
@@ -33,18 +34,28 @@ __all__ = ["ClaimRestore", "claim_for", "newest_backup", "order_claims", "plan_c
 
 @dataclass(frozen=True, slots=True)
 class ClaimRestore:
-    """The restore of one claim. ``volume`` is the volume of the claim if the claim exists."""
+    """The restore of one claim.
+
+    Attributes:
+        volume: the volume of the claim if the claim exists.
+        group: the same for all claims that are restored together.
+        remark: why the claim is restored too, or which claims of its pod are not.
+    """
 
     backup: VolumeBackup
     claim: PersistentVolumeClaim
     volume: PersistentVolume | None
+    group: str = ""
+    remark: str = ""
 
     def __str__(self) -> str:
-        meta = self.claim.metadata
         what = "replace the files of" if self.volume is not None else "create"
-        return (
-            f"{what} claim {meta.namespace}/{meta.name}: {self.backup.claim} as of {moment_text(self.backup.time_ms)}"
-        )
+        source = f"{self.backup.claim} as of {moment_text(self.backup.time_ms)}"
+        return f"{what} claim {_key_of(self.claim)}: {source}{self.remark}"
+
+
+def _key_of(claim: PersistentVolumeClaim) -> str:
+    return f"{claim.metadata.namespace}/{claim.metadata.name}"
 
 
 def newest_backup(backups: Sequence[VolumeBackup], claim: str) -> VolumeBackup:
@@ -73,8 +84,7 @@ async def _get(client: Client, kind: Any, message: type[Any], name: str, namespa
 
 
 async def _plan(client: Client, backup: VolumeBackup, wanted: PersistentVolumeClaim) -> ClaimRestore:
-    meta = wanted.metadata
-    name = f"{meta.namespace}/{meta.name}"
+    meta, name = wanted.metadata, _key_of(wanted)
     live = await _get(client, CLAIMS, PersistentVolumeClaim, meta.name, meta.namespace)
     if live is None:
         return ClaimRestore(backup, wanted, None)
@@ -91,13 +101,37 @@ async def _plan(client: Client, backup: VolumeBackup, wanted: PersistentVolumeCl
 async def plan_claims(
     client: Client, wanted: Sequence[tuple[VolumeBackup, PersistentVolumeClaim]]
 ) -> list[ClaimRestore]:
-    """Plan the restore of claims from backups. Changes nothing. Raises ConfigError."""
-    return [await _plan(client, backup, claim) for backup, claim in wanted]
+    """Plan the restore of claims of one namespace, and of the other claims of their pods from the same snapshots.
+    Changes nothing. Raises ConfigError."""
+    plans = {_key_of(claim): await _plan(client, backup, claim) for backup, claim in wanted}
+    if not plans:
+        return []
+    backups = await list_backups(client, wanted[0][0].place_id)
+    live = await list_groups(client, backups, wanted[0][1].metadata.namespace)
+    live_group = {claim_of(volume): frozenset(map(claim_of, group)) for group in live for volume in group}
+    for key, plan in list(plans.items()):
+        parts = [one for one in backups if one.snapshot == plan.backup.snapshot and key == plan.backup.claim]
+        for part in parts:
+            if part.claim not in plans and (plan.volume is None or part.claim in live_group.get(key, ())):
+                added = await _plan(client, part, claim_for(part, *split_key(part.claim)))
+                plans[part.claim] = replace(added, remark=f", because it belongs to the same pod as {key}")
+    new = {plan.backup.snapshot for plan in plans.values() if plan.volume is None}
+    ties = {key: [live_group.get(key, key), *({plan.backup.snapshot} & new)] for key, plan in plans.items()}
+    for group in groups(ties):
+        for key in group:
+            plan = plans[key] = replace(plans[key], group=group[0])
+            same = {other for other in group if plans[other].backup.snapshot == plan.backup.snapshot}
+            if others := sorted({*group, *live_group.get(key, ())} - same):
+                plans[key] = replace(plan, remark=f"{plan.remark}; ! that backup lacks {', '.join(others)} of its pod")
+    return list(plans.values())
 
 
 async def order_claims(client: Client, plans: Sequence[ClaimRestore], restore_id: str, *, is_alone: bool) -> list[str]:
     """Order the restores, and return the names of their volumes. ``is_alone``: no pods are restored with the claims."""
-    return [await _order(client, one, restore_id, is_alone=is_alone) for one in plans]
+    names = []
+    for group in dict.fromkeys(plan.group for plan in plans):
+        names += await _order(client, [plan for plan in plans if plan.group == group], restore_id, is_alone=is_alone)
+    return names
 
 
 async def _is_usable(client: Client, node: str) -> bool:
@@ -107,21 +141,26 @@ async def _is_usable(client: Client, node: str) -> bool:
         return False
 
 
-async def _order(client: Client, one: ClaimRestore, restore_id: str, *, is_alone: bool) -> str:
-    """Order the restore of a claim. Return the name of its volume."""
-    if (volume := one.volume) is not None:
-        claim = f"{one.claim.metadata.namespace}/{one.claim.metadata.name}"
-        is_missing = DIRECTORY_MISSING in (await current_status(client)).volumes.failures.get(claim, "")
-        stays = await _is_usable(client, node_of(volume))
-        lost = is_missing or not stays or order_of(volume) is not None
-        await give_order(
-            client, volume, RestoreOrder(restore_id, one.backup.name, lost=lost, node=node_of(volume) if stays else "")
-        )
-        return volume.metadata.name
+async def _order(client: Client, plans: Sequence[ClaimRestore], restore_id: str, *, is_alone: bool) -> list[str]:
+    """Order the restore of the claims of one group. Return the names of their volumes."""
+    failures = (await current_status(client)).volumes.failures
+    existing = [plan.volume for plan in plans if plan.volume is not None]
+    # A new claim that is restored alone may never get a pod, so it goes to the node of its backup.
+    node = node_of(existing[0]) if existing else plans[0].backup.node if is_alone else ""
+    node = node if await _is_usable(client, node) else ""
+    volumes = [plan.volume or await _create(client, plan) for plan in plans]
+    lost = not node or any(
+        node_of(one) != node or order_of(one) or DIRECTORY_MISSING in failures.get(claim_of(one), "") for one in volumes
+    )
+    group = {volume.metadata.name: plan.backup.name for volume, plan in zip(volumes, plans, strict=True)}
+    await give_order(client, volumes[0], RestoreOrder(restore_id, plans[0].backup.name, lost, node, group=group))
+    return list(group)
+
+
+async def _create(client: Client, one: ClaimRestore) -> PersistentVolume:
+    """Create a claim with a volume that has no directory yet."""
     await client.get(Namespace, one.claim.metadata.namespace)  # fail before a volume is left without its claim
-    # A claim that is restored alone may never get a pod, so it goes to the node of its backup.
-    node = one.backup.node if is_alone and await _is_usable(client, one.backup.node) else ""
-    volume = _new_volume(one, RestoreOrder(restore_id, one.backup.name, lost=True, node=node))
+    volume = _new_volume(one)
     one.claim.spec.volumeName = volume.metadata.name
     await client.create(as_unstructured(volume, "v1"))
     try:
@@ -130,15 +169,15 @@ async def _order(client: Client, one: ClaimRestore, restore_id: str, *, is_alone
         if not error.unknown_outcome:
             await client.delete(VOLUMES, volume.metadata.name)
         raise
-    return volume.metadata.name
+    return volume
 
 
-def _new_volume(one: ClaimRestore, order: RestoreOrder) -> PersistentVolume:
+def _new_volume(one: ClaimRestore) -> PersistentVolume:
     """A volume that is reserved for a claim. Its directory does not exist until the order is carried out."""
     volume, claim = PersistentVolume(), one.claim
     meta, spec = volume.metadata, volume.spec
     meta.name = f"restored-{SystemRand().token(8).hex()}"
-    meta.annotations.update({"pv.kubernetes.io/provisioned-by": LOCAL_PROVISIONER, RESTORE: order.encode()})
+    meta.annotations["pv.kubernetes.io/provisioned-by"] = LOCAL_PROVISIONER
     spec.capacity["storage"].CopyFrom(claim.spec.resources.requests["storage"])
     spec.accessModes.extend(claim.spec.accessModes)
     spec.storageClassName, spec.persistentVolumeReclaimPolicy = class_of(claim), one.backup.reclaim_policy

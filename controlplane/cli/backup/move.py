@@ -8,26 +8,28 @@ from typing import Final
 import click
 
 from controlplane.base.clock import Clock, SystemClock
+from controlplane.base.rand import SystemRand
 from controlplane.cli.backup.common import POLL_S, ProgressLines, connected, current_status
 from controlplane.cli.backup.orders import follow_orders
 from controlplane.cli.common import Client, coroutine, err, fail
 from controlplane.cli.tables import table
 from controlplane.client import NotFoundError
-from controlplane.client.backup_objects import give_order, list_backups, list_local_volumes
+from controlplane.client.backup_objects import give_order, list_backups, list_groups, list_local_volumes
 from controlplane.kube.backups import (
     DIRECTORY_MISSING,
+    OrderCause,
     RestoreOrder,
     claim_of,
     current_backup,
     moment_text,
-    node_of,
     order_of,
     span_text,
 )
 from controlplane.kube.objects import node_is_ready
+from controlplane.kube.volume_groups import home_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume
 
-__all__ = ["check_movable", "move", "move_living", "volumes_on"]
+__all__ = ["check_movable", "move", "move_living", "move_lost", "volumes_on"]
 
 #: The cluster asks an agent for its directories every 10 s, so it learns late that one is missing.
 _REPORT_S: Final = 30.0
@@ -35,14 +37,8 @@ _REPORT_S: Final = 30.0
 
 async def volumes_on(client: Client, node: str) -> list[PersistentVolume]:
     """Return the bound volumes whose only files are on a node."""
-
-    def is_there(volume: PersistentVolume) -> bool:
-        order = order_of(volume)
-        is_leaving = order is not None and not order.lost and order.step in ("stopping", "saving")
-        return node == (order.old_node if order is not None and is_leaving else node_of(volume))
-
     volumes = (one for one in await list_local_volumes(client) if one.status.phase == "Bound")
-    return sorted(filter(is_there, volumes), key=claim_of)
+    return sorted((one for one in volumes if home_of(one)[0] == node), key=claim_of)
 
 
 async def _last_seen_ms(client: Client, name: str) -> int | None:
@@ -81,44 +77,57 @@ async def move(context: click.Context, nodes: Sequence[str], dry_run: bool, yes:
     """Restore the volumes of lost machines from their last backups, wherever their pods can run.
 
     Writes after the last backup are lost; the command first shows how much time that is. If a machine returns, its pods
-    are killed, and its old directories are kept but not used. On a node that is ready, the command restores the volumes
-    whose directories are missing. To move volumes without loss, use `qd drain NODE --move-volumes`.
+    are killed, and `qd backup undo` goes back to its directories. On a node that is ready, the command restores the
+    volumes whose directories are missing, with the other volumes of their pods. To move volumes without loss, use
+    `qd drain NODE --move-volumes`.
     """
     async with connected(context) as client:
-        status = await current_status(client)
-        backups = await list_backups(client, status.plan.place_id)
-        rows, chosen, without = [], [], []
-        for node in dict.fromkeys(name.removeprefix("node/") for name in nodes):
-            seen_ms, volumes = await _last_seen_ms(client, node), await volumes_on(client, node)
-            if not volumes:
-                err.print(f"node {node} has no volumes")
-            elif seen_ms is None:
-                volumes = await _missing(client, node, volumes, SystemClock())
-                if not volumes:
-                    fail(
-                        f"node {node} is ready and has its volumes; to move them, run `qd drain {node} --move-volumes`"
-                    )
-            for volume in volumes:
-                if (backup := current_backup(volume, backups)) is None:
-                    without.append(claim_of(volume))
-                    continue
+        await move_lost(client, nodes, dry_run=dry_run, yes=yes)
+
+
+async def move_lost(client: Client, nodes: Sequence[str], *, dry_run: bool, yes: bool) -> None:
+    """Carry out :func:`move`."""
+    backups = await list_backups(client, (await current_status(client)).plan.place_id)
+    rows, orders, without, order_id = [], [], [], SystemRand().token(4).hex()
+    for node in dict.fromkeys(name.removeprefix("node/") for name in nodes):
+        seen_ms = await _last_seen_ms(client, node)
+        lost = await _lost_volumes(client, node, is_ready=seen_ms is None)
+        for group in await list_groups(client, backups):
+            if lost.isdisjoint(one.metadata.name for one in group):
+                continue
+            saved = [(one, backup) for one in group if (backup := current_backup(one, backups))]
+            names = {one.metadata.name: backup.name for one, backup in saved}
+            without += [claim_of(one) for one in group if one.metadata.name in lost - names.keys()]
+            if lost.isdisjoint(names):
+                continue
+            for volume, backup in saved:
                 loss = span_text((seen_ms or SystemClock().wall_ms()) - backup.time_ms)
                 rows.append((claim_of(volume), node, moment_text(backup.time_ms), f"up to {loss}"))
-                chosen.append((volume, backup))
-        if rows:
-            click.echo(table(("CLAIM", "NODE", "LAST BACKUP", "LOSES"), rows))
-        if chosen and not dry_run:
-            if not yes:
-                question = "Are the machines switched off or wiped? Restore these volumes, and lose the later writes?"
-                click.confirm(question, abort=True, err=True)
-            for volume, backup in chosen:
-                await give_order(client, volume, RestoreOrder(backup=backup.name, lost=True))
-            await follow_orders(client, [volume.metadata.name for volume, _ in chosen])
+            order = RestoreOrder(order_id, saved[0][1].name, lost=True, group=names, cause=OrderCause.LOST_NODE)
+            orders.append((saved[0][0], order))
+    if rows:
+        click.echo(table(("CLAIM", "NODE", "LAST BACKUP", "LOSES"), sorted(rows)))
+    if orders and not dry_run:
+        if not yes:
+            question = "Are the machines switched off or wiped? Restore these volumes, and lose the later writes?"
+            click.confirm(question, abort=True, err=True)
+        for volume, order in orders:
+            await give_order(client, volume, order)
+        await follow_orders(client, [name for _, order in orders for name in order.group], order_id)
     if without:
         fail(
             f"these volumes have no backup, so they were not moved: {', '.join(without)}. "
             "To start one empty, delete its claim and pod"
         )
+
+
+async def _lost_volumes(client: Client, node: str, *, is_ready: bool) -> set[str]:
+    volumes = await volumes_on(client, node)
+    if not volumes:
+        err.print(f"node {node} has no volumes")
+    elif is_ready and not (volumes := await _missing(client, node, volumes, SystemClock())):
+        fail(f"node {node} is ready and has its volumes; to move them, run `qd drain {node} --move-volumes`")
+    return {one.metadata.name for one in volumes}
 
 
 async def check_movable(client: Client, node: str) -> None:
@@ -134,8 +143,13 @@ async def check_movable(client: Client, node: str) -> None:
 
 async def move_living(client: Client, node: str) -> None:
     """Move the volumes of a cordoned node through the place of the backups, and wait for the end."""
-    volumes = await volumes_on(client, node)
-    for volume in volumes:
-        if order_of(volume) is None:
-            await give_order(client, volume, RestoreOrder())
-    await follow_orders(client, [volume.metadata.name for volume in volumes])
+    if not await volumes_on(client, node):
+        return
+    backups = await list_backups(client, (await current_status(client)).plan.place_id)
+    groups = [group for group in await list_groups(client, backups) if home_of(group[0])[0] == node]
+    for group in groups:
+        if not any(map(order_of, group)):
+            await give_order(client, group[0], RestoreOrder(group={one.metadata.name: "" for one in group}))
+    await follow_orders(client, [one.metadata.name for group in groups for one in group])
+    if staying := await volumes_on(client, node):
+        fail(f"{', '.join(map(claim_of, staying))} is still on {node}; repeat the command")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from itertools import product
 from typing import Final
 
 import click
@@ -12,33 +13,54 @@ import click
 from controlplane.cli.backup.common import POLL_S, ProgressLines, current_status
 from controlplane.cli.common import Client, err, fail
 from controlplane.client.backup_objects import list_backups, list_local_volumes
-from controlplane.kube.backups import RESTORED, WAITS_FOR_POD, BackupReport, claim_of, moment_text, node_of, order_of
+from controlplane.kube.backups import (
+    NEXT_RESTORE,
+    RESTORE,
+    RESTORED,
+    BackupReport,
+    RestoreOrder,
+    claim_of,
+    moment_text,
+    node_of,
+    order_of,
+    repeated_failure,
+)
+from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 
 __all__ = ["follow_orders", "wait_until_detached"]
 
-#: How long controllers get to create a claim's pod. After that, the command does not wait for the volume.
-_POD_S: Final = 3.0
 _DETACH_S: Final = 60.0
 #: The volumes are listed when the report changes, and after this time. Constant listing would slow restic down.
 _LIST_S: Final = 0.5
+
+
+def _open_orders(volumes: Iterable[PersistentVolume]) -> dict[str, RestoreOrder]:
+    """The last order for each volume that has one. At first, only one volume of a group stores it."""
+    orders: dict[str, RestoreOrder] = {}
+    for volume, annotation in sorted(product(volumes, (RESTORE, NEXT_RESTORE)), key=lambda pair: pair[1] != RESTORE):
+        if (order := order_of(volume, annotation)) is not None:
+            for name in (volume.metadata.name, *order.group):
+                if name not in orders or not order.step:
+                    orders[name] = order
+    return orders
 
 
 async def wait_until_detached(client: Client, names: Collection[str]) -> None:
     """Wait until no new pod can use the old directories of these volumes."""
     deadline = time.monotonic() + _DETACH_S
     while True:
-        orders = [order_of(one) for one in await list_local_volumes(client) if one.metadata.name in names]
-        if all(order is None or order.step for order in orders):
+        orders = _open_orders(await list_local_volumes(client))
+        if all(orders[name].step for name in names if name in orders):
             return
         if time.monotonic() >= deadline:
             fail("the backup controller has not begun the restore; see `qd status`, then repeat the command")
         await asyncio.sleep(POLL_S)
 
 
-async def follow_orders(client: Client, names: Collection[str]) -> None:
-    """Print the progress and the result of the orders of these volumes. End the command if one fails."""
+async def follow_orders(client: Client, names: Collection[str], order_id: str = "") -> None:
+    """Print the progress and the result of the orders of these volumes. End the command unless all volumes have got
+    their files, from the order ``order_id`` if that is given."""
     lines, waiting, failures = ProgressLines(), set(names), []
-    podless_since: dict[str, float] = {}
     seen, listed_s = BackupReport(), 0.0
     try:
         while waiting:
@@ -48,35 +70,18 @@ async def follow_orders(client: Client, names: Collection[str]) -> None:
                 continue
             seen, listed_s = status.volumes, time.monotonic()
             volumes = {one.metadata.name: one for one in await list_local_volumes(client)}
+            orders = _open_orders(volumes.values())
             for name in sorted(waiting):
-                volume = volumes.get(name)
-                claim = claim_of(volume) if volume is not None else name
-                text = status.volumes.progress.get(claim, "")
-                podless_since[name] = (
-                    podless_since.get(name, time.monotonic()) if text == WAITS_FOR_POD else time.monotonic()
-                )
-                if volume is None:
+                claim = claim_of(volumes[name]) if name in volumes else name
+                if name not in volumes:
                     failures.append(f"the volume {name} was deleted")
-                elif (order := order_of(volume)) is None:
-                    ended = order_of(volume, RESTORED)
-                    if ended is None or ended.error:
-                        failures.append(
-                            f"{claim} keeps its old files: {ended.error if ended else 'the order was removed'}"
-                        )
-                    else:
-                        backups = {one.name: one for one in await list_backups(client, status.plan.place_id)}
-                        point = (
-                            f" as of {moment_text(backups[ended.backup].time_ms)}" if ended.backup in backups else ""
-                        )
-                        click.echo(f"{claim}: restored on {node_of(volume)}{point}")
-                elif order.step == "restoring" and (why := status.volumes.failures.get(claim, "")).startswith(
-                    "the restore"
-                ):
+                elif name not in orders:
+                    failures += await _show_result(client, volumes[name], order_id, status.plan.place_id)
+                elif (why := seen.failures.get(claim, "")).startswith(repeated_failure(orders[name])):
                     failures.append(f"{claim}: {why}")
-                elif time.monotonic() - podless_since[name] >= _POD_S:
-                    click.echo(f"{claim}: {WAITS_FOR_POD}")
                 else:
-                    lines.show({claim: text} if text and text != WAITS_FOR_POD else {})
+                    text = why if why.startswith("the restore cannot") else seen.progress.get(claim)
+                    lines.show({claim: text} if text else {})
                     continue
                 waiting.remove(name)
     except asyncio.CancelledError:
@@ -84,3 +89,18 @@ async def follow_orders(client: Client, names: Collection[str]) -> None:
         raise
     if failures:
         fail("\n".join(failures))
+
+
+async def _show_result(client: Client, volume: PersistentVolume, order_id: str, place_id: str) -> list[str]:
+    """Print the result of an order that has ended, or return its failure."""
+    claim, ended = claim_of(volume), order_of(volume, RESTORED)
+    if ended is None or order_id not in ("", ended.id):
+        return [f"{claim}: the order was removed, or another one has followed it; see `qd backup status`"]
+    if ended.error:
+        return [f"{claim} keeps its old files: {ended.error}"]
+    backup = next((one for one in await list_backups(client, place_id) if one.name == ended.backup), None)
+    if ended.undoes and not ended.group.get(volume.metadata.name):
+        click.echo(f"{claim}: has its earlier directory on {node_of(volume)} again")
+    else:
+        click.echo(f"{claim}: restored on {node_of(volume)}{f' as of {moment_text(backup.time_ms)}' if backup else ''}")
+    return []

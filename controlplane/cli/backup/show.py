@@ -16,6 +16,7 @@ from controlplane.client.backup_objects import OBJECT_BACKUPS, list_backups, lis
 from controlplane.kube.backup_health import problems_of, summary_of
 from controlplane.kube.backups import VolumeBackup, claim_of, current_backup, moment_text, node_of, size_text, span_text
 from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.volume_history import ReplacedFiles, history_of
 
 __all__ = ["list_", "status"]
 
@@ -75,12 +76,13 @@ async def status(context: click.Context, output: str, check: bool) -> None:
     now_ms = SystemClock().wall_ms()
     problems = [f"{one.what}. {one.remedy}" for one in problems_of(state, now_ms)]
     current = [(volume, current_backup(volume, backups)) for volume in sorted(volumes, key=claim_of)]
+    replaced = [(claim_of(volume), files) for volume, _ in current for files in history_of(volume).replaced]
     if output == "json":
         shown = {
             "plan": state.plan.to_json(), "objects": state.objects.to_json(), "volumes": state.volumes.to_json(),
             "trials": {part: trial.to_json() for part, trial in state.trials.items()},
             "claims": {claim_of(volume): backup and backup.to_json() for volume, backup in current},
-            "problems": problems,
+            "replaced": [{"claim": claim, **files.to_json()} for claim, files in replaced], "problems": problems,
         }  # fmt: skip
         click.echo(json.dumps(shown, indent=2))
     else:
@@ -88,11 +90,19 @@ async def status(context: click.Context, output: str, check: bool) -> None:
         rows = [(claim_of(volume), node_of(volume) or "-", *_cells(backup, now_ms)) for volume, backup in current]
         if rows:
             lines += ["", table(("CLAIM", "NODE", "RECOVERY POINT", "AGE", "SIZE", "CONSISTENCY"), rows)]
+        if replaced:
+            kept = [(claim, files.title, _kept_as(files)) for claim, files in replaced]
+            lines += ["", table(("CLAIM", "REPLACED BY", "EARLIER FILES"), kept)]
         lines += [f"{subject}: {text}" for subject, text in state.volumes.progress.items()]
         lines += [f"{subject} {text}" for subject, text in state.volumes.notes.items()]
         click.echo(printable("\n".join([*lines, *(f"! {one}" for one in problems)]), keep="\n"))
     if check and problems:
         context.exit(EXIT_REFUSED)
+
+
+def _kept_as(files: ReplacedFiles) -> str:
+    directory = f"{files.handle} on {files.node}" if files.handle else ""
+    return ", ".join(filter(None, (directory, f"snapshot {files.backup[-8:]}" if files.saved else "")))
 
 
 def _cells(backup: VolumeBackup | None, now_ms: int) -> tuple[str, ...]:

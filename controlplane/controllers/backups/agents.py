@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -10,6 +10,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.client.interface import ApiError
 from controlplane.controllers.storage.volumes import NodeCalls
+from controlplane.kube.backups import JOB_WAITS, span_text
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.backup_pb2 import ResticRepository, VolumeJob, VolumeJobsRequest, VolumeJobStatus
 from controlplane.pb.quarterdeck.v1.node_pb2 import VolumeRequest
@@ -17,24 +18,37 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import VolumeRequest
 __all__ = ["AgentJob", "AgentJobs"]
 
 _CALL_S: Final = 5.0
-#: A job that is not a restore fails if its agent has not answered for this time.
+#: A job fails if its agent has not answered for this time, if its progress has not changed for this time, and if it
+#: has not ended after this time.
 _SILENT_S: Final = 30.0
+_STALLED_S: Final = 600.0
+_DEADLINE_S: Final = 48 * 3_600.0
 
 
 @dataclass(slots=True)
 class AgentJob:
-    """A job, and its last known status. ``volumes`` are the names of its PersistentVolumes."""
+    """A job, and its last known status. ``turn`` is the last turn for a pause that it was granted."""
 
     node: str
     message: VolumeJob
-    volumes: tuple[str, ...]
     began_s: float
     heard_s: float
+    advanced_s: float
+    turn: int = 0
+    is_given_up: bool = False
     status: VolumeJobStatus = field(default_factory=lambda: VolumeJobStatus(progress="waiting for the agent"))
 
     @property
     def kind(self) -> str:
         return self.message.WhichOneof("kind") or ""
+
+    @property
+    def has_turn(self) -> bool:
+        return not self.status.done and self.turn == self.status.turn != 0
+
+    def fail(self, why: str) -> None:
+        """End the job without a result from its agent."""
+        self.status.done, self.status.error, self.is_given_up = True, why, True
 
 
 class AgentJobs:
@@ -42,7 +56,10 @@ class AgentJobs:
 
     Attributes:
         jobs: by id. Removing a job cancels it.
-        handles: the directories that each node had at its last answer.
+        handles: the directories of each node that has answered the last request.
+        answered_s: the time of each node's last answer.
+        connected_since_s: since when each node that has answered has had sessions without an outage.
+        paused: the volumes whose pods a node may have paused for a backup.
 
     Args:
         wake: is called with the name of a node whose jobs have changed.
@@ -56,13 +73,16 @@ class AgentJobs:
         self._clock = clock
         self._wake = wake
         self.jobs: dict[str, AgentJob] = {}
-        self.handles: dict[str, Collection[str]] = {}
+        self.handles: dict[str, set[str]] = {}
+        self.answered_s: dict[str, float] = {}
+        self.connected_since_s: dict[str, float] = {}
+        self.paused: dict[str, set[str]] = {}
 
-    def start(self, node: str, message: VolumeJob, volumes: Iterable[str] = ()) -> AgentJob:
+    def start(self, node: str, message: VolumeJob) -> AgentJob:
         """Return the job with this id. Start it if it is new."""
         if message.id not in self.jobs:
             now_s = self._clock.monotonic()
-            self.jobs[message.id] = AgentJob(node, message, tuple(volumes), now_s, now_s)
+            self.jobs[message.id] = AgentJob(node, message, now_s, now_s, now_s)
             self._wake(node)
         return self.jobs[message.id]
 
@@ -73,11 +93,19 @@ class AgentJobs:
     def of_kind(self, kind: str) -> list[AgentJob]:
         return [job for job in self.jobs.values() if job.kind == kind]
 
-    def give_up_silent(self) -> None:
-        """Fail the jobs of agents that do not answer. A restore goes on, because its directory may exist already."""
-        for job in self.jobs.values():
-            if not job.status.done and job.kind != "restore" and self._clock.monotonic() - job.heard_s >= _SILENT_S:
-                job.status = VolumeJobStatus(done=True, error=f"the agent of node {job.node} does not answer")
+    def enforce_deadlines(self) -> None:
+        """Fail the jobs that will not end. The next request cancels them."""
+        now_s = self._clock.monotonic()
+        for job in (one for one in self.jobs.values() if not one.status.done):
+            if now_s - job.heard_s >= _SILENT_S:
+                job.fail(f"the agent of node {job.node} does not answer")
+            elif now_s - job.advanced_s >= _STALLED_S and job.kind != "forget":  # a prune reports no progress
+                job.fail(
+                    f"no progress for {span_text(round(1000 * _STALLED_S))} ({job.status.progress}); check the disk of "
+                    f"{job.node}, and its access to the place"
+                )
+            elif now_s - job.began_s >= _DEADLINE_S:
+                job.fail(f"not done after {_DEADLINE_S / 3_600:g} h ({job.status.progress}); use a faster place")
 
     async def exchange(self, node: Node, repository: ResticRepository, fenced: Iterable[str]) -> None:
         """Send a node its jobs, and store their statuses. Raises ApiError."""
@@ -88,20 +116,29 @@ class AgentJobs:
             repository=repository if sent else None,
             jobs=[job.message for job in sent.values()],
             fenced_handles=fenced,
+            turns={key: job.turn for key, job in sent.items() if job.has_turn},
         )
+        for key in request.turns:  # the request may arrive although no answer does
+            self.paused.setdefault(name, set()).update(sent[key].message.save.handles)
         try:
             answer = await self._calls.ask(node, "RunVolumeJobs", request, timeout_s=_CALL_S)
         except ApiError as error:
             self.handles.pop(name, None)
             for job in sent.values() if error.code is Code.UNIMPLEMENTED else ():
-                job.status = VolumeJobStatus(done=True, error=f"the agent of node {name} is too old; upgrade it")
+                job.fail(f"the agent of node {name} is too old; upgrade it")
             raise
-        self.handles[name] = set(answer.handles)
+        now_s = self.answered_s[name] = self._clock.monotonic()
+        self.handles[name], self.paused[name] = set(answer.handles), set(answer.paused_handles)
+        self.connected_since_s[name] = now_s - answer.connected_ms / 1000
         for status in answer.jobs:
             if (known := sent.get(status.id)) is not None and not known.status.done:
-                known.status, known.heard_s = status, self._clock.monotonic()
+                # The agent limits hooks and pauses itself.
+                if status.progress != known.status.progress or status.progress == JOB_WAITS or status.turn:
+                    known.advanced_s = now_s
+                known.status, known.heard_s = status, now_s
 
     async def remove_directory(self, node: Node, handle: str) -> None:
         """Raises ApiError."""
         request = VolumeRequest(handle=handle, cluster_id=self._cluster_id())
         await self._calls.ask(node, "RemoveVolume", request, timeout_s=_CALL_S)
+        self.handles.get(node.metadata.name, set()).discard(handle)

@@ -1,36 +1,22 @@
-"""Decide which volumes are saved together, and which backups have expired. All functions are pure."""
+"""Decide which backups have expired, and which pods must not be paused together."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
-from controlplane.kube.backups import BackupPlan, VolumeBackup
+from controlplane.kube.backups import UNDO_MS, BackupPlan, VolumeBackup
+from controlplane.kube.volume_groups import groups
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 
-__all__ = ["expired", "groups"]
+__all__ = ["expired", "groups", "workloads_of"]
 
 _HOUR_MS: Final = 3_600_000
 _DAY_MS: Final = 24 * _HOUR_MS
-#: The backups of a volume that was deleted are kept this long after its last backup.
+#: The backups of a volume that was deleted are kept this long after its deletion.
 _DELETED_KEPT_MS: Final = 30 * _DAY_MS
-
-
-def groups(pods_of: Mapping[str, Collection[Hashable]]) -> list[list[str]]:
-    """Group the volumes that share a pod, such as the tables and the log of a database. They need one snapshot.
-
-    Args:
-        pods_of: the pods of each volume.
-    """
-    found: list[tuple[set[str], set[Hashable]]] = []
-    for volume, own_pods in pods_of.items():
-        volumes, pods = {volume}, set(own_pods)
-        for other in [group for group in found if not group[1].isdisjoint(pods)] if pods else ():
-            found.remove(other)
-            volumes |= other[0]
-            pods |= other[1]
-        found.append((volumes, pods))
-    return [sorted(volumes) for volumes, _ in found]
+_INSTANCE: Final = "app.kubernetes.io/instance"
 
 
 def expired(
@@ -39,6 +25,9 @@ def expired(
     """Return the backups to delete. Each volume counts for itself. So if a claim was created again, the backups of the
     new, empty volume do not displace those of the old one.
 
+    Whatever the plan says, a volume keeps its newest backup, the newest one that a trial has read, and the files that
+    restores have replaced in the last seven days. The volumes of a snapshot expire together.
+
     Args:
         existing: the names of the volumes that exist.
         needed: the names of backups that must stay.
@@ -46,15 +35,18 @@ def expired(
     by_volume = defaultdict(list)
     for backup in sorted(backups, key=lambda one: -one.time_ms):
         by_volume[backup.volume].append(backup)
-    found = []
+    kept = set(needed)
     for volume, newest_first in by_volume.items():
-        kept = set(needed)
-        if volume in existing or now_ms - newest_first[0].time_ms < _DELETED_KEPT_MS:
-            kept |= {one.name for one in newest_first[: max(1, plan.keep_last)]}
-            kept |= _newest_of_each(newest_first, plan.keep_hourly, _HOUR_MS)
-            kept |= _newest_of_each(newest_first, plan.keep_daily, _DAY_MS)
-        found += [one for one in newest_first if one.name not in kept]
-    return found
+        kept |= {one.name for one in newest_first if one.replaced_ms and now_ms - one.replaced_ms < UNDO_MS}
+        if volume in existing or now_ms - max(newest_first[0].time_ms, newest_first[0].orphaned_ms) < _DELETED_KEPT_MS:
+            regular = [one for one in newest_first if not one.replaced_ms]
+            tried = [one for one in newest_first if one.tried_ms]
+            kept |= {one.name for one in (newest_first[0], *tried[:1], *regular[: max(1, plan.keep_last)])}
+            kept |= _newest_of_each(regular, plan.keep_hourly, _HOUR_MS)
+            kept |= _newest_of_each(regular, plan.keep_daily, _DAY_MS)
+    known = [one for newest_first in by_volume.values() for one in newest_first]
+    snapshots = {one.snapshot for one in known if one.name in kept}
+    return [one for one in known if one.snapshot not in snapshots]
 
 
 def _newest_of_each(newest_first: Sequence[VolumeBackup], count: int, span_ms: int) -> set[str]:
@@ -62,3 +54,12 @@ def _newest_of_each(newest_first: Sequence[VolumeBackup], count: int, span_ms: i
     for backup in newest_first:
         newest.setdefault(backup.time_ms // span_ms, backup.name)
     return set(list(newest.values())[:count])
+
+
+def workloads_of(pod: Pod) -> set[str]:
+    """Name the workloads of a pod: its controller, and its instance of an application. The ReplicaSets of a Deployment
+    count as one. Operators that give each member of a database its own controller set the label of the instance."""
+    meta = pod.metadata
+    suffix = f"-{meta.labels.get('pod-template-hash', '')}"
+    names = [f"{one.kind}/{one.name.removesuffix(suffix)}" for one in meta.ownerReferences if one.controller]
+    return {f"{meta.namespace}/{name}" for name in (*names, meta.labels.get(_INSTANCE)) if name}

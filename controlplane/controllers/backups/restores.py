@@ -1,299 +1,363 @@
-"""Carries out restore orders. An order gives a PersistentVolume a new directory, in steps that are stored in the order:
+"""Carries out restore orders. An order gives the volumes of a pod new directories, in steps that it stores:
 
-1. The volume gets a new handle, and loses its node unless the order names one. No directory has that handle, and agents
-   start no pod without its directory. So from now on no new pod can use the old files, or start on incomplete ones.
-2. ``stopping``: the claim's pods are deleted. Their controllers replace them, and the scheduler chooses a node.
-3. ``saving``: the old directory is backed up, unless it is lost. A move restores this backup. After a restore to an
-   earlier time, it lets the user go back.
-4. ``restoring``: the volume is bound to the node of its pod, whose agent builds the directory.
-5. The old directory is removed, unless it is lost. If its machine returns, no volume refers to that directory.
+1. ``stopping``: the volumes get a handle that no directory has, and lose their node unless the order names one. Agents
+   start no pod without its directories, so from now on no new pod can use any files. The pods are deleted. Their
+   controllers replace them, and the scheduler chooses a node.
+2. ``saving``: the old directories are backed up, unless they are lost. A move restores this backup, and an undo does.
+3. ``restoring``: the volumes are bound to the node of their pod, whose agent builds the new directories.
+4. ``switching``: the volumes get the new directories, and their histories record the old ones.
 
-If a step fails and the old directory is not lost, the volume gets the old directory back (``undoing``). Otherwise the
-restore is repeated.
+Before ``switching``, no pod has seen a new directory, so the order can go back without any loss (``undoing``). It does
+so if a step fails, if a lost node returns, or if another order supersedes it. A failed restore of lost directories is
+repeated instead. An order deletes no directory; ``replaced`` does that later.
+
+One write cannot change several volumes. So each step is decided by a write to the group's first volume, and then copied
+to the others. The first volume is the last to end its order. A new manager therefore finds every decision there.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
-from collections.abc import Mapping
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from controlplane.client.backup_objects import VOLUMES, list_objects, recreated_pod
-from controlplane.client.interface import AlreadyExistsError, ApiError, ConflictError, FencedError, NotFoundError
-from controlplane.controllers.backups.agents import AgentJob, AgentJobs
-from controlplane.controllers.backups.inventory import VolumeInventory, claim_keys, saved_volume
-from controlplane.controllers.base import Environment
+from controlplane.client.interface import NotFoundError
+from controlplane.controllers.backups.agents import AgentJob
+from controlplane.controllers.backups.failover import ARMED, silent_since_ms
+from controlplane.controllers.backups.inventory import saved_volume
+from controlplane.controllers.backups.order_pods import OrderPods
+from controlplane.controllers.backups.order_start import HOSTNAME, group_of, own_order, with_undo_source
+from controlplane.controllers.backups.replaced import history_after, retire_job
+from controlplane.controllers.backups.term import BackupTerm
 from controlplane.kube.backups import (
-    FAILOVER_S,
+    NEXT_RESTORE,
     RESTORE,
     RESTORED,
     WAITS_FOR_POD,
+    OrderCause,
     RestoreOrder,
     claim_of,
     handle_of,
     moment_text,
     node_of,
     order_of,
-    wants_failover,
+    repeated_failure,
 )
 from controlplane.kube.node_kinds import has_kubelet
-from controlplane.kube.objects import pod_is_finished
-from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, Pod
+from controlplane.kube.objects import STOPPED_ANNOTATION
+from controlplane.kube.volume_history import HISTORY, history_of
+from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume
 from controlplane.pb.quarterdeck.v1.backup_pb2 import RestoreVolume, VolumeJob
 
 __all__ = ["ORDER_JOB", "VolumeRestores"]
 
 #: The prefix of the ids of the jobs that belong to orders.
 ORDER_JOB: Final = "order-"
-_HOSTNAME: Final = "kubernetes.io/hostname"
-#: A move waits this long for a pod of the claim. Then the controller chooses the node.
+#: The order of a user waits this long for a pod of the claim. Then the controller chooses the node.
 _POD_WAIT_S: Final = 10.0
 _RETRY_S: Final = 15.0
 
 
 @dataclass(slots=True)
-class _Progress:
-    """What this term knows about an order. ``pods`` are the pods that must stop, by UID."""
+class _Run:
+    """An order in progress. ``volumes`` are sorted by name. The other fields are what this term knows about it."""
 
-    pods: dict[str, Pod] | None = None
+    pods: OrderPods
+    volumes: list[PersistentVolume] = field(default_factory=list)
     podless_since_s: float | None = None
     attempts: int = 0
     retry_at_s: float = 0.0
     failure: str = ""
     jobs: list[AgentJob] = field(default_factory=list)
 
+    @property
+    def order(self) -> RestoreOrder:
+        return _order(self.volumes[0])
+
+
+def _order(volume: PersistentVolume) -> RestoreOrder:
+    order = order_of(volume) or RestoreOrder()
+    if order.step and not order.group:  # a manager of release 0.5.0 has begun it, and has set the new handle already
+        new_handle = "" if order.error else handle_of(volume)
+        return replace(order, group={volume.metadata.name: order.backup}, new_handle=new_handle, node=node_of(volume))
+    return order
+
 
 class VolumeRestores:
-    """The orders of one term. ``progress`` and ``failures`` have messages by claim."""
+    """The orders of one term."""
 
-    def __init__(self, env: Environment, inventory: VolumeInventory, agents: AgentJobs) -> None:
-        self._env = env
-        self._inventory = inventory
-        self._agents = agents
-        self._orders: dict[tuple[str, str], _Progress] = {}
-        #: The versions of volumes that this controller has changed. The cache may still show them.
-        self._outdated: dict[str, str] = {}
-        self._down_since_s: dict[str, float] = {}
-        self.progress: dict[str, str] = {}
-        self.failures: dict[str, str] = {}
+    def __init__(self, term: BackupTerm) -> None:
+        self._term = term
+        self._runs: dict[tuple[str, ...], _Run] = {}
 
-    async def advance(self, volumes: Mapping[str, PersistentVolume]) -> None:
-        """Take the next step of each order, and note which nodes are down. Raises FencedError."""
-        down = {node for node in map(node_of, volumes.values()) if node and not self._inventory.is_ready(node)}
-        self._down_since_s = {node: self._down_since_s.get(node, self._env.clock.monotonic()) for node in down}
-        orders = {(name, order.id): order for name, one in volumes.items() if (order := order_of(one)) is not None}
-        for key in self._orders.keys() - orders.keys():
-            self._drop_jobs(self._orders.pop(key))
-        self._outdated = {name: version for name, version in self._outdated.items() if name in volumes}
-        self.progress, self.failures = {}, {}
-        for key, order in orders.items():
-            volume, known = volumes[key[0]], self._orders.setdefault(key, _Progress())
-            text = "starting"
-            try:
-                if self._outdated.get(key[0]) != volume.metadata.resourceVersion:
-                    text = await self._step(volume, order, known)
-            except FencedError:
-                raise
-            except ConflictError:
-                text = "starting"  # the cache will show the change, and the step is repeated
-            except ApiError as error:
-                self.failures[claim_of(volume)] = f"the restore cannot go on: {error}"
-            self.progress[claim_of(volume)] = text
-            if known.failure:
-                self.failures[claim_of(volume)] = f"the restore failed, and is repeated: {known.failure}"
+    @property
+    def is_active(self) -> bool:
+        return bool(self._runs)
 
-    async def _step(self, volume: PersistentVolume, order: RestoreOrder, known: _Progress) -> str:
-        match order.step:
-            case "":
-                return await self._detach(volume, order)
-            case "stopping":
-                if not await self._stop_pods(volume, order, known):
-                    return "stopping its pods"
-                await self._store(volume, replace(order, step="restoring" if order.lost else "saving"))
-                return "stopping its pods"
-            case "saving":
-                return await self._save(volume, order, known)
-            case "restoring":
-                return await self._restore(volume, order, known)
-            case _:
-                if await self._stop_pods(volume, order, known):
-                    await self._end(volume, order)
-                return "going back to the old directory"
+    async def advance(self) -> None:
+        """Take the next step of each order. Raises FencedError."""
+        term, report = self._term, self._term.report
+        outdated = await self._repair_rewound()
+        for name in sorted(key for key, one in term.inventory.volumes().items() if RESTORE in one.metadata.annotations):
+            volume = term.inventory.volumes().get(name)
+            if volume is not None and name not in outdated and (order := order_of(volume)) and not order.step:
+                report.progress[claim_of(volume)] = "starting"
+                with term.isolating([volume], "the restore cannot begin"):
+                    await self._begin(volume, order)
+        self._find_runs()
+        for run in self._runs.values():
+            claims, text = list(map(claim_of, run.volumes)), "starting"
+            if outdated.isdisjoint(run.order.group):
+                with term.isolating(run.volumes, "the restore cannot go on"):
+                    text = await self._step(run)
+            report.progress.update(dict.fromkeys(claims, text))
+            if run.failure:
+                report.failures.update(dict.fromkeys(claims, f"{repeated_failure(run.order)}: {run.failure}"))
 
-    async def _detach(self, volume: PersistentVolume, order: RestoreOrder) -> str:
-        terms = volume.spec.nodeAffinity.required.nodeSelectorTerms
-        values = (one.values for term in terms for one in term.matchExpressions if one.key == _HOSTNAME)
-        hostname = next((names[0] for names in values if names), node_of(volume))
-        order = replace(
-            order, step="stopping", old_node=node_of(volume), old_hostname=hostname, old_handle=handle_of(volume)
-        )
-        handle = f"{volume.metadata.name[:200]}.{self._env.rand.token(4).hex()}"
-        await self._store(volume, order, self._location(order.node, handle))
-        return "stopping its pods"
+    def _find_runs(self) -> None:
+        members = defaultdict(list)
+        for _, volume in sorted(self._term.inventory.volumes().items()):
+            if RESTORE in volume.metadata.annotations and (order := _order(volume)).group:
+                members[order.id, *sorted(order.group)].append(volume)
+        begun = {key: volumes for key, volumes in members.items() if _order(volumes[0]).step}
+        for key in [key for key in self._runs if key not in begun]:
+            self._run_jobs(self._runs.pop(key), "", [])
+        for key, volumes in begun.items():
+            self._runs.setdefault(key, _Run(OrderPods(self._term))).volumes = volumes
 
-    def _location(self, node: str, handle: str, hostname: str = "") -> dict[str, Any]:
+    async def _repair_rewound(self) -> set[str]:
+        """Give volumes their present directories again if the place has a newer history, because a snapshot was
+        restored. That also ends the orders in the snapshot, which ran long ago. Return the volumes that still wait."""
+        term, volumes, outdated = self._term, self._term.inventory.volumes(), set()
+        for name, true in list((term.catalog.histories or {}).items()):
+            volume = volumes.get(name)
+            if volume is None or true.uid != volume.metadata.uid or true.changed_ms <= history_of(volume).changed_ms:
+                continue
+            if not (term.catalog.is_own or term.has_directory(true.node, true.handle)):
+                continue
+            annotations = {HISTORY: true.encode(), NEXT_RESTORE: None}
+            if order_of(volume) or (node_of(volume), handle_of(volume)) != (true.node, true.handle):
+                annotations[RESTORE] = RestoreOrder(
+                    term.env.rand.token(4).hex(), true.backup, lost=True, node=true.node, step="stopping",
+                    old_node=true.node, old_handle=true.handle, group={name: true.backup}, cause=OrderCause.REWIND,
+                ).encode()  # fmt: skip
+            outdated.add(name)
+            with term.isolating([volume], "its directory cannot be corrected after the restore of a snapshot"):
+                await term.inventory.patch(volume, annotations)
+                outdated.remove(name)
+        return outdated
+
+    async def _begin(self, volume: PersistentVolume, order: RestoreOrder) -> None:
+        """Give an order to all volumes of its group, and decide its first step."""
+        term, volumes = self._term, self._term.inventory.volumes()
+        group = {name: backup for name, backup in sorted(group_of(term, volume, order).items()) if name in volumes}
+        if any(other.step and not other.group.keys().isdisjoint(group) for other in map(_order, volumes.values())):
+            return
+        members, order = [volumes[name] for name in group], replace(order, group=group)
+        if order.cause == OrderCause.UNDO:
+            if (prepared := with_undo_source(term, members, order)) is None:
+                return
+            order = prepared
+        for member in reversed(members):
+            step = "" if member is not members[0] else "undoing" if order.error else "stopping"
+            own = own_order(term, member, replace(order, step=step))
+            await term.inventory.patch(member, {RESTORE: own.encode(), ARMED: None})
+
+    # -- steps -------------------------------------------------------------------------------------------------------
+
+    async def _step(self, run: _Run) -> str:
+        await self._decide(run)
+        if why := self._why_cancelled(run, self._term.inventory.nodes.get(run.order.old_node)):
+            await self._go_back(run, why)
+        text = "stopping its pods"
+        if run.order.step == "stopping":
+            await self._stop(run)
+        if run.order.step == "saving":
+            text = await self._save(run)
+        if run.order.step == "restoring":
+            text = await self._restore(run)
+        if (step := run.order.step) in ("switching", "undoing"):
+            text = "finishing" if step == "switching" else "going back to the old directory"
+            if await run.pods.gather(run.volumes, node_of(run.volumes[0])):
+                await self._end(run)
+        return text
+
+    async def _decide(self, run: _Run, **changes: Any) -> None:
+        """Store changes of the order in the first volume, and let all volumes follow it."""
+        decided = replace(run.order, **changes)
+        shared = {key: getattr(decided, key) for key in ("step", "node", "error", "group", "switched_ms")}
+        for index, volume in enumerate(run.volumes):
+            name, before = volume.metadata.name, _order(volume)
+            order = replace(before, **shared, backup=decided.group[name])
+            node, handle, hostname = order.node, f"{name[:200]}.pending", ""
+            if order.step == "undoing":
+                node, handle, hostname = order.old_node, order.old_handle, order.old_hostname
+            elif order.step == "switching" or handle_of(volume) == order.new_handle:
+                handle = order.new_handle
+            moves = (node, handle) != (node_of(volume), handle_of(volume))
+            if moves or order != before:
+                spec = self._location(node, handle, hostname) if moves else None
+                run.volumes[index] = await self._term.inventory.patch(volume, {RESTORE: order.encode()}, spec)
+
+    def _location(self, node: str, handle: str, hostname: str) -> dict[str, Any]:
         """The patch of a volume's spec for a directory on a node. Without a node, every agent is allowed."""
-        nodes = self._inventory.nodes
+        nodes = self._term.inventory.nodes
         if node:
             found = nodes.get(node)
-            names = [hostname or (found.metadata.labels.get(_HOSTNAME, node) if found is not None else node)]
+            names = [hostname or (found.metadata.labels.get(HOSTNAME, node) if found is not None else node)]
         else:
-            names = [one.metadata.labels.get(_HOSTNAME, one.metadata.name) for one in nodes.list() if has_kubelet(one)]
-        term = {"matchExpressions": [{"key": _HOSTNAME, "operator": "In" if node else "NotIn", "values": names}]}
+            names = [one.metadata.labels.get(HOSTNAME, one.metadata.name) for one in nodes.list() if has_kubelet(one)]
+        term = {"matchExpressions": [{"key": HOSTNAME, "operator": "In" if node else "NotIn", "values": names}]}
         affinity = {"required": {"nodeSelectorTerms": [term]}} if names else None
         return {"csi": {"volumeHandle": handle, "volumeAttributes": {"node": node}}, "nodeAffinity": affinity}
 
-    async def _stop_pods(self, volume: PersistentVolume, order: RestoreOrder, known: _Progress) -> bool:
-        """Delete the pods that had a node when the volume changed. Return whether they are gone. They are listed after
-        the change and without a cache, so that no pod that has seen the old handle is missed."""
-        listed = await list_objects(self._env.client, Pod, volume.spec.claimRef.namespace) if claim_of(volume) else []
-        users = {pod.metadata.uid: pod for pod in listed if pod.spec.nodeName and claim_of(volume) in claim_keys(pod)}
-        if known.pods is None:
-            known.pods = users if self._inventory.claim(volume) is not None else {}
-        for uid, first_seen in list(known.pods.items()):
-            pod = users.get(uid)
-            if pod is not None and not _is_over(pod):
-                await self._delete(pod, at_once=order.lost and not self._inventory.is_ready(pod.spec.nodeName))
-                continue
-            if (again := recreated_pod(first_seen)) is not None:
-                with contextlib.suppress(AlreadyExistsError):
-                    await self._env.client.create(again)
-            del known.pods[uid]
-        if known.pods:
-            return False
-        known.pods = None
-        return True
+    def _why_cancelled(self, run: _Run, old_node: Node | None) -> str:
+        term, order = self._term, run.order
+        if order.step in ("switching", "undoing") or order.cause == OrderCause.REWIND:
+            return ""
+        if any(NEXT_RESTORE in one.metadata.annotations for one in run.volumes):
+            return "a later order has superseded this one"
+        has_returned = False
+        if order.cause == OrderCause.FAILOVER and old_node is not None:
+            was_heard = (
+                silent_since_ms(old_node) != order.failed_ms or STOPPED_ANNOTATION in old_node.metadata.annotations
+            )
+            has_returned = was_heard or order.old_node in term.agents.handles
+        elif order.cause == OrderCause.LOST_NODE:
+            has_returned = all(term.has_directory(order.old_node, _order(one).old_handle) for one in run.volumes)
+        return (
+            f"node {order.old_node} has returned before the copy was used, so nothing is lost" if has_returned else ""
+        )
 
-    async def _delete(self, pod: Pod, *, at_once: bool) -> None:
-        meta = pod.metadata
-        if at_once or not meta.HasField("deletionTimestamp"):
-            with contextlib.suppress(NotFoundError):
-                await self._env.client.delete(
-                    Pod, meta.name, namespace=meta.namespace, uid=meta.uid, grace_period_s=0 if at_once else None
-                )
+    async def _go_back(self, run: _Run, why: str) -> None:
+        run.failure = ""
+        self._run_jobs(run, "", [])
+        await self._decide(run, step="undoing", error=why)
 
-    async def _save(self, volume: PersistentVolume, order: RestoreOrder, known: _Progress) -> str:
-        message = self._inventory.save_job(f"{ORDER_JOB}{handle_of(volume)}-save", [volume], [order.old_handle])
+    async def _stop(self, run: _Run) -> None:
+        order, had_files = run.order, any(_order(one).old_node for one in run.volumes)
+        if had_files and not await run.pods.stop(run.volumes, is_lost=order.lost):
+            return
+        if order.cause == OrderCause.REWIND:
+            await self._go_back(run, "the objects were rewound, and the volume has got its present directory again")
+        else:
+            await self._decide(run, step="restoring" if order.lost else "saving")
+
+    async def _save(self, run: _Run) -> str:
+        catalog, order = self._term.catalog, run.order
+        handles = [_order(one).old_handle for one in run.volumes]
+        message = catalog.save_job(f"{ORDER_JOB}{order.new_handle}-save-{len(handles)}", run.volumes, handles)
         message.save.unused = True
-        status = self._job(order.old_node, message, volume, known).status
+        status = self._run_jobs(run, order.old_node, [message])[0].status
         if status.error:
-            await self._undo(volume, order, f"the old directory cannot be backed up: {status.error}")
+            catalog.abandoned.update(one.snapshot for one in status.saved.volumes)
+            await self._go_back(run, f"the old directory cannot be backed up: {status.error}")
         elif status.done:
-            (made,) = await self._inventory.record([volume], order.old_node, status.saved)
-            await self._store(volume, replace(order, step="restoring", backup=order.backup or made.name))
+            made = await catalog.record(run.volumes, order.old_node, status.saved, is_replaced=bool(order.backup))
+            moved = {one.volume: one.name for one in made if not order.group[one.volume]}
+            await self._decide(run, step="restoring", group=order.group | moved)
         return f"saving the old directory: {status.progress}"
 
-    async def _restore(self, volume: PersistentVolume, order: RestoreOrder, known: _Progress) -> str:
-        node, now_s = node_of(volume), self._env.clock.monotonic()
-        if not node:
-            return await self._place(volume, order, known)
-        for pod in self._inventory.pods(volume):  # scheduled before the volume had its node
-            if pod.spec.nodeName not in ("", node) and not _is_over(pod):
-                await self._delete(pod, at_once=not self._inventory.is_ready(pod.spec.nodeName))
-        if now_s < known.retry_at_s:
+    async def _restore(self, run: _Run) -> str:
+        term = self._term
+        if not (node := node_of(run.volumes[0])):
+            return await self._place(run)
+        pods = term.inventory.pods(*run.volumes)
+        if any(pod.spec.nodeName not in ("", node) for pod in pods):  # scheduled before the volumes had their node
+            await run.pods.gather(run.volumes, node)
+        if term.env.clock.monotonic() < run.retry_at_s:
             return "waiting to try again"
-        failure = f"the backup {order.backup} does not exist"
-        if (backup := self._inventory.backups.get(order.backup)) is not None:
-            restore = RestoreVolume(source=saved_volume(backup), handle=handle_of(volume))
-            message = VolumeJob(id=f"{ORDER_JOB}{handle_of(volume)}-{known.attempts}", restore=restore)
-            status = self._job(node, message, volume, known).status
-            if not status.done:
-                return f"on {node}: {status.progress}"
-            if not (failure := status.error):
-                known.failure = ""
-                await self._finish(volume, order, f"restored on {node} as of {moment_text(backup.time_ms)}")
-                return "finishing"
-        if order.lost:
-            known.attempts, known.retry_at_s, known.failure = known.attempts + 1, now_s + _RETRY_S, failure
-            self._drop_jobs(known)
-        else:
-            await self._undo(volume, order, failure)
+        messages = [self._restore_job(one, run.attempts) for one in run.volumes]
+        if missing := [_order(one).backup for one, job in zip(run.volumes, messages, strict=True) if job is None]:
+            return await self._fail(run, f"the backup {missing[0]} does not exist; see `qd backup list`")
+        statuses = [job.status for job in self._run_jobs(run, node, list(filter(None, messages)))]
+        if failed := [one.error for one in statuses if one.error]:
+            return await self._fail(run, failed[0])
+        if running := [one.progress for one in statuses if not one.done]:
+            return f"on {node}: {running[0]}"
+        if not term.inventory.is_ready(node):
+            return await self._fail(run, f"node {node} is not ready")
+        run.failure = ""
+        if run.order.cause == OrderCause.FAILOVER:
+            if not any(pod.spec.nodeName == node and not pod.metadata.HasField("deletionTimestamp") for pod in pods):
+                return WAITS_FOR_POD
+            with contextlib.suppress(NotFoundError):  # the cache may not show yet that the node has returned
+                if why := self._why_cancelled(run, await term.env.client.get(Node, run.order.old_node)):
+                    await self._go_back(run, why)
+                    return "cancelled"
+        await self._decide(run, step="switching", switched_ms=term.env.clock.wall_ms())
+        return "finishing"
+
+    def _restore_job(self, volume: PersistentVolume, attempt: int) -> VolumeJob | None:
+        """The job that provides the new directory of a volume, or None if its source is gone."""
+        order = _order(volume)
+        job_id = f"{ORDER_JOB}{order.id}-{order.new_handle}-{attempt}"
+        if not order.backup and (files := history_of(volume).find(order.undoes)) is not None:
+            return retire_job(job_id, volume, files)
+        if (backup := self._term.catalog.backups.get(order.backup)) is None:
+            return None
+        return VolumeJob(id=job_id, restore=RestoreVolume(source=saved_volume(backup), handle=order.new_handle))
+
+    async def _fail(self, run: _Run, why: str) -> str:
+        order = run.order
+        may_be_used = handle_of(run.volumes[0]) == order.new_handle  # see _order
+        if not may_be_used and (not order.lost or order.cause == OrderCause.UNDO):
+            await self._go_back(run, why)
+            return "failed"
+        run.attempts, run.retry_at_s, run.failure = run.attempts + 1, self._term.env.clock.monotonic() + _RETRY_S, why
+        self._run_jobs(run, "", [])
+        if not may_be_used and not self._term.inventory.is_ready(order.node):  # let the scheduler choose again
+            await self._decide(run, node="")
         return "failed"
 
-    async def _place(self, volume: PersistentVolume, order: RestoreOrder, known: _Progress) -> str:
-        """Bind the volume to the node of its pod. So the pod's selectors, affinities and requests choose the node."""
-        inventory, now_s = self._inventory, self._env.clock.monotonic()
-        pods = [one for one in inventory.pods(volume) if not (pod_is_finished(one) or _is_deleted(one))]
+    async def _place(self, run: _Run) -> str:
+        """Bind the volumes to the node of their pod. So the pod's selectors, affinities and requests choose it."""
+        inventory, order, now_s = self._term.inventory, run.order, self._term.env.clock.monotonic()
+        every_pod = inventory.pods(*run.volumes)
+        pods = [pod for pod in every_pod if not pod.metadata.HasField("deletionTimestamp")]
         node = next((pod.spec.nodeName for pod in pods if inventory.is_ready(pod.spec.nodeName)), "")
-        known.podless_since_s = None if pods else known.podless_since_s or now_s
-        # A move must end, because its old node is about to leave.
-        if not order.lost and known.podless_since_s is not None and now_s - known.podless_since_s >= _POD_WAIT_S:
+        if not node and any(pod.spec.nodeName for pod in every_pod):  # the pod's node has failed too
+            await run.pods.gather(run.volumes, "")
+        run.podless_since_s = None if pods else run.podless_since_s or now_s
+        if not pods and order.cause in (OrderCause.FAILOVER, OrderCause.NEW_CLUSTER):
+            return WAITS_FOR_POD
+        if run.podless_since_s is not None and now_s - run.podless_since_s >= _POD_WAIT_S:
+            # The node of the backup has suited the pod before.
+            former = backup.node if (backup := self._term.catalog.backups.get(order.backup)) else ""
             counts = Counter(map(node_of, inventory.volumes().values()))
             free = (one.metadata.name for one in inventory.agents() if not one.spec.unschedulable)
-            node = min(free, key=lambda name: (counts[name], name), default="")
+            node = min(free, key=lambda name: (name != former, counts[name], name), default="")
         if not node:
-            return "waiting for a node that can run its pod" if pods or not order.lost else WAITS_FOR_POD
-        await self._store(volume, order, self._location(node, handle_of(volume)))
+            return "waiting for a node that can run its pod"
+        await self._decide(run, node=node)
         return f"on {node}: starting"
 
-    async def _finish(self, volume: PersistentVolume, order: RestoreOrder, text: str) -> None:
-        old_node = self._inventory.nodes.get(order.old_node)
-        if not order.lost and old_node is not None:
-            try:
-                await self._agents.remove_directory(old_node, order.old_handle)
-            except ApiError as error:
-                text += f"; the old directory {order.old_handle} remains on {order.old_node}: {error}"
-        await self._end(volume, order)
-        self._tell(volume, "Normal", "VolumeRestored", text)
+    async def _end(self, run: _Run) -> None:
+        term = self._term
+        for volume in reversed(run.volumes):
+            order = _order(volume)
+            history = history_after(term, volume, order)
+            annotations: Mapping[str, str | None] = {
+                RESTORE: volume.metadata.annotations.get(NEXT_RESTORE), NEXT_RESTORE: None, HISTORY: history.encode(),
+                RESTORED: replace(order, step="", backup=history.backup).encode(), ARMED: None,
+            }  # fmt: skip
+            await term.inventory.patch(volume, annotations)
+            if order.error:
+                reason = "VolumeRestoreFailed" if order.cause in ("", OrderCause.UNDO) else "VolumeRestoreCancelled"
+                term.inventory.event(volume, "Warning", reason, order.error)
+            else:
+                backup = term.catalog.backups.get(order.backup)
+                point = f"as of {moment_text(backup.time_ms)}" if backup else "with its earlier directory"
+                term.inventory.event(volume, "Normal", "VolumeRestored", f"restored on {node_of(volume)} {point}")
+        term.catalog.changed()
 
-    async def _undo(self, volume: PersistentVolume, order: RestoreOrder, why: str) -> None:
-        """Go back to the old directory. No pod has used the new one, because it has never existed."""
-        location = self._location(order.old_node, order.old_handle, order.old_hostname)
-        await self._store(volume, replace(order, step="undoing", backup="", error=why), location)
-        self._tell(volume, "Warning", "VolumeRestoreFailed", why)
-
-    async def _end(self, volume: PersistentVolume, order: RestoreOrder) -> None:
-        if order.error and (before := order_of(volume, RESTORED)) is not None:
-            order = replace(order, backup=before.backup)  # the old directory still stems from that backup
-        await self._patch(volume, {RESTORE: None, RESTORED: replace(order, step="").encode()})
-
-    async def fail_over(self, volumes: Mapping[str, PersistentVolume]) -> None:
-        """Order the restore of the volumes of failed nodes, if their claims ask for it. Call this only while backups
-        are made: otherwise the last one may be months old. Raises ApiError."""
-        inventory, now_s = self._inventory, self._env.clock.monotonic()
-        for volume in volumes.values() if self._down_since_s and inventory.agents() else ():
-            claim, node = inventory.claim(volume), node_of(volume)
-            if claim is None or not wants_failover(claim) or now_s - self._down_since_s.get(node, now_s) < FAILOVER_S:
-                continue
-            if (backup := inventory.current(volume)) is not None and not inventory.has_opted_out(volume):
-                order = RestoreOrder(id=self._env.rand.token(4).hex(), backup=backup.name, lost=True)
-                with contextlib.suppress(ConflictError, NotFoundError):  # decided again when the cache has the change
-                    await self._store(volume, order)
-                    why = f"node {node} has failed; the volume moves as of {moment_text(backup.time_ms)}"
-                    self._tell(volume, "Warning", "VolumeFailover", why)
-
-    def _job(self, node: str, message: VolumeJob, volume: PersistentVolume, known: _Progress) -> AgentJob:
-        if message.id not in self._agents.jobs:
-            self._drop_jobs(known)
-            known.jobs.append(self._agents.start(node, message, [volume.metadata.name]))
-        return self._agents.jobs[message.id]
-
-    def _drop_jobs(self, known: _Progress) -> None:
-        while known.jobs:
-            self._agents.drop(known.jobs.pop())
-
-    def _tell(self, volume: PersistentVolume, type_: str, reason: str, text: str) -> None:
-        claim = self._inventory.claim(volume)
-        self._env.events.event(volume if claim is None else claim, type_, reason, text)
-
-    async def _store(self, volume: PersistentVolume, order: RestoreOrder, spec: dict[str, Any] | None = None) -> None:
-        await self._patch(volume, {RESTORE: order.encode()}, spec)
-
-    async def _patch(
-        self, volume: PersistentVolume, annotations: dict[str, Any], spec: dict[str, Any] | None = None
-    ) -> None:
-        meta = volume.metadata
-        patch = {"metadata": {"resourceVersion": meta.resourceVersion, "annotations": annotations}, "spec": spec or {}}
-        await self._env.client.patch(VOLUMES, meta.name, patch)
-        self._outdated[meta.name] = meta.resourceVersion
-
-
-def _is_deleted(pod: Pod) -> bool:
-    return pod.metadata.HasField("deletionTimestamp")
-
-
-def _is_over(pod: Pod) -> bool:
-    """Whether only finalizers keep the pod's object."""
-    return _is_deleted(pod) and not pod.metadata.deletionGracePeriodSeconds
+    def _run_jobs(self, run: _Run, node: str, messages: Sequence[VolumeJob]) -> list[AgentJob]:
+        """Let the order have exactly these jobs."""
+        agents, ids = self._term.agents, {message.id for message in messages}
+        for job in run.jobs:
+            if job.message.id not in ids or job.node != node:
+                agents.drop(job)
+        run.jobs = [agents.start(node, message) for message in messages]
+        return run.jobs

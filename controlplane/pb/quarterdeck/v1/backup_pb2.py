@@ -24,37 +24,47 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+controlplane/pb/quarterdeck/v1/backup.proto\x12\x0equarterdeck.v1\"\x9e\x01\n\x11VolumeJobsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x34\n\nrepository\x18\x02 \x01(\x0b\x32 .quarterdeck.v1.ResticRepository\x12\'\n\x04jobs\x18\x03 \x03(\x0b\x32\x19.quarterdeck.v1.VolumeJob\x12\x16\n\x0e\x66\x65nced_handles\x18\x04 \x03(\t\"\xc4\x01\n\x10ResticRepository\x12\x10\n\x08location\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x10\n\x08key_hint\x18\x03 \x01(\t\x12\x46\n\x0b\x65nvironment\x18\x04 \x03(\x0b\x32\x31.quarterdeck.v1.ResticRepository.EnvironmentEntry\x1a\x32\n\x10\x45nvironmentEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xdc\x01\n\tVolumeJob\x12\n\n\x02id\x18\x01 \x01(\t\x12+\n\x04save\x18\x02 \x01(\x0b\x32\x1b.quarterdeck.v1.SaveVolumesH\x00\x12\x30\n\x07restore\x18\x03 \x01(\x0b\x32\x1d.quarterdeck.v1.RestoreVolumeH\x00\x12+\n\x04read\x18\x04 \x01(\x0b\x32\x1b.quarterdeck.v1.ReadBackupsH\x00\x12/\n\x06\x66orget\x18\x05 \x01(\x0b\x32\x1d.quarterdeck.v1.ForgetBackupsH\x00\x42\x06\n\x04kind\"L\n\x0bSaveVolumes\x12\x0f\n\x07handles\x18\x01 \x03(\t\x12\x0c\n\x04tags\x18\x02 \x03(\t\x12\x0e\n\x06parent\x18\x03 \x01(\t\x12\x0e\n\x06unused\x18\x04 \x01(\x08\"L\n\rRestoreVolume\x12+\n\x06source\x18\x01 \x01(\x0b\x32\x1b.quarterdeck.v1.SavedVolume\x12\x0e\n\x06handle\x18\x02 \x01(\t\";\n\x0bReadBackups\x12,\n\x07volumes\x18\x01 \x03(\x0b\x32\x1b.quarterdeck.v1.SavedVolume\"1\n\rForgetBackups\x12\x11\n\tsnapshots\x18\x01 \x03(\t\x12\r\n\x05prune\x18\x02 \x01(\x08\"q\n\x0bSavedVolume\x12\x10\n\x08snapshot\x18\x01 \x01(\t\x12\x0e\n\x06handle\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x03\x12\r\n\x05\x66iles\x18\x04 \x01(\x03\x12\x0e\n\x06sparse\x18\x05 \x01(\x08\x12\r\n\x05\x63laim\x18\x06 \x01(\t\"T\n\x12VolumeJobsResponse\x12-\n\x04jobs\x18\x01 \x03(\x0b\x32\x1f.quarterdeck.v1.VolumeJobStatus\x12\x0f\n\x07handles\x18\x02 \x03(\t\"w\n\x0fVolumeJobStatus\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04\x64one\x18\x02 \x01(\x08\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x10\n\x08progress\x18\x04 \x01(\t\x12)\n\x05saved\x18\x05 \x01(\x0b\x32\x1a.quarterdeck.v1.SaveResult\"\x91\x01\n\nSaveResult\x12,\n\x07volumes\x18\x01 \x03(\x0b\x32\x1b.quarterdeck.v1.SavedVolume\x12\x0f\n\x07time_ms\x18\x02 \x01(\x03\x12\x0e\n\x06method\x18\x03 \x01(\t\x12\x10\n\x08pause_ms\x18\x04 \x01(\x03\x12\x13\n\x0b\x61\x64\x64\x65\x64_bytes\x18\x05 \x01(\x03\x12\r\n\x05\x64raft\x18\x06 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+controlplane/pb/quarterdeck/v1/backup.proto\x12\x0equarterdeck.v1\"\x89\x02\n\x11VolumeJobsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x34\n\nrepository\x18\x02 \x01(\x0b\x32 .quarterdeck.v1.ResticRepository\x12\'\n\x04jobs\x18\x03 \x03(\x0b\x32\x19.quarterdeck.v1.VolumeJob\x12\x16\n\x0e\x66\x65nced_handles\x18\x04 \x03(\t\x12;\n\x05turns\x18\x05 \x03(\x0b\x32,.quarterdeck.v1.VolumeJobsRequest.TurnsEntry\x1a,\n\nTurnsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x05:\x02\x38\x01\"\xc4\x01\n\x10ResticRepository\x12\x10\n\x08location\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x10\n\x08key_hint\x18\x03 \x01(\t\x12\x46\n\x0b\x65nvironment\x18\x04 \x03(\x0b\x32\x31.quarterdeck.v1.ResticRepository.EnvironmentEntry\x1a\x32\n\x10\x45nvironmentEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x8c\x02\n\tVolumeJob\x12\n\n\x02id\x18\x01 \x01(\t\x12+\n\x04save\x18\x02 \x01(\x0b\x32\x1b.quarterdeck.v1.SaveVolumesH\x00\x12\x30\n\x07restore\x18\x03 \x01(\x0b\x32\x1d.quarterdeck.v1.RestoreVolumeH\x00\x12+\n\x04read\x18\x04 \x01(\x0b\x32\x1b.quarterdeck.v1.ReadBackupsH\x00\x12/\n\x06\x66orget\x18\x05 \x01(\x0b\x32\x1d.quarterdeck.v1.ForgetBackupsH\x00\x12.\n\x06retire\x18\x06 \x01(\x0b\x32\x1c.quarterdeck.v1.RetireVolumeH\x00\x42\x06\n\x04kind\"a\n\x0bSaveVolumes\x12\x0f\n\x07handles\x18\x01 \x03(\t\x12\x0c\n\x04tags\x18\x02 \x03(\t\x12\x0e\n\x06parent\x18\x03 \x01(\t\x12\x0e\n\x06unused\x18\x04 \x01(\x08\x12\x13\n\x0btakes_turns\x18\x05 \x01(\x08\"2\n\x0cRetireVolume\x12\x0e\n\x06handle\x18\x01 \x01(\t\x12\x12\n\nnew_handle\x18\x02 \x01(\t\"L\n\rRestoreVolume\x12+\n\x06source\x18\x01 \x01(\x0b\x32\x1b.quarterdeck.v1.SavedVolume\x12\x0e\n\x06handle\x18\x02 \x01(\t\";\n\x0bReadBackups\x12,\n\x07volumes\x18\x01 \x03(\x0b\x32\x1b.quarterdeck.v1.SavedVolume\"1\n\rForgetBackups\x12\x11\n\tsnapshots\x18\x01 \x03(\t\x12\r\n\x05prune\x18\x02 \x01(\x08\"q\n\x0bSavedVolume\x12\x10\n\x08snapshot\x18\x01 \x01(\t\x12\x0e\n\x06handle\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x03\x12\r\n\x05\x66iles\x18\x04 \x01(\x03\x12\x0e\n\x06sparse\x18\x05 \x01(\x08\x12\r\n\x05\x63laim\x18\x06 \x01(\t\"\x82\x01\n\x12VolumeJobsResponse\x12-\n\x04jobs\x18\x01 \x03(\x0b\x32\x1f.quarterdeck.v1.VolumeJobStatus\x12\x0f\n\x07handles\x18\x02 \x03(\t\x12\x16\n\x0epaused_handles\x18\x03 \x03(\t\x12\x14\n\x0c\x63onnected_ms\x18\x04 \x01(\x03\"\xac\x02\n\x0fVolumeJobStatus\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04\x64one\x18\x02 \x01(\x08\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x10\n\x08progress\x18\x04 \x01(\t\x12)\n\x05saved\x18\x05 \x01(\x0b\x32\x1a.quarterdeck.v1.SaveResult\x12\x0c\n\x04turn\x18\x06 \x01(\x05\x12\x18\n\x10over_pause_limit\x18\x07 \x01(\x08\x12\x43\n\nunreadable\x18\x08 \x03(\x0b\x32/.quarterdeck.v1.VolumeJobStatus.UnreadableEntry\x12\x13\n\x0bmodified_ms\x18\t \x01(\x03\x1a\x31\n\x0fUnreadableEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x91\x01\n\nSaveResult\x12,\n\x07volumes\x18\x01 \x03(\x0b\x32\x1b.quarterdeck.v1.SavedVolume\x12\x0f\n\x07time_ms\x18\x02 \x01(\x03\x12\x0e\n\x06method\x18\x03 \x01(\t\x12\x10\n\x08pause_ms\x18\x04 \x01(\x03\x12\x13\n\x0b\x61\x64\x64\x65\x64_bytes\x18\x05 \x01(\x03\x12\r\n\x05\x64raft\x18\x06 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'controlplane.pb.quarterdeck.v1.backup_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_VOLUMEJOBSREQUEST_TURNSENTRY']._loaded_options = None
+  _globals['_VOLUMEJOBSREQUEST_TURNSENTRY']._serialized_options = b'8\001'
   _globals['_RESTICREPOSITORY_ENVIRONMENTENTRY']._loaded_options = None
   _globals['_RESTICREPOSITORY_ENVIRONMENTENTRY']._serialized_options = b'8\001'
+  _globals['_VOLUMEJOBSTATUS_UNREADABLEENTRY']._loaded_options = None
+  _globals['_VOLUMEJOBSTATUS_UNREADABLEENTRY']._serialized_options = b'8\001'
   _globals['_VOLUMEJOBSREQUEST']._serialized_start=64
-  _globals['_VOLUMEJOBSREQUEST']._serialized_end=222
-  _globals['_RESTICREPOSITORY']._serialized_start=225
-  _globals['_RESTICREPOSITORY']._serialized_end=421
-  _globals['_RESTICREPOSITORY_ENVIRONMENTENTRY']._serialized_start=371
-  _globals['_RESTICREPOSITORY_ENVIRONMENTENTRY']._serialized_end=421
-  _globals['_VOLUMEJOB']._serialized_start=424
-  _globals['_VOLUMEJOB']._serialized_end=644
-  _globals['_SAVEVOLUMES']._serialized_start=646
-  _globals['_SAVEVOLUMES']._serialized_end=722
-  _globals['_RESTOREVOLUME']._serialized_start=724
-  _globals['_RESTOREVOLUME']._serialized_end=800
-  _globals['_READBACKUPS']._serialized_start=802
-  _globals['_READBACKUPS']._serialized_end=861
-  _globals['_FORGETBACKUPS']._serialized_start=863
-  _globals['_FORGETBACKUPS']._serialized_end=912
-  _globals['_SAVEDVOLUME']._serialized_start=914
-  _globals['_SAVEDVOLUME']._serialized_end=1027
-  _globals['_VOLUMEJOBSRESPONSE']._serialized_start=1029
-  _globals['_VOLUMEJOBSRESPONSE']._serialized_end=1113
-  _globals['_VOLUMEJOBSTATUS']._serialized_start=1115
-  _globals['_VOLUMEJOBSTATUS']._serialized_end=1234
-  _globals['_SAVERESULT']._serialized_start=1237
-  _globals['_SAVERESULT']._serialized_end=1382
+  _globals['_VOLUMEJOBSREQUEST']._serialized_end=329
+  _globals['_VOLUMEJOBSREQUEST_TURNSENTRY']._serialized_start=285
+  _globals['_VOLUMEJOBSREQUEST_TURNSENTRY']._serialized_end=329
+  _globals['_RESTICREPOSITORY']._serialized_start=332
+  _globals['_RESTICREPOSITORY']._serialized_end=528
+  _globals['_RESTICREPOSITORY_ENVIRONMENTENTRY']._serialized_start=478
+  _globals['_RESTICREPOSITORY_ENVIRONMENTENTRY']._serialized_end=528
+  _globals['_VOLUMEJOB']._serialized_start=531
+  _globals['_VOLUMEJOB']._serialized_end=799
+  _globals['_SAVEVOLUMES']._serialized_start=801
+  _globals['_SAVEVOLUMES']._serialized_end=898
+  _globals['_RETIREVOLUME']._serialized_start=900
+  _globals['_RETIREVOLUME']._serialized_end=950
+  _globals['_RESTOREVOLUME']._serialized_start=952
+  _globals['_RESTOREVOLUME']._serialized_end=1028
+  _globals['_READBACKUPS']._serialized_start=1030
+  _globals['_READBACKUPS']._serialized_end=1089
+  _globals['_FORGETBACKUPS']._serialized_start=1091
+  _globals['_FORGETBACKUPS']._serialized_end=1140
+  _globals['_SAVEDVOLUME']._serialized_start=1142
+  _globals['_SAVEDVOLUME']._serialized_end=1255
+  _globals['_VOLUMEJOBSRESPONSE']._serialized_start=1258
+  _globals['_VOLUMEJOBSRESPONSE']._serialized_end=1388
+  _globals['_VOLUMEJOBSTATUS']._serialized_start=1391
+  _globals['_VOLUMEJOBSTATUS']._serialized_end=1691
+  _globals['_VOLUMEJOBSTATUS_UNREADABLEENTRY']._serialized_start=1642
+  _globals['_VOLUMEJOBSTATUS_UNREADABLEENTRY']._serialized_end=1691
+  _globals['_SAVERESULT']._serialized_start=1694
+  _globals['_SAVERESULT']._serialized_end=1839
 # @@protoc_insertion_point(module_scope)

@@ -26,10 +26,31 @@ class VolumeJobsRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class TurnsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     REPOSITORY_FIELD_NUMBER: _builtins.int
     JOBS_FIELD_NUMBER: _builtins.int
     FENCED_HANDLES_FIELD_NUMBER: _builtins.int
+    TURNS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     @_builtins.property
     def repository(self) -> Global___ResticRepository:
@@ -41,6 +62,10 @@ class VolumeJobsRequest(_message.Message):
     def fenced_handles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Volumes that move to another node if this node fails. The agent pauses their pods while it has no session."""
 
+    @_builtins.property
+    def turns(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The turns that the controller grants, by the id of the job. See VolumeJobStatus.turn."""
+
     def __init__(
         self,
         *,
@@ -48,10 +73,11 @@ class VolumeJobsRequest(_message.Message):
         repository: Global___ResticRepository | None = ...,
         jobs: _abc.Iterable[Global___VolumeJob] | None = ...,
         fenced_handles: _abc.Iterable[_builtins.str] | None = ...,
+        turns: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["repository", b"repository"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "fenced_handles", b"fenced_handles", "jobs", b"jobs", "repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "fenced_handles", b"fenced_handles", "jobs", b"jobs", "repository", b"repository", "turns", b"turns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -119,6 +145,7 @@ class VolumeJob(_message.Message):
     RESTORE_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
     FORGET_FIELD_NUMBER: _builtins.int
+    RETIRE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     @_builtins.property
     def save(self) -> Global___SaveVolumes: ...
@@ -128,6 +155,8 @@ class VolumeJob(_message.Message):
     def read(self) -> Global___ReadBackups: ...
     @_builtins.property
     def forget(self) -> Global___ForgetBackups: ...
+    @_builtins.property
+    def retire(self) -> Global___RetireVolume: ...
     def __init__(
         self,
         *,
@@ -136,12 +165,13 @@ class VolumeJob(_message.Message):
         restore: Global___RestoreVolume | None = ...,
         read: Global___ReadBackups | None = ...,
         forget: Global___ForgetBackups | None = ...,
+        retire: Global___RetireVolume | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["forget", b"forget", "kind", b"kind", "read", b"read", "restore", b"restore", "save", b"save"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["forget", b"forget", "kind", b"kind", "read", b"read", "restore", b"restore", "retire", b"retire", "save", b"save"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["forget", b"forget", "id", b"id", "kind", b"kind", "read", b"read", "restore", b"restore", "save", b"save"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["forget", b"forget", "id", b"id", "kind", b"kind", "read", b"read", "restore", b"restore", "retire", b"retire", "save", b"save"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["save", "restore", "read", "forget"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["save", "restore", "read", "forget", "retire"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -157,10 +187,13 @@ class SaveVolumes(_message.Message):
     TAGS_FIELD_NUMBER: _builtins.int
     PARENT_FIELD_NUMBER: _builtins.int
     UNUSED_FIELD_NUMBER: _builtins.int
+    TAKES_TURNS_FIELD_NUMBER: _builtins.int
     parent: _builtins.str
     """An earlier snapshot. Files that have not changed since are not read."""
     unused: _builtins.bool
     """Wait until no pod uses the volumes."""
+    takes_turns: _builtins.bool
+    """Run hooks and pause pods only in a turn that the controller has granted."""
     @_builtins.property
     def handles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -172,14 +205,41 @@ class SaveVolumes(_message.Message):
         tags: _abc.Iterable[_builtins.str] | None = ...,
         parent: _builtins.str = ...,
         unused: _builtins.bool = ...,
+        takes_turns: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handles", b"handles", "parent", b"parent", "tags", b"tags", "unused", b"unused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handles", b"handles", "parent", b"parent", "tags", b"tags", "takes_turns", b"takes_turns", "unused", b"unused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SaveVolumes: _TypeAlias = SaveVolumes  # noqa: Y015
+
+@_typing.final
+class RetireVolume(_message.Message):
+    """RetireVolume renames a directory that a restore has replaced, as soon as no pod uses it. Then no earlier version of
+    its PersistentVolume leads to it. The job also succeeds if the directory has the new name already.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HANDLE_FIELD_NUMBER: _builtins.int
+    NEW_HANDLE_FIELD_NUMBER: _builtins.int
+    handle: _builtins.str
+    new_handle: _builtins.str
+    def __init__(
+        self,
+        *,
+        handle: _builtins.str = ...,
+        new_handle: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handle", b"handle", "new_handle", b"new_handle"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RetireVolume: _TypeAlias = RetireVolume  # noqa: Y015
 
 @_typing.final
 class RestoreVolume(_message.Message):
@@ -297,21 +357,31 @@ class VolumeJobsResponse(_message.Message):
 
     JOBS_FIELD_NUMBER: _builtins.int
     HANDLES_FIELD_NUMBER: _builtins.int
+    PAUSED_HANDLES_FIELD_NUMBER: _builtins.int
+    CONNECTED_MS_FIELD_NUMBER: _builtins.int
+    connected_ms: _builtins.int
+    """For how long the agent has had sessions with replicas, apart from the short gaps of an election."""
     @_builtins.property
     def jobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeJobStatus]: ...
     @_builtins.property
     def handles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The volumes that have a directory on this node."""
 
+    @_builtins.property
+    def paused_handles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes of jobs that are in their turn. This includes cancelled jobs that have not resumed their pods yet."""
+
     def __init__(
         self,
         *,
         jobs: _abc.Iterable[Global___VolumeJobStatus] | None = ...,
         handles: _abc.Iterable[_builtins.str] | None = ...,
+        paused_handles: _abc.Iterable[_builtins.str] | None = ...,
+        connected_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handles", b"handles", "jobs", b"jobs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connected_ms", b"connected_ms", "handles", b"handles", "jobs", b"jobs", "paused_handles", b"paused_handles"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -321,20 +391,54 @@ Global___VolumeJobsResponse: _TypeAlias = VolumeJobsResponse  # noqa: Y015
 class VolumeJobStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class UnreadableEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     SAVED_FIELD_NUMBER: _builtins.int
+    TURN_FIELD_NUMBER: _builtins.int
+    OVER_PAUSE_LIMIT_FIELD_NUMBER: _builtins.int
+    UNREADABLE_FIELD_NUMBER: _builtins.int
+    MODIFIED_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     done: _builtins.bool
     error: _builtins.str
     """Why the job has failed. Empty: it has not."""
     progress: _builtins.str
     """The current step, for people. After the end of ReadBackups, what was read."""
+    turn: _builtins.int
+    """The number of the turn that SaveVolumes waits for or is in. 0: none."""
+    over_pause_limit: _builtins.bool
+    """SaveVolumes has failed because the pause would exceed its limit."""
+    modified_ms: _builtins.int
+    """The result of RetireVolume: the time of the last change in the directory, by the node's clock."""
     @_builtins.property
     def saved(self) -> Global___SaveResult:
         """The result of SaveVolumes."""
+
+    @_builtins.property
+    def unreadable(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Why ReadBackups cannot read a volume, by handle."""
 
     def __init__(
         self,
@@ -344,10 +448,14 @@ class VolumeJobStatus(_message.Message):
         error: _builtins.str = ...,
         progress: _builtins.str = ...,
         saved: Global___SaveResult | None = ...,
+        turn: _builtins.int = ...,
+        over_pause_limit: _builtins.bool = ...,
+        unreadable: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        modified_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["saved", b"saved"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "error", b"error", "id", b"id", "progress", b"progress", "saved", b"saved"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "error", b"error", "id", b"id", "modified_ms", b"modified_ms", "over_pause_limit", b"over_pause_limit", "progress", b"progress", "saved", b"saved", "turn", b"turn", "unreadable", b"unreadable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,15 +10,17 @@ from typing import Any
 
 import pytest
 
+from controlplane.base.errors import Code
 from controlplane.client import backup_objects as stored
-from controlplane.client.interface import InvalidError
-from controlplane.controllers.backups.backups_decide import expired, groups
+from controlplane.client.interface import InvalidError, UnavailableError
+from controlplane.controllers.backups.backups_decide import expired, groups, workloads_of
 from controlplane.controllers.backups.controller import BackupController
 from controlplane.kube.backup_health import problems_of
 from controlplane.kube.backups import (
     EXCLUDE,
     FAILOVER,
     FAILOVER_S,
+    RESTORE,
     RESTORED,
     BackupPlan,
     BackupRequests,
@@ -32,8 +34,9 @@ from controlplane.kube.backups import (
     node_of,
     order_of,
 )
-from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume
+from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
 from controlplane.pb.quarterdeck.v1.backup_pb2 import SavedVolume, VolumeJob, VolumeJobsResponse, VolumeJobStatus
+from tests.sim.volumes.place import Place
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
 pytestmark = pytest.mark.slow
@@ -61,7 +64,9 @@ class BackupRig:
 
     def __init__(self) -> None:
         self.files: dict[str, str] = {}
-        self.snapshots: dict[str, str] = {}
+        self.place = Place()
+        self.snapshots: dict[str, str] = self.place.saved
+        self.saves = 0
         self.failing: set[str] = set()
         self.fenced: dict[str, list[str]] = {}
         self._results: dict[str, VolumeJobStatus] = {}
@@ -71,6 +76,8 @@ class BackupRig:
             return await self.f.disks.ask(node, method, request, timeout_s=timeout_s)
         await asyncio.sleep(0)
         name = node.metadata.name
+        if name in self.f.silent:
+            raise UnavailableError(Code.UNAVAILABLE, "the agent does not answer")
         self.fenced[name] = list(request.fenced_handles)
         for job in request.jobs:
             if job.id not in self._results:
@@ -81,14 +88,14 @@ class BackupRig:
     def _run(self, node: str, job: VolumeJob) -> VolumeJobStatus:
         status = VolumeJobStatus(id=job.id, done=True, error="broken" if job.WhichOneof("kind") in self.failing else "")
         if job.HasField("save"):  # like a failing hook, a failure leaves a snapshot
+            self.saves += 1
+            status.over_pause_limit = "pause" in self.failing
             snapshot, handle = f"{len(self._results):08}", job.save.handles[0]
             self.snapshots[snapshot], status.saved.time_ms = self.files.get(handle, ""), self.f.clock.wall_ms()
             status.saved.volumes.append(SavedVolume(snapshot=snapshot, handle=handle))
         elif job.HasField("restore") and not status.error:
             self.files[job.restore.handle] = self.snapshots[job.restore.source.snapshot]
             self.f.disks.there[job.restore.handle] = node
-        for snapshot in job.forget.snapshots:
-            del self.snapshots[snapshot]
         return status
 
     async def volume(self) -> PersistentVolume:
@@ -119,7 +126,7 @@ class BackupRig:
 async def database(**settings: Any) -> AsyncIterator[BackupRig]:
     """A database with the content "monday", and its first backup."""
     rig = BackupRig()
-    async with fleet(2, more=[lambda env: BackupController(env, rig, lambda: "c1")]) as rig.f:
+    async with fleet(2, more=[lambda env: BackupController(env, rig, lambda: "c1", rig.place.open)]) as rig.f:
         for definition in stored.definitions():
             await rig.f.client.apply(definition)
         await rig.f.apply(DATABASE)
@@ -228,6 +235,53 @@ async def test_a_requested_backup_that_fails_is_reported() -> None:
         assert causes == ["backup_failed", "backup_trial_failed"]
 
 
+async def test_a_volume_over_its_pause_limit_is_not_paused_again_until_its_pod_changes_the_limit() -> None:
+    async with database(every_s=5) as rig:
+        rig.failing, rig.saves = {"save", "pause"}, 0
+        await rig.f.pass_time(10)
+        settings = await stored.read_settings(rig.f.client)
+        await stored.write_settings(rig.f.client, replace(settings, keep_last=3))  # this begins a new term
+        await rig.f.pass_time(12)
+        assert rig.saves == 1
+        assert "the next attempt waits until" in (await rig.status()).volumes.failures["default/data-db-0"]
+        rig.failing = set()
+        patch = {"metadata": {"annotations": {"backup.quarterdeck.dev/pause-limit": "5m"}}}
+        await rig.f.client.patch(Pod, "db-0", patch, namespace="default")
+        await rig.f.pass_time(3)
+        assert (rig.saves, (await rig.status()).volumes.failures) == (2, {})
+
+
+async def test_veleros_opt_out_from_the_file_copy_does_not_stop_backups() -> None:
+    """In Velero, such a volume gets a snapshot instead."""
+    async with database(every_s=5) as rig:
+        patch = {"metadata": {"annotations": {"backup.velero.io/backup-volumes-excludes": "data"}}}
+        await rig.f.client.patch(Pod, "db-0", patch, namespace="default")
+        await rig.f.pass_time(7)
+        assert len(await rig.backups()) == 2
+
+
+async def test_a_backup_that_the_store_has_lost_comes_back_from_the_place() -> None:
+    async with database() as rig:
+        made = await rig.backups()
+        await rig.f.client.delete(stored.VOLUME_BACKUPS, made[0].name)
+        await stored.write_settings(rig.f.client, replace(await stored.read_settings(rig.f.client), keep_last=3))
+        await rig.f.pass_time(2)
+        assert await rig.backups() == made
+
+
+async def test_an_order_that_release_0_5_has_begun_ends_in_the_directory_that_it_has_chosen() -> None:
+    async with database() as rig:
+        old, (backup,) = await rig.volume(), await rig.backups()
+        order = RestoreOrder("1", backup.name, step="restoring", old_node=node_of(old), old_handle=handle_of(old))
+        for text, spec in (("unreadable", {}), (order.encode(), {"csi": {"volumeHandle": "chosen"}})):
+            patch = {"metadata": {"annotations": {RESTORE: text}}, "spec": spec}
+            await rig.f.client.patch(stored.VOLUMES, old.metadata.name, patch)
+        await rig.f.pass_time(3)
+        new = await rig.volume()
+        assert (order_of(new), handle_of(new), node_of(new)) == (None, "chosen", node_of(old))
+        assert rig.files["chosen"] == "monday"
+
+
 async def test_a_restored_copy_of_the_cluster_leaves_the_place_alone() -> None:
     async with database(cluster_id="the original") as rig:
         assert not rig.snapshots
@@ -256,6 +310,35 @@ def test_retention(existing: list[str], needed: list[str], days_later: int, kept
     plan = BackupPlan(keep_last=1, keep_hourly=2, keep_daily=3)
     gone = expired(backups, plan, existing, needed, (72 + 24 * days_later) * HOUR_MS)
     assert [one.time_ms // HOUR_MS for one in backups if one not in gone] == kept_hours
+
+
+@pytest.mark.parametrize(
+    ("hours_later", "kept"), [(7 * 24 - 1, ["replaced", "tried", "newest"]), (7 * 24 + 1, ["tried", "newest"])]
+)
+def test_retention_keeps_replaced_files_for_a_week_and_always_the_last_tried_backup(hours_later, kept) -> None:
+    marks = {
+        "replaced": {"replaced_ms": 1},
+        "earlier": {"tried_ms": 1},
+        "tried": {"tried_ms": 1},
+        "other": {},
+        "newest": {},
+    }
+    backups = [VolumeBackup("v", snapshot=name, time_ms=at, **marks[name]) for at, name in enumerate(marks)]
+    gone = expired(backups, BackupPlan(keep_last=1, keep_hourly=0, keep_daily=0), ["v"], [], hours_later * HOUR_MS)
+    assert [one.snapshot for one in backups if one not in gone] == kept
+
+
+def test_an_old_last_backup_stays_for_30_days_after_the_deletion_of_its_volume() -> None:
+    backups = [VolumeBackup("v", orphaned_ms=100 * 24 * HOUR_MS)]
+    assert [expired(backups, BackupPlan(), [], [], day * 24 * HOUR_MS) for day in (129, 131)] == [[], backups]
+
+
+def test_the_replica_sets_of_a_deployment_are_one_workload() -> None:
+    def pod(deployment, template):
+        owner = {"kind": "ReplicaSet", "name": f"{deployment}-{template}", "controller": True}
+        return Pod(metadata={"labels": {"pod-template-hash": template}, "ownerReferences": [owner]})
+
+    assert workloads_of(pod("db", "abc")) == workloads_of(pod("db", "def")) != workloads_of(pod("web", "abc"))
 
 
 def test_a_trial_becomes_overdue_without_any_report() -> None:

@@ -1,0 +1,48 @@
+"""``qd backup adopt`` takes over the volume backups that another cluster has left in the place."""
+
+from __future__ import annotations
+
+import contextlib
+
+import click
+
+from controlplane.base.errors import ConfigError
+from controlplane.cli.backup.common import connected, current_status
+from controlplane.cli.common import coroutine
+from controlplane.client import AlreadyExistsError
+from controlplane.client.backup_objects import backup_object, read_settings
+from controlplane.kube.backups import SUSPENDED, moment_text
+
+__all__ = ["adopt"]
+
+
+@click.command()
+@click.argument("cluster")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.pass_context
+@coroutine
+async def adopt(context: click.Context, cluster: str, yes: bool) -> None:
+    """Take over the volume backups of CLUSTER, such as the cluster from which this one was restored.
+
+    No cluster deletes the backups of another one, so those of a lost cluster would stay for ever. After this command,
+    they expire by the rules of this cluster. `qd backup status` names the other clusters.
+    """
+    from controlplane.recovery.volume_catalog import CatalogFiles  # a slow import
+
+    async with connected(context) as client:
+        is_suspended = SUSPENDED in (await current_status(client)).volumes.failures
+        if (settings := await read_settings(client)) is None or not settings.cluster_id or is_suspended:
+            raise ConfigError("this cluster does not write to the place; run `qd backup enable` first")
+        with contextlib.closing(CatalogFiles(settings)) as files:
+            others = [one for one in await files.clusters() if one != settings.cluster_id]
+            if cluster not in others:
+                raise ConfigError(f"the place has no other cluster {cluster!r}; it has {', '.join(others) or 'none'}")
+            backups = (await files.read(cluster)).backups.values()
+            if backups and not yes:
+                last = moment_text(max(one.time_ms for one in backups))
+                click.confirm(f"Its last backup is of {last}. Is that cluster gone for good?", abort=True, err=True)
+            for backup in backups:
+                with contextlib.suppress(AlreadyExistsError):
+                    await client.create(backup_object(backup))
+            await files.remove(cluster)
+    click.echo(f"adopted {len(backups)} backups of cluster {cluster}")

@@ -1,0 +1,50 @@
+"""A place in memory. It stands in for ``CatalogFiles``, and has the snapshots of the simulated restic."""
+
+from __future__ import annotations
+
+import asyncio
+
+from controlplane.base.errors import StorageError
+
+
+class Place:
+    """``state`` is ``well``, ``slow``, ``full`` or ``away``. ``saved`` has the files of each snapshot, by handle."""
+
+    def __init__(self):
+        self.state = "well"
+        self.saved = {}
+        self.catalogs = {}
+        self.damaged = set()
+
+    async def use(self, seconds=0.0, *, writes=False):
+        await asyncio.sleep(20 * seconds + 3 if self.state == "slow" else seconds)
+        if self.state == "away" or (writes and self.state == "full"):
+            raise StorageError(f"the place is {self.state}")
+
+    async def open(self, _settings):
+        return self
+
+    def close(self):
+        """There is no thread."""
+
+    async def snapshots(self):
+        listed = list(self.saved)
+        await self.use()
+        return listed
+
+    async def remove_snapshots(self, ids):
+        await self.use()
+        for snapshot in ids:
+            self.saved.pop(snapshot, None)
+
+    async def clusters(self):
+        await self.use()
+        return list(self.catalogs)
+
+    async def read(self, cluster):
+        await self.use()
+        return self.catalogs[cluster]
+
+    async def write(self, cluster, catalog):
+        await self.use(writes=True)
+        self.catalogs[cluster] = catalog

@@ -1,0 +1,158 @@
+"""The steps of a user. They call the functions behind ``qd backup``, and check what a success promises."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+from unittest.mock import patch
+
+from controlplane.base.errors import ConfigError
+from controlplane.cli.backup import accept, claims, move, orders, volume_undo
+from controlplane.cli.common import CommandError
+from controlplane.client import ConflictError
+from controlplane.client.backup_objects import list_backups, read_status, write_status
+from controlplane.kube.backups import BackupRequests, order_of
+from controlplane.kube.volume_history import VolumeCatalog, history_of
+from tests.sim.volumes.checks import WEEK_MS
+from tests.sim.volumes.faults import drained
+
+_PATIENCE_S = 60.0
+
+
+@contextlib.contextmanager
+def simulated_terminal(world):
+    with (
+        patch.multiple(orders, POLL_S=1.0, time=world.clock),
+        patch.multiple(move, POLL_S=2.0, SystemClock=lambda: world.clock, SystemRand=lambda: world.rand),
+        patch("controlplane.client.backup_objects.SystemRand", lambda: world.rand),
+        patch.object(type(orders.err), "print", lambda *_, **__: None),
+        contextlib.redirect_stdout(io.StringIO()),
+    ):
+        yield
+
+
+async def _succeeds(world, name, command):
+    """Run a command, and return whether its exit code is 0. The user interrupts a command that takes long."""
+    world.note(name)
+    try:
+        async with asyncio.timeout(_PATIENCE_S):
+            await command
+    except (CommandError, ConfigError, ConflictError, TimeoutError) as error:
+        world.note(f"  {name} fails: {error!r}")
+        return False
+    world.counts[name.split()[0]] += 1
+    return True
+
+
+def _got(world, order):
+    return {one.old.volume: one.got for one in world.checks.switches if one.order == order}
+
+
+async def restore(world):
+    if not (backups := await list_backups(world.user, "p1")):
+        return
+    backup, order = world.random.choice(backups), world.rand.token(4).hex()
+    files = world.place.saved.get(backup.snapshot, {})
+
+    async def command():
+        plans = await claims.plan_claims(world.user, [(backup, claims.claim_for(backup, "default", backup.volume))])
+        await orders.follow_orders(
+            world.user, await claims.order_claims(world.user, plans, order, is_alone=True), order
+        )
+
+    if await _succeeds(world, f"restore {backup.name} as {order}", command()):
+        wanted = dict.fromkeys(world.apps[world.app_of[backup.volume]], files.get(backup.handle))
+        world.checks.require(6, _got(world, order) == wanted, f"the restore {order} has not brought back its backup")
+
+
+async def move_living(world):
+    machine = world.random.choice(list(world.checks.home.values())).machine
+
+    async def command():
+        await move.check_movable(world.user, machine.name)
+        await move.move_living(world.user, machine.name)
+
+    async with drained(world, machine):
+        if await _succeeds(world, f"drain {machine.name} --move-volumes", command()):
+            is_empty = all(one.machine is not machine for one in world.checks.home.values())
+            world.checks.require(6, is_empty, f"{machine.name} still has a volume")
+
+
+async def move_lost(world):
+    if lost := [one.machine.name for one in world.checks.home.values() if one.is_wiped or not one.machine.has_session]:
+        name = world.random.choice(lost)
+        await _succeeds(world, f"move {name}", move.move_lost(world.user, [name], dry_run=False, yes=True))
+
+
+async def undo(world, *, must_work=False):
+    checks, now_ms = world.checks, world.clock.wall_ms()
+    recent = [one for one in checks.switches if one.lost and now_ms - one.time_ms < WEEK_MS - 600_000]
+    if not recent:
+        return
+    volume, order, undone = recent[-1].old.volume, world.rand.token(4).hex(), []
+
+    async def command():
+        if (plan := await volume_undo.plan_volume_undo(world.user, "default", volume)) is None:
+            raise ConfigError("there is nothing to undo")
+        names = world.apps[world.app_of[volume]]
+        for switch in (one for one in checks.switches if one.order == plan.id and one.old.volume in names):
+            switch.is_handled = True
+            if "its last backup" not in plan.lines[0]:
+                undone.append((switch.old, switch.old.writes))
+        await volume_undo.undo_volumes(world.user, plan, order)
+
+    if await _succeeds(world, f"undo {volume} as {order}", command()):
+        for old, writes in undone:
+            checks.require(6, not writes & ~_got(world, order)[old.volume], f"the undo {order} has lost writes")
+    elif must_work:
+        checks.require(3, any(old.is_wiped for old, _ in undone), f"{recent[-1].order} cannot be undone")
+
+
+async def accept_losses(world):
+    world.note("accept")
+    accepted = " ".join(loss for _, loss in await accept.accept_losses(world.user, "default", ""))
+    for switch in world.checks.switches:
+        switch.is_handled |= switch.order in accepted
+
+
+async def request_backups(world):
+    world.note("backup now, and a trial")
+    requests = (await read_status(world.user)).requests
+    await write_status(world.user, "requests", BackupRequests(requests.volumes + 1, trial=requests.trial + 1))
+
+
+async def rewind(world):
+    """Restore an earlier snapshot of the objects. The manual allows that while no order runs, and the place works."""
+    for _ in range(60):
+        stored = world.place.catalogs.get("c1", VolumeCatalog()).histories
+        histories = {name: history_of(one) for name, one in world.volumes.items() if history_of(one).changed_ms}
+        is_quiet = histories == stored and not any(map(order_of, world.volumes.values()))
+        if is_quiet and world.place.state == "well" and world.is_serving:
+            world.rewind(*world.random.choice(world.snapshots))
+            return
+        await asyncio.sleep(1)
+
+
+async def second_cluster(world):
+    """A copy of the cluster is restored beside it, and lists the present backups in its own catalog."""
+    backups = {one.name: one for one in world.checks.backups() if one.snapshot in world.place.saved}
+    if world.place.state == "well" and "c2" not in world.place.catalogs:
+        world.note("a second cluster uses the place")
+        world.place.catalogs["c2"] = VolumeCatalog(backups)
+        await asyncio.sleep(30)  # a cleanup that has read the catalogs before may still run
+        world.checks.foreign = {one.snapshot for one in backups.values()} & world.place.saved.keys()
+
+
+async def bad_backups(world):
+    """For a while, the new scheduled backups of one application cannot be read."""
+    world.damaging = world.random.choice(list(world.apps))
+    world.note(f"the new backups of {world.damaging} are damaged")
+    await asyncio.sleep(120)
+    world.damaging = ""
+
+
+COMMANDS = {
+    restore: 3, move_living: 2, move_lost: 3, undo: 3, accept_losses: 1, request_backups: 1, rewind: 3,
+    second_cluster: 1, bad_backups: 1,
+}  # fmt: skip
