@@ -23,9 +23,10 @@ from __future__ import annotations
 import io
 import json
 import struct
+import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
-from hashlib import sha256
+from hashlib import file_digest, sha256
 from itertools import pairwise
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
@@ -40,7 +41,7 @@ from controlplane.pb.quarterdeck.internal.v1.archive_pb2 import ArchivedEntry, S
 from controlplane.raft.snapshots import SnapshotInfo, inspect_snapshot_file
 from controlplane.recovery import encryption
 from controlplane.recovery.names import LOG, MANIFEST_SUFFIX, SNAPSHOTS, ClusterName, SegmentName, SnapshotName
-from controlplane.recovery.object_store import BackupStorage, check_room
+from controlplane.recovery.object_store import BackupStorage, check_room, is_url
 from controlplane.recovery.snapshot_file import describe_file
 
 _COPY_BYTES: Final = 1 << 20
@@ -180,6 +181,22 @@ class Repository:
             while part := file.read(_COPY_BYTES):
                 digest.update(part)
         return digest.hexdigest()
+
+    def is_intact(self, name: SnapshotName) -> bool:
+        """Whether a stored snapshot matches the checksum in its manifest. This needs no key. Raises StorageError."""
+        try:
+            wanted = self.manifest(name).sha256
+            if is_url(self.url):
+                with tempfile.TemporaryDirectory(prefix="qd-snapshot-") as scratch:
+                    return self.stored_digest(name, Path(scratch, "copy")) == wanted
+            with open(self.locate(name), "rb") as file:  # the disk may have no room for a copy
+                return file_digest(file, sha256).hexdigest() == wanted
+        except CorruptStateError:
+            return False
+        except OSError as error:
+            raise StorageError(
+                f"cannot verify {self.locate(name)}: {error.strerror}", errno=error.errno or 0
+            ) from error
 
     def remove_snapshot(self, name: SnapshotName) -> None:
         """Remove a snapshot. The manifest is removed first, so a partly removed snapshot is not published. Raises

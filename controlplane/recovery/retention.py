@@ -1,19 +1,23 @@
 """Decides which backups are kept and which are removed. All functions are pure except :func:`prune`, which removes the
 expired backups.
 
-The newest snapshot is always kept. A segment of the log is removed when the oldest kept snapshot includes all of its
-entries. So every revision since that snapshot can still be restored.
+The newest intact snapshot is always kept. A segment of the log is removed when the oldest kept snapshot includes all of
+its entries. So every revision since that snapshot can still be restored.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import takewhile
 from typing import Final
 
 from controlplane.recovery.config import KeepRules
 from controlplane.recovery.names import SegmentName, SnapshotName
 from controlplane.recovery.repository import Repository
+
+log = logging.getLogger("quarterdeck.backup")
 
 _HOUR_MS: Final = 3_600_000
 _DAY_MS: Final = 24 * _HOUR_MS
@@ -77,7 +81,15 @@ def prune(
     Raises:
         StorageError: the store reported an error.
     """
-    removal = decide(repository.snapshots(), repository.segments(), repository.unpublished(), keep, now_ms)
+    snapshots, segments, unpublished = repository.snapshots(), repository.segments(), repository.unpublished()
+    removal = decide(snapshots, segments, unpublished, keep, now_ms)
+    if removal.snapshots or removal.segments:
+        damaged = list(takewhile(lambda name: not repository.is_intact(name), snapshots))
+        for name in damaged:
+            log.warning("event=backup_damaged file=%s", repository.locate(name))
+        # These snapshots stay, but the rules do not count them. They expire when a newer snapshot is intact.
+        removal = decide(snapshots[len(damaged) :], segments, unpublished, keep, now_ms)
+        removal = replace(removal, kept=(*damaged, *removal.kept))
     if dry_run:
         return removal
     # Remove snapshots first, the oldest first, and segments last. So the remaining backups never have a gap.

@@ -3,6 +3,7 @@ kept."""
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -74,6 +75,22 @@ def test_every_state_since_the_oldest_left_can_still_be_restored(tmp_path: Path)
     assert said[-1] == "removed 6 segments of the log"
     for revision in range(7, 14):
         assert materialize(str(life.root), to_revision=revision, scratch=tmp_path / "s").revision == revision
+
+
+@pytest.mark.parametrize("suffix", ["", ".json"], ids=["snapshot", "manifest"])
+def test_the_last_intact_snapshot_stays_until_a_newer_one_is_intact(tmp_path: Path, suffix: str) -> None:
+    """Regression: a damaged snapshot counted as the newest backup, and the only intact one was removed."""
+    life = Life(tmp_path / "archive")
+    intact = life.save()
+    life.put(b"k")
+    life.archive(life.index, life.index)
+    os.truncate(f"{life.save()}{suffix}", 50)
+    prune(life.repository, KeepRules(last=1), life.now_ms)
+    assert intact.exists()
+    assert materialize(str(life.root), scratch=tmp_path / "s").revision == life.store.revision
+    life.put(b"k")
+    life.save()
+    assert len(prune(life.repository, KeepRules(last=1), life.now_ms).snapshots) == 2
 
 
 @pytest.mark.parametrize("text", ["", "last=x", "weekly=3", "last=0", "last"])
