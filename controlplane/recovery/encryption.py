@@ -22,6 +22,7 @@ from __future__ import annotations
 import binascii
 import hmac
 import os
+import re
 import stat
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Sequence
@@ -39,6 +40,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError
 from controlplane.base.rand import SystemRand
+from controlplane.base.text import read_text
 
 MAGIC: Final = b"age-encryption.org/v1\n"
 _OTHER_MAGIC: Final = b"age-encryption.org/"
@@ -234,6 +236,8 @@ _IDENTITY_KIND: Final = "age-secret-key-"
 _RECIPIENT_KIND: Final = "age"
 _KEY_BYTES: Final = 32
 _FILE_BYTES_MAX: Final = 1 << 20
+_MISTYPED: Final = "the secret is incomplete or mistyped; a secret has 74 characters and begins with AGE-SECRET-KEY-1"
+_IDENTITY_TEXT: Final = re.compile(r"AGE-SECRET-KEY-1\w+", re.IGNORECASE | re.ASCII)
 
 
 def generate_key_file(path: Path, *, now: datetime | None = None) -> str:
@@ -273,8 +277,13 @@ def read_identities(path: Path) -> list[X25519PrivateKey]:
         raise ConfigError(
             f"{path} has mode {mode & 0o777:o}, so other users can read the key; run chmod 600 on the file"
         )
+    return identities_in(path)
+
+
+def identities_in(path: Path) -> list[X25519PrivateKey]:
+    """Read the secret keys of a file, whatever its mode is. Notes around the keys are ignored. Raises ConfigError."""
     keys = []
-    for number, line in _lines(path):
+    for number, line in _key_lines(path):
         kind, data = _decode(line, path, number)
         if kind != _IDENTITY_KIND:
             raise ConfigError(f"{path}, line {number}: not a secret key; want AGE-SECRET-KEY-1…")
@@ -300,7 +309,7 @@ def parse_identity(text: str) -> X25519PrivateKey:
     except ValueError:
         kind, data = "", b""
     if kind != _IDENTITY_KIND or len(data) != _KEY_BYTES:
-        raise ConfigError("the secret is incomplete or mistyped; it has 74 characters and begins with AGE-SECRET-KEY-1")
+        raise ConfigError(_MISTYPED)
     return X25519PrivateKey.from_private_bytes(data)
 
 
@@ -311,7 +320,7 @@ def read_recipients(path: Path) -> list[X25519PublicKey]:
         ConfigError: the file cannot be read, or contains no key.
     """
     keys = []
-    for number, line in _lines(path):
+    for number, line in _key_lines(path, with_recipients=True):
         kind, data = _decode(line, path, number)
         if kind == _RECIPIENT_KIND:
             keys.append(X25519PublicKey.from_public_bytes(data))
@@ -346,17 +355,14 @@ def _mode(path: Path) -> int:
         raise ConfigError(f"key file {path} cannot be read: {error.strerror}") from error
 
 
-def _lines(path: Path) -> Sequence[tuple[int, str]]:
-    try:
-        with path.open("rb") as file:
-            data = file.read(_FILE_BYTES_MAX)
-        text = data.decode("ascii")
-    except OSError as error:
-        raise ConfigError(f"key file {path} cannot be read: {error.strerror}") from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{path} is not a key file") from error
-    lines = [(number, line.strip()) for number, line in enumerate(text.splitlines(), 1)]
-    return [(number, line) for number, line in lines if line and not line.startswith("#")]
+def _key_lines(path: Path, *, with_recipients: bool = False) -> Sequence[tuple[int, str]]:
+    """Return the keys of a file, with their line numbers. Only a file with a secret key may have notes, because a
+    mistyped recipient must not be skipped."""
+    numbered = enumerate(map(str.strip, read_text(path, bytes_max=_FILE_BYTES_MAX).splitlines()), 1)
+    lines = [(number, line) for number, line in numbered if line and not line.startswith("#")]
+    secrets = [(number, key) for number, line in lines for key in _IDENTITY_TEXT.findall(line)]
+    recipients = [(number, line) for number, line in lines if with_recipients and line.lower().startswith("age1")]
+    return sorted(secrets + recipients) if secrets else lines
 
 
 def _decode(line: str, path: Path, number: int) -> tuple[str, bytes]:
@@ -364,7 +370,8 @@ def _decode(line: str, path: Path, number: int) -> tuple[str, bytes]:
     try:
         kind, data = bech32_decode(line)
     except ValueError as error:
-        raise ConfigError(f"{path}, line {number}: {error}") from error
+        advice = f": {_MISTYPED}" if _IDENTITY_TEXT.match(line) else ""
+        raise ConfigError(f"{path}, line {number}: {error}{advice}") from error
     if len(data) != _KEY_BYTES:
         raise ConfigError(f"{path}, line {number}: a key of {len(data)} bytes, want {_KEY_BYTES}")
     return kind, data
