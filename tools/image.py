@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import shutil
 import sys
 import sysconfig
@@ -31,7 +32,7 @@ NAME: Final = f"localhost/quarterdeck:{VERSION}"
 
 _PACKAGES: Final = (
     "base-files", "base-passwd", "ca-certificates", "coreutils", "dash", "iproute2", "libstdc++6", "mount", "netbase",
-    "nftables", "python3", "tini", "tzdata", "util-linux",
+    "nftables", "python3", "restic", "tini", "tzdata", "util-linux",
 )  # fmt: skip
 #: Dependencies that only the packages' scripts need.
 _LEFT_OUT: Final = ("debconf", "dpkg", "openssl", "perl-base", "tar", "usrmerge")
@@ -58,11 +59,30 @@ def build_image(target: Path, cache: Path, name: str = NAME) -> None:
         _make_system(system, cache.resolve())
         python = _ImagePython(system)
         python.compile(system, Path("usr/lib") / python.name)
-        python.install(libraries, "--require-hashes", "--requirement", ROOT / "requirements" / "runtime.txt")
+        (requirements := Path(temporary, "requirements.txt")).write_text(_requirements())
+        python.install(libraries, "--require-hashes", "--requirement", requirements)
         run_step(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", wheels, cwd=ROOT)
         python.install(own, *wheels.glob("*.whl"))
         add_files(own, {"usr/local/bin/qd": _QD}, {"usr/local/bin/quarterdeck": "qd"})
         write_oci_archive(target, name, (system, libraries, own), _CONFIG)
+
+
+def _requirements() -> str:
+    """Return the locked libraries, with those of the extra ``s3``, which only the developers' lock file has."""
+    chosen, others = _locked("runtime.txt"), _locked("dev.txt")
+    needed = {"s3fs"}
+    while needed := needed - chosen.keys():
+        chosen |= {name: others[name] for name in sorted(needed)}
+        needed = {name for name, entry in others.items() if needed & set(entry.partition("# via")[2].split())}
+    return "".join(chosen.values())
+
+
+def _locked(file: str) -> dict[str, str]:
+    """Return the lines of a lock file, by package."""
+    entries: dict[str, str] = {}
+    for entry in re.finditer(r"^([\w.-]+)==.*\n(?: .*\n)*", (ROOT / "requirements" / file).read_text(), re.MULTILINE):
+        entries[entry[1]] = entries.get(entry[1], "") + entry[0]
+    return entries
 
 
 def _make_system(root: Path, cache: Path) -> None:

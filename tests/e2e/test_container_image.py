@@ -17,6 +17,7 @@ import pytest
 
 from controlplane.local.hosts import Hosts
 from tests.e2e.support import wait_until
+from tests.golden.make_place import APPLICATION
 from tools.debian import run_step
 from tools.image import NAME, build_image
 
@@ -117,6 +118,21 @@ def test_one_replica_with_its_node_needs_no_privileges_and_keeps_its_state_in_th
     containers.start("r1")
     containers.wait_said("r1", "runs: a replica")
     assert "web" in containers.execute("r1", "qd", "get", "deployments")
+
+
+def test_a_node_of_the_image_backs_up_and_restores_a_volume(containers: Containers, tmp_path: Path) -> None:
+    def starts() -> list[str]:
+        return [path.read_text() for path in tmp_path.glob("r1/node/volumes/[!.]*/starts")]
+
+    containers.start("r1", "server", privileged=True)
+    containers.wait_said("r1", "runs: a replica and a node")
+    (tmp_path / "r1/application.yaml").write_text(APPLICATION)
+    containers.execute("r1", "qd", "apply", "-f", "/var/lib/quarterdeck/application.yaml")
+    wait_until(lambda: starts() == ["started\n"], PATIENCE_S)
+    for words in ("enable /var/lib/quarterdeck/place", "now", "restore -n default --claim data --yes"):
+        containers.execute("r1", "qd", "backup", *words.split())
+    wait_until(lambda: "started\n" * 2 in starts(), PATIENCE_S)
+    containers.execute("r1", "python3", "-c", "import s3fs")
 
 
 def test_three_replicas_and_an_agent_serve_on_when_a_replica_is_killed(containers: Containers) -> None:

@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 from tools.drill.site import DrillSite, until
 
-_APPLICATION = """
+APPLICATION = """
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: data}
@@ -41,7 +41,7 @@ async def make_place(source: Path, into: Path, port_base: int) -> None:
         try:
             await site.found("m1")
             await site.join("m2")
-            (folder / "application.yaml").write_text(_APPLICATION)
+            (folder / "application.yaml").write_text(APPLICATION)
             await site.qd("apply", "-f", "application.yaml")
             await until("the pod has written", lambda: any(site.volumes("m2").glob("*/starts")))
             output = await site.qd("backup", "enable", "place")
@@ -51,7 +51,7 @@ async def make_place(source: Path, into: Path, port_base: int) -> None:
         finally:
             await site.destroy()
         for module in ("cli/backup/__pycache__/enable", "recovery/__pycache__/place_archive"):
-            assert list(source.glob(f"controlplane/{module}.*")), "the release's code did not run"
+            assert list((source / "controlplane").glob(f"{module}.*")), "the release's code did not run"
         shutil.copytree(folder / "place", into / "place", ignore=shutil.ignore_patterns("locks", ".tmp-*"))
         secret = next(line for line in output.splitlines() if line.startswith("AGE-SECRET-KEY-"))
         (into / "place.key").write_text(secret + "\n")
