@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from chaos import releases
 from controlplane.local.hosts import Hosts
 from controlplane.machine.settings import pki_of
 from controlplane.transport.tls import Reloader
@@ -23,7 +24,7 @@ from tests.e2e.upgrades import SteadyClient, container_pids
 
 pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(1_500)]
 
-RELEASE = "29af1ac1"
+RELEASE = releases.RELEASES[releases.newest()]
 NODES, ALL = ("m1", "m2"), ("m1", "m2", "m3")
 #: A web server on each node, and a Service. The pods stay on their nodes, however long an agent takes to start.
 POD = """
