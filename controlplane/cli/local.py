@@ -278,7 +278,7 @@ async def kill(context: click.Context, name: str, with_pods: bool, signame: str)
 
 
 @local.command()
-@click.argument("path", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("path", type=click.Path(exists=True, path_type=Path))
 @click.option("--yes", is_flag=True, help="Do not ask before the replicas' data directories are replaced.")
 @click.option("--timeout", "timeout_s", default=60.0, show_default=True, help="Seconds to wait until it serves.")
 @click.pass_context
@@ -286,8 +286,9 @@ async def kill(context: click.Context, name: str, with_pods: bool, signame: str)
 async def restore(context: click.Context, path: Path, yes: bool, timeout_s: float) -> None:
     """Bring the control plane back from a snapshot: new data directories for all replicas, then start them.
 
-    Refused while a replica runs. Agents and pods run on through it; what was written after the snapshot is lost. With
-    an etcd cluster as the store the file is one of `etcdctl snapshot save`, and the members get new data.
+    Refused while a replica runs. Agents and pods keep running. With an etcd cluster as the store, the file is one of
+    `etcdctl snapshot save`. The replaced data stays in a folder before-restore-N. To go back, give that folder as PATH,
+    even while the replicas run.
     """
     await restore_local(settings_of(context).local(), path, said=str(path), yes=yes, timeout_s=timeout_s)
 

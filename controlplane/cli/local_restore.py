@@ -7,6 +7,8 @@ The data directories themselves are created by ``local.restore`` and ``local.etc
 from __future__ import annotations
 
 import asyncio
+import shlex
+import tempfile
 import time
 from datetime import UTC, datetime
 from pathlib import Path
@@ -16,6 +18,7 @@ import click
 from controlplane.cli.common import err
 from controlplane.cli.waiting import Waiter, wait_replicas
 from controlplane.local.cluster import LocalCluster
+from controlplane.local.replaced import next_folder, save_kept_state
 from controlplane.local.restore import restore_replicas
 
 __all__ = ["restore_local"]
@@ -25,9 +28,37 @@ async def restore_local(
     cluster: LocalCluster, path: Path, *, said: str, yes: bool, force: bool = True, timeout_s: float = 60.0
 ) -> None:
     """Restore a local cluster, for ``qd local restore``, and for ``qd snapshot restore`` if no replica is running.
-    ``said`` is the snapshot as the user named it, for the question. The file itself may be a temporary one."""
+    ``said`` is the snapshot as the user named it, for the question. The file itself may be a temporary one. A folder
+    has the data that an earlier restore replaced."""
     if not yes:
         click.confirm(f"Replace the data of {len(cluster.spec.replicas)} replicas with {said}?", abort=True, err=True)
+    kept = next_folder(cluster)
+    try:
+        with tempfile.TemporaryDirectory(dir=cluster.root) as scratch:
+            file = await asyncio.to_thread(_snapshot_at, cluster, path, Path(scratch, "kept.snapshot"))
+            await _restore(cluster, file, force=force, timeout_s=timeout_s)
+    finally:
+        if kept.exists():
+            undo = shlex.join(["qd", "--folder", str(cluster.root), "local", "restore", str(kept), "--yes"])
+            err.print(f"the replaced data is kept. To go back: {undo}")
+
+
+def _snapshot_at(cluster: LocalCluster, path: Path, scratch: Path) -> Path:
+    """Return a snapshot file. For a folder, create it, and stop the control plane that the earlier restore started."""
+    if not path.is_dir():
+        return path
+    if cluster.spec.store:
+        from controlplane.local.etcd_restore import save_kept_store
+
+        save_kept_store(path, scratch)
+    else:
+        save_kept_state(path, scratch, err.print)
+    for name in (*(one.name for one in cluster.spec.replicas), *(one.name for one in cluster.spec.store)):
+        cluster.stop(name)
+    return scratch
+
+
+async def _restore(cluster: LocalCluster, path: Path, *, force: bool, timeout_s: float) -> None:
     began = time.monotonic()
     # Run the restore in a thread, because etcd's restore uses its own event loop.
     if cluster.spec.store:

@@ -50,6 +50,9 @@ async def recover(data_dirs: tuple[Path, ...], yes: bool) -> None:
         )
     decided = plan(survivors)
     _explain(decided)
+    click.echo(
+        "  - the old data is kept, but no command goes back, because the old members could form a second cluster"
+    )
     if not yes:
         click.echo("\nNothing was changed. To recover the cluster, run this again with --yes")
         raise click.exceptions.Exit(1)

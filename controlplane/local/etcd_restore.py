@@ -36,6 +36,7 @@ from controlplane.local.cluster import LocalCluster
 from controlplane.local.etcd import initial_cluster, peer_url, program, tls_flags
 from controlplane.local.ports import free_port
 from controlplane.local.processes import ProcessError
+from controlplane.local.replaced import keep_data
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.rpc_pb2_grpc import LeaseStub
 from controlplane.recovery.restore import Restored
@@ -63,6 +64,16 @@ def snapshot_revision(path: Path) -> int:
     return int(json.loads(etcdctl.run("--write-out", "json", "snapshot", "status", str(path)))["revision"])
 
 
+def save_kept_store(kept: Path, target: Path) -> None:
+    """Write the newest database in a folder of ``replaced`` to a snapshot file. Raises ProcessError."""
+    newest = max(kept.glob("*/member/snap/db"), key=snapshot_revision, default=None)
+    if newest is None:
+        raise ProcessError(f"{kept} has no data of etcd; give a file of `etcdctl snapshot save`")
+    shutil.copyfile(newest, target)
+    with target.open("r+b") as file:  # a snapshot of etcd is its database, followed by a checksum
+        file.write(hashlib.file_digest(file, "sha256").digest())
+
+
 def restore_store(cluster: LocalCluster, path: Path) -> Restored:
     """Create new data for every store member, then start the whole control plane. Does not wait until it serves. Uses
     its own event loop, so call it from a thread without one.
@@ -80,8 +91,8 @@ def restore_store(cluster: LocalCluster, path: Path) -> Restored:
         first = cluster.spec.store[0]
         tls = cluster.certificate(identity.member(first.name), first.client, first.peer)
         restored = _move_on(path, moved_on, Path(work) / "alone", tls)
+        keep_data(cluster)
         for member in cluster.spec.store:
-            shutil.rmtree(cluster.store_dir(member.name), ignore_errors=True)
             etcdctl.run(
                 "snapshot", "restore", str(moved_on),
                 "--name", member.name,

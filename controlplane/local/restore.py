@@ -2,17 +2,18 @@
 replica's folder. ``etcd_restore`` does this for a cluster that stores its state in etcd.
 
 Agents and pods are not touched. They keep running, and find the restored replicas under the old addresses.
+``replaced`` keeps the old data.
 """
 
 from __future__ import annotations
 
-import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from controlplane.config import parse_initial_cluster
 from controlplane.local.cluster import LocalCluster
+from controlplane.local.replaced import keep_data
 from controlplane.local.spec import ClusterSpec
 from controlplane.raft.config import cluster_id_of
 from controlplane.recovery.object_store import check_cluster, check_room
@@ -41,6 +42,7 @@ def restore_replicas(cluster: LocalCluster, path: Path, *, force: bool = True) -
     cluster.renew_token()
     try:
         seed = _prepare(cluster, path, names, former, force=force)
+        keep_data(cluster)
         with ThreadPoolExecutor(len(names)) as pool:
             list(pool.map(lambda name: _seed(cluster, seed, name), names))
     except BaseException:
@@ -70,6 +72,5 @@ def _prepare(cluster: LocalCluster, path: Path, names: list[str], former: Cluste
 
 
 def _seed(cluster: LocalCluster, seed: ClusterSeed, name: str) -> None:
-    shutil.rmtree(cluster.replica_dir(name), ignore_errors=True)
     seed.into(cluster.replica_dir(name), name)
     cluster.release(name)

@@ -51,6 +51,7 @@ from controlplane.raft.snapshots import SnapshotRef, SnapshotStore, seed_data_di
 from controlplane.raft.storage import newest_valid, supersede, superseded
 from controlplane.raft.types import Member
 from controlplane.recovery import quarantine
+from controlplane.recovery.snapshot_file import write_snapshot
 from controlplane.store.store import Store
 
 _log = logging.getLogger("quarterdeck.recover")
@@ -256,18 +257,29 @@ def recover(decided: RecoveryPlan, *, clock: Clock) -> Path:
     return backup
 
 
-def _rewrite(disk: RealDisk, chosen: Survivor, decided: RecoveryPlan, clock: Clock) -> Path:
-    membership = _alone(chosen)
-    store = _state(disk, chosen)
-    header = SnapshotHeader(
+def save_state(survivor: Survivor, path: Path, *, time_ms: int) -> None:
+    """Write a survivor's state to a snapshot file. Raises the errors of :func:`inspect`."""
+    with _opened(survivor.data_dir) as disk:
+        store = _state(disk, survivor)
+    write_snapshot(path, _header(survivor, survivor.membership, store, time_ms), store)
+
+
+def _header(chosen: Survivor, membership: Membership, store: Store, time_ms: int) -> SnapshotHeader:
+    return SnapshotHeader(
         cluster_id=chosen.identity.cluster_id,
         members=to_wire(membership.members),
         membership=membership.encode(),
         index=chosen.index,
         term=chosen.term,
         revision=store.revision,
-        created_at_ms=clock.wall_ms(),
+        created_at_ms=time_ms,
     )
+
+
+def _rewrite(disk: RealDisk, chosen: Survivor, decided: RecoveryPlan, clock: Clock) -> Path:
+    membership = _alone(chosen)
+    store = _state(disk, chosen)
+    header = _header(chosen, membership, store, clock.wall_ms())
     workspace = chosen.data_dir / WORKSPACE
     stamp = datetime.fromtimestamp(clock.wall_ms() / 1000, UTC).strftime("%Y%m%dT%H%M%S.%fZ")
     backup = backup_of(chosen.data_dir, stamp)

@@ -7,14 +7,17 @@ store from the file, which takes as much time and memory as the start of a repli
 from __future__ import annotations
 
 import itertools
+import os
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from controlplane.base.errors import StorageError
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
-from controlplane.raft.snapshots import SnapshotInfo, read_snapshot_file
+from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
+from controlplane.raft.snapshots import SnapshotInfo, encode_snapshot_file, read_snapshot_file
 from controlplane.store.snapshot import read_header
 from controlplane.store.store import Store
 
@@ -56,6 +59,22 @@ def contents(path: Path) -> Sequence[KeyValue]:
     store = Store()
     store.restore(chunks)
     return store.range(RangeRequest(key=b"\0", range_end=b"\0")).kvs
+
+
+def write_snapshot(path: Path, header: SnapshotHeader, store: Store) -> None:
+    """Write a store's state to a file, completely or not at all. Raises StorageError."""
+    temporary = path.with_suffix(".part")
+    try:
+        with temporary.open("wb") as file:
+            for piece in encode_snapshot_file(header, store.snapshot()):
+                file.write(piece)
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(temporary, path)
+    except OSError as error:
+        raise StorageError(f"cannot write {path}: {error.strerror or error}", errno=error.errno or 0) from error
+    finally:
+        temporary.unlink(missing_ok=True)
 
 
 _REGISTRY = "/registry/"

@@ -200,6 +200,7 @@ def test_a_local_cluster_is_restored_whole_under_a_new_token(cluster: LocalClust
     finally:
         cluster.down()
     assert not old_data.exists()
+    assert (cluster.root / "before-restore-1/r1/old").read_text() == "x"
     assert (cluster.spec.token != before.token, cluster.spec.replicas) == (True, before.replicas)
     assert LocalCluster.open(cluster.root).spec == cluster.spec
     assert all(any(cluster.replica_dir(name).iterdir()) for name in ("r1", "r2", "r3"))
