@@ -25,7 +25,7 @@ from tools.bench.go_programs import current_kwok
 _ROOT: Final = Path(__file__).resolve().parent.parent
 _PORT_BASE: Final = os.environ.get("PORT_BASE", "7400")
 _UPGRADE_TESTS: Final = ("tests/e2e/test_release_upgrade.py", "tests/integration/test_rolling_upgrade.py")
-_CONDA_PACKAGES: Final = ("kubernetes-server=1.34.3", "kubernetes-node=1.34.3", "coredns")
+_CONDA_PACKAGES: Final = ("kubernetes-server=1.34.3", "kubernetes-node=1.34.3", "coredns", "seaweedfs")
 #: The programs that only the long tests need, and their Debian packages.
 _DEBIAN_PACKAGES: Final = {"cpio": "cpio", "psql": "postgresql", "qemu-system-x86_64": "qemu-system-x86"}
 
@@ -74,9 +74,9 @@ def _from_git_url() -> None:
 
 
 def _long_tests() -> None:
-    """Install Kubernetes' programs and KWOK into the virtual environment, and run the long tests without skipping."""
+    """Install Kubernetes' programs, KWOK and SeaweedFS into the virtual environment, and run all long tests."""
     conda = Path(sys.prefix) / "long-tests"
-    if not (conda / "bin" / "coredns").exists():
+    if not (conda / "bin" / "weed").exists():
         _run("micromamba", "create", "--yes", "--quiet", "--prefix", conda, "--channel=conda-forge", *_CONDA_PACKAGES)
     path = os.pathsep.join((os.environ["PATH"], str(conda / "bin"), str(Path(current_kwok(print)).parent)))
     _run("make", "--no-print-directory", "test-long", env={**os.environ, "PATH": path, "QD_SKIP_NO_TEST": "1"})

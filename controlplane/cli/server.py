@@ -184,6 +184,7 @@ async def server(
         check_unit(folder)
     log_what_matters()
     warn_about_machine(folder, words, err.print)
+    missing: list[str] = []
     with MachineProcesses(folder, say=err.print) as running:
         machine = MachineSettings.load(folder)
         new = {"name": own_name(), "address": own_address(), **words}
@@ -200,7 +201,13 @@ async def server(
         elif source is not None:
             chosen = Source(source, to_time=to_time, key_file=key_file, cluster=old_cluster)
             machine = await restore_cluster(
-                chosen, cluster_keys, new, folder, new_authority=new_authority, survivors=keep_node
+                chosen,
+                cluster_keys,
+                new,
+                folder,
+                new_authority=new_authority,
+                survivors=keep_node,
+                on_missing=missing.append,
             )
         else:
             machine = found(choose_settings(new, HostFacts.inspect()), folder, rand=SystemRand())
@@ -210,6 +217,8 @@ async def server(
             await run(running, machine, greeting)
     if installs:
         await _install(machine, folder, founded=founded)
+        if missing:
+            fail("\n".join(["the machine is installed, but not everything was restored:", *missing]))
 
 
 async def _install(machine: MachineSettings, folder: Path, *, founded: bool) -> None:

@@ -5,28 +5,35 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
-from controlplane.base.errors import ConfigError
+from controlplane.base.clock import SystemClock
+from controlplane.base.errors import ConfigError, StorageError
 from controlplane.base.rand import SystemRand
 from controlplane.base.restic import INSTALL_HINT, Restic
-from controlplane.cli.backup.common import given_secret
+from controlplane.cli.backup.common import given_secret, warn_about_token
 from controlplane.cli.common import err
 from controlplane.cli.snapshot.source import Source, snapshot_file
 from controlplane.kube.backups import BackupSettings, moment_text
-from controlplane.machine.backups import KEYS_FILE, ClusterKeys
+from controlplane.machine.backups import KEYS_FILE, ClusterKeys, save_keys_in
 from controlplane.machine.founding import choose_settings, restore
 from controlplane.machine.requirements import HostFacts
 from controlplane.machine.restored import VolumeRecovery, plan_recovery
+from controlplane.machine.saved_keys import KeyEvidence, choose_keys
 from controlplane.machine.settings import MachineSettings, pki_of
+from controlplane.raft.config import cluster_id_of
+from controlplane.recovery.lineage import other_writer
 from controlplane.recovery.object_store import is_url
 from controlplane.recovery.place import BackupPlace, credentials_in, place_named
 from controlplane.recovery.snapshot_file import describe_file
 
 __all__ = ["restore_cluster"]
+
+_VALID_CERTIFICATES: Final = "its certificates stay valid"
+_NEW_CERTIFICATES: Final = "machines and users need new certificates"
 
 
 async def restore_cluster(
@@ -37,42 +44,55 @@ async def restore_cluster(
     *,
     new_authority: bool,
     survivors: Collection[str] = (),
+    on_missing: Callable[[str], None] = lambda _: None,
 ) -> MachineSettings:
     """Create the first machine of a cluster from backups. ``survivors`` are nodes that still have their volumes.
+    ``on_missing`` receives each printed line about data that does not come back.
 
     Raises ConfigError, or an error of ``snapshot_file``.
     """
     if not is_url(source.url) and not Path(source.url).exists():
         raise ConfigError(f"{source.url} does not exist: give --restore a folder of backups, a snapshot or a URL")
-    recovery, in_place, present = VolumeRecovery(SystemRand().token(4).hex()), None, None
+    if new_authority and (pki := pki_of(folder)).exists:
+        raise ConfigError(f"{pki.folder} has a certificate authority: remove it, or use another --data-dir")
+    recovery, writer, present = VolumeRecovery(SystemRand().token(4).hex()), None, None
     with tempfile.NamedTemporaryFile("w") as key_file:
         if (settings := await asyncio.to_thread(_place_at, source.url)) is not None:
             settings = replace(settings, key=given_secret(source.key_file, source.url))
             key_file.write(settings.key)
             key_file.flush()
             source = replace(source, key_file=Path(key_file.name))
-            recovery = replace(recovery, place=settings.place, environment=settings.environment)
-            in_place = None if keys_file else await asyncio.to_thread(BackupPlace(settings).cluster_keys)
+            await asyncio.to_thread(BackupPlace(settings).check_secret)
+            if (writer := await other_writer(BackupPlace(settings), None, SystemClock())) is None:
+                recovery = replace(recovery, place=settings.place, environment=settings.environment)
             present = await asyncio.to_thread(BackupPlace(settings).volume_snapshots)
-        keys = ClusterKeys.decode(in_place, source.url) if in_place else _keys_beside(source, keys_file, options)
-        if new_authority:
-            if (pki := pki_of(folder)).exists:
-                raise ConfigError(f"{pki.folder} has a certificate authority: remove it, or use another --data-dir")
-            keys = ClusterKeys(keys.options, {})
-        machine = choose_settings({**keys.options, **options}, HostFacts.inspect())
-        async with snapshot_file(source) as snapshot:
+        async with snapshot_file(source, is_strict=True) as snapshot:
             header = describe_file(snapshot)[0].header
+            place = BackupPlace(replace(settings, cluster_id=f"{header.cluster_id:016x}")) if settings else None
+            keys, certificates = await asyncio.to_thread(_find_keys, source, place, keys_file, snapshot, options)
+            if new_authority:
+                keys, certificates = ClusterKeys(keys.options, {}), _NEW_CERTIFICATES
+            machine = choose_settings({**keys.options, **options}, HostFacts.inspect())
             planned, lines = await asyncio.to_thread(
                 plan_recovery, snapshot, folder, machine, survivors, recovery, present
             )
             machine = restore(machine, folder, snapshot, keys, rand=SystemRand(), recovery=planned)
-    kept = "its certificates stay valid" if "ca.key" in keys.files else "machines and users need new certificates"
-    err.print(f"restored the cluster from {source.url}; {kept}")
+    err.print(f"restored the cluster from {source.url}; {certificates}")
     err.print(f"objects: revision {header.revision}, as of {moment_text(header.created_at_ms)}")
+    if planned is not None and planned.backups and machine.node and not Restic.is_installed():
+        lines.append(f"! the volumes wait, because {INSTALL_HINT}")
     for line in lines:
         err.print(line)
-    if planned is not None and planned.backups and machine.node and not Restic.is_installed():
-        err.print(f"! the volumes wait, because {INSTALL_HINT}")
+        if line.startswith("!"):
+            on_missing(line)
+    if writer is not None:
+        err.print(
+            f"! the cluster {writer.shown} still writes to {source.url}, so this copy makes no backups. To replace "
+            "that cluster, stop it, and run `qd backup enable` here"
+        )
+    elif settings is not None:
+        warn_about_token(settings)
+        await asyncio.to_thread(_save_keys, settings, machine, folder)
     return machine
 
 
@@ -86,14 +106,40 @@ def _place_at(source: str) -> BackupSettings | None:
     return replace(settings, place_id=place_id) if place_id else None
 
 
-def _keys_beside(source: Source, keys_file: Path | None, options: dict[str, Any]) -> ClusterKeys:
-    beside = (Path(source.url) / name for name in (KEYS_FILE, f"{KEYS_FILE}.age"))
-    keys_file = keys_file or next(filter(Path.is_file, beside), None)
+def _find_keys(
+    source: Source, place: BackupPlace | None, keys_file: Path | None, snapshot: Path, options: Mapping[str, Any]
+) -> tuple[ClusterKeys, str]:
+    """Return the keys of the snapshot's cluster, and say whether its certificates stay valid with them. Blocks."""
+    evidence = KeyEvidence.of(snapshot)
     if keys_file is not None:
-        return ClusterKeys.read(keys_file, source.key_file)
-    if {"cluster_cidr", "service_cidr"} <= options.keys():
-        return ClusterKeys({}, {})
-    raise ConfigError(
-        f"{source.url} has no {KEYS_FILE}: give that file of the old cluster's backups with --cluster-keys. If it "
-        "is lost, give the old cluster's --cluster-cidr and --service-cidr"
-    )
+        keys = ClusterKeys.read(keys_file, source.key_file)
+    elif place is not None and (own := place.cluster_keys()):
+        keys = ClusterKeys.decode(own, source.url)
+        if "ca.key" in keys.files:
+            return keys, _VALID_CERTIFICATES
+        # The authority's key may have left the machines since release 0.5.0 saved it.
+        same = (one for one in _shared_keys(source, place) if one.files.get("ca.crt") == keys.files.get("ca.crt"))
+        keys = ClusterKeys(keys.options, {**next(same, keys).files, **keys.files})
+    else:
+        keys = choose_keys(_shared_keys(source, place), evidence, options, source.url)
+    if "ca.key" not in keys.files or evidence.contradicts_authority(keys):
+        return keys, f"{_NEW_CERTIFICATES}, because {keys_file or source.url} lacks this cluster's authority"
+    return keys, _VALID_CERTIFICATES if evidence.authorities else "the certificates of the saved authority stay valid"
+
+
+def _shared_keys(source: Source, place: BackupPlace | None) -> Iterator[ClusterKeys]:
+    """Yield the saved keys that do not name their cluster."""
+    if place is not None and (shared := place.cluster_keys("")):
+        yield ClusterKeys.decode(shared, source.url)
+    elif not is_url(source.url):
+        for path in sorted(Path(source.url).glob(f"{KEYS_FILE}*")):
+            yield ClusterKeys.read(path, source.key_file)
+
+
+def _save_keys(settings: BackupSettings, machine: MachineSettings, folder: Path) -> None:
+    """Save the new cluster's keys before its first backup, which could not be restored without them."""
+    cluster_id = cluster_id_of(machine.cluster_token, [machine.name])
+    try:
+        save_keys_in(replace(settings, cluster_id=f"{cluster_id:016x}"), machine, folder)
+    except StorageError as error:
+        err.print(f"! the new cluster cannot make backups yet: {error}")

@@ -48,7 +48,7 @@ async def try_restore(task: dict[str, Any]) -> dict[str, Any]:
     cluster = ClusterName.parse(task["cluster"])
     assert cluster is not None
     place = BackupPlace(settings, scratch)
-    place.cluster_keys()  # a restore needs this file, too
+    place.cluster_keys(f"{cluster.cluster_id:016x}")  # a restore needs this file, too
     state = restore_state(Repository(place, cluster, keys_of(settings)), RestoreTarget(), scratch)
     if state.notes:
         raise CorruptStateError(state.notes[0])

@@ -20,6 +20,7 @@ import re
 import shutil
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, Self
@@ -148,18 +149,22 @@ class ClusterKeys:
 
 def save_keys(machine: MachineSettings, folder: Path) -> None:
     """Write the cluster's keys into the backups, unless they are unchanged. If an operator has moved the authority's
-    key off this machine, it disappears here too."""
+    key off this machine, it disappears here too. The keys of another authority are kept under another name, because the
+    backups of an earlier cluster need them."""
     if not (key := pki_of(folder).folder / BACKUP_KEY).exists():
         encryption.generate_key_file(key)
-    path, data = backups_of(folder) / KEYS_FILE, ClusterKeys.of(machine, folder).encode()
-    if not path.exists() or path.read_bytes() != data:
-        write_private(path, data)
+    path, keys = backups_of(folder) / KEYS_FILE, ClusterKeys.of(machine, folder)
+    stored = path.read_bytes() if path.exists() else b""
+    if stored != keys.encode():
+        if stored and json.dumps(keys.files.get("ca.crt", "")).encode() not in stored:
+            write_private(path.with_name(f"{KEYS_FILE}.{sha256(stored).hexdigest()[:8]}"), stored)
+        write_private(path, keys.encode())
         (folder / _OUTBOX / (KEYS_FILE + AGE_SUFFIX)).unlink(missing_ok=True)
 
 
 def save_keys_in(settings: BackupSettings, machine: MachineSettings, folder: Path) -> None:
-    """Write the cluster's keys into a place, unless they are unchanged. A machine without the authority's key does not
-    replace a copy that has it. Blocks."""
+    """Write the keys of the cluster that the settings name into their place, unless they are unchanged. A machine
+    without the authority's key does not replace a copy that has it. Blocks."""
     place, keys = BackupPlace(settings), ClusterKeys.of(machine, folder)
     try:
         stored = place.cluster_keys()

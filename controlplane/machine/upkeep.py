@@ -123,8 +123,9 @@ class ReplicaUpkeep:
     async def save_keys_in_place(self) -> None:
         """Keep the cluster's keys in the place of ``qd backup enable``."""
         settings = await read_settings(self._cluster.api)
-        if settings is not None and settings.is_active_in(await self._cluster.cluster_id()):
-            await asyncio.to_thread(backups.save_keys_in, settings, self._machine, self._folder)
+        if settings is not None and settings.is_active_in(cluster_id := await self._cluster.cluster_id()):
+            own = replace(settings, cluster_id=cluster_id)
+            await asyncio.to_thread(backups.save_keys_in, own, self._machine, self._folder)
 
     async def renew_certificates(self) -> None:
         """Renew the certificates that expire soon. Without the authority's key, ask another machine."""

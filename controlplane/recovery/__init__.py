@@ -17,7 +17,8 @@ Getting a state back, from the command line::
 After the loss of a majority, ``lost_quorum`` rebuilds a cluster from a survivor, without a backup. ``quarantine`` keeps
 a replica from starting if its state is not trusted.
 
-``place`` and ``place_archive`` write to the place of ``qd backup enable``, and ``audit`` verifies backups.
+``place`` and ``place_archive`` write to the place of ``qd backup enable``, and ``audit`` verifies backups. ``lineage``
+tells related clusters from unrelated ones, and ``bucket`` has the settings for S3.
 ``etcd_snapshot`` and ``bolt_file`` convert a snapshot of etcd. ``volume_catalog`` lists the backups of volumes.
 
 ``recording`` notes the revision and the state hash after each log entry. ``delay`` is the wait between two attempts of

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import json
 import os
 import shutil
 import tempfile
@@ -31,8 +30,9 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StorageError
 from controlplane.base.limits import MIB
 from controlplane.base.rand import SystemRand
+from controlplane.recovery import bucket
 
-OPTIONS_VARIABLE: Final = "QUARTERDECK_ARCHIVE_OPTIONS"
+OPTIONS_VARIABLE: Final = bucket.OPTIONS_VARIABLE
 _TEMP_PREFIX: Final = ".tmp-"
 #: Maximum size of an object that is read into memory: a manifest, a segment or a pack of segments.
 _READ_BYTES_MAX: Final = 96 * MIB
@@ -43,9 +43,10 @@ _COPY_BYTES: Final = 1 << 20
 #: An upload to S3 holds this many parts of this size in memory.
 _PART_BYTES: Final = 16 * MIB
 _PARTS_AT_ONCE: Final = 2
-_CHECKSUMS: Final = {
-    "request_checksum_calculation": "AWS_REQUEST_CHECKSUM_CALCULATION",
-    "response_checksum_validation": "AWS_RESPONSE_CHECKSUM_VALIDATION",
+#: Parts of a store's error messages, and the remedy for each.
+_ADVICE: Final = {
+    "CERTIFICATE_VERIFY_FAILED": "if the store has a private certificate authority, name its file in AWS_CA_BUNDLE",
+    "token has expired": "set new credentials, and for a place repeat `qd backup enable`",
 }
 
 
@@ -240,11 +241,12 @@ class _Remote:
 
     def __init__(self, url: str, scratch: Path | None, environment: Mapping[str, str]) -> None:
         self._scratch = scratch
-        bare, options = _options(url, environment)
+        bare, options = _split_query(url)
         self._url = bare
         try:
             from fsspec.core import url_to_fs
 
+            options = _options(url, options, environment)
             self._fs, root = url_to_fs(bare, **options)
         except ImportError as error:
             scheme = urlsplit(url).scheme
@@ -319,11 +321,12 @@ def _remote_refusals(verb: str, where: str) -> Iterator[None]:
     except StorageError:
         raise
     except Exception as error:  # every store has its own exceptions, without a common base class
-        raise StorageError(f"cannot {verb} {where}: {type(error).__name__}: {error}") from error
+        advice = next((f"; {text}" for sign, text in _ADVICE.items() if sign in str(error)), "")
+        raise StorageError(f"cannot {verb} {where}: {type(error).__name__}: {error}{advice}") from error
 
 
-def _options(url: str, environment: Mapping[str, str]) -> tuple[str, dict[str, Any]]:
-    """Return the URL without its query, and the fsspec options from the query and from the environment."""
+def _split_query(url: str) -> tuple[str, dict[str, Any]]:
+    """Return the URL without its query, and the fsspec options in the query."""
     parts = urlsplit(url)
     if parts.password or (parts.username and parts.scheme in ("s3", "s3a")):
         raise ConfigError(
@@ -338,39 +341,17 @@ def _options(url: str, environment: Mapping[str, str]) -> tuple[str, dict[str, A
                 f"can see them; use the environment (AWS_ACCESS_KEY_ID, … or {OPTIONS_VARIABLE})"
             )
         options[name] = value
-    if parts.scheme in ("s3", "s3a"):
-        if "region" in options:
-            options["client_kwargs"] = {"region_name": options.pop("region")}
-        options |= {
-            "use_listings_cache": False,
-            "default_block_size": _PART_BYTES,
-            "max_concurrency": _PARTS_AT_ONCE,
-            "config_kwargs": {
-                "connect_timeout": 5, "read_timeout": 30, "retries": {"max_attempts": 2}, **_checksums(environment)
-            },
-        }  # fmt: skip
-    if text := environment.get(OPTIONS_VARIABLE):
-        try:
-            more = json.loads(text)
-        except ValueError:
-            more = None
-        if not isinstance(more, dict):
-            raise ConfigError(f"{OPTIONS_VARIABLE} is not a JSON object")
-        options = _merged(options, more)
-    options["skip_instance_cache"] = True
     return urlunsplit((parts.scheme, parts.netloc, parts.path, "", "")), options
 
 
-def _checksums(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return botocore settings that turn off checksums which S3 does not require. Other stores, such as Google's,
-    refuse these checksums. AWS's own variables for these settings take precedence. The result is empty if botocore is
-    older and sends no checksums."""
-    try:
-        from botocore.config import Config  # type: ignore[import-untyped]
-    except ImportError:
-        return {}  # the error about the missing package comes when the store is opened
-    known = [name for name in _CHECKSUMS if name in Config.OPTION_DEFAULTS]
-    return {name: environment.get(_CHECKSUMS[name], "when_required") for name in known}
+def _options(url: str, query: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, Any]:
+    """Return all fsspec options. Those of the environment take precedence."""
+    options, given = {**query, "skip_instance_cache": True}, bucket.options_in(environment)
+    if urlsplit(url).scheme not in ("s3", "s3a"):
+        return _merged(options, given)
+    options.pop("region", None)
+    options |= {"use_listings_cache": False, "default_block_size": _PART_BYTES, "max_concurrency": _PARTS_AT_ONCE}
+    return bucket.with_content_md5(_merged(options | bucket.s3_defaults(url, environment), given))
 
 
 def _merged(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,9 +1,13 @@
 """The place of ``qd backup enable``, which has everything that is needed to restore a cluster::
 
-    place.json               marks the place, and has its id
-    cluster-keys.json.age    the cluster's address ranges and certificate authority
+    place.json               marks the place, and has its id and its lineage; see ``lineage``
+    keys/ID.json.age         a cluster's address ranges and certificate authority
     CLUSTER/                 snapshots and the log of the store; see ``names``
+    catalog/                 each cluster's list of volume backups
     volumes/                 restic's repository
+    cluster-keys.json.age    the keys that release 0.5.0 saved, for whichever cluster wrote last
+
+Each cluster writes only the keys, the archive and the catalog that have its own id.
 
 All functions block, and raise StorageError if the place reports an error.
 """
@@ -14,27 +18,24 @@ import io
 import json
 import os
 from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import BinaryIO, Final
+from urllib.parse import urlsplit
 
-from controlplane.base.errors import ConfigError, StorageError
+from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
 from controlplane.kube.backups import BackupSettings
 from controlplane.recovery import encryption
-from controlplane.recovery.object_store import OPTIONS_VARIABLE, BackupStorage, StoredObject, is_url, open_objects
+from controlplane.recovery.bucket import KEY_ID, bucket_variables, place_environment
+from controlplane.recovery.object_store import BackupStorage, StoredObject, is_url, open_objects
 from controlplane.recovery.repository import BackupKeys
 
-__all__ = ["BackupPlace", "credentials_in", "keys_of", "place_named"]
+__all__ = ["BackupPlace", "credentials_in", "is_place", "keys_of", "place_named"]
 
 _MARKER: Final = "place.json"
 _FORMAT: Final = 1
-_CLUSTER_KEYS: Final = "cluster-keys.json.age"
-#: fsspec's options for the variables of AWS. Replicas get the variables from the settings, not from their environment.
-_S3_OPTIONS: Final = {
-    "AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_SESSION_TOKEN": "token",
-    "AWS_ENDPOINT_URL": "endpoint_url",
-}  # fmt: skip
-_REGIONS: Final = ("AWS_REGION", "AWS_DEFAULT_REGION")
+_KEYS: Final = "keys"
+_SHARED_KEYS: Final = "cluster-keys.json.age"
 
 
 def place_named(text: str) -> str:
@@ -45,10 +46,20 @@ def place_named(text: str) -> str:
     return text if is_url(text) else os.path.abspath(text)
 
 
-def credentials_in(environment: Mapping[str, str], place: str) -> dict[str, str]:
-    """Return the variables that all machines need to reach a place."""
-    names = (*_S3_OPTIONS, *_REGIONS) if is_url(place) else ()
-    return {name: environment[name] for name in names if environment.get(name)}
+def is_place(objects: BackupStorage) -> bool:
+    return any(one.name == _MARKER for one in objects.listing(""))
+
+
+def credentials_in(environment: Mapping[str, str], place: str, before: BackupSettings | None = None) -> dict[str, str]:
+    """Return the variables that all machines need to reach a place. Raises ConfigError.
+
+    Those of the earlier settings stay, unless the user gives both another bucket and a key for it.
+    """
+    if not is_url(place):
+        return {}
+    if before is None or (environment.get(KEY_ID) and urlsplit(place).netloc != urlsplit(before.place).netloc):
+        return bucket_variables(environment, {})
+    return bucket_variables(environment, before.environment)
 
 
 def keys_of(settings: BackupSettings) -> BackupKeys:
@@ -65,18 +76,9 @@ class BackupPlace:
     """
 
     def __init__(self, settings: BackupSettings, scratch: Path | None = None) -> None:
-        variables = settings.environment
-        options: dict[str, Any] = {option: variables[name] for name, option in _S3_OPTIONS.items() if name in variables}
-        if "endpoint_url=" in settings.place:
-            options.pop("endpoint_url", None)
-        if "region=" not in settings.place and (region := next(filter(None, map(variables.get, _REGIONS)), "")):
-            options["client_kwargs"] = {"region_name": region}
         self._settings = settings
-        self._objects: BackupStorage = open_objects(
-            settings.place,
-            scratch=scratch,
-            environment={OPTIONS_VARIABLE: json.dumps(options)} if options else os.environ,
-        )
+        environment = place_environment(settings.place, settings.environment, os.environ)
+        self._objects: BackupStorage = open_objects(settings.place, scratch=scratch, environment=environment)
         self.folders, self.read, self.fetch = self._objects.folders, self._objects.read, self._objects.fetch
         self.remove, self.locate = self._objects.remove, self._objects.locate
 
@@ -96,13 +98,17 @@ class BackupPlace:
         if not is_url(self._settings.place) and self.stored_id() != self._settings.place_id:
             raise StorageError(f"{self.url} does not have this cluster's {_MARKER}; mount the place on every machine")
 
-    def _has(self, name: str) -> bool:
-        return any(one.name == name for one in self._objects.listing(""))
-
     def stored_id(self) -> str:
         """Return the id in the marker, or an empty string if there is no marker. Raises ConfigError."""
-        if not self._has(_MARKER):
-            return ""
+        return self._marker()[0]
+
+    def stored_lineage(self) -> str:
+        """Return the lineage in the marker. Release 0.5.0 recorded none."""
+        return self._marker()[1]
+
+    def _marker(self) -> tuple[str, str]:
+        if not is_place(self._objects):
+            return "", ""
         try:
             marker = json.loads(self.read(_MARKER))
             version, place_id = int(marker["version"]), str(marker["id"])
@@ -112,25 +118,47 @@ class BackupPlace:
             raise ConfigError(
                 f"{self.locate(_MARKER)} has format version {version}; use the newer program that wrote it"
             )
-        return place_id
+        return place_id, str(marker.get("lineage", ""))
 
-    def mark(self) -> None:
+    def mark(self, lineage: str = "") -> None:
         with self._objects.writing(_MARKER) as file:
-            file.write(json.dumps({"version": _FORMAT, "id": self._settings.place_id}).encode())
+            file.write(json.dumps({"version": _FORMAT, "id": self._settings.place_id, "lineage": lineage}).encode())
 
     def volume_snapshots(self) -> set[str]:
         """Return the first eight digits of the id of each snapshot in restic's repository."""
         return {one.name[:8] for one in self.listing("volumes/snapshots")}
 
     def save_cluster_keys(self, data: bytes) -> None:
-        with self.writing(_CLUSTER_KEYS) as file:
+        """Save the keys of the cluster that the settings name."""
+        with self.writing(_keys_file(self._settings.cluster_id)) as file:
             encryption.encrypt(io.BytesIO(data), file, keys_of(self._settings).recipients)
 
-    def cluster_keys(self) -> bytes | None:
-        """Return the decrypted keys, or None if there are none. Raises ConfigError if the secret is the wrong one, and
-        CorruptStateError."""
-        if not self._has(_CLUSTER_KEYS):
-            return None
+    def cluster_keys(self, cluster_id: str | None = None) -> bytes | None:
+        """Return the decrypted keys of a cluster, or None if there are none. Raises ConfigError if the secret is the
+        wrong one, and CorruptStateError.
+
+        Args:
+            cluster_id: the default is the id in the settings. An empty id means the file of release 0.5.0.
+        """
+        name = _keys_file(self._settings.cluster_id if cluster_id is None else cluster_id)
+        return self._decrypt(name) if name in self._keys_files() else None
+
+    def check_secret(self) -> None:
+        """Raise ConfigError if the saved keys were encrypted with another secret."""
+        for name in self._keys_files():
+            with suppress(CorruptStateError):  # a damaged file says nothing about the secret
+                self._decrypt(name)
+                return
+
+    def _keys_files(self) -> list[str]:
+        shared = [one.name for one in self._objects.listing("") if one.name == _SHARED_KEYS]
+        return [f"{_KEYS}/{one.name}" for one in self._objects.listing(_KEYS)] + shared
+
+    def _decrypt(self, name: str) -> bytes:
         plain, identities = io.BytesIO(), keys_of(self._settings).identities
-        encryption.decrypt(io.BytesIO(self.read(_CLUSTER_KEYS)), plain, identities, self.locate(_CLUSTER_KEYS))
+        encryption.decrypt(io.BytesIO(self.read(name)), plain, identities, self.locate(name))
         return plain.getvalue()
+
+
+def _keys_file(cluster_id: str) -> str:
+    return f"{_KEYS}/{cluster_id}.json.age" if cluster_id else _SHARED_KEYS

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import logging
@@ -15,7 +16,9 @@ from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import QuarterdeckError
+from controlplane.base.pki import write_private
 from controlplane.base.rand import Rand
+from controlplane.base.restic_location import AUTHORITIES
 from controlplane.base.tether import tethered
 from controlplane.client.backup_objects import OBJECT_BACKUPS, list_objects, new_object, write_status
 from controlplane.client.interface import AlreadyExistsError, ApiClient, ApiError, NotFoundError
@@ -210,13 +213,19 @@ class PlaceArchive:
     async def _try(self, cluster: ClusterName, revision: int) -> tuple[bool, str]:
         """Run ``local.trial``. It needs a process of its own, because it takes much memory and processor time."""
         replica, scratch = self._replica, self._replica.scratch.absolute() / "trial"
+        variables = dict(self._settings.environment)
+        authorities = variables.pop(AUTHORITIES, "")
+        if authorities:  # they may exceed the 128 KiB that Linux allows for one variable
+            variables["AWS_CA_BUNDLE"] = str(scratch / "authorities.pem")
         task = {
-            "settings": self._settings.to_json(), "cluster": str(cluster), "revision": revision,
-            "scratch": str(scratch),
+            "settings": replace(self._settings, environment=variables).to_json(), "cluster": str(cluster),
+            "revision": revision, "scratch": str(scratch),
             "encryption": str(replica.encryption_config or ""), "limit_s": _TRIAL_S,
         }  # fmt: skip
         argv = [sys.executable, "-m", "controlplane.local.trial"]
         try:
+            if authorities:
+                await asyncio.to_thread(write_private, Path(variables["AWS_CA_BUNDLE"]), authorities.encode())
             async with tethered(argv, env={**os.environ, TRIAL_VARIABLE: json.dumps(task)}) as program:
                 output = await program.output.read()
                 if code := await program.wait():

@@ -11,7 +11,6 @@ next revision.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -24,8 +23,9 @@ from controlplane.base.errors import ConfigError, CorruptStateError, NotCoveredE
 from controlplane.pb.quarterdeck.internal.v1.archive_pb2 import ArchivedEntry
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch, Proposal
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
-from controlplane.raft.snapshots import encode_snapshot_file, read_snapshot_file
+from controlplane.raft.snapshots import read_snapshot_file
 from controlplane.recovery.encryption import MAGIC, is_encrypted, read_identities
+from controlplane.recovery.lineage import backup_periods, unambiguous_cluster
 from controlplane.recovery.names import (
     ArchivedLog,
     ClusterName,
@@ -36,8 +36,9 @@ from controlplane.recovery.names import (
     covered,
 )
 from controlplane.recovery.object_store import BackupStorage, check_room, is_url, open_objects
+from controlplane.recovery.place import is_place
 from controlplane.recovery.repository import BackupKeys, Repository, clusters, open_file
-from controlplane.recovery.snapshot_file import describe_file
+from controlplane.recovery.snapshot_file import describe_file, write_snapshot
 from controlplane.store.store import Store
 
 
@@ -49,6 +50,7 @@ def materialize(
     key_file: Path | None = None,
     scratch: Path,
     cluster: str | None = None,
+    is_strict: bool = False,
     say: Callable[[str], None] = lambda text: None,
 ) -> RestoredState:
     """Restore a state from backups to a snapshot file in ``scratch``. Blocks.
@@ -60,6 +62,8 @@ def materialize(
         key_file: secret keys for encrypted backups.
         cluster: the cluster to restore, as `qd snapshot list` shows it, if several have backups there. The default is
             the cluster with the newest backup.
+        is_strict: refuse to choose between clusters that are unrelated or ran at the same time. This always applies to
+            a place of `qd backup enable`.
         say: called with progress messages.
 
     Raises:
@@ -81,6 +85,13 @@ def materialize(
         return _from_file(source_url, goal, keys, scratch)
     objects = open_objects(source_url, scratch=scratch)
     chosen, note = choose_cluster(objects, cluster)
+    if note and (is_strict or is_place(objects)):
+        periods = [one for one in backup_periods(objects) if cluster is None or _meant(cluster, [one.cluster])]
+        if len(periods) > 1:
+            chosen = unambiguous_cluster(objects, keys, periods, to_time_ms)
+            note = (
+                f"{objects.url} contains backups of several clusters that followed each other; {chosen.shown} is used"
+            )
     search = _Search(Repository(objects, chosen, keys), goal, scratch, say)
     if note:
         search.note(note)
@@ -302,7 +313,7 @@ class _Search:
         made.created_at_ms = replay.time_ms
         path = self.scratch / f"materialized-{store.revision}.qdsnap"
         check_room(self.scratch, store.size_bytes, what="the snapshot of the restored state")
-        _write(path, made, store)
+        write_snapshot(path, made, store)
         if replay.entries:
             self.say(f"replayed {replay.entries} entries of the log, to revision {store.revision}")
         return RestoredState(
@@ -338,21 +349,6 @@ def _shown(stretches: list[CoveredRange]) -> str:
         for s in stretches
     )
     return f"Covered: {', '.join(parts)}"
-
-
-def _write(path: Path, header: SnapshotHeader, store: Store) -> None:
-    temporary = path.with_suffix(".part")
-    try:
-        with temporary.open("wb") as file:
-            for piece in encode_snapshot_file(header, store.snapshot()):
-                file.write(piece)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, path)
-    except OSError as error:
-        raise StorageError(f"cannot write {path}: {error.strerror or error}", errno=error.errno or 0) from error
-    finally:
-        temporary.unlink(missing_ok=True)
 
 
 # -- replay of the log -----------------------------------------------------------------------------------------------

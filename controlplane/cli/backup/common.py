@@ -12,16 +12,23 @@ from typing import Final
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.text import read_text
 from controlplane.cli.common import Client, err, fail, settings_of
 from controlplane.client.backup_objects import read_status
-from controlplane.kube.backups import BackupStatus
+from controlplane.kube.backups import BackupSettings, BackupStatus
+from controlplane.recovery.bucket import TOKEN
 
-__all__ = ["POLL_S", "SECRET_VARIABLE", "ProgressLines", "connected", "current_status", "given_secret"]
+__all__ = [
+    "POLL_S",
+    "SECRET_VARIABLE",
+    "ProgressLines",
+    "connected",
+    "current_status",
+    "given_secret",
+    "warn_about_token",
+]
 
 POLL_S: Final = 0.05
 SECRET_VARIABLE: Final = "QUARTERDECK_BACKUP_KEY"  # noqa: S105 - the name of a variable
-_KEY_FILE_BYTES_MAX: Final = 64 * 1024
 
 
 @asynccontextmanager
@@ -43,12 +50,11 @@ async def current_status(client: Client) -> BackupStatus:
 
 def given_secret(key_file: Path | None, place: str) -> str:
     """Return the secret of a place: from the file, the environment or the terminal. Raises ConfigError."""
-    from controlplane.recovery.encryption import identity_text, parse_identity  # a slow import: cryptography
+    from controlplane.recovery.encryption import identities_in, identity_text, parse_identity  # a slow import
 
     if key_file is not None:
-        lines = (line.strip() for line in read_text(key_file, bytes_max=_KEY_FILE_BYTES_MAX).splitlines())
-        text = next((line for line in lines if line.upper().startswith("AGE-SECRET-KEY-")), "")
-    elif not (text := os.environ.get(SECRET_VARIABLE, "")):
+        return identity_text(identities_in(key_file)[0])
+    if not (text := os.environ.get(SECRET_VARIABLE, "")):
         if not sys.stdin.isatty():
             raise ConfigError(
                 f"{place} has encrypted backups: give the secret that `qd backup enable` printed, with --key-file FILE "
@@ -56,6 +62,14 @@ def given_secret(key_file: Path | None, place: str) -> str:
             )
         text = click.prompt(f"Secret of {place}", hide_input=True, err=True)
     return identity_text(parse_identity(text))
+
+
+def warn_about_token(settings: BackupSettings) -> None:
+    if TOKEN in settings.environment:
+        err.print(
+            f"! the bucket's credentials are temporary ({TOKEN}), and backups fail when they expire. Before that, "
+            "run `qd backup enable` with new or permanent credentials"
+        )
 
 
 class ProgressLines:

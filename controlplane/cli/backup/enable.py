@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -15,19 +16,24 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.base.restic import INSTALL_HINT, Restic, repository_in
-from controlplane.cli.backup.common import connected, current_status, given_secret
+from controlplane.cli.backup.common import connected, current_status, given_secret, warn_about_token
 from controlplane.cli.backup.requests import save_objects
 from controlplane.cli.common import Client, CliSettings, coroutine, err, fail, find_folder, settings_of
+from controlplane.client import ApiError, OperatorClient
 from controlplane.client.backup_objects import definitions, read_settings, write_settings
-from controlplane.kube.backups import BackupSettings, span_text
+from controlplane.kube.backups import NAMESPACE, BackupSettings, span_text
 from controlplane.local.cluster import LocalCluster
-from controlplane.machine.backups import ClusterKeys
+from controlplane.machine.backups import ClusterKeys, save_keys_in
 from controlplane.machine.settings import MachineSettings, default_folder
+from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.recovery.config import KEEP, KeepRules, parse_age_s
 from controlplane.recovery.encryption import new_identity
+from controlplane.recovery.lineage import lineage_of, other_writer
 from controlplane.recovery.object_store import is_url
-from controlplane.recovery.place import BackupPlace, credentials_in, place_named
+from controlplane.recovery.place import BackupPlace, credentials_in, keys_of, place_named
+from controlplane.recovery.repository import Repository, clusters
 
+_STATUS_MS: Final = 10_000
 _EVERY_S_MIN: Final = 5
 _EVERY_S_MAX: Final = 366 * 86_400
 
@@ -58,12 +64,19 @@ async def enable(
     repository_in(place, {})
     async with connected(context) as client:
         before = await read_settings(client) or BackupSettings()
-        credentials = credentials_in(os.environ, place) or (before.environment if is_url(place) else {})
+        cluster_id = await _cluster_id(settings_of(context))
+        lineage = (await client.get(Namespace, NAMESPACE)).metadata.uid
         settings = replace(
-            before, place=place, environment=credentials, enabled=True, cluster_id="", since_ms=SystemClock().wall_ms(),
-            **changes,
+            before, place=place, environment=credentials_in(os.environ, place, before), enabled=True,
+            cluster_id=f"{cluster_id:016x}", since_ms=SystemClock().wall_ms(), **changes,
         )  # fmt: skip
-        settings = await asyncio.to_thread(_take_place, settings, key_file)
+        settings = await asyncio.to_thread(_take_place, settings, key_file, lineage)
+        is_writing = before.place == place and before.is_active_in(settings.cluster_id)
+        if not is_writing and (writer := await other_writer(BackupPlace(settings), cluster_id, SystemClock())):
+            raise ConfigError(
+                f"the cluster {writer.shown} still writes to {place}. Choose an empty place for this copy. To replace "
+                "that cluster, first stop it, or run `qd backup disable` there"
+            )
         if before.place == place and before.place_id != settings.place_id:
             err.print(
                 f"! {place} lacks this cluster's earlier backups. If it is only not mounted, mount it, and repeat the "
@@ -72,13 +85,13 @@ async def enable(
         if not before.key:  # store the new secret before anything is encrypted with it
             await write_settings(client, replace(settings, enabled=False))
         settings = replace(settings, node_key_id=await _prepare_repository(settings))
-        if (keys := _cluster_keys(settings_of(context))) is not None:
-            await asyncio.to_thread(BackupPlace(settings).save_cluster_keys, keys.encode())
+        await asyncio.to_thread(_save_keys, settings_of(context), settings)
         for definition in definitions():
             await client.apply(definition)
         await write_settings(client, settings)
         err.print("Keep this secret outside the cluster. Without it, nobody can read the backups:")
         click.echo(settings.key)
+        warn_about_token(settings)
         await _confirm(client, settings)
 
 
@@ -95,25 +108,55 @@ def _changes(every: str | None, trial_every: str | None, keep: str | None) -> di
     return changes
 
 
-def _take_place(settings: BackupSettings, key_file: Path | None) -> BackupSettings:
-    """Mark a new place, or check the secret of an existing one. Return the settings with its id and secret."""
+async def _cluster_id(cli: CliSettings) -> int:
+    async def ask(endpoint: str) -> int:
+        async with OperatorClient(endpoint, timeout_ms=_STATUS_MS, credentials=cli.credentials()) as replica:
+            return (await replica.status()).cluster_id
+
+    *others, last = cli.resolve_endpoints()
+    for endpoint in others:
+        with suppress(ApiError):  # the next replica may answer
+            return await ask(endpoint)
+    return await ask(last)
+
+
+def _take_place(settings: BackupSettings, key_file: Path | None, lineage: str = "") -> BackupSettings:
+    """Mark a new place, or check that an existing one belongs to this lineage. Return the settings with the place's id
+    and secret. A place that is refused stays unchanged."""
     place = BackupPlace(settings)
     place_id = place.stored_id()
-    is_foreign = bool(place_id) and place_id != settings.place_id and bool(place.folders())
-    if is_foreign and key_file is None:
-        raise ConfigError(
-            f"{place.url} has backups that this cluster does not know. To restore them, run `qd server --restore`. "
-            "Otherwise choose an empty place, or give its secret with --key-file"
-        )
+    is_unknown = bool(place_id) and place_id != settings.place_id and bool(place.folders())
     key = given_secret(key_file, place.url) if key_file is not None else settings.key or new_identity()
     if place_id == settings.place_id and settings.key not in ("", key):
         raise ConfigError(f"{place.url} has another secret than {key_file}; for a new secret, choose an empty place")
     settings = replace(settings, key=key, place_id=place_id or SystemRand().token(8).hex())
-    place = BackupPlace(settings)
-    if is_foreign:
-        place.cluster_keys()  # refuses a wrong secret
-    place.mark()
+    if is_unknown:
+        _check_own(settings, lineage, has_secret=key_file is not None)
+    BackupPlace(settings).mark(lineage)
     return settings
+
+
+def _check_own(settings: BackupSettings, lineage: str, *, has_secret: bool) -> None:
+    """Raise ConfigError unless the backups in a place belong to this lineage, and the secret opens them."""
+    place = BackupPlace(settings)
+    marked, archives = place.stored_lineage(), clusters(place)
+    is_own = bool(marked) and marked == lineage
+    is_own = is_own or any(f"{one.cluster_id:016x}" == settings.cluster_id for one in archives)
+    advice = "Choose an empty place. To restore these backups, run `qd server --restore` on a new machine"
+    foreign = ConfigError(f"{place.url} has the backups of another cluster. {advice}")
+    if marked and not is_own:
+        raise foreign
+    if not has_secret:
+        if is_own:
+            raise ConfigError(f"{place.url} has earlier backups of this cluster; give their secret with --key-file")
+        raise ConfigError(
+            f"{place.url} has backups that this cluster does not know. {advice}. Only if this cluster made them, give "
+            "their secret with --key-file"
+        )
+    place.check_secret()
+    saved = {lineage_of(Repository(place, one, keys_of(settings))) for one in archives}  # also checks the secret
+    if saved and lineage not in saved and not is_own:
+        raise foreign
 
 
 async def _prepare_repository(settings: BackupSettings) -> str:
@@ -141,21 +184,18 @@ async def _prepare_repository(settings: BackupSettings) -> str:
     return min(await key_ids() - keys)
 
 
-def _cluster_keys(settings: CliSettings) -> ClusterKeys | None:
-    """Return the keys of the cluster in this folder or on this machine. Machines also save them by themselves."""
-    folder = settings.folder or find_folder() or default_folder()
+def _save_keys(cli: CliSettings, settings: BackupSettings) -> None:
+    """Save the keys of the cluster in this folder or on this machine. Machines also save them by themselves."""
+    folder, endpoints = cli.folder or find_folder() or default_folder(), set(cli.resolve_endpoints())
     if LocalCluster.exists(folder):
         spec = LocalCluster.open(folder).spec
-        is_meant = set(settings.resolve_endpoints()) <= set(spec.endpoints)
-        return (
-            ClusterKeys({"cluster_cidr": spec.cluster_cidr, "service_cidr": spec.service_cidr}, {})
-            if is_meant
-            else None
-        )
+        if endpoints <= set(spec.endpoints):
+            keys = ClusterKeys({"cluster_cidr": spec.cluster_cidr, "service_cidr": spec.service_cidr}, {})
+            BackupPlace(settings).save_cluster_keys(keys.encode())
+        return
     machine = MachineSettings.load(folder) if os.access(folder / "machine.json", os.R_OK) else None
-    if machine is None or not machine.replica or not set(settings.resolve_endpoints()) <= set(machine.replicas):
-        return None
-    return ClusterKeys.of(machine, folder)
+    if machine is not None and machine.replica and endpoints <= set(machine.replicas):
+        save_keys_in(settings, machine, folder)
 
 
 async def _confirm(client: Client, settings: BackupSettings) -> None:

@@ -90,9 +90,9 @@ def parse_time_ms(text: str) -> int:
 
 
 @asynccontextmanager
-async def snapshot_file(source: Source) -> AsyncIterator[Path]:
+async def snapshot_file(source: Source, *, is_strict: bool = False) -> AsyncIterator[Path]:
     """Yield the path of a plain snapshot file with the state. The file exists only inside the block. Notes about
-    damaged backups are printed.
+    damaged backups are printed. For ``is_strict``, see ``materialize``.
 
     Raises:
         ConfigError, NotCoveredError, CorruptStateError, StorageError: see ``controlplane.recovery.point_in_time``.
@@ -122,6 +122,7 @@ async def snapshot_file(source: Source) -> AsyncIterator[Path]:
             key_file=source.key_file,
             scratch=Path(scratch),
             cluster=source.cluster,
+            is_strict=is_strict,
         )
         for note in found.notes:
             err.print(note)

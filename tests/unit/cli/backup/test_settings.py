@@ -11,7 +11,7 @@ from controlplane.base.errors import ConfigError, StorageError
 from controlplane.cli.backup.common import given_secret
 from controlplane.cli.backup.enable import _changes, _take_place
 from controlplane.kube.backups import BackupSettings
-from controlplane.recovery.encryption import new_identity
+from controlplane.recovery.encryption import identity_text, new_identity, read_identities
 from controlplane.recovery.place import BackupPlace
 
 SECRET = new_identity()
@@ -21,6 +21,8 @@ SECRET = new_identity()
 def test_the_secret_is_found_in_a_file_of_any_editor(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "key").write_text(f"Keep this secret:\r\n  {SECRET} \r\n", encoding)
     assert given_secret(tmp_path / "key", "place") == SECRET
+    (tmp_path / "key").chmod(0o600)
+    assert [identity_text(key) for key in read_identities(tmp_path / "key")] == [SECRET]
 
 
 def test_a_mistyped_secret_is_refused_and_not_quoted(tmp_path: Path) -> None:
@@ -36,7 +38,7 @@ def test_invalid_intervals_and_rules_are_refused(options: tuple[str | None, str 
         _changes(*options)
 
 
-def test_the_place_of_another_cluster_needs_its_secret(tmp_path: Path) -> None:
+def test_a_place_that_the_cluster_has_forgotten_needs_its_secret(tmp_path: Path) -> None:
     new = BackupSettings(place=str(tmp_path / "place"))
     first = _take_place(new, None)
     BackupPlace(first).save_cluster_keys(b"{}")
@@ -49,6 +51,17 @@ def test_the_place_of_another_cluster_needs_its_secret(tmp_path: Path) -> None:
         _take_place(new, tmp_path / "key")
     (tmp_path / "key").write_text(first.key)
     assert _take_place(new, tmp_path / "key") == first
+
+
+def test_an_unrelated_cluster_is_refused_even_with_the_secret(tmp_path: Path) -> None:
+    new = BackupSettings(place=str(tmp_path / "place"), cluster_id="1")
+    first = _take_place(new, None, "first")
+    BackupPlace(first).save_cluster_keys(b"{}")
+    (tmp_path / "key").write_text(first.key)
+    with pytest.raises(ConfigError, match="backups of another cluster"):
+        _take_place(new, tmp_path / "key", "second")
+    moved = _take_place(replace(first, place=str(tmp_path / "next")), None, "first")
+    assert _take_place(replace(moved, place=first.place), tmp_path / "key", "first") == first
 
 
 def test_a_machine_that_has_not_mounted_the_place_writes_nothing(tmp_path: Path) -> None:
