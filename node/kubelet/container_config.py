@@ -24,7 +24,7 @@ from node.rules.environment import ContainerConfigError, LocalPodInfo, build_env
 from node.rules.resize import ContainerSize
 from node.runtime.base import HOST_IMAGE, NO_SANDBOX, ContainerConfig, ContainerRuntimeError, CreateError
 from node.storage.pod_sources import NotNowError, PodSources, SharedSources
-from node.storage.volumes import PodVolumes, VolumeError, mounts_of
+from node.storage.volumes import PodVolumes, VolumeError
 
 __all__ = ["OPEN_FILES_ANNOTATION", "ContainerConfigs", "user_of"]
 
@@ -93,7 +93,7 @@ class ContainerConfigs:
             env = {"TERM": "xterm", **env}
         try:
             await self._volumes.make(pod, facts)
-            mounts = mounts_of(self._layout, pod, container, env)
+            mounts = await self._volumes.mounts(pod, container, env)
             files = self._names.make(pod, ip, mounts, has_image=has_image) if self._names is not None else []
         except OSError as error:
             raise CreateError("CreateContainerError", f"volumes: {error}") from error

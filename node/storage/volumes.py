@@ -46,6 +46,7 @@ from node.storage.memory_volumes import is_in_memory, make_in_memory
 from node.storage.nfs_volumes import NfsExport, is_nfs_mount_point, mount_nfs
 from node.storage.persistent_volumes import give_to_group
 from node.storage.pod_sources import BoundVolume, NotNowError, PodSources
+from node.storage.slow_calls import in_own_thread
 
 __all__ = ["PodVolumes", "VolumeError", "mounts_of", "oversized"]
 
@@ -101,6 +102,12 @@ class PodVolumes:
             except ContainerConfigError as error:
                 raise VolumeError(f'MountVolume.SetUp failed for volume "{volume.name}": {error}') from error
 
+    async def mounts(self, pod: Pod, container: Container, env: Mapping[str, str]) -> list[Mount]:
+        """Call :func:`mounts_of`. If the server of a subPath is away, only this container waits for it."""
+        if any(mount.subPath or mount.subPathExpr for mount in container.volumeMounts):
+            return await in_own_thread(lambda: mounts_of(self._layout, pod, container, env))
+        return mounts_of(self._layout, pod, container, env)
+
     async def _make(self, pod: Pod, volume: Volume, facts: LocalPodInfo) -> None:
         source = volume.volumeSource
         directory = self._layout.volume(pod.metadata.uid, volume.name)
@@ -113,7 +120,7 @@ class PodVolumes:
             if (gid := _group_of(pod)) is not None and not any(directory.iterdir()):
                 give_to_group(directory, gid)
         elif source.HasField("hostPath"):
-            _check_host_path(source.hostPath)
+            await in_own_thread(lambda: _check_host_path(source.hostPath))
         elif source.HasField("nfs"):
             export = NfsExport(source.nfs.server, source.nfs.path, source.nfs.readOnly)
             _put_link(directory, await mount_nfs(self._layout, pod.metadata.uid, volume.name, export))
@@ -137,7 +144,7 @@ class PodVolumes:
     async def _bring(self, pod: Pod, claim: str, link: Path) -> None:
         """Create a link to the volume that a claim is bound to. If the link exists, the control plane is not needed, so
         the pod can start again during an outage."""
-        if _leads_to_volume(self._layout, link):
+        if await in_own_thread(lambda: _leads_to_volume(self._layout, link)):
             return
         found = await self._sources.volume(pod, claim)
         if found is None:
@@ -145,7 +152,7 @@ class PodVolumes:
         if found.nfs is not None:  # as in Kubernetes, fsGroup does not apply
             _put_link(link, await mount_nfs(self._layout, pod.metadata.uid, link.name, found.nfs))
             return
-        place = _place_of(self._layout, found)
+        place = await in_own_thread(lambda: _place_of(self._layout, found))
         gid = _group_of(pod)
         if gid is not None and not found.is_host_path:
             await asyncio.to_thread(give_to_group, place, gid)
@@ -493,6 +500,8 @@ def mounts_of(layout: Layout, pod: Pod, container: Container, env: Mapping[str, 
         source = _directory(layout, pod, volume)
         if sub_path := mount.subPath or _expanded(mount.subPathExpr, env):
             inside = _inside(sub_path, "subPath")
+            if is_nfs_mount_point(layout, source):
+                os.statvfs(source)  # no cache answers this, so the wait is here, and not later in the runtime
             if not Path(os.path.realpath(source / inside)).is_relative_to(os.path.realpath(source)):
                 raise ContainerConfigError(f"subPath {inside!r}: a symbolic link leads out of volume {mount.name!r}")
             is_ours = volume.volumeSource.HasField("emptyDir") or _is_linked(pod, volume)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -79,3 +81,24 @@ async def test_a_pod_does_not_start_on_the_empty_mount_point(layout: Layout) -> 
     for _ in range(2):
         with pytest.raises(VolumeError, match="access denied by server"):
             await start(layout, {"nfs": {"server": "refusing", "path": "/"}})
+
+
+async def test_a_sub_path_on_a_silent_server_does_not_block_the_agent(
+    layout: Layout, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = {"nfs": {"server": "nas", "path": "/media"}}
+    await start(layout, source)
+    container = {"name": "main", "volumeMounts": [{"name": "v", "mountPath": "/v", "subPath": "part"}]}
+    pod = Pod(
+        metadata={"uid": "u1"}, spec={"containers": [container], "volumes": [{"name": "v", "volumeSource": source}]}
+    )
+    loop, loop_ran, waits = asyncio.get_running_loop(), threading.Event(), []
+
+    def wait_for_server(_path: Path) -> None:
+        loop.call_soon_threadsafe(loop_ran.set)
+        waits.append(loop_ran.wait(10))
+
+    monkeypatch.setattr(os, "statvfs", wait_for_server)
+    claims: Any = NfsClaims()
+    (mount,) = await PodVolumes(layout, claims, SystemClock()).mounts(pod, pod.spec.containers[0], {})
+    assert (waits, mount.inside) == ([True], "part")
