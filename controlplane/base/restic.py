@@ -6,25 +6,26 @@ Passwords and credentials are passed in the environment, because all users of a 
 from __future__ import annotations
 
 import asyncio
-import errno
 import json
 import os
 import re
 import shutil
-import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
-from controlplane.base.clock import SystemClock
+from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.limits import MIB
 from controlplane.base.restic_location import prepared, repository_in
+from controlplane.base.restic_watch import ABANDONED_LOCK_S, ResticWatch
 from controlplane.base.tether import TetheredProgram, tethered
 
 __all__ = ["INSTALL_HINT", "Restic", "ResticError", "ResticSnapshot", "repository_in"]
+
+T = TypeVar("T")
 
 INSTALL_HINT: Final = "restic is not installed: run `apt install restic`, `dnf install restic`, or see restic.net"
 _INHERITED: Final = ("PATH", "HOME", "TMPDIR", "SSL_CERT_FILE", "HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY")
@@ -32,7 +33,14 @@ _INHERITED: Final = ("PATH", "HOME", "TMPDIR", "SSL_CERT_FILE", "HTTPS_PROXY", "
 _RESERVE_BYTES: Final = 256 * MIB
 #: The exit code of a backup that has written a snapshot, but could not read every file.
 _INCOMPLETE: Final = 3
-_PIPE_POLL_S: Final = 0.02
+_LOCKED: Final = re.compile(r"already locked (exclusively )?by PID \d+ on (\S*).*?\((\S+) ago\)")
+_AGE: Final = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?([\d.]+)s")
+#: A line of progress, after the elapsed time.
+_STEP: Final = re.compile(rb"\[[\d:]+\] +(.{1,100})\n")
+#: ``restic unlock`` removes every lock of this age.
+_STALE_LOCK_S: Final = 1800
+#: Given the whole id of a missing snapshot, restic retries for a minute. Given a prefix, it fails at once.
+_PREFIX: Final = 32
 _MESSAGE_MAX: Final = 500
 #: Lines of stack traces, and advice that does not fit a cluster.
 _NOISE: Final = re.compile(r"[\w./()*-]+(:\d+( \+0x\w+)?)?|Is there a repository.*|.*`unlock` command.*")
@@ -42,13 +50,25 @@ class ResticError(QuarterdeckError):
     """restic is missing, or has failed."""
 
 
+class _LockedError(ResticError):
+    """Another run of restic has locked the repository."""
+
+    is_abandoned = False
+
+
+def _ignore(_text: str) -> None:
+    """Discard a report."""
+
+
 @dataclass(frozen=True, slots=True)
 class ResticSnapshot:
-    """A new snapshot. ``unread`` has the messages about files that it lacks."""
+    """A new snapshot. ``unread`` has the messages about files that it lacks. ``skipped_files`` counts the files
+    whose data restic has taken from the parent snapshot."""
 
     id: str
     added_bytes: int
     unread: tuple[str, ...] = ()
+    skipped_files: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +87,7 @@ class Restic:
     key_hint: str = ""
     cache: Path | None = None
     as_root: Sequence[str] = ()
+    clock: Clock = field(default_factory=SystemClock, repr=False, compare=False)
 
     @staticmethod
     def is_installed() -> bool:
@@ -85,64 +106,130 @@ class Restic:
             async with tethered(argv, env=env | variables, cwd=cwd, prefix=self.as_root) as program:
                 yield program
 
+    @asynccontextmanager
+    async def _watched(
+        self, verb: str, *arguments: str, progress: Callable[[str], object], cwd: Path | None = None
+    ) -> AsyncIterator[tuple[TetheredProgram, ResticWatch]]:
+        async with self._start(verb, *arguments, cwd=cwd) as program:
+            watch = ResticWatch(verb, program, progress, self.clock)
+            watching = asyncio.create_task(watch.run())
+            try:
+                yield program, watch
+            finally:
+                watching.cancel()
+            watch.look()
+        if watch.doubt:
+            raise ResticError(
+                f"restic {verb} in {self.location} may have lost its lock, and must be repeated: {watch.doubt}"
+            )
+
+    async def _unlocking(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Make an attempt, and repeat it after removing the locks of dead processes and lost machines."""
+        try:
+            return await attempt()
+        except _LockedError as error:
+            # restic itself waits 30 minutes for another machine. No valid lock exists beside an exclusive one.
+            await self.run("unlock", *["--remove-all"] * error.is_abandoned)
+        return await attempt()
+
+    def _locked(self, host: str, age: str, *, is_exclusive: bool) -> ResticError:
+        parts = _AGE.fullmatch(age)
+        age_s = 3600 * int(parts[1] or 0) + 60 * int(parts[2] or 0) + float(parts[3]) if parts else 0
+        left_s = (ABANDONED_LOCK_S if is_exclusive else _STALE_LOCK_S) - age_s
+        error = _LockedError(
+            f"{self.location} is already locked by restic on {host[:64]}; if that machine is lost, an attempt after "
+            f"{max(0, left_s):.0f} s removes the lock"
+        )
+        error.is_abandoned = is_exclusive and left_s <= 0
+        return error
+
     def _failure(self, verb: str, program: TetheredProgram) -> ResticError:
+        if lock := _LOCKED.search(" ".join(program.errors)):
+            return self._locked(lock[2], lock[3], is_exclusive=bool(lock[1]))
         lines = [line for line in program.errors if not _NOISE.fullmatch(line)]
         lines = [line for line in lines if "retrying after" not in line] or lines
         text = "; ".join(dict.fromkeys([*lines[:2], *lines[-1:]])) or "it was killed"
         return ResticError(f"restic {verb} failed in {self.location}: {text[:_MESSAGE_MAX]}")
 
-    async def run(self, verb: str, *arguments: str) -> str:
-        """Run a command, and return the last mebibyte of its output."""
-        async with self._start(verb, *arguments) as program:
-            output = b""
-            while part := await program.output.read(MIB):
-                output = (output + part)[-MIB:]
-            if await program.wait() != 0:
-                raise self._failure(verb, program)
-        return output.decode(errors="replace")
+    async def run(self, verb: str, *arguments: str, progress: Callable[[str], object] = _ignore) -> str:
+        """Run a command, and return the last mebibyte of its output. ``progress`` receives a new text whenever restic
+        has advanced."""
 
-    async def restore(self, snapshot: str, name: str, target: Path, *, sparse: bool) -> bool:
-        """Restore the directory ``name`` of a snapshot into ``target``. Return False if ``sparse`` was asked for, but
-        this release of restic fills holes with zeros."""
-        keeps_holes = sparse and "--sparse" in await self.run("restore", "--help")
-        options = ["--sparse"] if keeps_holes else []
-        await self.run("restore", "--no-lock", snapshot, "--include", f"/{name}", "--target", str(target), *options)
-        return keeps_holes or not sparse
+        async def attempt() -> str:
+            output = b""
+            async with self._watched(verb, *arguments, progress=progress) as (program, watch):
+                while part := await program.output.read(MIB):
+                    output = (output + part)[-MIB:]
+                    if steps := _STEP.findall(part):
+                        watch.step = " ".join(steps[-1].decode(errors="replace").split())
+                code = await program.wait()
+            if code != 0:
+                raise self._failure(verb, program)
+            return output.decode(errors="replace")
+
+        return await self._unlocking(attempt)
+
+    async def keeps_holes(self) -> bool:
+        """Whether this release can restore sparse files. Release 0.14 fills their holes with zeros."""
+        return "--sparse" in await self.run("restore", "--help")
+
+    async def restore(
+        self, snapshot: str, name: str, target: Path, progress: Callable[[str], object], *, sparse: bool
+    ) -> None:
+        """Restore the directory ``name`` of a snapshot into ``target``. ``sparse`` needs :meth:`keeps_holes`."""
+        options = ["--include", f"/{name}", "--target", str(target), *["--sparse"] * sparse]
+        await self.run("restore", "--no-lock", snapshot, *options, progress=progress)
+
+    async def can_extend(self, parent: str) -> bool:
+        """Check that a backup could start now. Return False if ``parent`` names a snapshot that cannot be read."""
+        await self._check_space()
+        try:
+            await self.run("cat", *(("snapshot", parent[:_PREFIX]) if parent else ("config",)))
+        except ResticError as error:
+            if not _is_about(parent, error):
+                raise
+            return False
+        return True
 
     async def backup(
         self,
-        parent: Path,
+        directory: Path,
         names: Sequence[str],
+        parent: str,
         options: Sequence[str],
-        progress: Callable[[int, int], None],
-        when_ready: Callable[[], Awaitable[None]],
+        progress: Callable[[str], object],
+        made: Callable[[str], object],
     ) -> ResticSnapshot:
-        """Save the directories ``names`` of ``parent``.
+        """Save the directories ``names`` of ``directory``.
 
         Args:
-            progress: receives the bytes read and the total.
-            when_ready: runs when restic has opened the repository, which takes a second, and before it reads a file.
-                For this, restic must read its empty list of excluded files from a named pipe.
+            parent: an earlier snapshot, whose files are not read again. If it is empty or lost, all files are read.
+            made: receives the id of the snapshot, even if this call then fails.
         """
+        arguments = (f"--parent={parent[:_PREFIX]}" if parent else "--force", *options, "--", *names)
+        try:
+            return await self._unlocking(lambda: self._backup(directory, arguments, progress, made))
+        except ResticError as error:
+            if not _is_about(parent, error):
+                raise
+        return await self.backup(directory, names, "", options, progress, made)
+
+    async def _backup(
+        self,
+        directory: Path,
+        arguments: Sequence[str],
+        progress: Callable[[str], object],
+        made: Callable[[str], object],
+    ) -> ResticSnapshot:
         await self._check_space()
         summary: dict[str, Any] = {}
-        async with AsyncExitStack() as stack:
-            pipe = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="qd-restic-")), "excluded")
-            os.mkfifo(pipe)
-            arguments = ("backup", "--json", f"--exclude-file={pipe}", *options, "--", *names)
-            program = await stack.enter_async_context(self._start(*arguments, cwd=parent))
-            if (descriptor := await _open_when_read(pipe, program)) is None:
-                await program.wait()
-                raise self._failure("backup", program)
-            try:
-                await when_ready()
-            finally:
-                os.close(descriptor)
+        async with self._watched("backup", "--json", *arguments, progress=progress, cwd=directory) as (program, watch):
             async for message in _messages(program):
-                if message.get("message_type") == "summary":
+                if message.get("message_type") == "summary" and message.get("snapshot_id"):
                     summary = message
+                    made(summary["snapshot_id"])
                 elif message.get("message_type") == "status":
-                    progress(message.get("bytes_done", 0), message.get("total_bytes", 0))
+                    watch.step = f"{message.get('percent_done', 0):.0%}, {message.get('files_done', 0)} files"
                     await self._check_space()
             code = await program.wait()
         if code not in (0, _INCOMPLETE) or not summary.get("snapshot_id"):
@@ -150,7 +237,9 @@ class Restic:
         unread = tuple(line for line in program.errors if code and "at least one source file" not in line)
         if code and (not unread or program.error_count > len(program.errors)):
             unread = (f"{program.error_count} files could not be read", *unread)
-        return ResticSnapshot(summary["snapshot_id"], summary.get("data_added", 0), unread)
+        return ResticSnapshot(
+            summary["snapshot_id"], summary.get("data_added", 0), unread, summary.get("files_unmodified", 0)
+        )
 
     async def _check_space(self) -> None:
         """restic would fill the disk, and then retry for minutes."""
@@ -165,19 +254,22 @@ class Restic:
         if free_bytes < _RESERVE_BYTES:
             raise ResticError(f"{self.location} is full: less than {_RESERVE_BYTES // MIB} MiB are free on its disk")
 
-    async def files(self, snapshot: str, name: str) -> AsyncIterator[tuple[str, int]]:
+    async def files(
+        self, snapshot: str, name: str, progress: Callable[[str], object]
+    ) -> AsyncIterator[tuple[str, int]]:
         """Yield the path and the size of each regular file below the directory ``name`` of a snapshot."""
-        async with self._start("ls", "--no-lock", "--json", "--recursive", snapshot, f"/{name}") as program:
+        arguments = ("--no-lock", "--json", "--recursive", snapshot, f"/{name}")
+        async with self._watched("ls", *arguments, progress=progress) as (program, _):
             async for node in _messages(program):
                 if node.get("type") == "file":
                     yield node["path"], node.get("size", 0)
             if await program.wait() != 0:
                 raise self._failure("ls", program)
 
-    async def read(self, snapshot: str, path: str, bytes_max: int) -> int:
+    async def read(self, snapshot: str, path: str, bytes_max: int, progress: Callable[[str], object]) -> int:
         """Read a file or directory of a snapshot, which verifies its checksums. Return the number of bytes read."""
         count = 0
-        async with self._start("dump", "--no-lock", snapshot, path) as program:
+        async with self._watched("dump", "--no-lock", snapshot, path, progress=progress) as (program, _):
             while count < bytes_max and (part := await program.output.read(MIB)):
                 count += len(part)
             if count < bytes_max and await program.wait() != 0:
@@ -185,16 +277,8 @@ class Restic:
         return count
 
 
-async def _open_when_read(pipe: Path, program: TetheredProgram) -> int | None:
-    """Open a named pipe for writing as soon as a program reads it. Return None if the program ends before."""
-    while not program.has_ended:
-        try:
-            return os.open(pipe, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-        except OSError as error:
-            if error.errno != errno.ENXIO:
-                raise
-        await SystemClock().sleep(_PIPE_POLL_S)
-    return None
+def _is_about(snapshot: str, error: ResticError) -> bool:
+    return bool(snapshot) and snapshot[:8] in str(error)
 
 
 async def _messages(program: TetheredProgram) -> AsyncIterator[dict[str, Any]]:

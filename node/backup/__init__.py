@@ -2,9 +2,12 @@
 
 ``jobs``          receives the controller's requests and runs the jobs; start reading here
 ``saving``        makes a consistent snapshot of volumes that pods write to
+``copying``       the temporary copy that keeps the pause short, through ``copy_helper``
+``quiescing``     runs hooks, and undoes their freezes through ``thaw_helper``
 ``reading``       restores a volume, and reads samples for the trial
 ``hooks``         the commands in Velero's annotations
 ``pause``         stops and resumes the processes of pods
 ``fence``         pauses pods whose volumes may have moved to another node
 ``files``         examines and changes the files of volumes, through ``files_helper``
+``processes``     starts the helpers that talk to the agent
 """

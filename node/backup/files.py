@@ -5,10 +5,10 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
-import json
+import logging
 import os
 import sys
-from collections.abc import Collection
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -16,55 +16,44 @@ from typing import Final
 from controlplane.base import subordinate_ids
 from controlplane.base.tether import tethered
 
-__all__ = ["VolumeScan", "dig_holes", "flush", "move", "scan"]
+__all__ = ["VolumeScan", "dig_holes", "flush", "move", "repair_links", "scan"]
+
+log = logging.getLogger("quarterdeck.backup")
 
 _HELPER: Final = Path(__file__).with_name("files_helper.py")
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeScan:
-    """The state of a volume.
+    """``modified_ms`` is the newest modification time of a directory and of everything below it."""
 
-    Attributes:
-        digest: changes when a file is created, removed or changed, except by a write to mapped memory.
-        mapped: whether the volume has one of the given inodes.
-        modified_ms: the newest modification time of the directory and of everything below it.
-    """
-
-    digest: int
-    size_bytes: int
-    files: int
-    sparse: bool
-    mapped: bool
-    modified_ms: int = 0
+    modified_ms: int
 
 
-async def _run(*arguments: str) -> bytes:
+async def _run(*arguments: str, progress: Callable[[str], None] = lambda _: None) -> str:
+    """Run the helper, and return its last line. ``progress`` receives each line."""
+    output = ""
     argv = [sys.executable, "-IS", str(_HELPER), *arguments]
     async with tethered(argv, prefix=subordinate_ids.find().as_root) as program:
-        output = await program.output.read()
+        async for line in program.output:
+            progress(output := line.decode().strip())
         if await program.wait() != 0:
             raise OSError(program.errors[-1] if program.errors else "the helper process was killed")
     return output
 
 
-async def scan(
-    directory: Path, mapped: Collection[int] = (), *, touch_since_ms: int = 0, before_touch: bool = False
-) -> VolumeScan:
-    """Describe a volume, and set the change time of some files to now, so that restic reads them again.
-
-    Args:
-        mapped: touch the files with these inodes. Writes to mapped memory do not always change a file's times.
-        touch_since_ms: also touch the files that have changed since then. File times are coarse, so a write just after
-            restic has read a file may have left them unchanged.
-        before_touch: describe the files as they were before they were touched.
-    """
-    options = json.dumps([touch_since_ms * 1_000_000, sorted(mapped), before_touch])
-    return VolumeScan(**json.loads(await _run("scan", str(directory), options)))
+async def scan(directory: Path) -> VolumeScan:
+    return VolumeScan(int(await _run("scan", str(directory))))
 
 
-async def dig_holes(directory: Path) -> None:
-    await _run("dig", str(directory))
+async def dig_holes(directory: Path, progress: Callable[[str], None]) -> None:
+    await _run("dig", str(directory), progress=progress)
+
+
+async def repair_links(directory: Path) -> None:
+    """Give the symbolic links of a restored volume the targets that restic before 0.16 cannot store."""
+    if link := await _run("links", str(directory)):
+        log.warning("event=link_target_damaged link=%s advice=%r", link, "the backup lacks the target; correct it")
 
 
 async def move(directory: Path, target: Path) -> None:

@@ -1,19 +1,28 @@
 """Works on the files of volumes in a separate process, which may be root of a user namespace::
 
-    python -IS files_helper.py scan DIRECTORY OPTIONS    print a JSON description; see ``node.backup.files``
+    python -IS files_helper.py scan DIRECTORY            print the newest modification time in milliseconds
+    python -IS files_helper.py links DIRECTORY           repair link targets; print the links that stay damaged
     python -IS files_helper.py dig DIRECTORY             turn blocks of zeros into holes
     python -IS files_helper.py move DIRECTORY TARGET     rename a directory
 
 Symbolic links are not followed.
 """
 
-import hashlib
+import contextlib
 import json
 import os
 import stat
 import subprocess
 import sys
 from collections.abc import Iterator
+
+#: ``copy_helper`` adds this file to a backup if the target of a link is not UTF-8. It maps paths to targets, in hex.
+_LINKS = ".quarterdeck-link-targets"
+_DIG_BYTES = 1 << 30
+
+
+def _say(line: object) -> None:
+    os.write(1, f"{line}\n".encode())
 
 
 def _walk(top: str) -> Iterator[tuple[str, os.stat_result]]:
@@ -36,55 +45,49 @@ def _walk(top: str) -> Iterator[tuple[str, os.stat_result]]:
                     waiting.append(entry.path)
 
 
-def _touch(path: str, facts: os.stat_result) -> os.stat_result:
-    """Set the change time of a file to now, and keep its other times."""
-    try:
-        os.utime(path, ns=(facts.st_atime_ns, facts.st_mtime_ns), follow_symlinks=False)
-        return os.lstat(path)
-    except FileNotFoundError:
-        return facts
+@contextlib.contextmanager
+def _writable(path: str) -> Iterator[None]:
+    """Allow changes to a file or directory, and then reset its mode and times."""
+    facts = os.lstat(path)
+    os.chmod(path, facts.st_mode | stat.S_IWUSR)
+    yield
+    os.chmod(path, facts.st_mode)
+    os.utime(path, ns=(facts.st_atime_ns, facts.st_mtime_ns))
 
 
-def _scan(top: str, options: str) -> None:
-    touch_since_ns, inodes, before_touch = json.loads(options)
-    mapped = set(inodes)
-    digest = size = files = modified_ms = 0
-    sparse = has_mapped = False
-    for path, found in _walk(top):
-        facts = found
-        modified_ms = max(modified_ms, facts.st_mtime_ns // 1_000_000)
-        if stat.S_ISREG(facts.st_mode):
-            files += 1
-            size += facts.st_size
-            sparse = sparse or facts.st_blocks * 512 + 4096 <= facts.st_size
-            has_mapped = has_mapped or facts.st_ino in mapped
-            if facts.st_ino in mapped or 0 < touch_since_ns <= facts.st_ctime_ns:
-                touched = _touch(path, facts)
-                facts = facts if before_touch else touched
-        # Touching a file with several links changes the change time of a link that was seen before.
-        changed_ns = facts.st_ctime_ns if facts.st_nlink == 1 or stat.S_ISDIR(facts.st_mode) else facts.st_mtime_ns
-        line = f"{path}\0{facts.st_ino} {facts.st_size} {facts.st_mode} {changed_ns}"
-        digest += int.from_bytes(hashlib.sha256(os.fsencode(line)).digest())  # a sum does not depend on the order
-    json.dump(
-        {
-            "digest": digest,
-            "size_bytes": size,
-            "files": files,
-            "sparse": sparse,
-            "mapped": has_mapped,
-            "modified_ms": modified_ms,
-        },
-        sys.stdout,
-    )
+def _repair_links(top: str) -> None:
+    """A pod could have written the list, so it only affects damaged links that the walk has found."""
+    listed, targets = os.path.join(top, _LINKS), {}
+    links = [one for one in _walk(top) if stat.S_ISLNK(one[1].st_mode) and _is_odd(os.readlink(one[0]))]
+    if links and os.path.isfile(listed) and not os.path.islink(listed):
+        with open(listed, "rb") as file, _writable(top):
+            targets = json.load(file)
+            os.unlink(listed)
+    for path, facts in links:
+        if target := targets.get(os.fsencode(os.path.relpath(path, top)).hex()):
+            with _writable(os.path.dirname(path)):
+                os.unlink(path)
+                os.symlink(bytes.fromhex(target), path)
+                os.lchown(path, facts.st_uid, facts.st_gid)
+                os.utime(path, ns=(facts.st_atime_ns, facts.st_mtime_ns), follow_symlinks=False)
+        elif "\ufffd" in os.readlink(path):
+            _say(ascii(os.path.relpath(path, top)))
+
+
+def _is_odd(target: str) -> bool:
+    return "\ufffd" in os.fsencode(target).decode(errors="replace")
 
 
 def _dig(top: str) -> None:
-    for path, facts in _walk(top):
-        if stat.S_ISREG(facts.st_mode) and facts.st_size >= 4096 and _has_zero_block(path):
-            os.chmod(path, facts.st_mode | stat.S_IWUSR)
-            subprocess.run(["fallocate", "--dig-holes", path], check=True)  # noqa: S607 - part of util-linux
-            os.chmod(path, facts.st_mode)
-            os.utime(path, ns=(facts.st_atime_ns, facts.st_mtime_ns))
+    for number, (path, facts) in enumerate(_walk(top)):
+        if not stat.S_ISREG(facts.st_mode) or facts.st_size < 4096:
+            continue
+        for offset in range(0, facts.st_size, _DIG_BYTES):
+            _say(f"making holes in file {number}, at {offset // _DIG_BYTES} GiB")
+            if facts.st_size > _DIG_BYTES or _has_zero_block(path):
+                with _writable(path):
+                    argv = ["fallocate", "--dig-holes", f"--offset={offset}", f"--length={_DIG_BYTES}", path]
+                    subprocess.run(argv, check=True)
 
 
 def _has_zero_block(path: str) -> bool:
@@ -96,7 +99,9 @@ def main() -> None:
     verb, directory, *more = sys.argv[1:]
     try:
         if verb == "scan":
-            _scan(directory, *more)
+            _say(max(facts.st_mtime_ns for _, facts in _walk(directory)) // 1_000_000)
+        elif verb == "links":
+            _repair_links(directory)
         elif verb == "dig":
             _dig(directory)
         else:

@@ -42,24 +42,32 @@ async def restore(
     source, target = job.source, volumes.path(job.handle)
     if target.exists():
         return
-    if not source.sparse and (free_bytes := shutil.disk_usage(target.parent).free) < source.size_bytes + _RESERVE_BYTES:
+    keeps_holes = source.sparse and await restic.keeps_holes()
+    if not keeps_holes and (free_bytes := shutil.disk_usage(target.parent).free) < source.size_bytes + _RESERVE_BYTES:
+        advice = "; its sparse files need less with restic 0.15 or newer, so install that" * source.sparse
         raise VolumeJobError(
-            f"the backup has {size_text(source.size_bytes)}, but only {size_text(free_bytes)} are free"
+            f"the backup has {size_text(source.size_bytes)}, but only {size_text(free_bytes)} are free{advice}"
         )
     with volumes.staging() as staging:
         restored = staging / volumes.path(source.handle).name
 
-        async def fetch() -> None:
-            if not await restic.restore(source.snapshot, source.handle, staging, sparse=source.sparse):
-                await files.dig_holes(restored)
-
-        tell(f"restoring {size_text(source.size_bytes)}")
-        await run_until_first(fetch(), _keep_flushing(staging, clock))
+        progress = _begin(f"restoring {size_text(source.size_bytes)}", tell)
+        fetching = restic.restore(source.snapshot, source.handle, staging, progress, sparse=keeps_holes)
+        await run_until_first(fetching, _keep_flushing(staging, clock))
         if restored.is_symlink() or not restored.is_dir():
             raise VolumeJobError(f"snapshot {source.snapshot[:8]} has no directory {source.handle}")
+        if source.sparse and not keeps_holes:
+            await files.dig_holes(restored, progress)
+        await files.repair_links(restored)
         await files.flush(staging)
         await files.move(restored, target)
     await files.flush(target.parent)
+
+
+def _begin(step: str, tell: Callable[[str], None]) -> Callable[[str], None]:
+    """Report a step, and return a function that reports its progress."""
+    tell(step)
+    return lambda text: tell(f"{step}: {text}")
 
 
 async def _keep_flushing(directory: Path, clock: Clock) -> None:
@@ -86,26 +94,28 @@ async def read_samples(
     which would hide damage. ``unreadable`` receives the handle of each volume that cannot be read, and the reason."""
     read_bytes = count = 0
     for volume in job.volumes:
-        tell(f"reading {volume.claim}")
         try:
-            read_bytes += await _read_sample(restic, volume, rand)
+            read_bytes += await _read_sample(restic, volume, rand, _begin(f"reading {volume.claim}", tell))
             count += 1
         except (ResticError, VolumeJobError) as error:
             unreadable(volume.handle, f"the backup of {volume.claim} cannot be read: {error}")
-    tell("checking the repository")
-    await restic.run("check", "--no-lock", f"--read-data-subset={_CHECKED}")
+    # Backups may run meanwhile: restic lists the snapshots before the indexes, and accepts packs without an index.
+    progress = _begin("checking the repository", tell)
+    await restic.run("check", "--no-lock", f"--read-data-subset={_CHECKED}", progress=progress)
     return f"read {size_text(read_bytes)} of {count} volume{'s' * (count != 1)}, and checked the repository"
 
 
-async def _read_sample(restic: Restic, volume: SavedVolume, rand: Rand) -> int:
+async def _read_sample(restic: Restic, volume: SavedVolume, rand: Rand, progress: Callable[[str], None]) -> int:
     if volume.size_bytes <= _SAMPLE_BYTES:
-        return min(volume.size_bytes, await restic.read(volume.snapshot, f"/{volume.handle}", 2 * _SAMPLE_BYTES))
+        return min(
+            volume.size_bytes, await restic.read(volume.snapshot, f"/{volume.handle}", 2 * _SAMPLE_BYTES, progress)
+        )
     # Weighted reservoir sampling: each byte has the same chance.
     chosen: list[tuple[float, str]] = []
-    async for path, size_bytes in restic.files(volume.snapshot, volume.handle):
+    async for path, size_bytes in restic.files(volume.snapshot, volume.handle, progress):
         if size_bytes and "\ufffd" not in path:  # JSON cannot express a name that is not UTF-8
             entry = (math.log(1 - rand.random()) / size_bytes, path)
             (heapq.heappush if len(chosen) < _SAMPLE_FILES else heapq.heappushpop)(chosen, entry)
     if not chosen:
         raise VolumeJobError(f"snapshot {volume.snapshot[:8]} has no files of {volume.claim}")
-    return sum([await restic.read(volume.snapshot, path, _SAMPLE_BYTES // len(chosen)) for _, path in chosen])
+    return sum([await restic.read(volume.snapshot, path, _SAMPLE_BYTES // len(chosen), progress) for _, path in chosen])

@@ -1,104 +1,62 @@
 """Makes a snapshot of volumes that has their files as they were at one moment.
 
-The first pass runs while the pods write. If no file has changed meanwhile, its snapshot is the backup. Otherwise the
-pods are paused, and a second pass reads only the changed files. The result is what the disk would have after a crash of
-the pods, from which databases recover. A scan before and after the second pass proves that nothing has changed.
+1. restic reads the volumes while the pods run. If no file has changed meanwhile, this *draft* is the backup. The step
+   is skipped if most of the new data is in busy files, which would be uploaded twice.
+2. The files that restic still lacks are copied on the node; see ``copying``.
+3. The pre hooks run. If files still change, the pods are paused while the copy catches up. The post hooks run.
+4. restic reads the copy.
 
-A pod with a hook before the backup is not paused: as with Velero, its hook is responsible for consistency.
+The result is what the disk would have after a crash of the pods, from which databases recover. A hook never replaces
+the proof that no file has changed, because a lock that it takes may end with it.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
-from dataclasses import dataclass
+import asyncio
+import errno
+import shutil
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.clock import Clock
-from controlplane.base.errors import QuarterdeckError
-from controlplane.base.restic import Restic, ResticError, ResticSnapshot
+from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.restic import Restic, ResticSnapshot
 from controlplane.kube.backups import size_text
-from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.pb.quarterdeck.v1.backup_pb2 import SavedVolume, SaveResult, SaveVolumes
-from node.backup import files, hooks, pause
-from node.layout import Layout, read_json, write_json
-from node.runtime.base import ContainerInfo, ContainerRuntimeError, ContainerState, Runtime
+from controlplane.pb.quarterdeck.v1.backup_pb2 import SaveResult, SaveVolumes
+from node.backup import hooks, pause
+from node.backup.copying import VolumeCopy, VolumeSurvey, volume_copy
+from node.backup.quiescing import PauseLimitError, PodQuiescer, VolumeJobError, VolumeUsers
+from node.layout import Layout
 
 __all__ = ["PauseLimitError", "VolumeJobError", "VolumeSaver", "VolumeUsers"]
 
-log = logging.getLogger("quarterdeck.backup")
-
-#: File times may lag behind the clock by this much.
-_COARSE_MS: Final = 20
 _UNUSED_POLL_S: Final = 0.2
-_LOCKED_TRIES: Final = 4
 _OUTPUT_MAX: Final = 200
+#: The copy catches up until a round takes more than this share of the time of the round before.
+_CONVERGED: Final = 0.8
+_ROUNDS_MAX: Final = 8
 
-
-class VolumeJobError(QuarterdeckError):
-    """A backup or a restore has failed."""
-
-
-class PauseLimitError(VolumeJobError):
-    """A backup has exceeded, or would exceed, the time for which it may pause a pod."""
-
-
-@dataclass(frozen=True, slots=True)
-class VolumeUsers:
-    """Finds the pods and containers that use volumes.
-
-    Attributes:
-        uids_of: returns the UIDs of the pods that use a volume.
-        pod_of: returns the pod with a UID, if the agent runs it.
-    """
-
-    runtime: Runtime
-    uids_of: Callable[[str], Collection[str]]
-    pod_of: Callable[[str], Pod | None]
-
-    def uids(self, handles: Collection[str]) -> set[str]:
-        return {uid for handle in handles for uid in self.uids_of(handle)}
-
-    def running(self, uids: Collection[str]) -> list[ContainerInfo]:
-        containers = self.runtime.list_containers()
-        return [one for one in containers if one.pod_uid in uids and one.state is ContainerState.RUNNING]
-
-    def containers(self, handles: Collection[str]) -> list[ContainerInfo]:
-        return self.running(self.uids(handles))
-
-    def pods(self, uids: Collection[str]) -> list[Pod]:
-        """Return those of the pods that have a running container."""
-        active = sorted({one.pod_uid for one in self.running(uids)})
-        return [pod for pod in map(self.pod_of, active) if pod is not None]
+_Turn = Callable[[], AbstractAsyncContextManager[object]]
 
 
 class VolumeSaver:
-    """Saves volumes. Only one :meth:`save` may run at a time. The file ``journal`` names the pods that it has paused or
-    prepared, for the next agent."""
+    """Saves volumes. Several calls of :meth:`save` may run at once. For ``journal``, see ``PodQuiescer``."""
 
     def __init__(
         self, layout: Layout, journal: Path, users: VolumeUsers, pauses: pause.PausedContainers, clock: Clock
     ) -> None:
         self._layout = layout
-        self._journal = journal
         self._users = users
         self._pauses = pauses
         self._clock = clock
+        self._quiescer = PodQuiescer(layout, journal, users, clock)
 
     async def recover(self) -> None:
-        """Resume the pods of a backup that a killed agent has left, and run their hooks for the end of a backup."""
-        if (uids := (read_json(self._journal) or {}).get("pods")) is None:
-            return
-        await pause.resume(self._users.running(uids))
-        for pod in self._users.pods(uids):
-            try:
-                await self._run_hook(pod, hooks.post_hook(pod))
-            except VolumeJobError as error:
-                log.error("event=backup_hook_failed reason=%s", error)
-        self._journal.unlink()
+        """Resume the pods of the backups that a killed agent has left, and run their post hooks."""
+        await self._quiescer.recover()
 
     async def save(
         self,
@@ -106,157 +64,202 @@ class VolumeSaver:
         job: SaveVolumes,
         tell: Callable[[str], None],
         made: Callable[[str], object],
-        turn: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
+        turn: _Turn = nullcontext,
     ) -> SaveResult:
-        """Make the snapshot. ``made`` receives the id of the snapshot of each pass, which is useless if this call
-        fails. Raises VolumeJobError, ResticError or OSError."""
-        handles, clock = list(job.handles), self._clock
-        for path in map(self._layout.persistent_volume, handles):
-            if not path.is_dir():
+        """Make the snapshot. Raises VolumeJobError, ResticError or OSError.
+
+        Args:
+            made: receives the id of each new snapshot, which must not be used if this call fails.
+            turn: encloses the hooks and the pause, if there are any. Entering it may take long.
+        """
+        for path in map(self._layout.persistent_volume, job.handles):
+            if path.is_symlink() or not path.is_dir():
                 raise VolumeJobError(f"the directory {path} does not exist")
-        while job.unused and self._users.uids(handles):
+        while job.unused and self._users.uids(job.handles):
             tell("waiting until the pods have stopped")
-            await clock.sleep(_UNUSED_POLL_S)
-        began_ms = clock.wall_ms()
-        before = await self._scan(handles)
-        first = await self._pass(restic, job, job.parent, "first", tell, _nothing)
-        made(first.id)
-        pods = self._users.pods(self._users.uids(handles))
-        has_hooks = any(hooks.pre_hook(pod) or hooks.post_hook(pod) for pod in pods)
-        if not (has_hooks or first.unread or any(one.mapped for one in before)) and before == await self._scan(handles):
-            return _result(handles, before, first, SaveResult(time_ms=began_ms, method="unchanged"))
-        result = SaveResult(draft=first.id, added_bytes=first.added_bytes)
-        at_rest: list[files.VolumeScan] = []
-        async with AsyncExitStack() as stack:
+            await self._clock.sleep(_UNUSED_POLL_S)
+        volumes = self._layout.persistent
+        async with volume_copy(volumes, job.handles, tell) as copy:
+            return await _Backup(
+                volumes, self._users, self._pauses, self._quiescer, self._clock, restic, job, copy, tell, made, turn
+            ).run()
 
-            async def come_to_rest() -> None:
-                if not at_rest:  # a repeated attempt of the pass finds the pods at rest
-                    await stack.enter_async_context(turn())
-                    await stack.enter_async_context(self._at_rest(pods, result))
-                    result.time_ms = result.time_ms or clock.wall_ms()
-                    since_ms = began_ms - _COARSE_MS if result.method == "paused" else 0
-                    at_rest.extend(await self._scan(handles, touch_since_ms=since_ms))
 
-            last = await self._pass(restic, job, first.id, "last", tell, come_to_rest)
-            made(last.id)
-            after = await self._scan(handles, before_touch=True)
-        is_checked = result.method == "paused"
-        if is_checked and [one.digest for one in at_rest] != [one.digest for one in after]:
+@dataclass(slots=True)
+class _Backup:
+    """One call of :meth:`VolumeSaver.save`. ``snapshot`` is the newest snapshot so far, and the parent of the next."""
+
+    volumes: Path
+    users: VolumeUsers
+    pauses: pause.PausedContainers
+    quiescer: PodQuiescer
+    clock: Clock
+    restic: Restic
+    job: SaveVolumes
+    copy: VolumeCopy
+    tell: Callable[[str], None]
+    made: Callable[[str], object]
+    turn: _Turn
+    snapshot: str = ""
+    result: SaveResult = field(default_factory=lambda: SaveResult(method="unchanged"))
+
+    async def run(self) -> SaveResult:
+        self.snapshot = self.job.parent
+        is_parent_a_copy = await self.copy.load_index(self.snapshot)
+        self.result.time_ms = self.clock.wall_ms()
+        survey = await self.copy.survey(await self._mapped())
+        if is_used := bool(self._pods()):
+            await self.copy.settle()
+
+        def can_copy(size_bytes: int) -> bool:
+            return not size_bytes or (is_used and (survey.clones or self.copy.has_room(size_bytes)))
+
+        is_busy = 2 * survey.busy_bytes > survey.unsaved_bytes
+        # No pod is paused before restic has reached the repository, either here or for the draft.
+        if is_busy and can_copy(survey.unsaved_bytes) and await self.restic.can_extend(self.snapshot):
+            await self._save_copy(survey)
+        else:
+            ignores_inodes = is_parent_a_copy and can_copy(survey.disguised_bytes)
+            draft = await self._upload(self.volumes, "first", ignores_inodes=ignores_inodes)
+            await self.copy.adopt_draft(ignored_inodes=ignores_inodes)
+            survey = await self.copy.survey(await self._mapped())
+            if not survey.has_changed:
+                _check_complete(draft)
+            if survey.has_changed or survey.unsaved_bytes or survey.has_odd_links or _have_hooks(self._pods()):
+                self.result.draft = draft.id
+                await self._save_copy(survey)
+        self.result.volumes.extend(await self.copy.describe(self.snapshot))
+        await self.copy.store_index(self.snapshot)
+        return self.result
+
+    def _pods(self) -> list[Pod]:
+        return self.users.pods(self.users.uids(self.job.handles))
+
+    async def _mapped(self) -> set[int]:
+        return await pause.mapped_inodes(self.users.containers(self.job.handles))
+
+    async def _upload(self, directory: Path, name: str, *, ignores_inodes: bool) -> ResticSnapshot:
+        self.tell(f"{name} pass")
+        options = [f"--tag={tag}" for tag in (*self.job.tags, f"pass={name}")] + ["--ignore-inode"] * ignores_inodes
+        snapshot = await self.restic.backup(
+            directory,
+            self.job.handles,
+            self.snapshot,
+            options,
+            lambda text: self.tell(f"{name} pass: {text}"),
+            self.made,
+        )
+        self.snapshot = snapshot.id
+        self.result.added_bytes += snapshot.added_bytes
+        return snapshot
+
+    async def _save_copy(self, survey: VolumeSurvey) -> None:
+        free_bytes = shutil.disk_usage(self.volumes).free
+        no_room = VolumeJobError(
+            f"{self.volumes} has no room for a temporary copy of {size_text(survey.unsaved_bytes)} of changing files: "
+            f"{size_text(free_bytes)} were free, and {size_text(self.copy.reserve_bytes)} and 5 % of the inodes must "
+            "stay free; make room, or stop the pod for a backup"
+        )
+        if not (survey.clones or self.copy.has_room(survey.unsaved_bytes)):
+            raise no_room
+        try:
+            await run_until_first(self._copy_and_upload(survey), self.copy.watch_room(self.clock))
+        except OSError as error:
+            if error.errno == errno.ENOSPC:
+                raise no_room from error
+            raise
+
+    async def _copy_and_upload(self, survey: VolumeSurvey) -> None:
+        try:
+            await self._capture()
+        except PauseLimitError as error:
+            faster = "" if survey.clones else f", or put {self.volumes} on XFS or Btrfs, which can clone files"
+            raise PauseLimitError(f"{error}; raise the pod's annotation {hooks.PAUSE_LIMIT}{faster}") from None
+        placeholders = await self.copy.build()
+        last = await self._upload(self.copy.tree, "last", ignores_inodes=True)
+        _check_complete(last)
+        if last.skipped_files != placeholders:
+            self.copy.drop_index()
+            raise VolumeJobError(
+                f"restic took {last.skipped_files} instead of {placeholders} unchanged files from the previous "
+                "snapshot, which is incomplete or was deleted; the next backup reads the files again"
+            )
+
+    async def _capture(self) -> None:
+        """Make the copy equal to the volumes at one moment."""
+        round_s = await self._converge()
+        if not _have_hooks(self._pods()):
+            if round_s is None:
+                return
+            _check_estimate(round_s, self._pods())
+        self.tell("waiting for the turn to pause")
+        asked_s = self.clock.monotonic()
+        async with self.turn():
+            if self.clock.monotonic() - asked_s > (round_s or 0):
+                round_s = await self._converge()
+            pods = self._pods()
+            async with self.quiescer.prepared(pods, self.job.handles, self.tell) as has_run_hooks:
+                if any(map(hooks.pre_hook, pods)):
+                    round_s = await self._converge_after_hooks(pods)
+                if round_s is not None:
+                    _check_estimate(round_s, pods)
+                    await self._catch_up_paused(pods)
+                if has_run_hooks:
+                    self.result.method = "hooks"
+
+    async def _converge(self) -> float | None:
+        """Let the copy catch up while the pods run. Return the time of the fastest round that has followed another, as
+        an estimate of the pause. Return None if the copy is exact already."""
+        times_s: list[float] = []
+        while len(times_s) < 2 or (len(times_s) < _ROUNDS_MAX and times_s[-1] < _CONVERGED * times_s[-2]):
+            began_s, self.result.time_ms = self.clock.monotonic(), self.clock.wall_ms()
+            if await self.copy.catch_up(await self._mapped()):
+                return None
+            times_s.append(self.clock.monotonic() - began_s)
+        return min(times_s[1:])
+
+    async def _converge_after_hooks(self, pods: Sequence[Pod]) -> float | None:
+        """Copy what the hooks have written. They may hold locks meanwhile, so the pause limit applies."""
+        try:
+            async with asyncio.timeout(_limit_s(pods)):
+                return await self._converge()
+        except TimeoutError:
+            raise PauseLimitError(
+                f"copying the changes after the pre hook took more than {_limit_s(pods):g} s"
+            ) from None
+
+    async def _catch_up_paused(self, pods: Sequence[Pod]) -> None:
+        containers = self.users.running([pod.metadata.uid for pod in pods])
+        began_s, self.result.time_ms = self.clock.monotonic(), self.clock.wall_ms()
+        try:
+            with self.pauses.marking(containers):
+                async with pause.paused(containers, _limit_s(pods), self.clock):
+                    is_exact = await self.copy.catch_up(await self._mapped(), paused=True)
+        except TimeoutError:
+            raise PauseLimitError(f"the pause took more than {_limit_s(pods):g} s, so the pods were resumed") from None
+        if not is_exact:
             raise VolumeJobError(
                 "files changed while the pods were paused: a container started, or another program writes"
             )
-        # A pod with hooks goes on, and may delete files. Any other unread file is missing from the snapshot.
-        if unread := [why for why in last.unread if is_checked or not _has_vanished(why)]:
-            raise VolumeJobError(f"restic could not read all files: {unread[0][:_OUTPUT_MAX]}")
-        return _result(handles, after, last, result)
-
-    async def _scan(
-        self, handles: Sequence[str], *, touch_since_ms: int = 0, before_touch: bool = False
-    ) -> list[files.VolumeScan]:
-        mapped = await pause.mapped_inodes(self._users.containers(handles))
-        paths = map(self._layout.persistent_volume, handles)
-        return [
-            await files.scan(path, mapped, touch_since_ms=touch_since_ms, before_touch=before_touch) for path in paths
-        ]
-
-    async def _pass(
-        self,
-        restic: Restic,
-        job: SaveVolumes,
-        parent: str,
-        name: str,
-        tell: Callable[[str], None],
-        when_ready: Callable[[], Awaitable[None]],
-    ) -> ResticSnapshot:
-        def progress(done_bytes: int, total_bytes: int) -> None:
-            tell(f"{name} pass: {size_text(done_bytes)} of {size_text(total_bytes)}")
-
-        tell(f"{name} pass")
-        tags = [f"--tag={tag}" for tag in (*job.tags, f"pass={name}")]
-        for _ in range(_LOCKED_TRIES - 1):
-            try:
-                options = [*tags, *([f"--parent={parent}"] if parent else [])]
-                return await restic.backup(self._layout.persistent, job.handles, options, progress, when_ready)
-            except ResticError as error:
-                if "already locked" in str(error):
-                    await restic.run("unlock")  # removes only the locks of processes that have died
-                elif parent and parent[:8] in str(error):  # the parent was deleted or is damaged
-                    parent = ""
-                else:
-                    raise
-        return await restic.backup(self._layout.persistent, job.handles, tags, progress, when_ready)
-
-    @asynccontextmanager
-    async def _at_rest(self, pods: Sequence[Pod], result: SaveResult) -> AsyncIterator[None]:
-        """Run the pods' hooks around a block, and pause the pods without hooks. Record the method and the pause."""
-        write_json(self._journal, {"pods": [pod.metadata.uid for pod in pods]})
-        async with AsyncExitStack() as stack:
-            stack.callback(self._journal.unlink)
-            unprepared, began_ms = [], self._clock.wall_ms()
-            for pod in pods:
-                stack.push_async_callback(self._run_hook, pod, hooks.post_hook(pod))  # also if the first hook fails
-                if not await self._run_hook(pod, hooks.pre_hook(pod)):
-                    unprepared.append(pod)
-            if len(unprepared) < len(pods):
-                result.method, result.time_ms = "hooks", began_ms
-            else:
-                result.method = "paused"
-            if unprepared:
-                await stack.enter_async_context(self._paused(unprepared, result))
-            yield
-
-    @asynccontextmanager
-    async def _paused(self, pods: Sequence[Pod], result: SaveResult) -> AsyncIterator[None]:
-        containers = self._users.running([pod.metadata.uid for pod in pods])
-        limit_s, began_s = min(map(hooks.pause_limit_s, pods)), self._clock.monotonic()
-        result.time_ms = result.time_ms or self._clock.wall_ms()
-        try:
-            with self._pauses.marking(containers):
-                async with pause.paused(containers, limit_s, self._clock):
-                    yield
-        except TimeoutError:
-            raise PauseLimitError(
-                f"the last pass took more than {limit_s:g} s, so the pods were resumed; give them hooks, or a longer "
-                f"time in the annotation {hooks.PAUSE_LIMIT}"
-            ) from None
-        result.pause_ms = round(1000 * (self._clock.monotonic() - began_s))
-
-    async def _run_hook(self, pod: Pod, hook: hooks.BackupHook | None) -> bool:
-        """Return whether the hook exists and has succeeded. Raises VolumeJobError if a required hook fails."""
-        if hook is None:
-            return False
-        container = next((one for one in self._users.running([pod.metadata.uid]) if one.name == hook.container), None)
-        why = f"the container {hook.container[:63]!r} is not running"
-        if container is not None:
-            try:
-                ended = await self._users.runtime.exec_sync(container.id, hook.argv, hook.timeout_s)
-            except ContainerRuntimeError as error:
-                why = str(error)[:_OUTPUT_MAX]
-            else:
-                if ended.exit_code == 0:
-                    return True
-                why = f"exit code {ended.exit_code}: {ended.output.strip()[-_OUTPUT_MAX:]}"
-        if hook.required:
-            raise VolumeJobError(f"a backup hook of pod {queue_key(pod)} failed: {why}")
-        log.warning("event=backup_hook_failed pod=%s reason=%r", queue_key(pod), why)
-        return False
+        if containers:
+            self.result.method, self.result.pause_ms = "paused", round(1000 * (self.clock.monotonic() - began_s))
 
 
-async def _nothing() -> None:
-    """The first pass needs no preparation."""
+def _have_hooks(pods: Sequence[Pod]) -> bool:
+    return any(hooks.pre_hook(pod) or hooks.post_hook(pod) for pod in pods)
 
 
-def _has_vanished(message: str) -> bool:
-    """Whether restic could not read a file because it was deleted. In JSON, restic 0.14 prints only the number."""
-    return "no such file" in message or '"Err":2}' in message
+def _limit_s(pods: Sequence[Pod]) -> float:
+    return min(map(hooks.pause_limit_s, pods or [Pod()]))
 
 
-def _result(
-    handles: Sequence[str], scans: Sequence[files.VolumeScan], snapshot: ResticSnapshot, result: SaveResult
-) -> SaveResult:
-    result.added_bytes += snapshot.added_bytes
-    result.volumes.extend(
-        SavedVolume(snapshot=snapshot.id, handle=handle, size_bytes=one.size_bytes, files=one.files, sparse=one.sparse)
-        for handle, one in zip(handles, scans, strict=True)
-    )
-    return result
+def _check_estimate(pause_s: float, pods: Sequence[Pod]) -> None:
+    if pause_s > _limit_s(pods):
+        raise PauseLimitError(
+            f"the pause would take about {pause_s:.3g} s, which is more than {_limit_s(pods):g} s, so no pod was paused"
+        )
+
+
+def _check_complete(snapshot: ResticSnapshot) -> None:
+    if snapshot.unread:
+        raise VolumeJobError(f"restic could not read all files: {snapshot.unread[0][:_OUTPUT_MAX]}")

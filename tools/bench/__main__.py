@@ -46,7 +46,15 @@ _ALIASES: Final = {"check-perf-tls": "check-perf"}
 _NAMES: Final = click.Choice([*NAMES, *_ALIASES])
 _FULL: Final = BenchSettings()
 _QUICK: Final = BenchSettings(
-    rounds=1, trials=1, seconds=2.0, sizes=(1_000,), pods=200, pod_nodes=20, node_steps=(10, 20), growth=0.05
+    rounds=1,
+    trials=1,
+    seconds=2.0,
+    sizes=(1_000,),
+    pods=200,
+    pod_nodes=20,
+    node_steps=(10, 20),
+    growth=0.05,
+    database_gb=(0.05,),
 )
 #: A machine counts as busy if other programs use this share of its processors before a case.
 _BUSY: Final = 0.25
@@ -63,6 +71,10 @@ _FAILED, _NOT_STARTED, _INTERRUPTED = 1, 2, 130
 @click.option("--seconds", type=click.FloatRange(1.0), help=f"Duration of each load. Default: {_FULL.seconds:g}.")
 @click.option("--keys", multiple=True, type=click.IntRange(1),
               help=f"Keys of the case sizes; repeatable. Default: {' and '.join(map(str, _FULL.sizes))}.")  # fmt: skip
+@click.option("--database-gb", multiple=True, type=click.FloatRange(0.02),
+              help="A size for the case database-pause; repeatable. Default: 1 and 10.")  # fmt: skip
+@click.option("--file-system", multiple=True, type=click.Choice(_FULL.file_systems),
+              help="A file system for the case database-pause; repeatable. Default: all.")  # fmt: skip
 @click.option(
     "--budget", type=click.FloatRange(1.0), metavar="MINUTES", help="Skip the cases that do not fit this time."
 )
@@ -83,6 +95,8 @@ def main(
     trials: int | None,
     seconds: float | None,
     keys: tuple[int, ...],
+    database_gb: tuple[float, ...],
+    file_system: tuple[str, ...],
     budget: float | None,
     out: Path | None,
     port_base: int,
@@ -94,7 +108,8 @@ def main(
     base = _QUICK if quick else _FULL
     settings = replace(
         base, rounds=rounds or base.rounds, trials=trials or base.trials, seconds=seconds or base.seconds,
-        sizes=keys or base.sizes,
+        sizes=keys or base.sizes, database_gb=database_gb or base.database_gb,
+        file_systems=file_system or base.file_systems,
     )  # fmt: skip
     out = None if quick else out
     try:

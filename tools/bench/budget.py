@@ -32,6 +32,7 @@ class BenchSettings:
         pods, pod_nodes: the size of the case ``pods``.
         node_steps: numbers of nodes of the case ``nodes``.
         growth: factor for the sizes of the case ``growth``.
+        database_gb, file_systems: the databases of the case ``database-pause``.
     """
 
     rounds: int = 3
@@ -42,6 +43,8 @@ class BenchSettings:
     pod_nodes: int = 500
     node_steps: tuple[int, ...] = (500, 1_000, 2_000, 3_500, 5_000)
     growth: float = 1.0
+    database_gb: tuple[float, ...] = (1, 10)
+    file_systems: tuple[str, ...] = ("ext4", "xfs", "btrfs")
 
 
 def _loads(kinds: int, extra_s: float) -> Callable[[BenchSettings], list[float]]:
@@ -66,6 +69,7 @@ _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
     "idle": lambda s: [35.0] * (2 * s.rounds),
     "envtest": lambda s: [3.0, 10.0, *[1.5, 5.0] * (s.rounds - 1)],
     "volumes": lambda s: [55.0] * s.rounds,
+    "database-pause": lambda s: [30 + gb * (12 + 8 * s.rounds) for gb in s.database_gb for _ in s.file_systems],
     "steady": _loads(3, 1.0),
     "mixed": _loads(1, 2.0),
     "watch": _loads(1, 3.0),

@@ -11,6 +11,7 @@ from tools.bench import checkperf, large, load
 from tools.bench.api import api
 from tools.bench.apiserver import of_replicas, working
 from tools.bench.context import BenchContext
+from tools.bench.database_pause import database_pause
 from tools.bench.envtest import envtest
 from tools.bench.faults import cut_links, gaps
 from tools.bench.figures import percentile
@@ -164,11 +165,12 @@ CASES: Final[Mapping[str, _Case]] = {
     "idle": idle,
     "envtest": envtest,
     "volumes": volumes,
+    "database-pause": database_pause,
     "pods": large.pods,
     "nodes": large.nodes,
     "growth": growth,
     "sizes": sizes,
 }
-WITHOUT_ETCD: Final = frozenset({"non-voting", "volumes", "stalls", "growth"})
+WITHOUT_ETCD: Final = frozenset({"non-voting", "volumes", "database-pause", "stalls", "growth"})
 WITH_KUBERNETES: Final = frozenset({"api", "pods", "idle", "envtest", "nodes"})
 WITH_KWOK: Final = frozenset({"pods", "nodes"})

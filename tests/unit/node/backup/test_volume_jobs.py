@@ -86,24 +86,6 @@ def pod(tmp_path: Path) -> Iterator[WritingPod]:
         made.process.kill()
 
 
-@pytest.fixture
-def fake_restic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Restic:
-    """A restic that saves nothing, and hangs in the last pass if the file ``hang`` exists."""
-    program = tmp_path / "restic"
-    program.write_text(
-        f"""#!/bin/sh
-for word; do case $word in
-  --exclude-file=*) cat "${{word#*=}}";;
-  --tag=pass=last) [ -e {tmp_path}/hang ] && exec sleep 60;;
-esac; done
-echo '{{"message_type": "summary", "snapshot_id": "abc"}}'
-"""
-    )
-    program.chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    return Restic("rest:nowhere", "secret")
-
-
 @needs_restic
 async def test_a_volume_in_use_comes_back_as_it_was_at_one_moment_and_damage_is_noticed(
     pod: WritingPod, tmp_path: Path
@@ -136,33 +118,6 @@ async def test_a_volume_in_use_comes_back_as_it_was_at_one_moment_and_damage_is_
     with pytest.raises(ResticError):
         await reading.restore(restic, RestoreVolume(source=saved.volumes[0], handle="x"), pod.volumes, clock, print)
     assert pod.volumes.handles() == ["v", "w"]
-
-
-@pytest.mark.parametrize(
-    ("before", "on_error", "method"), [("true", "", "hooks"), ("false", "Continue", "paused"), ("false", "", "")]
-)
-async def test_hooks_replace_the_pause_and_the_last_hook_always_runs(
-    pod: WritingPod, fake_restic: Restic, before: str, on_error: str, method: str
-) -> None:
-    notes = {"pre.hook.backup.velero.io/command": before, "pre.hook.backup.velero.io/on-error": on_error}
-    pod.pod.metadata.annotations.update(notes | {"post.hook.backup.velero.io/command": '["thaw", "now"]'})
-    if method:
-        assert (await pod.save(fake_restic)).method == method
-    else:
-        with pytest.raises(VolumeJobError, match="exit code 1: it said no"):
-            await pod.save(fake_restic)
-    assert len(pod.snapshots) == (2 if method else 1)
-    assert pod.commands == [before, "thaw"]
-
-
-async def test_a_pause_ends_at_its_limit_and_the_backup_fails(
-    pod: WritingPod, fake_restic: Restic, tmp_path: Path
-) -> None:
-    (tmp_path / "hang").touch()
-    pod.pod.metadata.annotations[hooks.PAUSE_LIMIT] = "300ms"
-    with pytest.raises(VolumeJobError, match=r"more than 0\.3 s"):
-        await pod.save(fake_restic)
-    assert not pod.is_paused()
 
 
 async def test_a_missing_restic_is_reported_with_advice(pod: WritingPod, monkeypatch: pytest.MonkeyPatch) -> None:
