@@ -27,6 +27,8 @@ ALLOWED = (
     "controlplane/cli/",
     "controlplane/local/",
     "controlplane/machine/unit.py",
+    "node/backup/copy_helper.py",  # a separate process, which compares the times that the kernel gives files
+    "node/backup/thaw_helper.py",  # a separate process, which must work without the agent
 )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import json
 import os
 import re
 import shutil
@@ -16,6 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -27,6 +29,13 @@ __all__ = ["database_pause", "scratch_file_system"]
 
 _QD: Final = Path(sys.executable).with_name("qd")
 _EXAMPLE: Final = Path(__file__).parents[2] / "examples/postgres.yaml"
+_USER: Final = 65534
+_CLAIM: Final = {
+    "apiVersion": "v1",
+    "kind": "PersistentVolumeClaim",
+    "metadata": {"name": "data-db-0", "annotations": {"volume.kubernetes.io/selected-node": "node-1"}},
+    "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1G"}}},
+}
 _START_S: Final = 300
 _SCALE_PER_GB: Final = 64
 _IS_BALANCED: Final = "select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history)"
@@ -63,10 +72,28 @@ async def database_pause(context: BenchContext) -> None:
     if os.geteuid() != 0 or not all(map(shutil.which, programs)):
         context.skipped = f"it needs root and the programs {', '.join(programs)}"
         return
-    for size_gb, kind in itertools.product(settings.database_gb, settings.file_systems):
-        context.step(f"a busy PostgreSQL with {size_gb:g} GB on {kind} is backed up and restored")
-        with tempfile.TemporaryDirectory(dir=context.folder) as folder:
-            await asyncio.to_thread(_Database(context, Path(folder)).measure, size_gb, kind)
+    for size_gb in settings.database_gb:
+        with tempfile.TemporaryDirectory(prefix="qd-pgbench-") as template:
+            data = await asyncio.to_thread(_create_data, Path(template), size_gb)
+            for kind in settings.file_systems:
+                context.step(f"a busy PostgreSQL with {size_gb:g} GB on {kind} is backed up and restored")
+                with tempfile.TemporaryDirectory(dir=context.folder) as folder:
+                    await asyncio.to_thread(_Database(context, Path(folder)).measure, data, size_gb, kind)
+
+
+def _create_data(folder: Path, size_gb: float) -> Path:
+    """Return a new data directory with the tables of pgbench."""
+    os.chown(folder, _USER, _USER)
+    programs, data = max(Path("/usr/lib/postgresql").glob("*/bin")), folder / "postgres"
+    as_user = ("setpriv", "--reuid", _USER, "--regid", _USER, "--clear-groups")
+    _run(*as_user, programs / "initdb", "--username=postgres", "--auth=trust", "--no-locale", data)
+    control = (*as_user, programs / "pg_ctl", "-D", data, "-t", _START_S, "-l", folder / "log")
+    _run(*control, "start", "-o", f"-k {folder} -c listen_addresses= -c wal_level=minimal -c max_wal_senders=0")
+    try:
+        _run("pgbench", "-h", folder, "-U", "postgres", "-iq", "-s", round(size_gb * _SCALE_PER_GB), "postgres")
+    finally:
+        _run(*control, "stop")
+    return data
 
 
 class _Database:
@@ -82,20 +109,23 @@ class _Database:
     def _qd(self, *words: object) -> str:
         return _run(_QD, "--folder", self._folder / FOLDER, *words)
 
-    def measure(self, size_gb: float, kind: str) -> None:
+    def measure(self, data: Path, size_gb: float, kind: str) -> None:
         with ExitStack() as stack:
             stack.callback(self._qd, "local", "down", "--destroy")
             self._qd("local", "up", "--replicas", 1, "--nodes", 1, "--port-base", self._context.port_base)
             node = LocalCluster.open(self._folder / FOLDER).node_dir("node-1")
             stack.enter_context(scratch_file_system(kind, round((2.5 * size_gb + 7) * 1e9), node / "volumes"))
+            (self._folder / "claim.json").write_text(json.dumps(_CLAIM))
+            self._qd("apply", "-f", self._folder / "claim.json")
             self._qd("backup", "enable", self._folder / "place")
+            self._qd("backup", "now")  # of the empty volume, so that no scheduled backup starts later
+            (volume,) = node.glob("volumes/pvc-*")
+            _run("cp", "-a", "--sparse=never", data, volume)
+            _run("sync", "-f", volume)
             self._qd("apply", "-f", _EXAMPLE)
             self._connect(node)
-            self._qd("backup", "now")  # so that no scheduled backup starts later
-            _run("pgbench", *self._address, "-i", "-q", "-s", round(size_gb * _SCALE_PER_GB))
-            self._query("checkpoint")
             for _ in range(self._context.settings.rounds):
-                committed = self._back_up_under_load(f"{kind}, {size_gb:g} GB")
+                committed = self._back_up_under_load(node, f"{kind}, {size_gb:g} GB")
             self._qd("backup", "restore", "-n", "default", "--as", "copy")
             self._connect(node)
             if self._query(_IS_BALANCED) != "t" or int(self._query(_COUNT)) < committed:
@@ -117,19 +147,25 @@ class _Database:
     def _query(self, sql: str) -> str:
         return _run("psql", *self._address, "-XAtc", sql)
 
-    def _back_up_under_load(self, name: str) -> int:
+    def _back_up_under_load(self, node: Path, name: str) -> int:
         """Note the figures of one backup. Return the number of transactions that were committed before it."""
         argv = ["pgbench", *self._address, "-n", "-c", "4", "-T", "86400", "--log"]
-        with subprocess.Popen(argv, cwd=self._folder, stdout=subprocess.DEVNULL) as load:
+        with (
+            ThreadPoolExecutor() as threads,
+            subprocess.Popen(argv, cwd=self._folder, stdout=subprocess.DEVNULL) as load,
+        ):
             try:
                 time.sleep(self._context.settings.seconds)
                 committed, began_s = int(self._query(_COUNT)), time.time()
-                said = self._qd("backup", "now")
-                took_s = time.time() - began_s
+                backup = threads.submit(self._qd, "backup", "now")
+                while not (backup.done() or any(node.glob("volumes/.staged-copy-*/tree"))):
+                    time.sleep(0.2)
+                time.sleep(self._context.settings.seconds)  # the upload has begun, and is faster without the load
                 if load.poll() is not None:
                     raise RuntimeError("pgbench has ended during the backup")
             finally:
                 load.terminate()
+        said, took_s = backup.result(), time.time() - began_s
         lines = (self._folder / f"pgbench_log.{load.pid}").read_text().splitlines()[:-1]
         ends_s = [int(words[4]) + int(words[5]) / 1e6 for words in map(str.split, lines)]
         gaps_s = [end_s - before_s for before_s, end_s in itertools.pairwise(ends_s) if end_s > began_s]
@@ -139,7 +175,7 @@ class _Database:
             ("longest time without a commit", max(gaps_s), "s"),
             ("reported pause", float(pause[1]), "s"),
             ("whole backup", took_s, "s"),
-            ("commits during the backup", len(gaps_s) / took_s, "/s"),
+            ("commits", len(gaps_s) / sum(gaps_s), "/s"),
         ):
             self._context.figures.note(True, f"{name}: {figure}", value, unit, higher_is_better=unit == "/s")
         return committed

@@ -27,7 +27,7 @@ from node.backup import hooks, quiescing, reading
 from node.backup.copying import VolumeCopy, volume_copy
 from node.backup.saving import PauseLimitError, VolumeJobError
 from node.runtime.base import ExecResult
-from tests.unit.node.backup.test_volume_jobs import WritingPod, needs_restic
+from tests.unit.node.backup.support import WritingPod, needs_restic
 from tools.bench.database_pause import scratch_file_system
 
 pytestmark = pytest.mark.slow
