@@ -1,5 +1,4 @@
-"""The API objects in a snapshot: reads them, compares them with other objects, and puts them back into a running
-cluster.
+"""The API objects in a snapshot: reads them, and compares them with other objects.
 
 Keys outside the resource API's prefix (``/registry/``) are compared as bytes. The control plane's own keys
 (``/quarterdeck/``) are left out, because they contain terms and address ranges, not user data.
@@ -21,12 +20,11 @@ from controlplane.api.kinds import BUILT_IN
 from controlplane.api.ownership.upgrade import has_unknown_owners
 from controlplane.api.registry import KINDS, Kind
 from controlplane.api.rules.batch import CONTROLLER_UID
-from controlplane.api.rules.core.pod_defaults import unmerge_label_keys
 from controlplane.api.stored.encrypted_store import open_values
 from controlplane.api.stored.encryption_at_rest import Encryption
 from controlplane.api.stored.storage import REGISTRY, decode, is_at_old_place, name_in_key, raw_message, read
 from controlplane.base.errors import Code
-from controlplane.client.interface import AlreadyExistsError, ApiClient, NotFoundError
+from controlplane.client.interface import ApiClient
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import ApiError
@@ -61,12 +59,21 @@ _ENDPOINTS_MANAGER: Final = "endpoints.kubernetes.io/managed-by"
 _JOB_UID_LABELS: Final = (CONTROLLER_UID, "controller-uid")
 #: The order of creation. Namespaces come first, because other objects belong to them. Custom resources need their
 #: definition, and follow all of these kinds.
-_FIRST: Final = ("Namespace", "CustomResourceDefinition", "ConfigMap", "Secret", "Service", "Deployment")
+_FIRST: Final = (
+    "Namespace",
+    "CustomResourceDefinition",
+    "ServiceAccount",
+    "ConfigMap",
+    "Secret",
+    "Service",
+    "Deployment",
+)
 #: Kinds by the place of their objects below ``/registry/``, and by their ``apiVersion`` and ``kind`` in manifests.
 _BY_PLACE: Final = {kind.prefix or kind.resource: kind for kind in BUILT_IN if not kind.stored_version}
 #: Kinds whose objects have another prefix in snapshots of earlier releases.
 _MOVED: Final = tuple(kind for kind in BUILT_IN if kind.old_prefix)
 _BY_MANIFEST: Final = {(kind.api_version, kind.kind): kind for kind in BUILT_IN}
+_BY_GROUP: Final = frozenset((kind.group, kind.kind) for kind in BUILT_IN)
 
 
 class ObjectId(NamedTuple):
@@ -76,6 +83,16 @@ class ObjectId(NamedTuple):
     kind: str
     namespace: str
     name: str
+
+    @classmethod
+    def of(cls, api_version: str, kind: str, namespace: str, name: str) -> ObjectId:
+        """Return the id for the names in a manifest or a reference."""
+        group = api_version.rpartition("/")[0]
+        return cls(kind if (group, kind) in _BY_GROUP else f"{kind}.{group}", namespace, name)
+
+    @property
+    def is_custom(self) -> bool:
+        return "." in self.kind
 
     def __str__(self) -> str:
         if not self.kind:
@@ -222,7 +239,7 @@ def is_derived(obj: Any) -> bool:
     """Whether a controller or an agent creates the object again by itself."""
     owned = any(reference.controller for reference in obj.metadata.ownerReferences)
     is_default = obj.metadata.annotations.get(AUTO_UPDATE) == "true"  # a FlowSchema or a priority level
-    return owned or is_default or _kind_name(obj) in _DERIVED_KINDS or _is_made_endpoints(obj) or _is_of_aggregator(obj)
+    return owned or is_default or _kind_name(obj) in _DERIVED_KINDS or is_made_endpoints(obj) or _is_of_aggregator(obj)
 
 
 def _is_of_aggregator(obj: Any) -> bool:
@@ -232,7 +249,7 @@ def _is_of_aggregator(obj: Any) -> bool:
     return _kind_name(obj) == "ConfigMap" and (obj.metadata.namespace, obj.metadata.name) == SETTINGS
 
 
-def _is_made_endpoints(obj: Any) -> bool:
+def is_made_endpoints(obj: Any) -> bool:
     """Whether the object is an Endpoints of a Service that a controller keeps, not one that a user made by hand."""
     meta = obj.metadata
     is_made = _ENDPOINTS_MANAGER in meta.labels or (meta.namespace, meta.name) == ("default", "kubernetes")
@@ -252,11 +269,11 @@ def without_server_fields(obj: Any) -> Any:
     if info_of(type(obj)).kind == "Pod":
         copy.spec.ClearField("nodeName")
     elif _kind_name(obj) == "Job":
-        _take_uid_labels(copy, Unstructured())
+        take_uid_labels(copy, Unstructured())
     return copy
 
 
-def _take_uid_labels(job: Unstructured, source: Unstructured) -> None:
+def take_uid_labels(job: Unstructured, source: Unstructured) -> None:
     """Replace the generated labels with a Job's uid by those of ``source``, also in the selector and the template. The
     server refuses a Job that has the uid of another one."""
     fields, given = fields_of(job), fields_of(source)
@@ -314,7 +331,7 @@ def differences(
 
     for which in sorted({*first.objects, *second.objects}):
         before, after = first.objects.get(which), second.objects.get(which)
-        changes_alone = which.kind in _CHANGING_KINDS or _is_made_endpoints(before or after)
+        changes_alone = which.kind in _CHANGING_KINDS or is_made_endpoints(before or after)
         if (which.kind == "Event" and not events) or (changes_alone and not status):
             continue
         if before is None or after is None:
@@ -327,6 +344,11 @@ def differences(
             change = "added" if here is None else "removed" if there is None else "changed"
             fields = (("value", here, there),) if change == "changed" else ()
             yield Difference(ObjectId("", "", key), change, fields)
+
+
+def changed_fields(before: Any, after: Any) -> tuple[tuple[str, Any, Any], ...]:
+    """Return the path and both values of each changed field that users set. Secrets show only digests."""
+    return tuple(_fields("", to_dict(_told(_said(before))), to_dict(_told(_said(after)))))
 
 
 def _said(obj: Any) -> Any:
@@ -365,78 +387,7 @@ def _fields(path: str, before: Any, after: Any) -> Iterator[tuple[str, Any, Any]
         yield path.removeprefix("."), before, after
 
 
-# -- putting objects back into a running cluster ---------------------------------------------------------------------
-
-
-def of_namespace(contents: Contents, namespace: str) -> tuple[list[ObjectId], int]:
-    """Return a namespace and its objects, without those that controllers and agents create again, and the number of
-    objects left out."""
-    here = [
-        which
-        for which in contents.ordered()
-        if which.namespace == namespace or which == ObjectId("Namespace", "", namespace)
-    ]
-    chosen = [which for which in here if not is_derived(contents.objects[which])]
-    return chosen, len(here) - len(chosen)
-
-
-class PutBack(NamedTuple):
-    """The result of putting an object back. ``change`` is ``created``, ``unchanged``, ``deleting`` (the live object is
-    being deleted, and nothing was done) or ``changed``. For ``changed``, ``fields`` contains (path, old value, the
-    snapshot's value) of every changed field."""
-
-    change: str
-    fields: tuple[tuple[str, Any, Any], ...] = ()
-
-
-async def put_back(
-    client: ApiClient, which: ObjectId, obj: Any, *, dry_run: bool, info: KindInfo | None = None
-) -> PutBack:
-    """Create an object that is missing, or change the live object to match the snapshot.
-
-    Args:
-        info: the kind information, if the object is ``Unstructured``.
-        dry_run: return the result without changing anything.
-
-    Raises:
-        ApiError: the server refused the request, or cannot be reached.
-    """
-    info = info or info_of(type(obj))
-    wanted = without_server_fields(obj)
-    if applied := obj.metadata.annotations.get(LAST_APPLIED):
-        wanted.metadata.annotations[LAST_APPLIED] = applied
-    try:
-        live = await client.get(info.as_type, which.name, namespace=which.namespace)
-    except NotFoundError:
-        if which.kind == "Pod":
-            unmerge_label_keys(wanted.spec)
-        try:
-            if not dry_run:
-                await client.create(wanted)
-                await restore_field_owners(client, obj, info)
-        except AlreadyExistsError:  # a controller created it first, such as the service account of a new namespace
-            return await put_back(client, which, obj, dry_run=dry_run, info=info)
-        return PutBack("created")
-    if live.metadata.HasField("deletionTimestamp"):
-        return PutBack("deleting")
-    # Keep the live object's owners and the metadata that the server has set.
-    for name in ("uid", "resourceVersion", "creationTimestamp", "ownerReferences"):
-        descriptor = wanted.metadata.DESCRIPTOR.fields_by_name[name]
-        if descriptor.message_type is None:
-            setattr(wanted.metadata, name, getattr(live.metadata, name))
-        else:
-            getattr(wanted.metadata, name).MergeFrom(getattr(live.metadata, name))
-    if which.kind == "Pod":
-        wanted.spec.nodeName = live.spec.nodeName
-    elif which.kind == "Job":
-        _take_uid_labels(wanted, live)
-    changed = list(differences(Contents({which: live}), Contents({which: wanted})))
-    if not changed:
-        return PutBack("unchanged")
-    if not dry_run:
-        await client.update(wanted)
-        await restore_field_owners(client, obj, info)
-    return PutBack("changed", changed[0].fields)
+# -- field owners -----------------------------------------------------------------------------------------------------
 
 
 async def restore_field_owners(client: ApiClient, obj: Any, info: KindInfo) -> None:

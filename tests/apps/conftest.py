@@ -31,7 +31,7 @@ class Cluster:
     """Three replicas and three nodes, on which all applications are applied."""
 
     def __init__(self, qd: Qd) -> None:
-        self._qd = qd
+        self.qd = qd
         self.kubectl = Kubectl(qd)
 
     def get(self, *what: str) -> dict[str, Any]:
@@ -39,7 +39,7 @@ class Cluster:
         return found
 
     def apply(self, manifest: dict[str, Any]) -> None:
-        path = self._qd.folder / "manifest.json"
+        path = self.qd.folder / "manifest.json"
         path.write_text(json.dumps(manifest))
         self.kubectl("apply", "-f", str(path))
 
@@ -59,12 +59,12 @@ class Cluster:
     def play(self, experiment: Path | dict[str, Any], **environment: str) -> None:
         """Run an experiment with Chaos Toolkit. The experiment must succeed."""
         if isinstance(experiment, dict):
-            path = self._qd.folder / "experiment.json"
+            path = self.qd.folder / "experiment.json"
             path.write_text(json.dumps(experiment))
             experiment = path
         done = subprocess.run(
             [str(QD.with_name("chaos")), "--no-version-check", "run", str(experiment)],
-            cwd=self._qd.folder, env={**self._qd.environment, **environment},
+            cwd=self.qd.folder, env={**self.qd.environment, **environment},
             capture_output=True, text=True, check=False, timeout=2 * PATIENCE_S,
         )  # fmt: skip
         assert done.returncode == 0, done.stdout + done.stderr

@@ -26,6 +26,7 @@ _VERBS = {
     "list": (f"{_HERE}.show", "list_", "List the backups"),
     "status": (f"{_HERE}.show", "status", "Show recovery points, trials and problems"),
     "restore": (f"{_HERE}.restore", "restore", "Restore a namespace or a claim, also under another name"),
+    "undo": (f"{_HERE}.undo", "undo", "Undo a restore or a fail-over"),
     "move": (f"{_HERE}.move", "move", "Restore the volumes of a lost machine on other machines"),
 }
 

@@ -1,198 +1,167 @@
-"""Reads the objects of a namespace from the place, and adapts them to their new namespace."""
+"""Finds a namespace in the backups, and decides where the files of its claims come from."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+import asyncio
+import time
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from controlplane.base.errors import NotCoveredError
-from controlplane.cli.common import err
-from controlplane.cli.snapshot.place import scratch_folder
+from controlplane.base.clock import SystemClock
+from controlplane.base.errors import ConfigError, NotCoveredError
+from controlplane.cli.backup.claims import newest_backup
+from controlplane.cli.common import Client, CliSettings, err
+from controlplane.client import EtcdClient
+from controlplane.client.backup_objects import CLAIMS, read_settings
 from controlplane.client.storage_objects import read
-from controlplane.kube.backups import BackupSettings, VolumeBackup, is_excluded, is_local
-from controlplane.kube.encoding.messages import as_unstructured
-from controlplane.kube.encoding.unstructured import fields_of, set_fields
-from controlplane.kube.kinds import KindInfo
-from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, PersistentVolumeClaim, Service
-from controlplane.recovery.names import RestoreTarget
+from controlplane.kube.backups import NAMESPACE, VolumeBackup, current_backup, is_excluded, is_local, moment_text
+from controlplane.kube.volumes import claims_of
+from controlplane.pb.etcd.rpc_pb2 import RangeRequest
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, PersistentVolume
+from controlplane.recovery.backups import FOUNDING_KEY, name_in
+from controlplane.recovery.objects.history import ClusterHistory, RunningCluster, SavedState
+from controlplane.recovery.objects.plan import find_live, is_deleted, is_retained, some_of, volume_id
+from controlplane.recovery.objects.selection import CLAIM, history_owner, in_namespace, why_left_out
+from controlplane.recovery.objects.undo import UndoRecord
 from controlplane.recovery.place import BackupPlace, keys_of
-from controlplane.recovery.point_in_time import choose_cluster, restore_state
-from controlplane.recovery.repository import Repository, clusters
-from controlplane.recovery.resources import (
-    LAST_APPLIED,
-    Contents,
-    ObjectId,
-    contents_of,
-    of_namespace,
-    without_server_fields,
-)
+from controlplane.recovery.resources import Contents, ObjectId
 
-__all__ = ["SavedNamespace", "read_namespace"]
+__all__ = ["choose_backups", "find_deletions", "open_history", "read_namespace"]
 
-_CLAIM: Final = "PersistentVolumeClaim"
-#: Annotations that tie a claim to its old volume or node.
-_BINDING: Final = ("pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/storage-provisioner")
-#: The search for a deleted namespace looks at this many snapshots, and then narrows the time down to this span.
-_SNAPSHOTS_MAX: Final = 40
-_SPAN_MS: Final = 1_000
+#: How long a restore waits until the archive has the cluster's last writes.
+_ARCHIVE_S: Final = 3.0
+#: The search for deleted objects ends after this time, or after this many finds.
+_SEARCH_S: Final = 20.0
+_DELETIONS_MAX: Final = 3
 
 
-@dataclass(frozen=True, slots=True)
-class SavedNamespace:
-    """A namespace in a backup.
+async def open_history(cli: CliSettings, client: Client, encryption_config: Path | None) -> ClusterHistory:
+    if (settings := await read_settings(client)) is None:
+        raise ConfigError("the Secret with the settings is missing; run `qd backup enable PLACE --key-file FILE`")
+    store = EtcdClient(cli.resolve_endpoints(), credentials=cli.credentials())
+    try:
+        found = await store.range(RangeRequest(key=FOUNDING_KEY))
+    finally:
+        await store.close()
+    cluster = RunningCluster(
+        name_in(found.kvs[0].value, found.header.cluster_id) if found.kvs else None,
+        (await client.get(Namespace, NAMESPACE)).metadata.uid,
+        found.header.revision,
+        SystemClock().wall_ms(),
+    )
+    return await asyncio.to_thread(ClusterHistory, BackupPlace(settings), keys_of(settings), cluster, encryption_config)
 
-    Attributes:
-        objects: the objects to put back, the namespace first.
-        claims: the claims whose files must be restored, without their binding, by the name of their old volume.
-    """
 
-    revision: int
-    time_ms: int
-    objects: list[tuple[ObjectId, Any, KindInfo]]
-    claims: dict[str, PersistentVolumeClaim]
-
-
-@dataclass(frozen=True, slots=True)
-class _State:
-    revision: int
-    time_ms: int
-    contents: Contents
-    notes: Sequence[str]
-
-    def has(self, namespace: str) -> bool:
-        found = self.contents.objects.get(ObjectId("Namespace", "", namespace))
-        return found is not None and not found.metadata.HasField("deletionTimestamp")
+def _hints(namespace: str, backups: Sequence[VolumeBackup]) -> list[int]:
+    """Return the time of the last backup of each claim."""
+    return list({one.claim: one.time_ms for one in backups if one.claim.startswith(f"{namespace}/")}.values())
 
 
 def read_namespace(
-    settings: BackupSettings,
-    namespace: str,
-    target: str,
-    time_ms: int | None,
-    backups: Sequence[VolumeBackup],
-    encryption_config: Path | None,
-) -> SavedNamespace:
-    """Read a namespace as it was at a time, or last, and rename it to ``target``. Blocks.
+    history: ClusterHistory, namespace: str, time_ms: int | None, backups: Sequence[VolumeBackup]
+) -> SavedState:
+    """Return the state at a time, or the last state that has the namespace. Blocks.
 
     Raises:
-        NotCoveredError: the backups do not have the namespace.
-        ConfigError, CorruptStateError, StorageError: see ``recovery.point_in_time``.
+        NotCoveredError: the backups do not have the namespace, or one of its objects cannot be read.
     """
-    place = BackupPlace(settings)
-    choose_cluster(place, None)  # refuses an empty place
-    # A restored cluster has a new folder. Earlier times are in the folders of its predecessors.
-    repositories = (Repository(place, name, keys_of(settings)) for name in clusters(place))
-    snapshots = sorted(
-        ((one.created_at_ms, r) for r in repositories for one in r.snapshots()), key=lambda pair: -pair[0]
-    )
 
-    def state_at(at_ms: int | None) -> _State:
-        repository = next((r for saved_ms, r in snapshots if at_ms is None or saved_ms <= at_ms), None)
-        if repository is None:
-            raise NotCoveredError(f"{place.url} has no backup of that time; see `qd backup list`")
-        with scratch_folder() as scratch:
-            found = restore_state(repository, RestoreTarget(time_ms=at_ms), scratch)
-            return _State(found.revision, found.time_ms, contents_of(found.path, encryption_config), found.notes)
+    def has_namespace(state: SavedState) -> bool:
+        return not is_deleted(state.contents.objects.get(ObjectId("Namespace", "", namespace)))
 
-    state = state_at(time_ms)
-    if time_ms is None and not state.has(namespace):
+    deadline_s = time.monotonic() + _ARCHIVE_S
+    while history.lags() and time.monotonic() < deadline_s:
+        time.sleep(0.2)
+    state = history.at(time_ms)
+    if time_ms is None and not has_namespace(state):
         err.print(f"searching the last state of the deleted namespace {namespace}")
-        hints = [one.time_ms for one in backups if one.claim.startswith(f"{namespace}/")][-1:]
-        times = sorted([*hints, *(saved_ms for saved_ms, _ in snapshots[:_SNAPSHOTS_MAX])], reverse=True)
-        state = _last_with(namespace, state, [one for one in times if one >= snapshots[-1][0]], state_at)
-    if not state.has(namespace):
+        without_ms = state.time_ms
+        for found in history.earlier(state.time_ms, _hints(namespace, backups)):
+            if has_namespace(found[1]):
+                _, state = history.last_with(has_namespace, found, without_ms)
+                break
+            without_ms = found[0]
+    if not has_namespace(state):
         raise NotCoveredError(
             f"the backups have no namespace {namespace!r} at that time; give another time with --to-time"
         )
     for note in state.notes:
         err.print(note)
-    if lost := [key for key in state.contents.unreadable if f"/{namespace}/" in key]:
+    if lost := [key for key in state.contents.unreadable if key.split("/")[-2] == namespace]:
         raise NotCoveredError(f"{lost[0]} cannot be read; if it is encrypted, give --encryption-provider-config")
-    return _adapted(state, namespace, target, {one.volume for one in backups})
-
-
-def _last_with(namespace: str, newest: _State, times: Sequence[int], state_at: Callable[[int], _State]) -> _State:
-    """Return the last state that has a namespace, or ``newest`` if none of the times has it."""
-    without_ms = newest.time_ms
-    for with_ms in times:
-        if (state := state_at(with_ms)).has(namespace):
-            break
-        without_ms = with_ms
-    else:
-        return newest
-    while without_ms - with_ms > _SPAN_MS:
-        middle_ms = (with_ms + without_ms) // 2
-        try:
-            middle = state_at(middle_ms)
-        except NotCoveredError:  # the log has a gap there
-            break
-        if middle.has(namespace):
-            state, with_ms = middle, middle_ms
-        else:
-            without_ms = middle_ms
     return state
 
 
-def _adapted(state: _State, namespace: str, target: str, backed_up: set[str]) -> SavedNamespace:
-    contents = state.contents
-    chosen = [which for which in of_namespace(contents, namespace)[0] if which.kind != _CLAIM]
-    objects = [_renamed(which, contents.objects[which], contents.info(which), namespace, target) for which in chosen]
-    claims = {}
-    for which, claim, volume in _claims(contents, namespace):
-        is_ours = volume is not None and is_local(volume)
-        if is_ours and (claim.spec.volumeName in backed_up or not is_excluded(claim)):
-            claims[claim.spec.volumeName] = _unbound(claim, target)
-        elif not any(owner.kind == "Pod" for owner in claim.metadata.ownerReferences):
-            if volume is not None:
-                err.print(f"the files of claim {which.namespace}/{which.name} are in no backup")
-            again = _unbound(claim, target)
-            if volume is not None and not is_ours and target == namespace:
-                again.spec.volumeName = volume.metadata.name
-            objects.insert(1, (which._replace(namespace=target), as_unstructured(again, "v1"), contents.info(which)))
-    return SavedNamespace(state.revision, state.time_ms, objects, claims)
+def _lasting(saved: Contents, namespace: str) -> set[ObjectId]:
+    """Return the objects of a namespace that do not come and go by themselves."""
+    return {
+        which
+        for which in in_namespace(saved, namespace)
+        if which.kind not in ("Lease", "Job") and not is_deleted(saved.objects[which])
+        if not why_left_out(saved, which) and not history_owner(saved, which)
+    }
 
 
-def _claims(
-    contents: Contents, namespace: str
-) -> Iterator[tuple[ObjectId, PersistentVolumeClaim, PersistentVolume | None]]:
-    """Yield all claims with their volumes, also those that a StatefulSet owns and would create again, empty."""
-    for which, obj in contents.objects.items():
-        if (which.kind, which.namespace) == (_CLAIM, namespace) and (claim := read(obj, PersistentVolumeClaim)):
-            volume = contents.objects.get(ObjectId("PersistentVolume", "", claim.spec.volumeName))
-            yield which, claim, volume and read(volume, PersistentVolume)
+def find_deletions(
+    history: ClusterHistory, namespace: str, state: SavedState, backups: Sequence[VolumeBackup]
+) -> list[str]:
+    """Return a line for each of the last deletions before a state, with the time to restore. Blocks."""
+    lines: list[str] = []
+    known = {which for which, obj in state.contents.objects.items() if not is_deleted(obj)}
+    without_ms, deadline_s = state.time_ms, time.monotonic() + _SEARCH_S
+    for found in history.earlier(state.time_ms, _hints(namespace, backups)):
+        if gone := _lasting(found[1].contents, namespace) - known:
+
+            def has_all(one: SavedState, gone: set[ObjectId] = gone) -> bool:
+                return gone <= _lasting(one.contents, namespace)
+
+            moment = moment_text(history.last_with(has_all, found, without_ms)[0])
+            names = some_of([str(which._replace(namespace="")) for which in sorted(gone)])
+            lines.append(f"deleted earlier: {names}; to restore the last state before that, add --to-time {moment}")
+            known |= gone
+        without_ms = found[0]
+        if len(lines) == _DELETIONS_MAX or time.monotonic() > deadline_s:
+            err.print(f"the search for deleted objects went back to {moment_text(without_ms)}")
+            break
+    return lines
 
 
-def _unbound(saved: PersistentVolumeClaim, namespace: str) -> PersistentVolumeClaim:
-    claim: PersistentVolumeClaim = without_server_fields(saved)
-    claim.metadata.namespace = namespace
-    claim.spec.ClearField("volumeName")
-    for key in [key for key in claim.metadata.annotations if key.startswith(_BINDING)]:
-        del claim.metadata.annotations[key]
-    return claim
+async def choose_backups(
+    client: Client,
+    saved: Contents,
+    namespace: str,
+    record: UndoRecord,
+    time_ms: int | None,
+    backups: Sequence[VolumeBackup],
+) -> dict[str, VolumeBackup]:
+    """Return the backup for each claim that gets its files from one. Raises ConfigError if a backup is missing.
 
-
-def _renamed(which: ObjectId, obj: Any, info: KindInfo, old: str, new: str) -> tuple[ObjectId, Any, KindInfo]:
-    """Move an object to another namespace. It loses the addresses and ports that the original still has."""
-    if old == new:
-        return which, obj, info
-    obj.metadata.annotations.pop(LAST_APPLIED, None)
-    if which.kind == "Namespace":
-        obj.metadata.name = obj.metadata.labels["kubernetes.io/metadata.name"] = new
-        return which._replace(name=new), obj, info
-    obj.metadata.namespace = new
-    if isinstance(obj, Service):
-        if obj.spec.clusterIP != "None":
-            obj.spec.ClearField("clusterIP")
-            obj.spec.ClearField("clusterIPs")
-        obj.spec.ClearField("healthCheckNodePort")
-        for port in obj.spec.ports:
-            port.ClearField("nodePort")
-    elif info.kind == "RoleBinding":
-        values = fields_of(obj)
-        subjects = [
-            one | {"namespace": new} if one.get("namespace") == old else one for one in values.get("subjects") or ()
-        ]
-        set_fields(obj, {**values, "subjects": subjects})
-    return which._replace(namespace=new), obj, info
+    A retained volume has newer files than its backup, so a deleted claim gets that volume instead. There are two
+    exceptions: the user has chosen a time before the volume's last backup, or another claim of its pod needs a backup.
+    """
+    due = [one for one in backups if time_ms is None or one.time_ms <= time_ms]
+    outdated = {one.volume for one in backups if time_ms is not None and one.time_ms > time_ms}
+    objects = in_namespace(saved, namespace)
+    choices: dict[str, list[VolumeBackup]] = {}
+    retained: dict[str, str] = {}
+    for which in (one for one in objects if one.kind == CLAIM and not why_left_out(saved, one)):
+        bound = volume_id(claim := saved.objects[which])
+        volume = read(saved.objects[bound], PersistentVolume) if bound in saved.objects else None
+        if volume is None or not is_local(volume):
+            continue
+        current = current_backup(volume, due)
+        own = [current] if current else [one for one in due if one.volume == bound.name]
+        if own or not is_excluded(claim):
+            choices[which.name] = own
+            is_missing = record.namespace == namespace and await find_live(client, which, CLAIMS) is None
+            if (is_missing or which.name in record.retained) and await is_retained(client, which, bound):
+                retained[which.name] = bound.name
+    outdated -= set(record.retained.values())
+    chosen = {name for name in choices if name not in retained or retained[name] in outdated}
+    groups = [choices.keys() & claims_of(saved.objects[which]) for which in objects if which.kind == "Pod"]
+    while more := {name for group in groups if group & chosen for name in group} - chosen:
+        chosen |= more
+    for name in sorted(chosen & retained.keys()):
+        err.print(f"the released volume {retained[name]} keeps the newer files of the claim {name}")
+    return {name: newest_backup(choices[name], f"{namespace}/{name}") for name in sorted(chosen)}

@@ -1,6 +1,6 @@
 """``qd snapshot restore`` chooses the kind of restore, asks the user for confirmation and prints the result.
 
-``controlplane.recovery.restore`` does the restore itself, and ``controlplane.recovery.resources`` restores parts of a
+``controlplane.recovery.restore`` does the restore itself, and ``controlplane.recovery.objects`` restores parts of a
 state.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,8 +20,6 @@ from controlplane.base.errors import ConfigError, StatusError
 from controlplane.cli.common import (
     EXIT_USAGE,
     CliSettings,
-    CommandError,
-    api_error_text,
     coroutine,
     err,
     fail,
@@ -30,12 +29,13 @@ from controlplane.cli.common import (
 from controlplane.cli.local_restore import restore_local
 from controlplane.cli.options import offer_namespaces
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
-from controlplane.client import ApiError, OperatorClient, UnavailableError
+from controlplane.client import OperatorClient
 from controlplane.config import parse_initial_cluster
 from controlplane.local.cluster import LocalCluster
 
 if TYPE_CHECKING:
     from controlplane.kube.kinds import KindInfo
+    from controlplane.recovery.objects.plan import ObjectStep
     from controlplane.recovery.resources import ObjectId
     from controlplane.recovery.restore import LiveRestored, RestorePlan
 
@@ -53,6 +53,7 @@ if TYPE_CHECKING:
 @click.option("--object", "objects", multiple=True, metavar="KIND/NAME", help="Restore only this object; repeatable.")
 @click.option("--dry-run", is_flag=True, help="With --namespace or --object: show the changes, but do not make them.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--no-undo", is_flag=True, help="Do not save the present state of a running cluster first.")
 @click.option(
     "--force", is_flag=True, help="Also restore another cluster's snapshot, or one that turns authentication on or off."
 )
@@ -78,6 +79,7 @@ async def restore(
     objects: Sequence[str],
     dry_run: bool,
     yes: bool,
+    no_undo: bool,
     force: bool,
     name: str | None,
     data_dir: Path | None,
@@ -88,15 +90,15 @@ async def restore(
     time.
 
     In a running cluster, all replicas replace their state at the same log entry. Clients stay connected, watchers must
-    list again, leases start anew, and pods that are in the snapshot continue to run. Writes since the snapshot are
-    lost. The restore is refused, and changes nothing, if the file is damaged, if it belongs to another cluster
-    (--force), or if a replica lacks space.
+    list again, leases start anew, and pods that are in the snapshot continue to run. The present state is saved
+    first, and the command prints how to return to it. The restore is refused, and changes nothing, if the file is
+    damaged, if it belongs to another cluster (--force), or if a replica lacks space.
 
     If no replica runs, the restore creates a new cluster. It restores a local cluster completely. For members on other
     machines, run it once for each with --name, --data-dir, --initial-cluster and --cluster-token, then start them.
 
     With --namespace or --object, only these objects are restored: missing ones are created, changed ones are reset, and
-    none are deleted.
+    newer ones stay. `qd backup undo` takes that back.
     """
     if dry_run and not (namespace or objects):
         raise ConfigError(
@@ -106,21 +108,22 @@ async def restore(
     async with snapshot_file(chosen) as path:
         if namespace or objects:
             await _restore_part(
-                settings_of(context), path, namespace, objects, dry_run=dry_run,
+                settings_of(context), path, namespace or "default", objects, dry_run=dry_run, yes=yes, no_undo=no_undo,
                 encryption_config=encryption_provider_config,
             )  # fmt: skip
         else:
             seed = None if name is None else (name, data_dir, initial_cluster, cluster_token)
-            await _restore_all(settings_of(context), path, chosen.words(), seed, yes=yes, force=force)
+            await _restore_all(settings_of(context), path, chosen, seed, yes=yes, no_undo=no_undo, force=force)
 
 
 async def _restore_all(
     settings: CliSettings,
     path: Path,
-    said: str,
+    source: Source,
     seed: tuple[str, Path | None, str | None, str | None] | None,
     *,
     yes: bool,
+    no_undo: bool,
     force: bool,
 ) -> None:
     if seed is not None:
@@ -131,12 +134,12 @@ async def _restore_all(
         return
     endpoints = [] if _nothing_runs(settings) else await _serving(settings)
     if endpoints:
-        await _restore_live(settings, path, said, endpoints, yes=yes, force=force)
+        await _restore_live(settings, path, source, endpoints, yes=yes, no_undo=no_undo, force=force)
         return
     folder = settings.folder or find_folder()
     if folder is None or not LocalCluster.exists(folder) or settings.endpoints:
-        fail(_by_hand(said, settings), EXIT_USAGE)
-    await restore_local(LocalCluster.open(folder), path, said=said, yes=yes, force=force)
+        fail(_by_hand(source.words(), settings), EXIT_USAGE)
+    await restore_local(LocalCluster.open(folder), path, said=source.words(), yes=yes, force=force)
 
 
 def _nothing_runs(settings: CliSettings) -> bool:
@@ -182,22 +185,28 @@ def _by_hand(said: str, settings: CliSettings) -> str:
 
 
 async def _restore_live(
-    settings: CliSettings, path: Path, said: str, endpoints: list[str], *, yes: bool, force: bool
+    settings: CliSettings, path: Path, source: Source, endpoints: list[str], *, yes: bool, no_undo: bool, force: bool
 ) -> None:
-    from controlplane.recovery.restore import plan_of  # a slow import that other restores do not need
+    # These imports are slow, and other restores do not need them.
+    from controlplane.cli.snapshot.way_back import state_saved
+    from controlplane.recovery.restore import plan_of
 
     plan = await asyncio.to_thread(plan_of, path)
     taken = datetime.fromtimestamp(plan.info.header.created_at_ms / 1000, UTC)
     if not yes:
         click.confirm(
-            f"Replace the state of the running cluster ({', '.join(endpoints)}) with {said}: revision "
+            f"Replace the state of the running cluster ({', '.join(endpoints)}) with {source.words()}: revision "
             f"{plan.info.header.revision}, {plan.keys} keys, taken {taken.isoformat(timespec='seconds')}?",
             abort=True,
             err=True,
         )
     began = time.monotonic()
-    restored = await _with_progress(settings, plan, endpoints, force=force)
-    took_s = time.monotonic() - began
+    async with nullcontext() if no_undo else state_saved(settings, source.key_file, force=force):
+        restored = await _with_progress(settings, plan, endpoints, force=force)
+        _report(restored, taken, time.monotonic() - began)
+
+
+def _report(restored: LiveRestored, taken: datetime, took_s: float) -> None:
     err.print(
         f"restored {restored.keys} keys; recovery point: revision {restored.snapshot_revision}, "
         f"{taken.isoformat(timespec='milliseconds')} ({time.time() - taken.timestamp():.0f} s ago)"
@@ -252,63 +261,67 @@ def _seed(path: Path, name: str, data_dir: Path, initial_cluster: str, cluster_t
 # -- restore a namespace or single objects ---------------------------------------------------------------------------
 
 
-_DONE = {"created": "+ {} created", "changed": "~ {} put back", "unchanged": "  {} unchanged"}
+_DONE = {"create": "+ {} created", "reset": "~ {} put back", "replace": "~ {} replaced", "keep": "  {} unchanged"}
 
 
 async def _restore_part(
     settings: CliSettings,
     path: Path,
-    namespace: str | None,
+    namespace: str,
     names: Sequence[str],
     *,
     dry_run: bool,
+    yes: bool,
+    no_undo: bool,
     encryption_config: Path | None,
 ) -> None:
-    """Restore objects one by one, through the ordinary API. Nothing is deleted. If an object is refused, the others are
-    still restored.
+    """Restore objects through the ordinary API. If an object is refused, the others are still restored.
 
     Raises:
         ConfigError: the snapshot has no such namespace or object.
-        CommandError: an object was refused.
+        CommandError: an object is not back.
     """
-    from controlplane.recovery import resources  # a slow import that only this restore needs
+    # These imports are slow, and only this restore needs them.
+    from controlplane.cli.backup.undoable import begin_record, confirm_replacements, fail_for, undoable
+    from controlplane.recovery.objects.plan import plan_namespace, plan_objects
+    from controlplane.recovery.objects.selection import in_namespace
+    from controlplane.recovery.resources import contents_of
 
-    contents = await asyncio.to_thread(resources.contents_of, path, encryption_config)
-    if names:
-        chosen = []
-        for name in names:
-            chosen.append(which := _object_id(name, namespace or "default", contents.infos))
-            if which not in contents.objects:
-                raise ConfigError(f"the snapshot has no {which}; give its namespace with --namespace")
-    else:
-        chosen, left_out = resources.of_namespace(contents, namespace or "")
-        if not chosen and not left_out:
-            raise ConfigError(f"the snapshot has no namespace {namespace!r}")
-        if left_out:
-            err.print(f"skipped {left_out} objects that controllers and agents create themselves")
-    suffix = " (dry run)" if dry_run else ""
-    refused: list[str] = []
+    def show(step: ObjectStep) -> None:
+        click.echo(_DONE[step.action].format(step.which) + (" (dry run)" if dry_run and step.action != "keep" else ""))
+        for field, before, after in step.fields:
+            click.echo(f"    {field}: {before!r} -> {after!r}")
+
+    contents = await asyncio.to_thread(contents_of, path, encryption_config)
+    named = [_object_id(name, namespace, contents.infos) for name in names]
+    if missing := [which for which in named if which not in contents.objects]:
+        raise ConfigError(f"the snapshot has no {missing[0]}; give its namespace with --namespace")
+    if not named and not in_namespace(contents, namespace):
+        raise ConfigError(f"the snapshot has no namespace {namespace!r}")
     client = settings.client()
     try:
-        for which in chosen:
-            try:
-                done = await resources.put_back(
-                    client, which, contents.objects[which], dry_run=dry_run, info=contents.info(which)
-                )
-            except UnavailableError:
-                raise
-            except ApiError as error:
-                refused.append(api_error_text(error))
-                continue
-            if done.change == "deleting":
-                raise CommandError(f"{which} is being deleted: try again when it is gone")
-            click.echo(_DONE[done.change].format(which) + ("" if done.change == "unchanged" else suffix))
-            for field, before, after in done.fields:
-                click.echo(f"    {field}: {before!r} -> {after!r}")
+        record = await begin_record(client, namespace, f"snapshot {path.name} {len(names)}", no_undo=no_undo or dry_run)
+        if named:
+            plan = await plan_objects(client, contents, named, now_ms=record.time_ms)
+            plan.problems += [f"{which}: {plan.left_out.pop(which)}" for which in named if which in plan.left_out]
+        else:
+            plan = await plan_namespace(client, contents, namespace, now_ms=record.time_ms)
+        for line in plan.lines():
+            click.echo(line, err=True)
+        if not plan.changes:
+            err.print("nothing to change; for objects that were deleted before this state, give an earlier one")
+        if dry_run or not plan.changes:
+            for step in plan.steps:
+                show(step)
+            fail_for(plan.problems)
+            return
+        if not yes:
+            confirm_replacements(plan)
+        async with undoable(client, plan, None if no_undo else record, show) as writer:
+            await writer.write(plan.steps)
+            await writer.wait()
     finally:
         await client.close()
-    if refused:
-        raise CommandError("\n".join(refused))
 
 
 def _object_id(text: str, namespace: str, others: Mapping[ObjectId, KindInfo]) -> ObjectId:

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from controlplane.cli.snapshot.export import export
 from controlplane.cli.snapshot.import_ import _read
 from controlplane.pb.etcd.kv_pb2 import KeyValue
-from controlplane.recovery.resources import Contents, ObjectId, contents_of, differences, of_namespace
+from controlplane.recovery.resources import Contents, contents_of, differences
 from tests.unit.recovery.other_kinds_support import SECRET, other
 from tests.unit.recovery.resources_support import config, file_of, stored, team
 
@@ -23,10 +23,8 @@ def test_they_are_objects_of_a_snapshot() -> None:
         "namespace/team", "configmap/a in namespace team", "secret/key in namespace team",
         "lease/lock in namespace team", "ship.sea.dev/ahoy in namespace team",
     ]  # fmt: skip
-    chosen, left_out = of_namespace(found, "team")
-    assert (ObjectId("Secret", "team", "key") in chosen, len(chosen), left_out) == (True, 4, 1)
     assert found.keys == {}
-    resources = {which.kind: found.info(which).resource for which in chosen}
+    resources = {which.kind: found.info(which).resource for which in found.objects}
     assert (resources["Secret"], resources["Ship.sea.dev"]) == ("secrets", "ships.v1.sea.dev")
 
 

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any
 
 from click.testing import CliRunner
 
 from controlplane.api.stored.encryption_at_rest import Encryption
-from controlplane.base.errors import Code
 from controlplane.cli.diff import diff
 from controlplane.cli.snapshot.export import export
 from controlplane.cli.snapshot.import_ import _read
-from controlplane.client.interface import NotFoundError
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod
@@ -25,7 +22,6 @@ from controlplane.recovery.resources import (
     differences,
     is_derived,
     object_of,
-    put_back,
     without_server_fields,
 )
 from tests.unit.recovery.resources_support import config, file_of, stored, team
@@ -224,47 +220,6 @@ def test_exported_manifests_are_for_their_owner_only(tmp_path: Path) -> None:
     assert CliRunner().invoke(export, [str(file), str(tmp_path / "manifests")]).exit_code == 0
     made = [path for path in (tmp_path / "manifests").rglob("*") if path.is_file()]
     assert [path.stat().st_mode & 0o077 for path in made] == [0]
-
-
-class Cluster:
-    """The parts of the API that restoring an object uses."""
-
-    def __init__(self, *objects: Any) -> None:
-        self.objects = {obj.metadata.name: obj for obj in objects}
-        self.written: list[Any] = []
-
-    async def get(self, _message: type, name: str, *, namespace: str) -> Any:
-        if name not in self.objects:
-            raise NotFoundError(Code.NOT_FOUND, name)
-        return self.objects[name]
-
-    async def create(self, obj: Any) -> None:
-        self.written.append(obj)
-
-    async def update(self, obj: Any) -> None:
-        self.written.append(obj)
-
-
-async def test_an_object_is_put_back_as_the_snapshot_has_it() -> None:
-    saved = config("a", is_="old")
-    which = ObjectId("ConfigMap", "team", "a")
-
-    empty = Cluster()
-    assert (await put_back(empty, which, saved, dry_run=True), empty.written) == (("created", ()), [])
-    assert await put_back(empty, which, saved, dry_run=False) == ("created", ())
-    assert [obj.metadata.uid for obj in empty.written] == [""]  # the server assigns a new UID
-
-    changed = Cluster(config("a", uid="u2", is_="new"))
-    assert await put_back(changed, which, saved, dry_run=False) == ("changed", (("data.is_", "new", "old"),))
-    assert [(obj.metadata.uid, obj.data["is_"]) for obj in changed.written] == [("u2", "old")]
-
-    same = Cluster(config("a", uid="u2", is_="old"))
-    assert (await put_back(same, which, saved, dry_run=False), same.written) == (("unchanged", ()), [])
-
-    leaving = config("a", is_="new")
-    leaving.metadata.deletionTimestamp.seconds = 1
-    going = Cluster(leaving)
-    assert (await put_back(going, which, saved, dry_run=False), going.written) == (("deleting", ()), [])
 
 
 def test_what_replicas_keep_encrypted_is_read_with_their_file(tmp_path: Path) -> None:

@@ -3,17 +3,10 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
-from controlplane.base.errors import Code
-from controlplane.base.rand import SeededRand
-from controlplane.client.inprocess import InProcessClient
-from controlplane.client.interface import NotFoundError
 from controlplane.kube.kinds import KindInfo
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
-from controlplane.recovery.resources import ObjectId, contents_of, put_back, without_server_fields
-from tests.unit.api.support import Cluster
 from tests.unit.cli.rig import Rig
 from tests.unit.recovery.other_kinds_support import SECRET
 from tests.unit.recovery.resources_support import file_of, stored, team
@@ -63,21 +56,3 @@ def test_the_roles_of_every_cluster_are_imported_again_without_a_change(rig: Rig
     first, second = (rig.ok("snapshot", "import", folder).splitlines() for _ in range(2))
     assert "clusterrole.rbac.authorization.k8s.io/view configured" in first
     assert [line for line in second if not line.endswith(" unchanged")] == []
-
-
-async def test_what_a_controller_makes_in_the_meantime_is_compared() -> None:
-    """Every namespace gets a service account. In a restored namespace, the controller may create it just before the
-    snapshot's account is written."""
-    cluster = await Cluster().start()
-    client = InProcessClient(cluster.api, clock=cluster.clock, rand=SeededRand(1))
-    (which,) = (found := contents_of([SECRET])).objects
-    await put_back(client, ObjectId("Namespace", "", "team"), team(), dry_run=False)
-    made, get = await client.create(without_server_fields(found.objects[which])), client.get
-
-    async def too_early(*_: Any, **__: Any) -> Any:
-        client.get = get  # type: ignore[method-assign]
-        raise NotFoundError(Code.NOT_FOUND, made.metadata.name)
-
-    client.get = too_early  # type: ignore[method-assign]
-    done = await put_back(client, which, found.objects[which], dry_run=False, info=found.info(which))
-    assert done.change == "unchanged"

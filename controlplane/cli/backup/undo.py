@@ -1,0 +1,101 @@
+"""``qd backup undo`` takes back a restore or a fail-over.
+
+An undo destroys no data. It saves the objects that it changes as a restore does, and gives a volume the reclaim policy
+Retain before anything can delete its claim.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import click
+
+from controlplane.base.errors import ConfigError
+from controlplane.cli.backup.common import connected
+from controlplane.cli.backup.undoable import begin_record, undoable
+from controlplane.cli.backup.volume_undo import VolumeUndo, plan_volume_undo, undo_volumes
+from controlplane.cli.common import Client, coroutine, fail, settings_of
+from controlplane.cli.options import offer_namespaces
+from controlplane.client.backup_objects import VOLUMES, read_status
+from controlplane.kube.backups import moment_text
+from controlplane.kube.names import check_name_label
+from controlplane.recovery.objects.undo import UndoRecord, endangered_volumes, list_records, plan_undo
+
+__all__ = ["undo"]
+
+
+@click.command()
+@click.option("--namespace", "-n", shell_complete=offer_namespaces, help="The namespace that was restored.")
+@click.option("--claim", default="", help="Undo only the last restore or fail-over of this claim's files.")
+@click.option("--id", "restore_id", default="", metavar="ID", help="The id that a restore printed. Default: the last.")
+@click.option("--dry-run", is_flag=True, help="Only show what would be changed.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--no-undo", is_flag=True, help="Do not save the present objects first.")
+@click.pass_context
+@coroutine
+async def undo(
+    context: click.Context, namespace: str | None, claim: str, restore_id: str, dry_run: bool, yes: bool, no_undo: bool
+) -> None:
+    """Undo the last restore or fail-over in a namespace. A second undo takes back the first.
+
+    Objects that were reset get their earlier state, and claims their earlier files. Objects that were created are
+    removed, but the volumes of removed claims are retained.
+    """
+    namespace = namespace or settings_of(context).namespace or ("default" if claim else "")
+    if check_name_label(namespace):
+        raise ConfigError("give the name of the namespace that was restored, with --namespace")
+    async with connected(context) as client:
+        records = await list_records(client, namespace)
+        last = records[-1] if records else UndoRecord()
+        if not (restore_id or claim or last.is_complete) and last.request.startswith("undo "):
+            _, restore_id, claim = last.request.split(" ")  # the user repeats an interrupted undo
+        runs, volumes = await _choose(client, namespace, claim, restore_id, records)
+        if (undone := runs[0] if runs else volumes) is None:
+            what = f"the claim {namespace}/{claim}" if claim else f"the namespace {namespace}"
+            fail(
+                f"{what} has no restore or fail-over{f' with the id {restore_id}' if restore_id else ''} to undo; "
+                "`qd backup restore --to-time` restores an earlier state"
+            )
+        record = await begin_record(client, namespace, f"undo {undone.id} {claim}")
+        plan = await plan_undo(client, runs, now_ms=record.time_ms)
+        retained = await endangered_volumes(client, plan, namespace)
+        click.echo(f"undoing {undone.id} of {moment_text(undone.time_ms)}")
+        for line in (*plan.lines(), *(volumes.lines if volumes else ())):
+            click.echo(line)
+        for volume, name in retained.items():
+            click.echo(f"retain volume {volume}: it keeps the files of the claim {name}")
+        if not plan.changes and volumes is None:
+            click.echo("nothing to change")
+            return
+        if dry_run:
+            return
+        if not yes:
+            click.confirm("Make these changes?", abort=True, err=True)
+        record = replace(record, has_volumes=volumes is not None)
+        async with undoable(client, plan, None if no_undo else record) as writer:
+            for volume in retained:
+                await client.patch(VOLUMES, volume, {"spec": {"persistentVolumeReclaimPolicy": "Retain"}})
+            # An operator finalizes its custom resources before it is removed itself.
+            await writer.write(step for step in plan.steps if step.action != "remove" or step.which.is_custom)
+            await writer.wait()
+            await writer.write(step for step in plan.steps if step.action == "remove" and not step.which.is_custom)
+            await writer.wait()
+            if volumes is not None:
+                await undo_volumes(client, volumes, record.id)
+
+
+async def _choose(
+    client: Client, namespace: str, claim: str, restore_id: str, records: list[UndoRecord]
+) -> tuple[list[UndoRecord], VolumeUndo | None]:
+    """Return the runs of the restore to undo, and the way back for its volumes. A fail-over has no runs."""
+    records = [] if claim else [one for one in records if restore_id in ("", one.id)]
+    runs = [one for one in records if one.id == records[-1].id]
+    if await read_status(client) is None:
+        return runs, None
+    if not (runs and restore_id):
+        newest = await plan_volume_undo(client, namespace, claim, restore_id)
+        if not runs or (newest is not None and newest.id != runs[-1].id and newest.time_ms > runs[-1].time_ms):
+            return [], newest
+    if not any(one.has_volumes for one in runs):
+        return runs, None
+    return runs, await plan_volume_undo(client, namespace, restore_id=runs[-1].id)

@@ -1,0 +1,88 @@
+"""The frame around every restore of objects: save the way back first, and fail unless everything is back."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Final
+
+import click
+
+from controlplane.base.clock import SystemClock
+from controlplane.base.errors import ConfigError
+from controlplane.base.rand import SystemRand
+from controlplane.cli.common import Client, err, fail
+from controlplane.client import ApiError, UnavailableError
+from controlplane.kube.backups import moment_text
+from controlplane.kube.kinds import info_of
+from controlplane.pb.k8s.core_v1_pb2 import Namespace
+from controlplane.recovery.objects.plan import ObjectPlan, ObjectStep, find_live
+from controlplane.recovery.objects.undo import UndoRecord, complete_record, list_records, save_record
+from controlplane.recovery.objects.writer import ObjectWriter
+from controlplane.recovery.resources import ObjectId
+
+__all__ = ["begin_record", "confirm_replacements", "fail_for", "undoable"]
+
+_DONE: Final = {"create": "created", "reset": "reset", "replace": "replaced", "remove": "removed"}
+#: A repeated command continues an incomplete restore for this long.
+_CONTINUE_MS: Final = 24 * 3_600_000
+
+
+async def begin_record(client: Client, namespace: str, request: str, *, no_undo: bool = False) -> UndoRecord:
+    """Return the record for a command. It has the id and the state of the last command if that was the same one, and
+    did not complete. The newest state would have only the objects that were restored so far. An empty
+    ``request`` continues nothing."""
+    now_ms = SystemClock().wall_ms()
+    for last in [] if no_undo else (await list_records(client, namespace))[-1:]:
+        if request and last.request == request and not last.is_complete and now_ms - last.time_ms < _CONTINUE_MS:
+            if await find_live(client, ObjectId("Namespace", "", namespace), info_of(Namespace)) is not None:
+                err.print(f"continuing the incomplete restore {last.id}")
+                return UndoRecord(last.id, namespace, now_ms, request, last.state_ms, last.retained)
+            if last.state_ms:  # the namespace was lost again, and may have had newer data
+                err.print(
+                    f"the last restore was incomplete; for its state, give --to-time {moment_text(last.state_ms)}"
+                )
+    return UndoRecord(SystemRand().token(4).hex(), namespace, now_ms, request)
+
+
+def confirm_replacements(plan: ObjectPlan) -> None:
+    if any(step.action == "replace" for step in plan.steps):
+        click.confirm("Delete the objects that are marked `replace`, and create them again?", abort=True, err=True)
+
+
+def fail_for(problems: list[str]) -> None:
+    if problems:
+        fail("not everything is back:\n" + "\n".join(f"  {one}" for one in problems))
+
+
+def _print_step(step: ObjectStep) -> None:
+    if step.action in _DONE:
+        click.echo(f"{step.which} {_DONE[step.action]}")
+
+
+@asynccontextmanager
+async def undoable(
+    client: Client, plan: ObjectPlan, record: UndoRecord | None, done: Callable[[ObjectStep], None] = _print_step
+) -> AsyncIterator[ObjectWriter]:
+    """Save the record, and yield the writer of the plan. Print the undo command, also after a failure."""
+    try:
+        record = record and await save_record(client, record, plan)
+    except UnavailableError:
+        raise
+    except (ApiError, ConfigError) as error:
+        fail(f"nothing was changed, because the present objects cannot be saved: {error}. To go on, add --no-undo")
+    writer = ObjectWriter(client, plan, SystemClock(), done, err.print)
+    try:
+        try:
+            yield writer
+        except BaseException:
+            for failure in writer.failures():
+                err.print(failure)
+            raise
+        await writer.verify()
+        fail_for(writer.failures())
+        if record is not None:
+            await complete_record(client, record)
+    finally:
+        if record is not None:
+            click.echo(f"to undo this: qd backup undo -n {record.namespace} --id {record.id}", err=True)

@@ -1,0 +1,49 @@
+"""Saves the state of a running cluster before a restore replaces all of it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+
+import click
+
+from controlplane.base.errors import Code, QuarterdeckError
+from controlplane.cli.common import CliSettings, fail, find_folder
+from controlplane.cli.snapshot.place import keys_of
+from controlplane.cli.snapshot.save import _save_as_file
+from controlplane.cli.snapshot.source import Source
+from controlplane.client import ApiError, UnavailableError
+from controlplane.recovery.repository import BackupKeys
+
+__all__ = ["state_saved"]
+
+
+@asynccontextmanager
+async def state_saved(settings: CliSettings, key_file: Path | None, *, force: bool) -> AsyncIterator[None]:
+    """Save a snapshot, and print the command that restores it after the block. With a key file, it is encrypted.
+
+    The snapshot is deleted only if the cluster refuses the restore.
+    """
+    home = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "quarterdeck"
+    folder = (settings.folder or find_folder() or home).absolute() / "undo"
+    path = folder / f"{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}.qdsnap{'.age' if key_file else ''}"
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        await _save_as_file(settings, path, BackupKeys([one.public_key() for one in keys_of(key_file).identities]))
+    except (OSError, QuarterdeckError) as error:
+        if isinstance(error, ApiError) and error.code is Code.FAILED_PRECONDITION:  # the store is an external etcd
+            fail(f"{error.message}; restore it there too, with etcdctl snapshot restore (qd local restore)")
+        fail(f"nothing was changed, because the present state cannot be saved: {error}. To go on, add --no-undo")
+    try:
+        yield
+    except ApiError as error:
+        if not error.unknown_outcome and not isinstance(error, UnavailableError):
+            path.unlink()
+        raise
+    finally:
+        if path.exists():
+            words = Source(str(path), key_file=key_file).words()
+            click.echo(f"to undo this: qd snapshot restore {words}{' --force' if force else ''}", err=True)

@@ -1,0 +1,116 @@
+"""``qd backup restore`` and ``qd backup undo`` with real files."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from tests.e2e.kubectl_support import Kubectl
+from tests.e2e.support import PATIENCE_S, Qd, wait_until
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.timeout(600),
+    pytest.mark.needs("restic", "restic"),
+    pytest.mark.needs("kubectl", "kubernetes-client"),
+]
+
+PORT_BASE = 21_000
+_DATABASE = """
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: db}
+spec:
+  selector: {matchLabels: {app: db}}
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete}
+  template:
+    metadata: {labels: {app: db}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers: [{name: main, image: host, command: [sleep, "9999"], volumeMounts: [{name: data, mountPath: /mnt}]}]
+  volumeClaimTemplates:
+  - metadata: {name: data}
+    spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+"""
+
+
+class Shop:
+    """A namespace whose database has the text ``saved`` in its backup, and ``newer`` in its volume."""
+
+    def __init__(self, qd: Qd, namespace: str) -> None:
+        self.qd, self.namespace = qd, namespace
+        (qd.folder / "db.yaml").write_text(_DATABASE)
+        self.kubectl("create", "namespace", namespace)
+        self.kubectl("apply", "-f", str(qd.folder / "db.yaml"))
+        self.shell("echo saved >/mnt/db")
+        qd.ok("backup", "now")
+        self.shell("echo newer >/mnt/db")
+
+    def kubectl(self, *words: str) -> str:
+        return Kubectl(self.qd)("-n", self.namespace, *words)
+
+    def shell(self, line: str) -> str:
+        words = ("-n", self.namespace, "exec", "db-0", "--", "true")
+        wait_until(lambda: Kubectl(self.qd).run(*words).returncode == 0, PATIENCE_S)
+        return self.kubectl("exec", "db-0", "--", "sh", "-c", line).strip()
+
+    def backup(self, *words: str, code: int = 0) -> str:
+        done = self.qd.run("backup", *words, "-n", self.namespace, "--yes")
+        print("$ qd backup", *words, f"\n{done.stdout}{done.stderr}")  # noqa: T201 - shown if the test fails
+        assert done.returncode == code, done.stderr
+        return done.stdout + done.stderr
+
+
+@pytest.fixture(scope="module")
+def qd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
+    made = Qd(tmp_path_factory.mktemp("restore"))
+    try:
+        made.ok("local", "up", "--replicas", "1", "--nodes", "1", "--port-base", str(PORT_BASE))
+        made.ok("backup", "enable", str(made.folder / "place"))
+        yield made
+    finally:
+        made.clean_up()
+
+
+def test_a_deleted_database_returns_at_the_named_time_and_an_undo_keeps_its_later_writes(qd: Qd) -> None:
+    shop = Shop(qd, "deleted")
+    shop.kubectl("delete", "statefulset/db", "pvc/data-db-0", "--ignore-not-found")
+    moment = re.findall(r"--to-time (\d\S+)", shop.backup("restore", code=1))[-1]
+    shop.backup("restore", "--to-time", moment)
+    assert shop.shell("cat /mnt/db; echo later >/mnt/db") == "saved"
+    shop.backup("undo")
+    assert shop.kubectl("get", "statefulsets,pvc", "-o", "name") == ""
+    shop.backup("undo")
+    assert shop.shell("cat /mnt/db") == "later"
+
+
+def test_a_retained_volume_keeps_its_newer_files(qd: Qd) -> None:
+    shop = Shop(qd, "retained")
+    volume = shop.kubectl("get", "pvc/data-db-0", "-o", "jsonpath={.spec.volumeName}")
+    shop.kubectl("patch", "pv", volume, "-p", '{"spec": {"persistentVolumeReclaimPolicy": "Retain"}}')
+    shop.backup("restore", "--as", "copy")
+    shop.kubectl("delete", "namespace", shop.namespace)
+    shop.backup("restore")
+    assert shop.shell("cat /mnt/db") == "newer"
+    shop.namespace = "copy"
+    assert shop.shell("cat /mnt/db") == "saved"
+
+
+def test_an_undo_brings_back_the_replaced_files(qd: Qd) -> None:
+    shop = Shop(qd, "replaced")
+    shop.backup("restore")
+    assert shop.shell("cat /mnt/db") == "saved"
+    shop.backup("undo")
+    assert shop.shell("cat /mnt/db") == "newer"
+    shop.backup("undo", "--claim", "data-db-0")
+    assert shop.shell("cat /mnt/db") == "saved"
+
+
+def test_an_interrupted_restore_continues_with_the_same_state(qd: Qd) -> None:
+    shop = Shop(qd, "interrupted")
+    shop.kubectl("delete", "namespace", shop.namespace)
+    qd.interrupted("backup", "restore", "-n", shop.namespace, when=lambda said: "namespace/interrupted created" in said)
+    assert "continuing the incomplete restore" in shop.backup("restore")
+    assert shop.shell("cat /mnt/db") == "saved"

@@ -1,0 +1,109 @@
+"""One command undoes a restore."""
+
+import base64
+import random
+import re
+import shlex
+
+import pytest
+
+from controlplane.recovery.encryption import generate_key_file, is_encrypted
+from controlplane.recovery.objects import undo
+from tests.unit.recovery.objects.support import owner_uids
+
+
+def printed_undo(output):
+    return shlex.split(re.search("to undo this: qd (.*)", output)[1])
+
+
+def values(app):
+    return {one["metadata"]["name"]: one["data"]["a"] for one in app.all("Secret")}
+
+
+@pytest.fixture
+def changed(app):
+    for name in ("changed", "lost"):
+        app.add("Secret", name, "data: {a: old0}")
+    app.save()
+    app.patch("Secret", "changed", "data: {a: new0}")
+    app.delete("Secret", "lost")
+    return app
+
+
+def test_an_undo_resets_and_removes_objects_and_a_second_one_takes_it_back(changed):
+    assert "no restore or fail-over" in changed.undo(code=1)
+    said = changed.restore()
+    changed.add("Secret", "later", "data: {a: late}")
+    restored = values(changed)
+    said += changed.undo("--dry-run")
+    assert values(changed) == restored
+    said += changed.qd(*printed_undo(said), "--yes")
+    assert values(changed) == {"changed": "new0", "later": "late"}
+    said += changed.undo()
+    assert values(changed) == restored
+    assert not re.search("old0|new0", said)
+
+
+def test_one_undo_covers_all_runs_of_a_restore(changed):
+    spec = "spec: {hard: {secrets: '1'}}"
+    changed.add("ResourceQuota", "quota", spec)
+    changed.wait(lambda: changed.status("ResourceQuota", "quota"))
+    assert "exceeded quota" in changed.restore(code=1)
+    changed.delete("ResourceQuota", "quota")
+    changed.restore()
+    changed.undo()
+    assert values(changed) == {"changed": "new0"}
+
+
+def test_a_record_may_be_larger_than_one_secret(changed):
+    for number, name in enumerate(("changed", "lost")):
+        changed.restore("--object", f"secret/{name}")
+        text = base64.b64encode(random.Random(number).randbytes(600_000)).decode()
+        changed.patch("Secret", name, f"data: {{a: {text}}}")
+    before = values(changed)
+    changed.restore()
+    changed.undo()
+    assert values(changed) == before
+
+
+def test_nothing_is_changed_if_the_record_cannot_be_saved(changed, monkeypatch):
+    monkeypatch.setattr(undo, "_BYTES_MAX", 1)
+    assert "--no-undo" in changed.restore(code=1)
+    assert values(changed) == {"changed": "new0"}
+    assert "to undo" not in changed.restore("--no-undo")
+
+
+def test_the_volume_of_a_removed_claim_is_retained_and_comes_back(app):
+    app.define_db()
+    app.add_bound_claim("Delete", owner=app.add("Db", "db"))
+    app.save_and_lose()
+    app.restore()
+    app.undo()
+    assert app.all("PersistentVolumeClaim") == app.all("Db") == []
+    assert app.get("PersistentVolume", app.namespace)["spec"]["persistentVolumeReclaimPolicy"] == "Retain"
+    app.undo()
+    claim = app.get("PersistentVolumeClaim", "data")
+    assert claim["spec"]["volumeName"] == app.namespace
+    assert owner_uids(claim) == [app.get("Db", "db")["metadata"]["uid"]]
+
+
+def test_an_orphan_survives_the_removal_of_its_restored_owner(app):
+    app.add("Secret", "login", owner=app.add("ConfigMap", "owner"))
+    app.save()
+    app.patch("Secret", "login", "metadata: {ownerReferences: null}")
+    app.delete("ConfigMap", "owner")
+    app.restore()
+    assert owner_uids(app.get("Secret", "login"))
+    app.undo()
+    assert owner_uids(app.get("Secret", "login")) == []
+
+
+def test_a_restore_of_the_whole_store_prints_the_command_that_undoes_it(changed, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    generate_key_file(tmp_path / "key")
+    said = changed.qd("snapshot", "restore", str(changed.file), "--key-file", "key", "--yes")
+    assert [is_encrypted(path.read_bytes()) for path in tmp_path.glob("quarterdeck/undo/*")] == [True]
+    assert values(changed) == {"changed": "old0", "lost": "old0"}
+    changed.qd(*printed_undo(said), "--yes")
+    assert values(changed) == {"changed": "new0"}
