@@ -38,6 +38,9 @@ def test_the_applications_are_the_same_after_a_restore(cluster: Cluster, tmp_pat
     def redis(*words: str) -> str:
         return cluster.kubectl("exec", HERE, "redis-0", "--", "redis-cli", *words).strip()
 
+    def sql(statement: str) -> str:
+        return cluster.kubectl("exec", HERE, "deploy/wordpress-database", "--", "mariadb", "-Ne", statement).strip()
+
     def delete_namespace() -> None:
         cluster.kubectl("delete", "namespace/round-trip", "--wait=false")
         cluster.until("wait", "--for=delete", "namespace/round-trip")
@@ -46,13 +49,14 @@ def test_the_applications_are_the_same_after_a_restore(cluster: Cluster, tmp_pat
     cluster.kubectl("apply", HERE, *(f"--filename={REPOSITORY / 'examples' / name}.yaml" for name in EXAMPLES))
     before = settled_objects(cluster)
     redis("SET", "order", "paid")
+    sql("CREATE DATABASE shop; CREATE TABLE shop.orders AS SELECT 'paid' AS state")
     cluster.qd.ok("backup", "enable", str(tmp_path / "place"))
     try:
         cluster.qd.ok("backup", "now")
         delete_namespace()
         cluster.qd.ok("backup", "restore", HERE)
         assert settled_objects(cluster) == before
-        assert redis("GET", "order") == "paid"
+        assert redis("GET", "order") == sql("SELECT state FROM shop.orders") == "paid"
     finally:
         cluster.qd.ok("backup", "disable")
     delete_namespace()

@@ -190,4 +190,4 @@ async def _carry_out(client: Client, plan: _Restore, *, is_alone: bool, no_undo:
         await wait_until_detached(client, volumes)
         await writer.write(steps[split:])
         await writer.wait()
-        await follow_orders(client, volumes)
+        await follow_orders(client, volumes, plan.record.id)

@@ -12,12 +12,12 @@ import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.common import connected
-from controlplane.cli.backup.undoable import begin_record, undoable
-from controlplane.cli.backup.volume_undo import VolumeUndo, plan_volume_undo, undo_volumes
+from controlplane.cli.backup.undoable import begin_record, fail_for, undoable
+from controlplane.cli.backup.volume_undo import VolumeUndo, list_replaced, plan_volume_undo, undo_volumes
 from controlplane.cli.common import Client, coroutine, fail, settings_of
 from controlplane.cli.options import offer_namespaces
-from controlplane.client.backup_objects import VOLUMES, read_status
-from controlplane.kube.backups import moment_text
+from controlplane.client.backup_objects import VOLUMES, list_local_volumes
+from controlplane.kube.backups import claim_of, moment_text, order_of
 from controlplane.kube.names import check_name_label
 from controlplane.recovery.objects.undo import UndoRecord, endangered_volumes, list_records, plan_undo
 
@@ -46,18 +46,23 @@ async def undo(
         raise ConfigError("give the name of the namespace that was restored, with --namespace")
     async with connected(context) as client:
         records = await list_records(client, namespace)
-        last = records[-1] if records else UndoRecord()
-        if not (restore_id or claim or last.is_complete) and last.request.startswith("undo "):
-            _, restore_id, claim = last.request.split(" ")  # the user repeats an interrupted undo
         runs, volumes = await _choose(client, namespace, claim, restore_id, records)
+        if not restore_id and runs and runs[-1].request.startswith("undo ") and not runs[-1].is_complete:
+            fail(  # the user may want either, and they are opposites
+                f"the last undo did not complete. To continue it, add --id {runs[-1].request.split()[1]}; to take it "
+                f"back, add --id {runs[-1].id}"
+            )
         if (undone := runs[0] if runs else volumes) is None:
             what = f"the claim {namespace}/{claim}" if claim else f"the namespace {namespace}"
             fail(
                 f"{what} has no restore or fail-over{f' with the id {restore_id}' if restore_id else ''} to undo; "
                 "`qd backup restore --to-time` restores an earlier state"
             )
-        record = await begin_record(client, namespace, f"undo {undone.id} {claim}")
+        record = await begin_record(client, namespace, f"undo {undone.id}")
         plan = await plan_undo(client, runs, now_ms=record.time_ms)
+        is_repeated = any(one.has_volumes and one.request == record.request for one in records)
+        if volumes is None and not is_repeated and any(one.has_volumes and one.is_complete for one in runs):
+            plan.problems.append("the files that the restore replaced are no longer kept; see `qd backup list`")
         retained = await endangered_volumes(client, plan, namespace)
         click.echo(f"undoing {undone.id} of {moment_text(undone.time_ms)}")
         for line in (*plan.lines(), *(volumes.lines if volumes else ())):
@@ -65,6 +70,7 @@ async def undo(
         for volume, name in retained.items():
             click.echo(f"retain volume {volume}: it keeps the files of the claim {name}")
         if not plan.changes and volumes is None:
+            fail_for(plan.problems)
             click.echo("nothing to change")
             return
         if dry_run:
@@ -88,14 +94,13 @@ async def _choose(
     client: Client, namespace: str, claim: str, restore_id: str, records: list[UndoRecord]
 ) -> tuple[list[UndoRecord], VolumeUndo | None]:
     """Return the runs of the restore to undo, and the way back for its volumes. A fail-over has no runs."""
-    records = [] if claim else [one for one in records if restore_id in ("", one.id)]
-    runs = [one for one in records if one.id == records[-1].id]
-    if await read_status(client) is None:
-        return runs, None
-    if not (runs and restore_id):
-        newest = await plan_volume_undo(client, namespace, claim, restore_id)
-        if not runs or (newest is not None and newest.id != runs[-1].id and newest.time_ms > runs[-1].time_ms):
-            return [], newest
-    if not any(one.has_volumes for one in runs):
-        return runs, None
-    return runs, await plan_volume_undo(client, namespace, restore_id=runs[-1].id)
+    records = [] if claim else records
+    if not restore_id:
+        replaced = [files for _, files in await list_replaced(client, namespace, claim)]
+        times = [(one.time_ms, one.id) for one in records] + [(one.time_ms, one.id) for one in replaced]
+        restore_id = max(times, default=(0, ""))[1]
+    runs = [one for one in records if one.id == restore_id]
+    for volume in await list_local_volumes(client) if any(one.has_volumes for one in runs) else ():
+        if (order := order_of(volume)) is not None and order.id == restore_id:
+            raise ConfigError(f"the claim {claim_of(volume)} is still being restored; see `qd backup status`")
+    return runs, await plan_volume_undo(client, namespace, claim, restore_id)

@@ -8,16 +8,18 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import NotCoveredError
 from controlplane.base.limits import RESTORE_REVISIONS
+from controlplane.recovery.lineage import lineage_of
 from controlplane.recovery.names import ClusterName, RestoreTarget, SnapshotName
 from controlplane.recovery.object_store import BackupStorage
 from controlplane.recovery.point_in_time import restore_state
 from controlplane.recovery.repository import BackupKeys, Repository, clusters
-from controlplane.recovery.resources import Contents, ObjectId, contents_of
+from controlplane.recovery.resources import Contents, contents_of
 
 #: A search looks at this many snapshots, and then narrows the time down to this span.
 _SNAPSHOTS_MAX: Final = 40
@@ -26,10 +28,10 @@ _SPAN_MS: Final = 250
 
 @dataclass(frozen=True, slots=True)
 class RunningCluster:
-    """The cluster that asks. ``origin`` is the uid of ``kube-system``, which restores of the whole cluster keep."""
+    """The cluster that asks. ``recovery.lineage`` explains its lineage."""
 
     folder: ClusterName | None
-    origin: str
+    lineage: str
     revision: int
     now_ms: int
 
@@ -54,7 +56,7 @@ class ClusterHistory:
         self._repositories = {name: Repository(place, name, keys) for name in clusters(place)}
         listed = {name: repository.snapshots() for name, repository in self._repositories.items()}
         self._snapshots = {name: snapshots for name, snapshots in listed.items() if snapshots}
-        self._origins: dict[ClusterName, str] = {}
+        self._lineage_of = cache(lambda name: lineage_of(self._repositories[name]))
 
     def lags(self) -> bool:
         """Whether the cluster's own folder lacks writes from before the command began."""
@@ -65,10 +67,10 @@ class ClusterHistory:
     def _first(self, name: ClusterName) -> SnapshotName:
         return min(self._snapshots[name])
 
-    def _lineage(self) -> Iterator[ClusterName]:
+    def _folders(self) -> Iterator[ClusterName]:
         """Yield the own folder and those of the predecessors, the newest first.
 
-        A predecessor has the same origin, began earlier, and is lower by the step that a restore adds to the revision.
+        A predecessor has the same lineage, began earlier, and lacks the step that a restore adds to the revision.
         A copy of this cluster begins later, and a copy of a predecessor has made that step too.
         """
         cluster = self._cluster
@@ -76,15 +78,9 @@ class ClusterHistory:
         for name in sorted(self._snapshots, key=lambda one: (one != cluster.folder, -self._first(one).created_at_ms)):
             first = self._first(name)
             is_earlier = first.created_at_ms < began_ms and first.revision + RESTORE_REVISIONS <= revision
-            if name == cluster.folder or (is_earlier and self._origin(name) == cluster.origin):
+            if name == cluster.folder or (is_earlier and self._lineage_of(name) == cluster.lineage):
                 yield name
                 began_ms, revision = first.created_at_ms, first.revision
-
-    def _origin(self, name: ClusterName) -> str:
-        if name not in self._origins:
-            found = self._read(name, None).contents.objects.get(ObjectId("Namespace", "", "kube-system"))
-            self._origins[name] = "" if found is None else found.metadata.uid
-        return self._origins[name]
 
     def _read(self, name: ClusterName, time_ms: int | None) -> SavedState:
         with tempfile.TemporaryDirectory(prefix="qd-snapshot-") as scratch:
@@ -94,14 +90,14 @@ class ClusterHistory:
 
     def at(self, time_ms: int | None) -> SavedState:
         """Return the state at a time, or the newest state."""
-        for name in self._lineage():
+        for name in self._folders():
             if time_ms is None or self._first(name).created_at_ms <= time_ms:
                 return self._read(name, time_ms)
         raise NotCoveredError(f"{self._url} has no backup of this cluster's objects at that time; see `qd backup list`")
 
     def earlier(self, start_ms: int, hints: Iterable[int]) -> Iterator[tuple[int, SavedState]]:
         """Yield earlier times with their states: at doubling distances, at each snapshot, and at the hinted times."""
-        saved = sorted(one.created_at_ms for name in self._lineage() for one in self._snapshots[name])
+        saved = sorted(one.created_at_ms for name in self._folders() for one in self._snapshots[name])
         distances = (1 << bits for bits in range(10, (start_ms - saved[0]).bit_length()))
         seen_ms = start_ms
         for time_ms in sorted({*hints, *saved[-_SNAPSHOTS_MAX:], *(start_ms - one for one in distances)}, reverse=True):

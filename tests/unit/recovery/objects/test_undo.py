@@ -44,15 +44,25 @@ def test_an_undo_resets_and_removes_objects_and_a_second_one_takes_it_back(chang
     assert not re.search("old0|new0", said)
 
 
-def test_one_undo_covers_all_runs_of_a_restore(changed):
+def test_one_undo_covers_all_runs_of_a_restore(changed, monkeypatch):
+    monkeypatch.setattr("controlplane.recovery.objects.writer._LAG_S", 0.5)
     spec = "spec: {hard: {secrets: '1'}}"
     changed.add("ResourceQuota", "quota", spec)
     changed.wait(lambda: changed.status("ResourceQuota", "quota"))
     assert "exceeded quota" in changed.restore(code=1)
+    monkeypatch.undo()
     changed.delete("ResourceQuota", "quota")
     changed.restore()
     changed.undo()
     assert values(changed) == {"changed": "new0"}
+
+
+@pytest.mark.parametrize(("days", "code"), [(13, 0), (15, 1)])
+def test_a_record_stays_for_two_weeks(changed, days, code):
+    words = printed_undo(changed.restore("--object", "secret/changed"))
+    changed.cluster.advance(days * 86_400)
+    changed.restore()
+    changed.qd(*words, "--yes", code=code)
 
 
 def test_a_record_may_be_larger_than_one_secret(changed):
