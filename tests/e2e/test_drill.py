@@ -77,14 +77,14 @@ def test_a_fleet_comes_back_from_every_disaster(tmp_path: Path) -> None:
 @pytest.mark.needs("restic", "restic")
 @pytest.mark.needs("psql", "postgresql")
 @pytest.mark.hosts
-@pytest.mark.timeout(1500)
+@pytest.mark.timeout(2500)
 def test_a_database_comes_back_from_every_disaster(tmp_path: Path) -> None:
     chosen = [f"--only={name}" for name in DATA_DRILLS]
     command = [sys.executable, "-m", "tools.drill", "--port-base", "28200", *chosen]
     with _running(command, cwd=tmp_path) as drill:
-        out, said = drill.communicate(timeout=1400)
+        out, said = drill.communicate(timeout=2400)
     assert drill.returncode == 0, out + said
-    assert said.count("rows from before the recovery point are there") == len(DATA_DRILLS)
+    assert len(re.findall("PASS .* rows from before the recovery point are there", said)) == len(DATA_DRILLS)
 
 
 def _wait_for_cluster(drill: subprocess.Popen[str]) -> None:

@@ -1,7 +1,7 @@
 """`make dr-drill`: cause disasters on purpose, recover from them, and print a verdict. The recovery is compared with
 that of a real etcd on the same data.
 
-This takes a few minutes. Ctrl-C stops all started processes. The exit code is 1 if a drill failed. It is 4 if all
+This takes 15 minutes. Ctrl-C stops all started processes. The exit code is 1 if a drill failed. It is 4 if all
 drills passed, but a program is missing, so that a drill or the comparison was left out.
 """
 

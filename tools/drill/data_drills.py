@@ -8,20 +8,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import re
 import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from datetime import datetime
 from pathlib import Path
 from typing import Final
 
 import psutil
 
-from tools.drill.database import CLAIM, NAMESPACE, DrillDatabase, find_postgres
+from controlplane.kube.backups import FAILOVER_S
+from tools.drill.database import CLAIM, NAMESPACE, WAL_CLAIM, DrillDatabase, claim_manifest, find_postgres
 from tools.drill.row import DrillRow, DrillVerdict
 from tools.drill.site import DrillSite, expect, until
 
@@ -29,6 +31,9 @@ __all__ = ["DATA_DRILLS", "DataDrills", "missing_programs"]
 
 _RESTORE: Final = ("backup", "restore", "--namespace", NAMESPACE, "--claim", CLAIM, "--yes")
 _POINT: Final = re.compile(rf"{NAMESPACE}/{CLAIM}: (?:restored on \S+ )?as of (\S+Z)")
+_WENT_BACK: Final = re.compile(rf"! .*?{NAMESPACE}/([\w-]+).* went back in time.* from (\S+Z) to ")
+#: A rebooting machine stays off for longer than a fail-over waits.
+_OFF_S: Final = FAILOVER_S + 15
 
 
 def missing_programs() -> str:
@@ -84,9 +89,12 @@ class DataDrills:
         row.command_s = time.time() - disaster_s
         points = _POINT.findall(said)
         expect(points, f"the command has named no recovery point: {said}")
-        point_s = datetime.fromisoformat(points[-1]).timestamp()
+        await self._judge_at(row, points[-1], disaster_s)
+
+    async def _judge_at(self, row: DrillRow, point: str, disaster_s: float) -> None:
+        point_s = datetime.fromisoformat(point).timestamp()
         row.notes.append(await self.db.verify(1000 * point_s))
-        row.point, row.point_s, row.recovery_s = points[-1], max(0.0, disaster_s - point_s), time.time() - disaster_s
+        row.point, row.point_s, row.recovery_s = point, max(0.0, disaster_s - point_s), time.time() - disaster_s
         await self.db.start_writing()
 
     async def _restore_claim(self, row: DrillRow) -> None:
@@ -128,10 +136,98 @@ class DataDrills:
     async def machine_drained(self, row: DrillRow) -> None:
         node, began_s = await self.db.node(), time.time()
         said = await self.site.qd("drain", node, "--move-volumes")
-        await self.db.verify(float("inf"))
+        await self.db.verify(math.inf)
         expect(await self.db.node() != node, f"the database is still on {node}")
         await self._judge(row, said, began_s)
         await self.site.qd("uncordon", node)
+
+    @contextlib.asynccontextmanager
+    async def _with_failover(self) -> AsyncIterator[None]:
+        async def annotate(*, fails_over: bool) -> None:
+            (self.site.folder / "claim.json").write_text(claim_manifest(fails_over=fails_over))
+            await self.site.qd("apply", "-f", "claim.json")
+
+        await annotate(fails_over=True)
+        yield
+        await annotate(fails_over=False)  # after a failure, the site is discarded
+
+    async def _expect_all_rows(self, row: DrillRow, node: str, began_s: float) -> None:
+        """Check that the database runs on a node with every committed row, and that no loss is reported."""
+        row.notes.append(await self.db.verify(math.inf))
+        expect(await self.db.node() == node, f"the database does not run on {node}")
+        row.point, row.point_s, row.recovery_s = "the last row", 0.0, time.time() - began_s
+        await until("the status reports no loss", self._reports_no_loss, 1.0)
+        await self.db.start_writing()
+
+    async def _reports_no_loss(self) -> bool:
+        return not _WENT_BACK.search(await self.site.qd("backup", "status"))
+
+    async def _reboot(self, row: DrillRow, *, drains: bool) -> None:
+        site, node = self.site, await self.db.node()
+        async with self._with_failover():
+            await self._back_up(row)
+            if drains:
+                await site.qd("drain", node, "--ignore-daemonsets")
+            await site.stop(node)
+            await asyncio.sleep(_OFF_S)
+            expect(not await self.db.copies(), f"the database has failed over after the planned stop of {node}")
+            began_s = time.time()
+            await site.join(node)
+            if drains:
+                await site.qd("uncordon", node)
+            await self._expect_all_rows(row, node, began_s)
+
+    async def machine_rebooted(self, row: DrillRow) -> None:
+        await self._reboot(row, drains=True)
+
+    async def machine_rebooted_without_drain(self, row: DrillRow) -> None:
+        await self._reboot(row, drains=False)
+
+    async def _fail_over(self, row: DrillRow) -> dict[int, float]:
+        """Kill the database's machine, check the fail-over, and start the machine again. Return the rows that were
+        committed before the failure."""
+        site, node = self.site, await self.db.node()
+
+        async def reported_points() -> dict[str, str]:
+            points = dict(_WENT_BACK.findall(await site.qd("backup", "status")))
+            return points if points.keys() == {CLAIM, WAL_CLAIM} else {}
+
+        await self._back_up(row)
+        await self.db.recycle_log()
+        lost_s = time.time()
+        await site.kill(node)
+        points = await until("the status says that both claims went back in time", reported_points, 2.0)
+        expect(points[CLAIM] == points[WAL_CLAIM], f"the claims come from different backups: {points}")
+        committed = dict(self.db.committed)
+        await self._judge_at(row, points[CLAIM], lost_s)
+        expect(committed.keys() - self.db.committed.keys(), "the drill has written no row after the backup")
+        await site.join(node)
+
+        async def is_back() -> bool:
+            return bool(re.search(rf"{node} +Ready", await site.qd("get", "node", node)))
+
+        await until(f"{node} is ready", is_back, 1.0)
+        said = await site.qd("backup", "status", "--check", fails=True)
+        expect(_WENT_BACK.search(said), f"the status no longer reports the loss: {said}")
+        return committed
+
+    async def two_claims_fail_over(self, row: DrillRow) -> None:
+        async with self._with_failover():
+            await self._fail_over(row)
+            await self.site.qd("backup", "accept", "--namespace", NAMESPACE)
+            await until("the status reports no loss", self._reports_no_loss, 1.0)
+            await self.db.wait_for_rows()
+
+    async def failover_undone(self, row: DrillRow) -> None:
+        node = await self.db.node()
+        async with self._with_failover():
+            committed, began_s = await self._fail_over(row), time.time()
+            await self.site.qd("backup", "undo", "--namespace", NAMESPACE, "--claim", CLAIM, "--yes")
+            row.command_s = time.time() - began_s
+            row.notes.append("the fail-over was undone")
+            await self.db.stop_writing()
+            self.db.committed = committed
+            await self._expect_all_rows(row, node, began_s)
 
     async def database_deleted(self, row: DrillRow) -> None:
         await self._back_up(row)
@@ -174,7 +270,7 @@ class DataDrills:
             expect("objects: FAILED" in said and "volumes: FAILED" in said, f"the trial missed damage: {said}")
             expect("! the restore trial" in await site.qd("backup", "status"), "the status hides the failed trial")
             await site.qd(*_RESTORE, fails=True)
-            await self.db.verify(float("inf"))
+            await self.db.verify(math.inf)
         row.notes.append("the trial failed, and a refused restore left the database as it was")
         await self.db.start_writing()
         await self._back_up(row)
@@ -270,6 +366,10 @@ DATA_DRILLS: Final[dict[str, Callable[[DataDrills, DrillRow], Awaitable[None]]]]
     "all machines lost": DataDrills.all_machines_lost,
     "one machine lost": DataDrills.one_machine_lost,
     "machine drained": DataDrills.machine_drained,
+    "machine rebooted": DataDrills.machine_rebooted,
+    "rebooted without drain": DataDrills.machine_rebooted_without_drain,
+    "two claims fail over": DataDrills.two_claims_fail_over,
+    "fail-over undone": DataDrills.failover_undone,
     "database deleted": DataDrills.database_deleted,
     "place unreachable": DataDrills.place_unreachable,
     "place full": DataDrills.place_full,

@@ -1,6 +1,7 @@
 """A real PostgreSQL in a StatefulSet, and a writer that records when each row was committed.
 
 The pod puts its socket into a folder of the host that is named after its node. So the drill sees every running copy.
+The tables and the write-ahead log have a claim each, so the database breaks if they come from different times.
 """
 
 from __future__ import annotations
@@ -14,19 +15,24 @@ import time
 from pathlib import Path
 from typing import Final
 
+from controlplane.kube.backups import FAILOVER
 from tools.drill.site import expect, until
 
-__all__ = ["CLAIM", "NAMESPACE", "DrillDatabase", "find_postgres"]
+__all__ = ["CLAIM", "NAMESPACE", "WAL_CLAIM", "DrillDatabase", "claim_manifest", "find_postgres"]
 
 NAMESPACE: Final = "shop"
 CLAIM: Final = "data-db-0"
+WAL_CLAIM: Final = "wal-db-0"
+_CLAIM_SPEC: Final = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
 _NOBODY: Final = 65_534
 _ROW_S: Final = 0.02
 #: PostgreSQL's images also create a database if the directory is empty. That is how a restore loses data unnoticed.
 _SCRIPT: Final = """
 set -e
 sockets=/drill/$NODE; mkdir -p $sockets; rm -f $sockets/.s.* /data/pg/postmaster.pid
-if [ ! -e /data/pg/PG_VERSION ]; then echo $NODE >> /drill/created; $BIN/initdb -D /data/pg -U drill -A trust -k -N; fi
+if [ ! -e /data/pg/PG_VERSION ]; then
+  echo $NODE >> /drill/created; $BIN/initdb -D /data/pg -X /wal/pg -U drill -A trust -k -N
+fi
 exec $BIN/postgres -D /data/pg -k $sockets -c listen_addresses= -c shared_buffers=16MB \\
   -c dynamic_shared_memory_type=mmap
 """
@@ -36,6 +42,12 @@ def find_postgres() -> Path | None:
     """Return the folder of PostgreSQL's programs. Debian does not put it on the PATH."""
     folders = [*map(Path, os.get_exec_path()), *sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)]
     return next((one for one in folders if all((one / name).exists() for name in ("initdb", "psql"))), None)
+
+
+def claim_manifest(*, fails_over: bool) -> str:
+    """Return the claim of the tables. The claim of the log never has the annotation."""
+    metadata = {"name": CLAIM, "namespace": NAMESPACE, "annotations": {FAILOVER: json.dumps(fails_over)}}
+    return json.dumps({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": _CLAIM_SPEC})
 
 
 class DrillDatabase:
@@ -55,7 +67,7 @@ class DrillDatabase:
         container = {
             "name": "postgres", "image": "host", "command": ["sh", "-c", _SCRIPT],
             "env": [node, {"name": "BIN", "value": str(self._programs)}],
-            "volumeMounts": [{"name": "data", "mountPath": "/data"}, {"name": "drill", "mountPath": "/drill"}],
+            "volumeMounts": [{"name": name, "mountPath": f"/{name}"} for name in ("data", "wal", "drill")],
         }  # fmt: skip
         pod = {
             "containers": [container],
@@ -63,11 +75,10 @@ class DrillDatabase:
             "securityContext": {"runAsUser": _NOBODY, "runAsGroup": _NOBODY} if os.geteuid() == 0 else {},
             "volumes": [{"name": "drill", "hostPath": {"path": str(self._shared)}}],
         }
-        claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
         spec = {
             "selector": {"matchLabels": {"app": "db"}},
             "template": {"metadata": {"labels": {"app": "db"}}, "spec": pod},
-            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": claim}],
+            "volumeClaimTemplates": [{"metadata": {"name": name}, "spec": _CLAIM_SPEC} for name in ("data", "wal")],
         }
         namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}
         metadata = {"name": "db", "namespace": NAMESPACE}
@@ -110,6 +121,13 @@ class DrillDatabase:
     async def wait_for_rows(self) -> None:
         wanted = len(self.committed) + 10
         await until("the writer commits rows", lambda: len(self.committed) >= wanted)
+
+    async def recycle_log(self) -> None:
+        """Make PostgreSQL discard the part of its log that earlier copies of the tables need."""
+        node = await self.node()
+        for sql in ("select pg_switch_wal()", "checkpoint") * 3:
+            expect(await self.query(node, sql) is not None, f"the database has refused: {sql}")
+            await self.wait_for_rows()
 
     async def _write(self, node: str) -> None:
         psql = await self._psql(node)

@@ -46,11 +46,12 @@ async def until(what: str, look: Callable[[], object], period_s: float = 0.2) ->
 
 
 class DrillSite:
-    """Starts, freezes and destroys machines. The first machine has the replica, and runs no pods."""
+    """Starts, stops, freezes and destroys machines. The first machine has the replica, and runs no pods."""
 
     def __init__(self, folder: Path, port_base: int) -> None:
         self.folder = folder
-        self._next_port = port_base
+        self._port_base = port_base
+        self._ports: dict[str, int] = {}
         self._first = ""
         self._join: list[str] = []
         self._commands: dict[str, asyncio.subprocess.Process] = {}
@@ -67,9 +68,28 @@ class DrillSite:
     async def join(self, name: str) -> None:
         await self._start(name, self._join, "runs: a node")
 
+    async def stop(self, name: str) -> None:
+        """Shut a machine down cleanly. :meth:`join` starts it again."""
+        self.processes(name)  # remember the pods
+        command = self._commands[name]
+        command.terminate()
+        await until(f"{name} has stopped", lambda: command.returncode is not None)
+        expect(command.returncode == 0, f"{name} has stopped with exit code {command.returncode}")
+        await self.kill(name)
+
+    async def kill(self, *names: str) -> None:
+        """Cut the power of machines at once. They keep their disks."""
+        for signum in (signal.SIGSTOP, signal.SIGSTOP, signal.SIGKILL):  # the second round stops new children
+            for name in names:
+                self.signal(name, signum)
+        for name in names:
+            await self._commands[name].wait()
+            if os.geteuid() == 0:
+                unmount_below(self.folder / name)
+
     async def _start(self, name: str, words: list[str], awaited: str) -> str:
-        self._next_port += _PORTS
-        own = ["--name", name, "--address", "127.0.0.1", "--port", str(self._next_port), "--data-dir", name]
+        port = self._ports.setdefault(name, self._port_base + _PORTS * (len(self._ports) + 1))
+        own = ["--name", name, "--address", "127.0.0.1", "--port", str(port), "--data-dir", name]
         log = self.folder / f"{name}.out"
         with log.open("wb") as output:
             command = self._commands[name] = await asyncio.create_subprocess_exec(
@@ -129,13 +149,8 @@ class DrillSite:
 
     async def destroy(self) -> None:
         """Kill all machines at once, and put their disks out of reach."""
-        for signum in (signal.SIGSTOP, signal.SIGSTOP, signal.SIGKILL):  # the second round stops new children
-            for name in self._commands:
-                self.signal(name, signum)
-        for name, command in self._commands.items():
-            await command.wait()
-            if os.geteuid() == 0:
-                unmount_below(self.folder / name)
+        await self.kill(*self._commands)
+        for name in self._commands:
             with contextlib.suppress(FileNotFoundError):
                 (self.folder / name).rename(self.folder / f"{name}.lost")
         self._commands.clear()
