@@ -70,6 +70,8 @@ async def enable(
             before, place=place, environment=credentials_in(os.environ, place, before), enabled=True,
             cluster_id=f"{cluster_id:016x}", since_ms=SystemClock().wall_ms(), **changes,
         )  # fmt: skip
+        if before.cluster_id not in ("", settings.cluster_id):
+            settings = replace(settings, predecessor=before.cluster_id)
         settings = await asyncio.to_thread(_take_place, settings, key_file, lineage)
         is_writing = before.place == place and before.is_active_in(settings.cluster_id)
         if not is_writing and (writer := await other_writer(BackupPlace(settings), cluster_id, SystemClock())):
