@@ -74,7 +74,7 @@ class VolumeSaver:
         """
         for path in map(self._layout.persistent_volume, job.handles):
             if path.is_symlink() or not path.is_dir():
-                raise VolumeJobError(f"the directory {path} does not exist")
+                raise VolumeJobError(f"the directory {path} does not exist, or is a symbolic link")
         while job.unused and self._users.uids(job.handles):
             tell("waiting until the pods have stopped")
             await self._clock.sleep(_UNUSED_POLL_S)
