@@ -17,7 +17,7 @@ pytestmark = [
     pytest.mark.needs("kubectl", "kubernetes-client"),
 ]
 
-PORT_BASE = 21_000
+PORT_BASE = 14_200
 _DATABASE = """
 apiVersion: apps/v1
 kind: StatefulSet

@@ -19,10 +19,10 @@ from controlplane.cli.backup.claims import ClaimRestore, claim_for, newest_backu
 from controlplane.cli.backup.common import connected, current_status
 from controlplane.cli.backup.namespaces import choose_backups, find_deletions, open_history, read_namespace
 from controlplane.cli.backup.orders import follow_orders, wait_until_detached
-from controlplane.cli.backup.undoable import begin_record, confirm_replacements, fail_for, undoable
 from controlplane.cli.common import Client, coroutine, fail, settings_of
 from controlplane.cli.options import offer_namespaces
 from controlplane.cli.snapshot.source import encryption_option, parse_time_ms
+from controlplane.cli.snapshot.undoable import begin_record, confirm_replacements, fail_for, undoable
 from controlplane.client.backup_objects import CLAIMS, list_backups, list_local_volumes
 from controlplane.client.storage_objects import read
 from controlplane.kube.backups import RESTORED, VolumeBackup, moment_text, order_of

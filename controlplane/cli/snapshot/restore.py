@@ -282,7 +282,7 @@ async def _restore_part(
         CommandError: an object is not back.
     """
     # These imports are slow, and only this restore needs them.
-    from controlplane.cli.backup.undoable import begin_record, confirm_replacements, fail_for, undoable
+    from controlplane.cli.snapshot.undoable import begin_record, confirm_replacements, fail_for, undoable
     from controlplane.recovery.objects.plan import plan_namespace, plan_objects
     from controlplane.recovery.objects.selection import in_namespace
     from controlplane.recovery.resources import contents_of

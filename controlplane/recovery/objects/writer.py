@@ -56,7 +56,7 @@ class _BlockedError(Exception):
     """A step would do harm, because an earlier step has failed or the cluster has changed."""
 
 
-class ObjectWriter:
+class PlanWriter:
     """Writes the steps of a plan. A refused object does not stop the others. All coroutines raise UnavailableError.
 
     Args:

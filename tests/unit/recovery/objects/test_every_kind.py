@@ -12,7 +12,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.client.inprocess import InProcessClient
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.recovery.objects.plan import plan_namespace
-from controlplane.recovery.objects.writer import ObjectWriter
+from controlplane.recovery.objects.writer import PlanWriter
 from controlplane.recovery.resources import contents_of, object_of
 from tests.api_diff import data
 from tests.api_diff.sampling import all_samples, written
@@ -87,7 +87,7 @@ async def round_trip(samples, old, new):
         await create(old, manifest)
     saved, client = await state_of(old), client_of(new)
     plan = await plan_namespace(client, saved, NAMESPACE, now_ms=0)
-    await (writer := ObjectWriter(client, plan, SystemClock(), print, print)).write(plan.steps)
+    await (writer := PlanWriter(client, plan, SystemClock(), print, print)).write(plan.steps)
     assert writer.failures() == []
     before, after = (
         {which: comparable(obj) for which, obj in state.objects.items() if which.namespace == NAMESPACE}

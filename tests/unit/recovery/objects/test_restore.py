@@ -8,7 +8,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code
 from controlplane.client import ApiError, GrpcClient, UnavailableError
 from controlplane.recovery.objects.plan import plan_namespace
-from controlplane.recovery.objects.writer import ObjectWriter
+from controlplane.recovery.objects.writer import PlanWriter
 from controlplane.recovery.resources import contents_of
 from tests.unit.recovery.objects.support import CONTAINERS, owner_uids
 
@@ -233,7 +233,7 @@ def test_a_copy_takes_neither_the_ports_nor_the_volume_of_the_original(app):
     async def copy(client):
         saved = contents_of(app.file)
         plan = await plan_namespace(client, saved, original, now_ms=0, target=app.namespace, with_files=())
-        await (writer := ObjectWriter(client, plan, SystemClock(), print, print)).write(plan.steps)
+        await (writer := PlanWriter(client, plan, SystemClock(), print, print)).write(plan.steps)
         return writer.failures()
 
     original = app.namespace

@@ -60,7 +60,8 @@ def test_one_undo_covers_all_runs_of_a_restore(changed, monkeypatch):
 @pytest.mark.parametrize(("days", "code"), [(13, 0), (15, 1)])
 def test_a_record_stays_for_two_weeks(changed, days, code):
     words = printed_undo(changed.restore("--object", "secret/changed"))
-    changed.cluster.advance(days * 86_400)
+    for _ in range(days):
+        changed.cluster.advance(86_400)
     changed.restore()
     changed.qd(*words, "--yes", code=code)
 

@@ -18,7 +18,7 @@ from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.recovery.objects.plan import ObjectPlan, ObjectStep, find_live
 from controlplane.recovery.objects.undo import UndoRecord, complete_record, list_records, save_record
-from controlplane.recovery.objects.writer import ObjectWriter
+from controlplane.recovery.objects.writer import PlanWriter
 from controlplane.recovery.resources import ObjectId
 
 __all__ = ["begin_record", "confirm_replacements", "fail_for", "undoable"]
@@ -63,7 +63,7 @@ def _print_step(step: ObjectStep) -> None:
 @asynccontextmanager
 async def undoable(
     client: Client, plan: ObjectPlan, record: UndoRecord | None, done: Callable[[ObjectStep], None] = _print_step
-) -> AsyncIterator[ObjectWriter]:
+) -> AsyncIterator[PlanWriter]:
     """Save the record, and yield the writer of the plan. Print the undo command, also after a failure."""
     try:
         record = record and await save_record(client, record, plan)
@@ -71,7 +71,7 @@ async def undoable(
         raise
     except (ApiError, ConfigError) as error:
         fail(f"nothing was changed, because the present objects cannot be saved: {error}. To go on, add --no-undo")
-    writer = ObjectWriter(client, plan, SystemClock(), done, err.print)
+    writer = PlanWriter(client, plan, SystemClock(), done, err.print)
     try:
         try:
             yield writer
