@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
+from datetime import UTC, datetime
 
 import pytest
+import yaml
 
 from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.support import PATIENCE_S, Qd, wait_until
@@ -24,7 +27,7 @@ kind: StatefulSet
 metadata: {name: db}
 spec:
   selector: {matchLabels: {app: db}}
-  persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete}
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete, whenScaled: Delete}
   template:
     metadata: {labels: {app: db}}
     spec:
@@ -106,6 +109,28 @@ def test_an_undo_brings_back_the_replaced_files(qd: Qd) -> None:
     assert shop.shell("cat /mnt/db") == "newer"
     shop.backup("undo", "--claim", "data-db-0")
     assert shop.shell("cat /mnt/db") == "saved"
+
+
+def test_a_bad_release_does_not_run_on_the_restored_files(qd: Qd) -> None:
+    shop = Shop(qd, "released")
+    template = yaml.safe_load(_DATABASE)["spec"]["template"] | {"metadata": {"labels": {"app": "web"}}}
+    template["spec"]["volumes"] = [{"name": "data", "persistentVolumeClaim": {"claimName": "data-db-0"}}]
+    spec = {"selector": {"matchLabels": {"app": "web"}}, "minReadySeconds": 3, "template": template}
+    web = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": spec}
+    (qd.folder / "web.json").write_text(json.dumps(web))
+    shop.kubectl("apply", "-f", str(qd.folder / "web.json"))
+    shop.kubectl("rollout", "status", "deploy/web")
+    moment = datetime.now(UTC).isoformat()
+    migrating = {"name": "main", "command": ["sh", "-c", "echo migrated >/mnt/db; exec sleep 9999"]}
+    for name in ("deploy/web", "sts/db"):
+        shop.kubectl("patch", name, "-p", json.dumps({"spec": {"template": {"spec": {"containers": [migrating]}}}}))
+        shop.kubectl("rollout", "status", name)
+    shop.shell("touch /mnt/late")
+    shop.backup("restore", "--to-time", moment)
+    shop.kubectl("rollout", "status", "deploy/web")
+    assert shop.shell("cat /mnt/db") == "saved"
+    shop.backup("undo")
+    assert shop.shell("cat /mnt/db /mnt/late") == "migrated"
 
 
 def test_an_interrupted_restore_continues_with_the_same_state(qd: Qd) -> None:

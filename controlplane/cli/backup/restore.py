@@ -185,6 +185,8 @@ async def _carry_out(client: Client, plan: _Restore, *, is_alone: bool, no_undo:
     # Limits that are reset come early, although their kind follows the claims.
     split = max((number + 1 for number, step in enumerate(steps) if not follows_claims(step.which)), default=0)
     async with undoable(client, plan.objects, None if no_undo else plan.record) as writer:
+        if plan.claims:
+            await writer.stop_other_versions()
         await writer.write(steps[:split])
         volumes = [*plan.ordered, *await order_claims(client, plan.claims, plan.record.id, is_alone=is_alone)]
         await wait_until_detached(client, volumes)

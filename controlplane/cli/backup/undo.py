@@ -81,13 +81,17 @@ async def undo(
         async with undoable(client, plan, None if no_undo else record) as writer:
             for volume in retained:
                 await client.patch(VOLUMES, volume, {"spec": {"persistentVolumeReclaimPolicy": "Retain"}})
+            stopped = [] if volumes is None else await writer.stop_other_versions()
+            steps = [step for step in plan.steps if step not in stopped]
             # An operator finalizes its custom resources before it is removed itself.
-            await writer.write(step for step in plan.steps if step.action != "remove" or step.which.is_custom)
+            await writer.write(step for step in steps if step.action != "remove" or step.which.is_custom)
             await writer.wait()
-            await writer.write(step for step in plan.steps if step.action == "remove" and not step.which.is_custom)
+            await writer.write(step for step in steps if step.action == "remove" and not step.which.is_custom)
             await writer.wait()
             if volumes is not None:
                 await undo_volumes(client, volumes, record.id)
+            await writer.write(stopped)
+            await writer.wait()
 
 
 async def _choose(

@@ -96,6 +96,12 @@ def is_pinned(pod: Any) -> bool:
     return any(at(entry, "fieldsV1", "f:spec", "f:nodeName") is not None for entry in entries)
 
 
+def has_claims(workload: Any) -> bool:
+    spec = to_dict(workload)["spec"]
+    volumes = at(spec, "template", "spec", "volumes") or ()
+    return bool(spec.get("volumeClaimTemplates")) or any("persistentVolumeClaim" in one for one in volumes)
+
+
 def not_default(obj: Any) -> Any | None:
     """Return a copy of a default class that is not the default, or None for other objects."""
     manifest = _manifest(obj)

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from controlplane.api.codec import to_dict
 from controlplane.base.clock import Clock
+from controlplane.base.errors import Code
 from controlplane.client import (
     AlreadyExistsError,
     ApiClient,
@@ -85,6 +86,34 @@ class PlanWriter:
         for step in plan.steps:
             for owner in step.owners:
                 self._dependents[owner].append(step)
+
+    async def stop_other_versions(self) -> list[ObjectStep]:
+        """Scale to zero the workloads with claims that get another template. Return their steps, which start them.
+
+        Call this before files are replaced. A rolling update would start the present version on the restored files,
+        which could repeat the migration that the user takes back. Raises ApiError.
+        """
+        stopped = []
+        for step in self._plan.changes:
+            which, is_changed = step.which, any(path.startswith("spec.template") for path, _, _ in step.fields)
+            if (
+                which.kind not in ("Deployment", "StatefulSet")
+                or not is_changed
+                or not manifests.has_claims(step.saved)
+            ):
+                continue
+            self._say(f"stopping the present version of {which}")
+            spec: dict[str, Any] = {"replicas": 0}
+            if which.kind == "StatefulSet":
+                spec["persistentVolumeClaimRetentionPolicy"] = {"whenScaled": "Retain"}
+            await self._client.patch(step.info.as_type, which.name, {"spec": spec}, namespace=which.namespace)
+            deadline_s = self._clock.monotonic() + WAIT_S
+            while (live := await self._find(step)) is not None and not _starts_no_pods(which, live):
+                if self._clock.monotonic() > deadline_s:
+                    raise ApiError(Code.ABORTED, f"{which} does not stop; stop its operator, and repeat the command")
+                await self._clock.sleep(_RETRY_S)
+            stopped.append(step)
+        return stopped
 
     async def write(self, steps: Iterable[ObjectStep]) -> None:
         """Try each step. Those that must wait are left to :meth:`wait`: later steps may start their webhook."""
@@ -272,6 +301,13 @@ class PlanWriter:
         uids = {saved.uid: self._plan.uids.get(owner, saved.uid) for owner, saved in step.owners.items()}
         with contextlib.suppress(NotFoundError):  # a Job may have expired; `verify` reports other objects
             await restore_field_owners(self._client, manifests.with_owner_uids(step.saved, uids), step.info)
+
+
+def _starts_no_pods(which: ObjectId, workload: Any) -> bool:
+    status = to_dict(workload).get("status", {})
+    # A StatefulSet counts the pods that are being deleted, which may stay for good on a lost node.
+    is_empty = which.kind == "StatefulSet" or not status.get("replicas")
+    return is_empty and status.get("observedGeneration") == workload.metadata.generation
 
 
 def _being_deleted(live: Any) -> str:

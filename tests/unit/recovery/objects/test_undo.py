@@ -58,10 +58,17 @@ def test_one_undo_covers_all_runs_of_a_restore(changed, monkeypatch):
 
 
 @pytest.mark.parametrize(("days", "code"), [(13, 0), (15, 1)])
-def test_a_record_stays_for_two_weeks(changed, days, code):
+def test_a_record_stays_for_two_weeks(changed, monkeypatch, days, code):
     words = printed_undo(changed.restore("--object", "secret/changed"))
-    for _ in range(days):
-        changed.cluster.advance(86_400)
+    listed = undo._list
+
+    async def aged(client, selector):
+        found = await listed(client, selector)
+        for meta in found:
+            meta.creationTimestamp.seconds -= days * 86_400
+        return found
+
+    monkeypatch.setattr(undo, "_list", aged)
     changed.restore()
     changed.qd(*words, "--yes", code=code)
 
