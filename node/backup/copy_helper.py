@@ -46,6 +46,9 @@ _READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
 _REPLACED = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 _CANNOT_CLONE = (errno.EOPNOTSUPP, errno.ENOTTY, errno.ENOSYS, errno.EXDEV, errno.EINVAL, errno.EAGAIN, errno.EPERM)
 _FICLONERANGE, _GETFLAGS, _SETFLAGS, _NOCOW = 0x4020940D, 0x80086601, 0x40086602, 0x800000
+_FIEMAP, _EXTENTS_MAX, _EXTENT = 0xC020660B, _PART_BYTES // 4096 + 2, struct.Struct("QQQ16xI12x")
+#: With any other flag than "last", "unwritten" and "shared", the address of an extent does not identify its data.
+_PLAIN_EXTENT = 0x1 | 0x800 | 0x2000
 _START_WRITING, _WRITE_AND_WAIT = 2, 7
 _libc = ctypes.CDLL(None, use_errno=True)
 _answering = threading.Lock()
@@ -114,6 +117,33 @@ def _clone(source: int, target: int, offset: int, length: int) -> bool:
     return True
 
 
+def _extents(file: int, start: int, length: int) -> set[tuple[int, ...]]:
+    """Return the offset, address, length and flags of the extents in a part. The first part flushes the file."""
+    request = bytearray(32 + _EXTENTS_MAX * _EXTENT.size)
+    struct.pack_into("QQIII", request, 0, start, length, start == 0, 0, _EXTENTS_MAX)
+    fcntl.ioctl(file, _FIEMAP, request)
+    (count,) = struct.unpack_from("I", request, 20)
+    return set(_EXTENT.iter_unpack(request[32 : 32 + count * _EXTENT.size]))
+
+
+def _unshared(source: int, target: int, start: int, end: int) -> list[list[int]]:
+    """Return the ranges of a part in which two files may not share their blocks."""
+    ours, theirs = _extents(source, start, end - start), _extents(target, start, end - start)
+    ranges: list[list[int]] = []
+    for offset, _, length, _ in sorted((ours ^ theirs) | {one for one in ours if one[3] & ~_PLAIN_EXTENT}):
+        first, last = max(start, offset), min(end, offset + length)
+        if ranges and first <= ranges[-1][1]:
+            ranges[-1][1] = max(ranges[-1][1], last)
+        elif first < last:
+            ranges.append([first, last])
+    return ranges
+
+
+def _is_btrfs(file: int) -> bool:
+    facts = ctypes.create_string_buffer(256)
+    return _libc.fstatfs(file, facts) == 0 and struct.unpack_from("I", facts) == (0x9123683E,)
+
+
 def _match_nocow(source: int, target: int) -> None:
     """Btrfs clones a file with ``chattr +C``, which is usual for databases, only into another such file."""
     with contextlib.suppress(OSError):  # without the flag, the file is copied instead
@@ -154,13 +184,18 @@ class _FileCopy:
             list(each(lambda offset: self._copy_part(source, target, offset, size, paused=paused), offsets))
 
     def _clone_parts(self, source: int, target: int, size: int) -> bool:
-        if not os.fstat(target).st_size:
+        is_new, is_btrfs = not os.fstat(target).st_size, _is_btrfs(source)
+        if is_new and is_btrfs:
             _match_nocow(source, target)
+        # XFS skips the extents that are already shared. Btrfs clones them again, which is slower than finding them.
+        compares = is_btrfs and not is_new and size > _PART_BYTES
         os.ftruncate(target, size)
         _write_back(source, 0, 0, _START_WRITING)  # a clone would write the dirty pages while it locks the file
-        for offset in range(0, size, _PART_BYTES):
-            self._advance(min(_PART_BYTES, size - offset))
-            if not _clone(source, target, offset, _PART_BYTES if offset + _PART_BYTES < size else 0):
+        for start in range(0, size, _PART_BYTES):
+            end = min(start + _PART_BYTES, size)
+            self._advance(end - start)
+            ranges = _unshared(source, target, start, end) if compares else [[start, end]]
+            if not all(_clone(source, target, first, last - first if last < size else 0) for first, last in ranges):
                 return False
         return True
 

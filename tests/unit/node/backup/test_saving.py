@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import filecmp
 import json
 import os
 import random
@@ -217,13 +218,22 @@ async def test_a_copy_is_given_up_before_the_disk_is_full(
 
 
 @pytest.mark.parametrize("disk", [XFS, BTRFS], indirect=True)
-async def test_a_clone_needs_no_room_for_the_data(disk: Path) -> None:
+async def test_a_clone_needs_no_room_for_the_data_and_follows_random_writes(disk: Path) -> None:
+    rand = random.Random(1)
     (disk / "v").mkdir()
     subprocess.run(["chattr", "-f", "+C", disk / "v"], check=False)  # noqa: ASYNC221 - only Btrfs has the flag
     (disk / "v/table").write_bytes(b"x" * (shutil.disk_usage(disk).free * 11 // 20))
     async with volume_copy(disk, ["v"], print) as copy:
         assert (await copy.survey(())).clones
-        assert await copy.catch_up((), paused=True)
+        for paused in (False, False, True):
+            with (disk / "v/table").open("r+b") as table:
+                for offset in rand.sample(range(40 * MIB), 50):
+                    os.pwrite(table.fileno(), rand.randbytes(9000), offset)
+                table.truncate(table.seek(0, os.SEEK_END) - 100_000)
+                table.truncate(table.tell() + 1)  # a hole replaces data
+            await copy.catch_up((), paused=paused)
+        await copy.build()
+        assert filecmp.cmp(disk / "v/table", copy.tree / "v/table", shallow=False)
 
 
 @pytest.mark.parametrize(
