@@ -166,6 +166,7 @@ class DataDrills:
         site, node = self.site, await self.db.node()
         async with self._with_failover():
             await self._back_up(row)
+            await self.db.recycle_log()  # otherwise the log would repair tables that were rolled back
             if drains:
                 await site.qd("drain", node, "--ignore-daemonsets")
             await site.stop(node)
