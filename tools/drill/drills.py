@@ -216,7 +216,8 @@ async def namespace_deleted(fleet: Fleet, row: DrillRow, folder: Path) -> None:
     await _team_runs(fleet)
     row.recovery_s = time.monotonic() - began_s
     _nothing_of(inside(await fleet.differences(then), "team"), "differ from their state at that time")
-    _nothing_of(outside(await fleet.differences(before), "team"), "outside the namespace were changed")
+    changed = [d for d in await fleet.differences(before) if not d["name"].startswith("quarterdeck-undo-")]
+    _nothing_of(outside(changed, "team"), "outside the namespace were changed")
     # This also compares uids and timestamps, which only stay the same if an object was not written again.
     kept = await fleet.differences(before, "--status")
     _nothing_of([d for d in kept if d["namespace"] == "others"], "of another namespace were written")

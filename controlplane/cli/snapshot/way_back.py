@@ -16,6 +16,7 @@ from controlplane.cli.snapshot.place import keys_of
 from controlplane.cli.snapshot.save import _save_as_file
 from controlplane.cli.snapshot.source import Source
 from controlplane.client import ApiError, UnavailableError
+from controlplane.machine.settings import default_folder
 from controlplane.recovery.repository import BackupKeys
 
 __all__ = ["state_saved"]
@@ -28,7 +29,8 @@ async def state_saved(settings: CliSettings, key_file: Path | None, *, force: bo
     The snapshot is deleted only if the cluster refuses the restore.
     """
     home = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "quarterdeck"
-    folder = (settings.folder or find_folder() or home).absolute() / "undo"
+    machine = default_folder() if os.access(default_folder() / "machine.json", os.W_OK) else None
+    folder = (settings.folder or find_folder() or machine or home).absolute() / "undo"
     path = folder / f"{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}.qdsnap{'.age' if key_file else ''}"
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
