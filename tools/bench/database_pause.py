@@ -30,6 +30,7 @@ __all__ = ["database_pause", "scratch_file_system"]
 _QD: Final = Path(sys.executable).with_name("qd")
 _EXAMPLE: Final = Path(__file__).parents[2] / "examples/postgres.yaml"
 _USER: Final = 65534
+_NAMESPACE: Final = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}
 _CLAIM: Final = {
     "apiVersion": "v1",
     "kind": "PersistentVolumeClaim",
@@ -115,18 +116,18 @@ class _Database:
             self._qd("local", "up", "--replicas", 1, "--nodes", 1, "--port-base", self._context.port_base)
             node = LocalCluster.open(self._folder / FOLDER).node_dir("node-1")
             stack.enter_context(scratch_file_system(kind, round((2.5 * size_gb + 7) * 1e9), node / "volumes"))
-            (self._folder / "claim.json").write_text(json.dumps(_CLAIM))
-            self._qd("apply", "-f", self._folder / "claim.json")
+            (self._folder / "claim.yaml").write_text(f"{json.dumps(_NAMESPACE)}\n---\n{json.dumps(_CLAIM)}")
+            self._qd("apply", "-n", "shop", "-f", self._folder / "claim.yaml")
             self._qd("backup", "enable", self._folder / "place")
             self._qd("backup", "now")  # of the empty volume, so that no scheduled backup starts later
             (volume,) = node.glob("volumes/pvc-*")
             _run("cp", "-a", "--sparse=never", data, volume)
             _run("sync", "-f", volume)
-            self._qd("apply", "-f", _EXAMPLE)
+            self._qd("apply", "-n", "shop", "-f", _EXAMPLE)
             self._connect(node)
             for _ in range(self._context.settings.rounds):
                 committed = self._back_up_under_load(node, f"{kind}, {size_gb:g} GB")
-            self._qd("backup", "restore", "-n", "default", "--as", "copy")
+            self._qd("backup", "restore", "-n", "shop", "--as", "copy")
             self._connect(node)
             if self._query(_IS_BALANCED) != "t" or int(self._query(_COUNT)) < committed:
                 raise RuntimeError(f"the restored database on {kind} is inconsistent, or lacks transactions")
