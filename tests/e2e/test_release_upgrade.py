@@ -24,7 +24,8 @@ from tests.e2e.upgrades import SteadyClient, container_pids
 
 pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(1_500)]
 
-RELEASE = releases.RELEASES[releases.newest()]
+#: The newest release whose ``qd upgrade`` replaces a later one.
+WAY_BACK = "0.4.0"
 NODES, ALL = ("m1", "m2"), ("m1", "m2", "m3")
 #: A web server on each node, and a Service. The pods stay on their nodes, however long an agent takes to start.
 POD = """
@@ -119,11 +120,16 @@ def run(*words: object, cwd: Path | None = None) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.fixture(scope="module", params=[WAY_BACK, releases.newest()])
+def version(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
 @pytest.fixture(scope="module")
-def wheels(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """The wheels of the last release and of this source tree."""
+def wheels(version: str, tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
+    """The wheels of a release and of this source tree."""
     old, new = tmp_path_factory.mktemp("old"), tmp_path_factory.mktemp("new")
-    run("git", "archive", "--output", old / "source.tar", RELEASE, cwd=REPOSITORY)
+    run("git", "archive", "--output", old / "source.tar", releases.RELEASES[version], cwd=REPOSITORY)
     run("tar", "-xf", "source.tar", cwd=old)
     for source, into in ((old, old), (REPOSITORY, new)):
         run("env", "QD_NATIVE=off", sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", into, cwd=source)
@@ -143,7 +149,7 @@ def machines(tmp_path: Path) -> Iterator[InstalledMachines]:
 
 @pytest.mark.parametrize("proxy_mode", ["nftables", "userspace"])
 def test_upgrade_and_way_back_lose_no_write_restart_no_pod_and_refuse_no_connection(
-    machines: InstalledMachines, wheels: tuple[Path, Path], proxy_mode: str
+    version: str, machines: InstalledMachines, wheels: tuple[Path, Path], proxy_mode: str
 ) -> None:
     old, new = wheels
     for name in ALL:
@@ -176,7 +182,8 @@ def test_upgrade_and_way_back_lose_no_write_restart_no_pod_and_refuse_no_connect
         machines.qd("m1", "apply", "-f", str(machines.folder / "later.yaml"))
         wait_until(lambda: [ready for *_, ready in machines.pods()] == [True] * 3, PATIENCE_S)
         pods, pids = machines.pods(), [container_pids(machines, node) for node in NODES]
-        machines.move_to(old)
+        if version == WAY_BACK:
+            machines.move_to(old)
 
     assert (client.failed, client.kept) == ([], client.acknowledged)
     assert (machines.pods(), [container_pids(machines, node) for node in NODES]) == (pods, pids)
