@@ -17,7 +17,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, Final, Self
 
 from controlplane.kube.encoding.jsonpb import time_text
@@ -229,7 +229,7 @@ class RestoreOrder(JsonRecord):
         undoes: the id of the order whose replaced files come back.
         new_handle: the new directory. The volume gets it when the directories of the whole group are complete.
         failed_ms, switched_ms: when the old node has failed, if it has, and when the group got its new directories.
-        revision: the version of the volume when the order began.
+        revision: the revision of the store when the order began.
     """
 
     id: str = ""
@@ -262,6 +262,7 @@ class BackupReport(JsonRecord):
         progress, failures, notes: messages by claim, or by another subject. A note needs no action.
         losses: the writes that restores and fail-overs have lost or endangered, by claim. Each message stays until a
             user accepts or undoes its cause.
+        settled_ms: the last change of any volume's history, if the objects can be rewound safely. Otherwise 0.
         warnings: other problems that no backup solves, each with its remedy.
     """
 
@@ -275,6 +276,7 @@ class BackupReport(JsonRecord):
     failures: dict[str, str] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
     losses: dict[str, str] = field(default_factory=dict)
+    settled_ms: int = 0
     warnings: dict[str, str] = field(default_factory=dict)
 
 
@@ -388,11 +390,15 @@ def claim_of(volume: PersistentVolume) -> str:
 
 
 def order_of(volume: PersistentVolume, annotation: str = RESTORE) -> RestoreOrder | None:
-    return RestoreOrder.decode(volume.metadata.annotations.get(annotation, ""))
+    return _decoded_order(volume.metadata.annotations.get(annotation, ""))
+
+
+_decoded_order = lru_cache(maxsize=1_024)(RestoreOrder.decode)
 
 
 def _is_marked(claim: PersistentVolumeClaim, key: str) -> bool:
-    return any(marks.get(key, "").lower() == "true" for marks in (claim.metadata.annotations, claim.metadata.labels))
+    meta = claim.metadata
+    return "true" in (meta.annotations.get(key, "").lower(), meta.labels.get(key, "").lower())
 
 
 def is_ephemeral(claim: PersistentVolumeClaim) -> bool:

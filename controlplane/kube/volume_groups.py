@@ -57,14 +57,25 @@ def volume_groups(
     ties: dict[str, list[Hashable]] = {}
     snapshots = {}
     for name, volume in by_name.items():
-        node, _ = home_of(volume)
-        ties[name] = [(node, pod.metadata.uid) for pod in pods_of(volume) if not pod_is_finished(pod)]
+        ties[name] = [pod.metadata.uid for pod in pods_of(volume) if not pod_is_finished(pod)]
         if (backup := backup_of(volume)) is not None:
             # A copy in another claim has the snapshot of its original, but does not belong to it.
             origin = None if backup.volume == name else order_of(volume) or order_of(volume, RESTORED)
-            snapshots[name] = (node, backup.snapshot, origin.id if origin else "")
+            snapshots[name] = (backup.snapshot, origin.id if origin else "")
     without_pod = {snapshot for name, snapshot in snapshots.items() if not ties[name]}
     for name, snapshot in snapshots.items():
         if snapshot in without_pod:
             ties[name].append(snapshot)
-    return [[by_name[name] for name in group] for group in groups(ties)]
+    for name, volume in by_name.items():
+        ties[name] += [name, *(order.group if (order := order_of(volume)) else ())]
+    return [part for group in groups(ties) for part in _by_node([by_name[name] for name in group])]
+
+
+def _by_node(group: list[PersistentVolume]) -> Iterable[list[PersistentVolume]]:
+    """Split a group whose volumes are on several nodes, unless an order is just moving them."""
+    if len(group) == 1 or any(map(order_of, group)):
+        return [group]
+    parts = defaultdict(list)
+    for volume in group:
+        parts[node_of(volume)].append(volume)
+    return parts.values()

@@ -12,7 +12,7 @@ import click
 
 from controlplane.cli.backup.common import POLL_S, ProgressLines, current_status
 from controlplane.cli.common import Client, err, fail
-from controlplane.client.backup_objects import list_backups, list_local_volumes
+from controlplane.client.backup_objects import list_backups, list_local_volumes, read_status
 from controlplane.kube.backups import (
     NEXT_RESTORE,
     RESTORE,
@@ -25,11 +25,13 @@ from controlplane.kube.backups import (
     order_of,
     repeated_failure,
 )
+from controlplane.kube.volume_history import history_of
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 
-__all__ = ["follow_orders", "wait_until_detached"]
+__all__ = ["follow_orders", "wait_until_detached", "wait_until_settled"]
 
 _DETACH_S: Final = 60.0
+_SETTLE_S: Final = 30.0
 #: The volumes are listed when the report changes, and after this time. Constant listing would slow restic down.
 _LIST_S: Final = 0.5
 
@@ -55,6 +57,23 @@ async def wait_until_detached(client: Client, names: Collection[str]) -> None:
         if time.monotonic() >= deadline:
             fail("the backup controller has not begun the restore; see `qd status`, then repeat the command")
         await asyncio.sleep(POLL_S)
+
+
+async def wait_until_settled(client: Client) -> bool:
+    """Wait until the volumes would keep their directories if the objects were rewound. Return False if an order goes
+    on, or the place cannot be reached."""
+    lines, deadline = ProgressLines(), time.monotonic() + _SETTLE_S
+    while (status := await read_status(client)) is not None:
+        volumes = await list_local_volumes(client)
+        if not _open_orders(volumes) and all(
+            history_of(one).changed_ms <= status.volumes.settled_ms for one in volumes
+        ):
+            break
+        if time.monotonic() >= deadline:
+            return False
+        lines.show({"volumes": f"waiting up to {_SETTLE_S:g} s until the place knows their directories"})
+        await asyncio.sleep(_LIST_S)
+    return True
 
 
 async def follow_orders(client: Client, names: Collection[str], order_id: str = "") -> None:

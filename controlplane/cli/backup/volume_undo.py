@@ -14,17 +14,19 @@ from controlplane.kube.objects import node_is_ready
 from controlplane.kube.volume_history import ReplacedFiles, history_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume
 
-__all__ = ["VolumeUndo", "list_replaced", "order_undo", "plan_volume_undo", "undo_volumes"]
+__all__ = ["VolumeUndo", "list_replaced", "plan_volume_undo", "undo_volumes"]
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeUndo:
-    """The undo of the order ``id``, which ended at ``time_ms``. ``lines`` describe it."""
+    """The undo of the order ``id``, which ended at ``time_ms``. ``lines`` describe it. ``last_backups`` has, by
+    volume, the backups that stand in for directories that are out of reach."""
 
     id: str
     time_ms: int
     lines: list[str]
     groups: list[list[PersistentVolume]]
+    last_backups: dict[str, str]
 
 
 async def list_replaced(
@@ -46,7 +48,7 @@ async def plan_volume_undo(client: Client, namespace: str, claim: str = "", rest
     if not found:
         return None
     ready = {node.metadata.name for node in await list_objects(client, Node) if node_is_ready(node)}
-    newest, groups, lines = found[-1][1], defaultdict(list), []
+    newest, groups, lines, last_backups = found[-1][1], defaultdict(list), [], {}
     for volume, files in (pair for pair in found if pair[1].id == newest.id):
         if (order := order_of(volume)) is not None and not order.lost:
             raise ConfigError(f"the claim {claim_of(volume)} is being restored or moved; see `qd backup status`")
@@ -61,18 +63,14 @@ async def plan_volume_undo(client: Client, namespace: str, claim: str = "", rest
             f"give claim {claim_of(volume)} {source} from before the {files.title}; its present files are kept"
         )
         groups[files.group].append(volume)
-    return VolumeUndo(newest.id, newest.time_ms, lines, list(groups.values()))
-
-
-async def order_undo(client: Client, plan: VolumeUndo, restore_id: str) -> list[str]:
-    """Give the orders of an undo, and return the names of their volumes."""
-    for volumes in plan.groups:
-        group = {one.metadata.name: "" for one in volumes}
-        order = RestoreOrder(restore_id, lost=True, group=group, cause=OrderCause.UNDO, undoes=plan.id)
-        await give_order(client, volumes[0], order)
-    return [one.metadata.name for volumes in plan.groups for one in volumes]
+        last_backups[volume.metadata.name] = "" if is_whole else files.backup
+    return VolumeUndo(newest.id, newest.time_ms, lines, list(groups.values()), last_backups)
 
 
 async def undo_volumes(client: Client, plan: VolumeUndo, restore_id: str) -> None:
     """Carry out an undo under the new id ``restore_id``. End the command if it fails."""
-    await follow_orders(client, await order_undo(client, plan, restore_id), restore_id)
+    for volumes in plan.groups:
+        group = {one.metadata.name: plan.last_backups[one.metadata.name] for one in volumes}
+        order = RestoreOrder(restore_id, lost=True, group=group, cause=OrderCause.UNDO, undoes=plan.id)
+        await give_order(client, volumes[0], order)
+    await follow_orders(client, list(plan.last_backups), restore_id)

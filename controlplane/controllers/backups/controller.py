@@ -143,12 +143,12 @@ class BackupController(Controller):
         term.report = BackupReport()
         term.agents.enforce_deadlines()
         await parts.saves.collect()
-        await parts.restores.advance()
+        rewound = await parts.restores.advance()
         await parts.replaced.advance(is_active=is_active)
         groups = term.groups()
         await parts.failovers.advance(groups, is_active=is_active)
         self._follow_nodes(parts)
-        protected = parts.saves.protected(groups)
+        protected = parts.saves.protected([one for one in groups if one[0].spec.claimRef.namespace not in rewound])
         if is_active:
             parts.saves.follow_request(status.requests.volumes, protected)
             parts.saves.start(protected, scheduled=await parts.upkeep.advance(status.requests, protected))
@@ -266,6 +266,7 @@ class BackupController(Controller):
             waiting_since_ms=min(since, default=0),
             pause_ms=max((one.pause_ms for one in made), default=0),
             request=parts.saves.answered,
+            settled_ms=parts.replaced.settled_ms(),
             progress=_limited(report.progress),
             failures=_limited(report.failures),
             notes=_limited(notes),

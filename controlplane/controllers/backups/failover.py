@@ -73,6 +73,8 @@ class VolumeFailovers:
         self._nodes: dict[str, Node] = {}
         #: When this term first saw each silence, by the node and the time in its condition.
         self._silences_s: dict[tuple[str, int | None], float] = {}
+        #: The nodes that have answered in this term while they were ready.
+        self._seen_alive: set[str] = set()
         self.fenced: dict[str, list[str]] = {}
         self.confirmed: dict[str, Sequence[str]] = {}
 
@@ -80,6 +82,7 @@ class VolumeFailovers:
         """Arm and disarm volumes, and order fail-overs if the cluster makes backups. Raises FencedError."""
         term, inventory = self._term, self._term.inventory
         confirmed, self.confirmed = self.confirmed, {}
+        self._seen_alive.update(filter(inventory.is_ready, confirmed))
         asking = [any(claim and wants_failover(claim) for claim in map(inventory.claim, group)) for group in groups]
         self._follow([one for group, asks in zip(groups, asking, strict=True) if asks for one in group])
         for group, asks in zip(groups, asking, strict=True):
@@ -158,10 +161,10 @@ class VolumeFailovers:
     def _is_witnessed(self, node: str, failed_ms: int) -> bool:
         agents, clock = self._term.agents, self._term.env.clock
         before_s = clock.monotonic() - (clock.wall_ms() - failed_ms) / 1000 - _NOTICE_S
-        return node in agents.answered_s or any(since_s <= before_s for since_s in agents.connected_since_s.values())
+        return node in self._seen_alive or any(since_s <= before_s for since_s in agents.connected_since_s.values())
 
     def witnesses(self) -> list[str]:
         """The nodes to ask whether the control plane ran, because a node has been silent for this whole term."""
-        if all(name in self._term.agents.answered_s for name in self._nodes):
+        if self._seen_alive.issuperset(self._nodes):
             return []
         return sorted(node.metadata.name for node in self._term.inventory.agents())[:3]

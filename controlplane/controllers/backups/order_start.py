@@ -5,15 +5,19 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from controlplane.controllers.backups.inventory import version_of
 from controlplane.controllers.backups.term import BackupTerm, VolumeGroup
 from controlplane.kube.backups import OrderCause, RestoreOrder, handle_of, node_of
 from controlplane.kube.volume_history import history_of, retired_handle
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 
-__all__ = ["HOSTNAME", "group_of", "own_order", "with_undo_source"]
+__all__ = ["HOSTNAME", "copy_prefix", "group_of", "own_order", "with_undo_source"]
 
 HOSTNAME: Final = "kubernetes.io/hostname"
+
+
+def copy_prefix(volume: PersistentVolume) -> str:
+    """The start of the names of the directories that are restored from backups."""
+    return f"{volume.metadata.name[:200]}.copy-"
 
 
 def group_of(term: BackupTerm, volume: PersistentVolume, order: RestoreOrder) -> dict[str, str]:
@@ -42,13 +46,16 @@ def with_undo_source(term: BackupTerm, volumes: VolumeGroup, order: RestoreOrder
         for name, files in replaced.items()
     ):
         return replace(order, node=first.node, group=dict.fromkeys(replaced, ""))
-    if all(files.can_use_backup and files.backup in term.catalog.backups for files in replaced.values()):
+    # A backup that lacks the last writes is used only if the order names it.
+    usable = {files.backup for name, files in replaced.items() if files.saved or order.group[name] == files.backup}
+    if len(usable & term.catalog.backups.keys()) == len(replaced):
         node = node_of(volumes[0])
         group = {name: files.backup for name, files in replaced.items()}
         return replace(order, node=node if term.inventory.is_ready(node) else "", group=group)
     if first.handle and term.inventory.is_ready(first.node) and first.node not in term.agents.handles:
         return None
-    return replace(order, error=f"the replaced files have no backup, and {first.node} is not ready or has lost them")
+    why = f"{first.node} is not ready or has lost the replaced files; `qd backup list` shows their last backup"
+    return replace(order, error=why)
 
 
 def own_order(term: BackupTerm, volume: PersistentVolume, order: RestoreOrder) -> RestoreOrder:
@@ -58,8 +65,8 @@ def own_order(term: BackupTerm, volume: PersistentVolume, order: RestoreOrder) -
     values = (one.values for selector in terms for one in selector.matchExpressions if one.key == HOSTNAME)
     order = replace(
         order, backup=order.group[name], old_node=node_of(volume), old_handle=handle_of(volume),
-        old_hostname=next((names[0] for names in values if names), ""), revision=version_of(volume),
-        new_handle=f"{name[:200]}.{term.env.rand.token(4).hex()}",
+        old_hostname=next((names[0] for names in values if names), ""),
+        new_handle=copy_prefix(volume) + term.env.rand.token(4).hex(),
     )  # fmt: skip
     if order.cause == OrderCause.UNDO and not order.backup and (files := history_of(volume).find(order.undoes)):
         return replace(order, new_handle=retired_handle(name, files))

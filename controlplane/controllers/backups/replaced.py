@@ -18,6 +18,7 @@ from typing import Any, Final
 from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.controllers.backups.agents import AgentJob
 from controlplane.controllers.backups.inventory import version_of
+from controlplane.controllers.backups.order_start import copy_prefix
 from controlplane.controllers.backups.term import BackupTerm
 from controlplane.kube.backups import (
     RESTORED,
@@ -58,11 +59,13 @@ def history_after(term: BackupTerm, volume: PersistentVolume, order: RestoreOrde
     history = history.changed(term.env.clock.wall_ms(), node=node_of(volume), handle=handle_of(volume))
     # An order from a restored snapshot has run before, perhaps with another result. So a pod may have used either
     # directory.
-    is_first_run = version_of(volume) - order.revision < RESTORE_REVISIONS and order.revision
+    is_first_run = version_of(volume) - order.revision < RESTORE_REVISIONS
     if order.cause == OrderCause.REWIND:
         return history
     if order.error:
-        copy = {order.new_handle: order.node} if order.backup and order.node and is_first_run else {}
+        # A pod may have used the directory of an undo, or a copy that release 0.5.0 has made.
+        is_unused = order.node and is_first_run and order.new_handle.startswith(copy_prefix(volume))
+        copy = {order.new_handle: order.node} if is_unused else {}
         return replace(history, backup=(order_of(volume, RESTORED) or history).backup, unused=history.unused | copy)
     undone = history.find(order.undoes) if order.undoes else None
     source = order.backup or (undone.backup if undone else "")
@@ -220,6 +223,25 @@ class ReplacedDirectories:
             made = {one.handle: one for one in await catalog.record(volumes, node, status.saved, is_replaced=True)}
         for volume, files in kept:
             await self._update(volume, replace(files, backup=made[files.handle].name, saved=True))
+
+    def settled_ms(self) -> int:
+        """See ``BackupReport``. A rewind is safe when the place has all histories, and no ready node has a replaced
+        directory under a name that an earlier version of its volume had."""
+        term, newest_ms = self._term, 0
+        for name, volume in term.inventory.volumes().items():
+            if not (history := history_of(volume)).changed_ms:
+                continue
+            earlier = {
+                one.handle: one.node for one in history.replaced if one.handle not in ("", retired_handle(name, one))
+            }
+            is_exposed = any(
+                term.inventory.is_ready(node) and handle in term.agents.handles.get(node, (handle,))
+                for handle, node in (history.unused | earlier).items()
+            )
+            if is_exposed or not term.catalog.is_published(volume):
+                return 0
+            newest_ms = max(newest_ms, history.changed_ms)
+        return 0 if term.catalog.failure else newest_ms
 
     def report(self) -> None:
         """Report the losses that wait for a user, the kept directories, and the directories that nothing explains."""

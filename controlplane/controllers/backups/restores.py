@@ -26,7 +26,7 @@ from typing import Any, Final
 from controlplane.client.interface import NotFoundError
 from controlplane.controllers.backups.agents import AgentJob
 from controlplane.controllers.backups.failover import ARMED, silent_since_ms
-from controlplane.controllers.backups.inventory import saved_volume
+from controlplane.controllers.backups.inventory import saved_volume, version_of
 from controlplane.controllers.backups.order_pods import OrderPods
 from controlplane.controllers.backups.order_start import HOSTNAME, group_of, own_order, with_undo_source
 from controlplane.controllers.backups.replaced import history_after, retire_job
@@ -96,8 +96,9 @@ class VolumeRestores:
     def is_active(self) -> bool:
         return bool(self._runs)
 
-    async def advance(self) -> None:
-        """Take the next step of each order. Raises FencedError."""
+    async def advance(self) -> set[str]:
+        """Take the next step of each order. Return the namespaces in which a rewound volume does not have its present
+        directory yet, so that their groups are unknown. Raises FencedError."""
         term, report = self._term, self._term.report
         outdated = await self._repair_rewound()
         for name in sorted(key for key, one in term.inventory.volumes().items() if RESTORE in one.metadata.annotations):
@@ -115,6 +116,10 @@ class VolumeRestores:
             report.progress.update(dict.fromkeys(claims, text))
             if run.failure:
                 report.failures.update(dict.fromkeys(claims, f"{repeated_failure(run.order)}: {run.failure}"))
+        outdated |= {
+            name for run in self._runs.values() if run.order.cause == OrderCause.REWIND for name in run.order.group
+        }
+        return {one.spec.claimRef.namespace for name, one in term.inventory.volumes().items() if name in outdated}
 
     def _find_runs(self) -> None:
         members = defaultdict(list)
@@ -186,8 +191,8 @@ class VolumeRestores:
 
     async def _decide(self, run: _Run, **changes: Any) -> None:
         """Store changes of the order in the first volume, and let all volumes follow it."""
-        decided = replace(run.order, **changes)
-        shared = {key: getattr(decided, key) for key in ("step", "node", "error", "group", "switched_ms")}
+        decided = replace(run.order, revision=run.order.revision or version_of(run.volumes[0]), **changes)
+        shared = {key: getattr(decided, key) for key in ("step", "node", "error", "group", "switched_ms", "revision")}
         for index, volume in enumerate(run.volumes):
             name, before = volume.metadata.name, _order(volume)
             order = replace(before, **shared, backup=decided.group[name])

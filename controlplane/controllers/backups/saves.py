@@ -25,6 +25,7 @@ from controlplane.kube.backups import (
     node_of,
     order_of,
 )
+from controlplane.kube.volume_groups import home_of
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 
 __all__ = ["VolumeSaves"]
@@ -188,11 +189,11 @@ class VolumeSaves:
 
     def _may_be_paused(self, volume: PersistentVolume) -> bool:
         """A node that has not answered in this term may be in a turn that an earlier manager has granted."""
-        term, node = self._term, node_of(volume)
+        term, (node, handle) = self._term, home_of(volume)
         unanswered_s = term.env.clock.monotonic() - term.agents.answered_s.get(node, term.began_s)
         if not term.inventory.is_ready(node) or unanswered_s >= _UNANSWERED_S:
             return False
-        return node not in term.agents.paused or handle_of(volume) in term.agents.paused[node]
+        return node not in term.agents.paused or handle in term.agents.paused[node]
 
     def _workloads(self, volumes: VolumeGroup) -> Counter[str]:
         pods = (pod for pod in self._term.inventory.pods(*volumes) if pod.spec.nodeName)
@@ -263,7 +264,7 @@ class VolumeSaves:
             if why:
                 report.failures.update(dict.fromkeys(map(claim_of, group), why))
             report.failures.update(self.obstacles(group))
-            if max(self._workloads(group).values(), default=0) > 1:
+            if len(self._term.inventory.pods(*group)) > 1 and max(self._workloads(group).values(), default=0) > 1:
                 report.notes[claim_of(group[0])] = (
                     "has several pods of one workload, which a backup must pause together"
                 )

@@ -12,8 +12,8 @@ from controlplane.cli.backup import accept, claims, move, orders, volume_undo
 from controlplane.cli.common import CommandError
 from controlplane.client import ConflictError
 from controlplane.client.backup_objects import list_backups, read_status, write_status
-from controlplane.kube.backups import BackupRequests, order_of
-from controlplane.kube.volume_history import VolumeCatalog, history_of
+from controlplane.kube.backups import BackupRequests
+from controlplane.kube.volume_history import VolumeCatalog
 from tests.sim.volumes.checks import WEEK_MS
 from tests.sim.volumes.faults import drained
 
@@ -123,15 +123,9 @@ async def request_backups(world):
 
 
 async def rewind(world):
-    """Restore an earlier snapshot of the objects. The manual allows that while no order runs, and the place works."""
-    for _ in range(60):
-        stored = world.place.catalogs.get("c1", VolumeCatalog()).histories
-        histories = {name: history_of(one) for name, one in world.volumes.items() if history_of(one).changed_ms}
-        is_quiet = histories == stored and not any(map(order_of, world.volumes.values()))
-        if is_quiet and world.place.state == "well" and world.is_serving:
-            world.rewind(*world.random.choice(world.snapshots))
-            return
-        await asyncio.sleep(1)
+    """Restore an earlier snapshot of the objects, unless ``qd snapshot restore`` would warn."""
+    if await orders.wait_until_settled(world.user) and world.is_serving and world.place.state != "away":
+        world.rewind(*world.random.choice(world.snapshots))
 
 
 async def second_cluster(world):
