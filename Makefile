@@ -108,6 +108,7 @@ test: setup-dev ## The quick tests: units, 20 simulated seeds, and one cluster; 
 test-all: setup-dev ## All other tests that CI runs, about 20 minutes
 	@$(BIN)/python -m pytest -m "slow and not long" $(TWO_WORKERS)
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(if $(call said,SEEDS,yes),$(SEEDS),80)
+	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.volumes --seeds $(if $(call said,SEEDS,yes),$(SEEDS),100)
 	@$(MAKE) --no-print-directory test-native
 
 # Many of these tests take longer than faulthandler_timeout, which would print their stacks as if they hung.
@@ -139,6 +140,7 @@ test-go: setup go-operator ## The envtest suite of that operator, on Quarterdeck
 
 sim: setup-dev ## Simulate SEEDS seeds, or replay one: make sim SEED=7
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
+	@$(if $(SEED),,PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.volumes --seeds $(SEEDS))
 
 clients: setup-dev ## The Python clients of etcd (aetcd, etcd3, etcd3gw) run their own tests against us
 	@$(BIN)/python -m tests.clients

@@ -30,6 +30,7 @@ from controlplane.kube.backups import (
     handle_of,
     is_local,
     moment_text,
+    open_orders,
     order_of,
     size_text,
 )
@@ -37,6 +38,7 @@ from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
 from controlplane.kube.volume_groups import claim_keys, volume_groups
+from controlplane.kube.volume_history import history_of
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -203,6 +205,14 @@ async def give_order(client: ApiClient, volume: PersistentVolume, order: Restore
                 raise
         else:
             return
+
+
+async def are_volumes_settled(client: ApiClient) -> bool:
+    """Whether all volumes would keep their directories if the objects were rewound now."""
+    if (status := await read_status(client)) is None:
+        return True
+    volumes = await list_local_volumes(client)
+    return not open_orders(volumes) and all(history_of(one).changed_ms <= status.volumes.settled_ms for one in volumes)
 
 
 async def claim_place(client: ObjectClient, cluster_id: str) -> None:

@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from functools import cache, lru_cache
+from itertools import product
 from typing import Any, Final, Self
 
 from controlplane.kube.encoding.jsonpb import time_text
@@ -394,6 +395,17 @@ def order_of(volume: PersistentVolume, annotation: str = RESTORE) -> RestoreOrde
 
 
 _decoded_order = lru_cache(maxsize=1_024)(RestoreOrder.decode)
+
+
+def open_orders(volumes: Iterable[PersistentVolume]) -> dict[str, RestoreOrder]:
+    """The last order for each volume that has one. At first, only one volume of a group stores it."""
+    orders: dict[str, RestoreOrder] = {}
+    for volume, annotation in sorted(product(volumes, (RESTORE, NEXT_RESTORE)), key=lambda pair: pair[1] != RESTORE):
+        if (order := order_of(volume, annotation)) is not None:
+            for name in (volume.metadata.name, *order.group):
+                if name not in orders or not order.step:
+                    orders[name] = order
+    return orders
 
 
 def _is_marked(claim: PersistentVolumeClaim, key: str) -> bool:

@@ -12,7 +12,7 @@ file is verified before anything changes. There are two kinds of restore:
 In both cases, keys keep their revisions. The cluster continues at a revision far above any revision that clients may
 have seen. All earlier revisions count as compacted, so clients that watched or cached the lost state must list again.
 
-To put back only a namespace or single objects, use the ordinary API (``resources.put_back``).
+To put back only a namespace or single objects, use the ordinary API (``objects``).
 """
 
 from __future__ import annotations

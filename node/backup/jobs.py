@@ -188,7 +188,7 @@ class VolumeJobs:
                 if job.forget.snapshots:  # only controllers of release 0.5.0 send them
                     await restic.run("forget", "--", *job.forget.snapshots)
                 if job.forget.prune:
-                    await restic.run("prune")
+                    await restic.run("prune", progress=tell)
             case _:
                 raise VolumeJobError("this agent does not know the kind of the job; upgrade it")
 

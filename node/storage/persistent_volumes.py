@@ -108,7 +108,8 @@ class PersistentVolumes:
 
     def handles(self) -> list[str]:
         """Return the handles of all volumes. Raises OSError."""
-        return sorted(name for name in os.listdir(self._layout.persistent) if not name.startswith("."))
+        names = os.listdir(self._layout.persistent)
+        return sorted(name for name in names if not name.startswith(".") and name != "lost+found")
 
     def users_of(self, handle: str) -> list[str]:
         """Return the UIDs of the pods on this node that use a volume."""

@@ -3,7 +3,8 @@
 Each sub-command has its own module, which is imported when it is used. This module only lists them.
 
 Start with ``save`` and ``restore``. The sub-commands share ``place``, which finds the backups and their keys, and
-``source``, which provides the snapshot that a command reads.
+``source``, which provides the snapshot that a command reads. ``way_back`` and ``undoable`` keep what a restore
+replaces.
 """
 
 from __future__ import annotations

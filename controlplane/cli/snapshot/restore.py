@@ -29,7 +29,7 @@ from controlplane.cli.common import (
 from controlplane.cli.local_restore import restore_local
 from controlplane.cli.options import offer_namespaces
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
-from controlplane.client import OperatorClient
+from controlplane.client import ApiError, OperatorClient
 from controlplane.config import parse_initial_cluster
 from controlplane.local.cluster import LocalCluster
 
@@ -193,6 +193,7 @@ async def _restore_live(
 
     plan = await asyncio.to_thread(plan_of, path)
     taken = datetime.fromtimestamp(plan.info.header.created_at_ms / 1000, UTC)
+    await _wait_for_volumes(settings)
     if not yes:
         click.confirm(
             f"Replace the state of the running cluster ({', '.join(endpoints)}) with {source.words()}: revision "
@@ -204,6 +205,25 @@ async def _restore_live(
     async with nullcontext() if no_undo else state_saved(settings, source.key_file, force=force):
         restored = await _with_progress(settings, plan, endpoints, force=force)
         _report(restored, taken, time.monotonic() - began)
+
+
+async def _wait_for_volumes(settings: CliSettings, patience_s: int = 30) -> None:
+    """Wait until the place knows the directory of each volume. If it does not, only warn: the restore may be urgent."""
+    from controlplane.client.backup_objects import are_volumes_settled  # a slow import
+
+    client, why = settings.client(), "a volume is being restored or moved, or the place cannot be reached"
+    try:
+        for waited_s in range(patience_s):
+            if await are_volumes_settled(client):
+                return
+            if not waited_s:
+                err.print(f"waiting up to {patience_s} s, because {why}")
+            await asyncio.sleep(1)
+    except ApiError as error:
+        why = f"the volumes cannot be checked: {error}"
+    finally:
+        await client.close()
+    err.print(f"! {why}. After the restore, a volume may name an earlier directory; see `qd backup status`")
 
 
 def _report(restored: LiveRestored, taken: datetime, took_s: float) -> None:

@@ -95,7 +95,7 @@ async def save(
         if path is None or is_repository(location):
             revision, size, where = await _save_among_others(settings, location, keys)
         else:
-            revision, size, where = await _save_as_file(settings, Path(location), keys)
+            revision, size, where = await save_as_file(settings, Path(location), keys)
     except StatusError as error:
         refused = error.code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
         fail(f"no replica could save a snapshot: {error.message}", EXIT_REFUSED if refused else EXIT_UNREACHABLE)
@@ -104,7 +104,7 @@ async def save(
     click.echo(where)
 
 
-async def _save_as_file(settings: CliSettings, path: Path, keys: BackupKeys) -> tuple[int, int, str]:
+async def save_as_file(settings: CliSettings, path: Path, keys: BackupKeys) -> tuple[int, int, str]:
     if not keys.recipients:
         return *(await save_snapshot(settings, path)), str(path)
     objects = open_objects(str(path.parent))

@@ -13,7 +13,7 @@ import click
 from controlplane.base.errors import Code, QuarterdeckError
 from controlplane.cli.common import CliSettings, fail, find_folder
 from controlplane.cli.snapshot.place import keys_of
-from controlplane.cli.snapshot.save import _save_as_file
+from controlplane.cli.snapshot.save import save_as_file
 from controlplane.cli.snapshot.source import Source
 from controlplane.client import ApiError, UnavailableError
 from controlplane.machine.settings import default_folder
@@ -34,7 +34,7 @@ async def state_saved(settings: CliSettings, key_file: Path | None, *, force: bo
     path = folder / f"{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}.qdsnap{'.age' if key_file else ''}"
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        await _save_as_file(settings, path, BackupKeys([one.public_key() for one in keys_of(key_file).identities]))
+        await save_as_file(settings, path, BackupKeys([one.public_key() for one in keys_of(key_file).identities]))
     except (OSError, QuarterdeckError) as error:
         if isinstance(error, ApiError) and error.code is Code.FAILED_PRECONDITION:  # the store is an external etcd
             fail(f"{error.message}; restore it there too, with etcdctl snapshot restore (qd local restore)")

@@ -99,7 +99,7 @@ class AgentJobs:
         for job in (one for one in self.jobs.values() if not one.status.done):
             if now_s - job.heard_s >= _SILENT_S:
                 job.fail(f"the agent of node {job.node} does not answer")
-            elif now_s - job.advanced_s >= _STALLED_S and job.kind != "forget":  # a prune reports no progress
+            elif now_s - job.advanced_s >= _STALLED_S:
                 job.fail(
                     f"no progress for {span_text(round(1000 * _STALLED_S))} ({job.status.progress}); check the disk of "
                     f"{job.node}, and its access to the place"

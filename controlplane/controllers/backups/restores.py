@@ -282,8 +282,9 @@ class VolumeRestores:
             return await self._fail(run, failed[0])
         if running := [one.progress for one in statuses if not one.done]:
             return f"on {node}: {running[0]}"
-        if not term.inventory.is_ready(node):
-            return await self._fail(run, f"node {node} is not ready")
+        copies = {_order(one).new_handle for one in run.volumes}
+        if not term.inventory.is_ready(node) or not copies <= term.agents.handles.get(node, copies):
+            return await self._fail(run, f"node {node} is not ready, or has lost the new directory")
         run.failure = ""
         if run.order.cause == OrderCause.FAILOVER:
             if not any(pod.spec.nodeName == node and not pod.metadata.HasField("deletionTimestamp") for pod in pods):

@@ -196,6 +196,12 @@ async def plan_objects(client: ApiClient, saved: Contents, named: Collection[Obj
 def _copy_of(saved: Contents, old: str, new: str) -> Contents:
     copy = Contents({which: obj for which, obj in saved.objects.items() if not which.namespace}, infos={**saved.infos})
     for original in selection.in_namespace(saved, old):
+        if (old, original.name) == ("default", "kubernetes") and original.kind in (
+            "Service",
+            "Endpoints",
+            "EndpointSlice",
+        ):
+            continue  # the API's own Service exists only there
         which, obj = manifests.moved(original, saved.objects[original], old, new)
         copy.objects[which], copy.infos[which] = obj, saved.info(original)
     return copy

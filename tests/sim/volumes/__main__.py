@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import logging
 import multiprocessing
 import os
@@ -53,6 +54,7 @@ def main():
     options = parser.parse_args()
     if options.release:
         return _on_release(options.release)
+    gc.freeze()
     logging.disable(logging.CRITICAL)
     seeds = range(options.first, options.first + options.seeds) if options.seed is None else [options.seed]
     began_s, totals, ended, failed = time.monotonic(), Counter(), 0, 0

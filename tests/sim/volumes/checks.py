@@ -76,7 +76,7 @@ class Checks:
     def volume_changed(self, name):
         world, volume, old = self._world, self._world.volumes[name], self.home[name]
         machine, order = world.machines.get(node_of(volume)), order_of(volume)
-        new = machine and machine.disk.get(handle_of(volume))
+        new = machine and (machine.lost_disk | machine.disk).get(handle_of(volume))
         if new in (None, old) or order is None or order.step not in ("restoring", "switching"):
             return
         first = next((one for one in self.switches if one.order == order.id), None)

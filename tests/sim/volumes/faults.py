@@ -78,7 +78,8 @@ async def power_loss(world):
 async def lost_disk(world):
     (machine := _machine(world, "lost disk")).power_off()
     while machine.disk:
-        machine.disk.popitem()[1].is_wiped = True
+        handle, directory = machine.disk.popitem()
+        directory.is_wiped, machine.lost_disk[handle] = True, directory
     await _start_later(world, machine)
 
 

@@ -53,7 +53,7 @@ class Machine:
 
     def __init__(self, world, name):
         self.world, self.name, self.persistent = world, name, PurePath(name)
-        self.disk, self.containers = {}, {}
+        self.disk, self.lost_disk, self.containers = {}, {}, {}
         self.link, self.has_runtime = "up", True
         self.is_stopped_on_purpose = self.fence_may_fail = False
         self.heard_s = self.session_since_s = self.answers_since_s = world.clock.now_s
@@ -221,7 +221,7 @@ class _Tools:
                 unreadable(volume.handle, "the snapshot cannot be read")
         return "read"
 
-    async def run(self, verb, *arguments):
+    async def run(self, verb, *arguments, progress=None):
         await self._place.use(0.5)
         if verb == "forget":
             await self._place.remove_snapshots(arguments)

@@ -11,7 +11,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.cli.backup import accept, claims, move, orders, volume_undo
 from controlplane.cli.common import CommandError
 from controlplane.client import ConflictError
-from controlplane.client.backup_objects import list_backups, read_status, write_status
+from controlplane.client.backup_objects import are_volumes_settled, list_backups, read_status, write_status
 from controlplane.kube.backups import BackupRequests
 from controlplane.kube.volume_history import VolumeCatalog
 from tests.sim.volumes.checks import WEEK_MS
@@ -124,7 +124,7 @@ async def request_backups(world):
 
 async def rewind(world):
     """Restore an earlier snapshot of the objects, unless ``qd snapshot restore`` would warn."""
-    if await orders.wait_until_settled(world.user) and world.is_serving and world.place.state != "away":
+    if await are_volumes_settled(world.user) and world.is_serving and world.place.state != "away":
         world.rewind(*world.random.choice(world.snapshots))
 
 
