@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
+from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import ApiClient, ConflictError, NotFoundError
@@ -22,12 +23,14 @@ from controlplane.kube.backups import (
     BackupSettings,
     BackupStatus,
     JsonRecord,
+    OrderCause,
     RestoreOrder,
     VolumeBackup,
     claim_of,
     complete_backups,
     current_backup,
     handle_of,
+    is_ephemeral,
     is_local,
     moment_text,
     open_orders,
@@ -36,7 +39,7 @@ from controlplane.kube.backups import (
 )
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.kinds import KindInfo, info_of
-from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
+from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished, queue_key
 from controlplane.kube.volume_groups import claim_keys, volume_groups
 from controlplane.kube.volume_history import history_of
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret
@@ -146,13 +149,15 @@ async def list_local_volumes(client: ObjectClient) -> list[PersistentVolume]:
 async def list_groups(
     client: ObjectClient, backups: Sequence[VolumeBackup], namespace: str = ""
 ) -> list[list[PersistentVolume]]:
-    """List the bound local volumes of a namespace, or of all, in the groups that change together."""
+    """List the bound local volumes of a namespace, or of all, in the groups that change together. Volumes
+    that end with their pod are left out."""
     pods = defaultdict(list)
     for pod in await list_objects(client, Pod, namespace):
         for claim in claim_keys(pod):
             pods[claim].append(pod)
     bound = (one for one in await list_local_volumes(client) if one.status.phase == "Bound")
-    volumes = [one for one in bound if namespace in ("", one.spec.claimRef.namespace)]
+    lasting = {queue_key(one) for one in await list_objects(client, CLAIMS, namespace) if not is_ephemeral(one)}
+    volumes = [one for one in bound if claim_of(one) in lasting]
     return volume_groups(volumes, lambda one: pods[claim_of(one)], lambda one: current_backup(one, backups))
 
 
@@ -191,7 +196,12 @@ async def give_order(client: ApiClient, volume: PersistentVolume, order: Restore
 
     Raises:
         ConflictError: the volume has got another directory since it was read.
+        ConfigError: the controller is of release 0.5.0, and would restore only one volume of the group.
     """
+    if (len(order.group) > 1 or order.undoes) and order.cause != OrderCause.NEW_CLUSTER:
+        report = (await client.get(ConfigMap, NAME, namespace=NAMESPACE)).data.get("volumes")
+        if report and '"settledMs"' not in report:
+            raise ConfigError("the cluster cannot change the volumes of a pod together yet; finish its upgrade first")
     order = order if order.id else replace(order, id=SystemRand().token(4).hex())
     for tries_left in reversed(range(_ORDER_TRIES)):
         live = read(await client.get(VOLUMES, volume.metadata.name), PersistentVolume)

@@ -67,6 +67,7 @@ class VolumeRecovery(JsonRecord):
             cluster was restored from other files, and makes no backups until the user enables them.
         nodes: the UIDs of the lost nodes, by name.
         backups: the name of the backup for each volume.
+        predecessor: the id of the cluster that was restored.
     """
 
     id: str = ""
@@ -74,6 +75,7 @@ class VolumeRecovery(JsonRecord):
     environment: dict[str, str] = field(default_factory=dict, repr=False)
     nodes: dict[str, str] = field(default_factory=dict)
     backups: dict[str, str] = field(default_factory=dict)
+    predecessor: str = ""
 
     def save(self, folder: Path) -> None:
         write_private(folder / _FILE, self.encode().encode())
@@ -94,6 +96,7 @@ def plan_recovery(
         present: the short ids of restic's snapshots; None: unknown. An earlier state lists backups that have expired.
     """
     from controlplane.recovery.resources import ObjectId, contents_of  # a slow import that other starts do not need
+    from controlplane.recovery.snapshot_file import describe_file
 
     name, encryption = machine.name, flag_value(machine.replica_args, "--encryption-provider-config")
     contents = contents_of(snapshot, folder / encryption if encryption else None)
@@ -127,10 +130,11 @@ def plan_recovery(
             )
     if stored is None:
         return None, lines
+    predecessor = f"{describe_file(snapshot)[0].header.cluster_id:016x}"
     lost = {node: uid for node, uid in nodes.items() if node != name and node not in survivors}
     if lost:
         lines.append(f"removing the lost nodes {', '.join(sorted(lost))}; volumes are restored where their pods start")
-    return replace(recovery, nodes=lost, backups=chosen), lines
+    return replace(recovery, nodes=lost, backups=chosen, predecessor=predecessor), lines
 
 
 async def finish_recovery(folder: Path, endpoint: str, say: Callable[[str], None], clock: Clock) -> None:
@@ -156,7 +160,7 @@ async def _carry_out(recovery: VolumeRecovery, client: ApiClient, clock: Clock) 
     settings = await read_settings(client)
     if settings is not None and recovery.place:
         moved = replace(settings, place=recovery.place, environment=recovery.environment or settings.environment)
-        moved = replace(moved, predecessor=settings.cluster_id or settings.predecessor)
+        moved = replace(moved, predecessor=recovery.predecessor)
         await write_settings(client, replace(moved, cluster_id="", since_ms=clock.wall_ms()))
     # Remove the nodes first: they still look ready, so the scheduler would choose them. Their pods are removed by a
     # controller, so list the pods before.

@@ -149,6 +149,8 @@ class NodeSession:
         await run_until_first(
             self._read(requests), self._write(send), self._list(welcome), self._store(), self._register_again(welcome)
         )
+        if self.goodbye is not None:  # only now, because a registration would remove the mark
+            await self._mark_stopped()
 
     async def _read(self, requests: AsyncIterator[node_pb2.AgentMessage]) -> None:
         async for message in requests:
@@ -170,7 +172,6 @@ class NodeSession:
                     self._accept(message.statuses)
                 case "goodbye":
                     self.goodbye = message.goodbye
-                    await self._mark_stopped()
                     await wait_event(self._batches_stored, self._clock, _GOODBYE_DRAIN_S)
                     return
                 case other:

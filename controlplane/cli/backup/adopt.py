@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+from dataclasses import replace
+from typing import Final
 
 import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.common import connected, current_status
-from controlplane.cli.common import coroutine
+from controlplane.cli.common import coroutine, fail
 from controlplane.client import AlreadyExistsError
-from controlplane.client.backup_objects import backup_object, read_settings
+from controlplane.client.backup_objects import backup_object, read_settings, write_settings
 from controlplane.kube.backups import SUSPENDED, moment_text
 
 __all__ = ["adopt"]
+
+_PATIENCE_S: Final = 60
 
 
 @click.command()
@@ -44,5 +49,15 @@ async def adopt(context: click.Context, cluster: str, yes: bool) -> None:
             for backup in backups:
                 with contextlib.suppress(AlreadyExistsError):
                     await client.create(backup_object(backup))
+            # Changed settings make the controller read the records. The other catalog stays until ours lists them.
+            await write_settings(client, replace(settings, since_ms=settings.since_ms + 1))
+            for _ in range(_PATIENCE_S):
+                has_catalog = settings.cluster_id in await files.clusters()
+                listed = (await files.read(settings.cluster_id)).backups if has_catalog else {}
+                if all(one.name in listed for one in backups):
+                    break
+                await asyncio.sleep(1)
+            else:
+                fail("the cluster has not listed the backups in the place; see `qd backup status`, and try again")
             await files.remove(cluster)
     click.echo(f"adopted {len(backups)} backups of cluster {cluster}")

@@ -151,5 +151,5 @@ async def move_living(client: Client, node: str) -> None:
         if not any(map(order_of, group)):
             await give_order(client, group[0], RestoreOrder(group={one.metadata.name: "" for one in group}))
     await follow_orders(client, [one.metadata.name for group in groups for one in group])
-    if staying := await volumes_on(client, node):
+    if staying := [one for group in await list_groups(client, backups) for one in group if home_of(one)[0] == node]:
         fail(f"{', '.join(map(claim_of, staying))} is still on {node}; repeat the command")

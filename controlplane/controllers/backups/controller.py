@@ -152,7 +152,7 @@ class BackupController(Controller):
         if is_active:
             parts.saves.follow_request(status.requests.volumes, protected)
             parts.saves.start(protected, scheduled=await parts.upkeep.advance(status.requests, protected))
-        if (report := self._report(parts, protected)) != status.volumes:
+        if (report := self._report(parts, protected)).encode() != stored.data.get("volumes"):
             await write_status(self.env.client, "volumes", report)
         return _BUSY_S if term.agents.jobs or parts.restores.is_active else _IDLE_S
 

@@ -88,8 +88,11 @@ class VolumeFailovers:
         for group, asks in zip(groups, asking, strict=True):
             if any(map(order_of, group)):
                 continue
+            name = node_of(group[0])
+            if asks and name and inventory.nodes.get(name) is None:
+                term.report.warnings[claim_of(group[0])] = f"may not fail over, because the Node {name} was deleted"
             with term.isolating(group, "its fail-over cannot be prepared"):
-                node = self._nodes.get(node_of(group[0])) if asks else None
+                node = self._nodes.get(name) if asks else None
                 marked = [await self._mark(one, node, confirmed.get(node_of(one), ())) for one in group]
                 if node is not None and is_active:
                     await self._decide(marked, node)

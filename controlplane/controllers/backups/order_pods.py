@@ -58,7 +58,7 @@ class OrderPods:
                     await client.delete(Pod, meta.name, namespace=meta.namespace, uid=uid, grace_period_s=grace_s)
             if uid in at_once or uid not in pods:
                 if (again := recreated_pod(pod)) is not None:
-                    with contextlib.suppress(AlreadyExistsError):
+                    with contextlib.suppress(AlreadyExistsError, NotFoundError):  # its namespace may be gone
                         await client.create(again)
                 del self._going[uid]
 

@@ -137,7 +137,8 @@ class ReplacedDirectories:
             with term.isolating([volume], "its history cannot be stored"):
                 current = await self._expire(volume)
             for files in history_of(current).replaced:
-                if files.handle and not files.saved:
+                handles = (files.handle, retired_handle(volume.metadata.name, files))
+                if files.handle and not files.saved and any(term.has_directory(files.node, one) for one in handles):
                     unsaved[files.id, files.group, files.node].append((current, files))
         for (*_, node), kept in unsaved.items():
             with term.isolating([volume for volume, _ in kept], "its replaced files cannot be recorded"):
@@ -197,14 +198,12 @@ class ReplacedDirectories:
         return job.status if job.status.done else None
 
     async def _retire(self, node: str, kept: _Kept) -> bool:
-        """Rename the directories that exist, and note their last writes. Return whether all have their new names."""
+        """Rename the directories, and note their last writes. Return whether all have their new names."""
         term, is_done = self._term, True
         for volume, files in kept:
             handle = retired_handle(volume.metadata.name, files)
             is_done = is_done and files.handle == handle and term.has_directory(node, handle)
-            if files.handle == handle or not (
-                term.has_directory(node, files.handle) or term.has_directory(node, handle)
-            ):
+            if files.handle == handle:
                 continue
             if (status := self._result(node, retire_job(f"retire-{handle}", volume, files), volume)) is not None:
                 found = replace(files, handle=handle, written_ms=status.modified_ms)

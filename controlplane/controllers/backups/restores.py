@@ -196,7 +196,7 @@ class VolumeRestores:
         for index, volume in enumerate(run.volumes):
             name, before = volume.metadata.name, _order(volume)
             order = replace(before, **shared, backup=decided.group[name])
-            node, handle, hostname = order.node, f"{name[:200]}.pending", ""
+            node, handle, hostname = order.node, f"{name[:200]}.pending-{order.id[:32]}", ""
             if order.step == "undoing":
                 node, handle, hostname = order.old_node, order.old_handle, order.old_hostname
             elif order.step == "switching" or handle_of(volume) == order.new_handle:
@@ -224,6 +224,8 @@ class VolumeRestores:
             return ""
         if any(NEXT_RESTORE in one.metadata.annotations for one in run.volumes):
             return "a later order has superseded this one"
+        if all(one.status.phase == "Released" for one in run.volumes):
+            return "the claim was deleted"
         has_returned = False
         if order.cause == OrderCause.FAILOVER and old_node is not None:
             was_heard = (

@@ -29,6 +29,7 @@ from controlplane.controllers.storage.volumes_decide import (
     phase_of,
     provisioned_name,
 )
+from controlplane.kube.backups import order_of
 from controlplane.kube.encoding.jsonpb import time_text, to_json
 from controlplane.kube.encoding.messages import as_unstructured
 from controlplane.kube.kinds import info_of
@@ -371,6 +372,9 @@ class VolumeController(Controller):
         source = volume.spec.persistentVolumeSource.csi
         if source.driver != LOCAL_PROVISIONER:
             return False
+        if order_of(volume) is not None and not volume.metadata.HasField("deletionTimestamp"):
+            await self._say_released(volume, "a restore or a move of the volume must end first")
+            return True
         if not await self._is_as_read(volume.metadata.name, volume):
             return True  # somebody may have changed the reclaim policy, or given the volume to another claim
         node_name = source.volumeAttributes.get("node", "")

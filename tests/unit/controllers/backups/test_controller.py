@@ -282,6 +282,18 @@ async def test_an_order_that_release_0_5_has_begun_ends_in_the_directory_that_it
         assert rig.files["chosen"] == "monday"
 
 
+async def test_a_claim_that_is_deleted_during_a_move_leaves_no_directory() -> None:
+    async with database() as rig:
+        for node in ("node-0", "node-1"):
+            await rig.f.client.patch(Node, node, {"spec": {"unschedulable": True}})
+        assert order_of(await rig.order()) is not None
+        await rig.f.apply(DATABASE, replicas=0)
+        await rig.f.pass_time(1)
+        await rig.f.client.delete(stored.CLAIMS, "data-db-0", namespace="default")
+        await rig.f.pass_time(4)
+        assert (await stored.list_local_volumes(rig.f.client), rig.f.disks.there) == ([], {})
+
+
 async def test_a_restored_copy_of_the_cluster_leaves_the_place_alone() -> None:
     async with database(cluster_id="the original") as rig:
         assert not rig.snapshots
