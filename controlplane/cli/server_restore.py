@@ -68,7 +68,8 @@ async def restore_cluster(
             present = await asyncio.to_thread(BackupPlace(settings).volume_snapshots)
         async with snapshot_file(source, is_strict=True) as snapshot:
             header = describe_file(snapshot)[0].header
-            place = BackupPlace(replace(settings, cluster_id=f"{header.cluster_id:016x}")) if settings else None
+            recovery = replace(recovery, predecessor=f"{header.cluster_id:016x}")
+            place = BackupPlace(replace(settings, cluster_id=recovery.predecessor)) if settings else None
             keys, certificates = await asyncio.to_thread(_find_keys, source, place, keys_file, snapshot, options)
             if new_authority:
                 keys, certificates = ClusterKeys(keys.options, {}), _NEW_CERTIFICATES

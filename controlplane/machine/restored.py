@@ -96,7 +96,6 @@ def plan_recovery(
         present: the short ids of restic's snapshots; None: unknown. An earlier state lists backups that have expired.
     """
     from controlplane.recovery.resources import ObjectId, contents_of  # a slow import that other starts do not need
-    from controlplane.recovery.snapshot_file import describe_file
 
     name, encryption = machine.name, flag_value(machine.replica_args, "--encryption-provider-config")
     contents = contents_of(snapshot, folder / encryption if encryption else None)
@@ -130,11 +129,10 @@ def plan_recovery(
             )
     if stored is None:
         return None, lines
-    predecessor = f"{describe_file(snapshot)[0].header.cluster_id:016x}"
     lost = {node: uid for node, uid in nodes.items() if node != name and node not in survivors}
     if lost:
         lines.append(f"removing the lost nodes {', '.join(sorted(lost))}; volumes are restored where their pods start")
-    return replace(recovery, nodes=lost, backups=chosen, predecessor=predecessor), lines
+    return replace(recovery, nodes=lost, backups=chosen), lines
 
 
 async def finish_recovery(folder: Path, endpoint: str, say: Callable[[str], None], clock: Clock) -> None:

@@ -158,22 +158,23 @@ class ReplacedDirectories:
             volume, replaced=tuple(files if one.id == files.id else one for one in history_of(volume).replaced)
         )
 
-    async def _expire(self, volume: PersistentVolume) -> PersistentVolume:
-        term, history, now_ms = self._term, history_of(volume), self._term.env.clock.wall_ms()
+    def _may_exist(self, node: str, handle: str) -> bool:
+        term = self._term
+        return term.inventory.nodes.get(node) is not None and handle in term.agents.handles.get(node, (handle,))
 
-        def may_exist(node: str, handle: str) -> bool:
-            return term.inventory.nodes.get(node) is not None and handle in term.agents.handles.get(node, (handle,))
+    async def _expire(self, volume: PersistentVolume) -> PersistentVolume:
+        history, now_ms = history_of(volume), self._term.env.clock.wall_ms()
 
         def is_over(files: ReplacedFiles) -> bool:
             if now_ms - files.time_ms < UNDO_MS or any(files.losses()):
                 return False
             # A directory without a backup may have writes that nobody knows of yet.
             handles = (files.handle, retired_handle(volume.metadata.name, files))
-            return files.saved or not any(may_exist(files.node, handle) for handle in handles)
+            return files.saved or not any(self._may_exist(files.node, handle) for handle in handles)
 
         over = list(filter(is_over, history.replaced))
         is_fresh = now_ms - history.changed_ms < _SETTLED_MS
-        unused = {handle: node for handle, node in history.unused.items() if is_fresh or may_exist(node, handle)}
+        unused = {handle: node for handle, node in history.unused.items() if is_fresh or self._may_exist(node, handle)}
         unused |= {one.handle: one.node for one in over if one.handle and one.saved}
         if not over and unused == history.unused:
             return volume
@@ -224,7 +225,7 @@ class ReplacedDirectories:
             await self._update(volume, replace(files, backup=made[files.handle].name, saved=True))
 
     def settled_ms(self) -> int:
-        """See ``BackupReport``. A rewind is safe when the place has all histories, and no ready node has a replaced
+        """See ``BackupReport``. A rewind is safe when the place has all histories, and no node may have a replaced
         directory under a name that an earlier version of its volume had."""
         term, newest_ms = self._term, 0
         for name, volume in term.inventory.volumes().items():
@@ -233,10 +234,7 @@ class ReplacedDirectories:
             earlier = {
                 one.handle: one.node for one in history.replaced if one.handle not in ("", retired_handle(name, one))
             }
-            is_exposed = any(
-                term.inventory.is_ready(node) and handle in term.agents.handles.get(node, (handle,))
-                for handle, node in (history.unused | earlier).items()
-            )
+            is_exposed = any(self._may_exist(node, handle) for handle, node in (history.unused | earlier).items())
             if is_exposed or not term.catalog.is_published(volume):
                 return 0
             newest_ms = max(newest_ms, history.changed_ms)

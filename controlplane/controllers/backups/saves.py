@@ -39,6 +39,7 @@ _SLOW_S: Final = 60.0
 #: The limit for one node, with its slow jobs.
 _JOBS_OF_NODE_MAX: Final = 4
 _RETRY_S: Final = 120.0
+_NEW_POD_S: Final = 5.0
 #: After a pause that was too long, the next one waits for this time, which doubles with each further failure.
 _PAUSE_AGAIN_S: Final = 3_600
 _PAUSE_AGAIN_S_MAX: Final = 86_400
@@ -76,7 +77,7 @@ class VolumeSaves:
         request: the request of ``qd backup now`` that is being carried out, or was last.
         answered: the last request that is done.
         requested: the volumes that the request still waits for.
-        is_active: whether backups ran at the end of the last round.
+        is_active: whether backups ran, or were about to start, at the end of the last round.
         seen: the handle of each volume when its agent was last asked for its directories.
     """
 
@@ -85,6 +86,7 @@ class VolumeSaves:
         self._running: list[_Save] = []
         #: By volume: why its last backup has failed, and when it is repeated.
         self._failed: dict[str, tuple[str, float]] = {}
+        self._alone_until_s: dict[str, float] = {}
         self._slow_s = min(_SLOW_S, term.settings.every_s)
         #: The request is answered when the place has this many changes of the catalog.
         self._awaited_changes = 0
@@ -140,7 +142,7 @@ class VolumeSaves:
         term = self._term
         busy = {one.metadata.name for save in self._running for one in save.volumes}
         due = []
-        for group in groups:
+        for group in self._certain(groups):
             names, saved_ms = [one.metadata.name for one in group], self._saved_ms(group)
             is_requested = not self.requested.isdisjoint(names)
             if busy.isdisjoint(names) and (is_requested or (scheduled and self._is_due(group, saved_ms))):
@@ -150,7 +152,17 @@ class VolumeSaves:
                 message = term.catalog.save_job(term.env.rand.token(8).hex(), group, list(map(handle_of, group)))
                 message.save.takes_turns = True
                 self._running.append(_Save(term.agents.start(node, message), group, self.request))
-        self.is_active = bool(self._running)
+        self.is_active = bool(self._running or self._alone_until_s)
+
+    def _certain(self, groups: Sequence[VolumeGroup]) -> list[VolumeGroup]:
+        """Briefly leave out volumes that have neither a backup nor a pod. Their pod may just be being replaced, and
+        nothing else tells their group."""
+        term, now_s = self._term, self._term.env.clock.monotonic()
+        alone = (one[0] for one in groups if not (term.catalog.current(one[0]) or term.inventory.pods(*one)))
+        self._alone_until_s = {
+            one.metadata.name: self._alone_until_s.get(one.metadata.name, now_s + _NEW_POD_S) for one in alone
+        }
+        return [group for group in groups if now_s >= self._alone_until_s.get(group[0].metadata.name, now_s)]
 
     def _saved_ms(self, group: VolumeGroup) -> int:
         """The time of the last snapshot with the directories of all these volumes, or 0."""
