@@ -211,7 +211,8 @@ async def _wait_for_volumes(settings: CliSettings, patience_s: int = 30) -> None
     """Wait until the place knows the directory of each volume. If it does not, only warn: the restore may be urgent."""
     from controlplane.client.backup_objects import are_volumes_settled  # a slow import
 
-    client, why = settings.client(), "a volume is being restored or moved, or the place cannot be reached"
+    client = settings.client()
+    why = "a volume is being restored or moved, or the place or the node of a replaced directory cannot be reached"
     try:
         for waited_s in range(patience_s):
             if await are_volumes_settled(client):

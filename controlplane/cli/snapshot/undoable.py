@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Final
@@ -11,7 +12,7 @@ import click
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
-from controlplane.cli.common import Client, err, fail
+from controlplane.cli.common import Client, err, fail, settings_of
 from controlplane.client import ApiError, UnavailableError
 from controlplane.kube.backups import moment_text
 from controlplane.kube.kinds import info_of
@@ -21,7 +22,7 @@ from controlplane.recovery.objects.undo import UndoRecord, complete_record, list
 from controlplane.recovery.objects.writer import PlanWriter
 from controlplane.recovery.resources import ObjectId
 
-__all__ = ["begin_record", "confirm_replacements", "fail_for", "undoable"]
+__all__ = ["begin_record", "confirm_replacements", "fail_for", "print_undo", "undoable"]
 
 _DONE: Final = {"create": "created", "reset": "reset", "replace": "replaced", "remove": "removed"}
 #: A repeated command continues an incomplete restore for this long.
@@ -55,6 +56,18 @@ def fail_for(problems: list[str]) -> None:
         fail("not everything is back:\n" + "\n".join(f"  {one}" for one in problems))
 
 
+def print_undo(command: str) -> None:
+    """Print an undo command with the options that chose the cluster, so that it does not reach another one."""
+    settings, words = settings_of(click.get_current_context()), ["qd"]
+    if settings.endpoints:
+        words += ["--endpoints", ",".join(settings.endpoints)]
+    paths = {"--folder": settings.folder}
+    if (tls := settings.tls) is not None:
+        paths |= {"--ca": tls.ca, "--cert": tls.cert, "--key": tls.key}
+    words += [word for option, path in paths.items() if path is not None for word in (option, str(path.absolute()))]
+    click.echo(f"to undo this: {shlex.join(words)} {command}", err=True)
+
+
 def _print_step(step: ObjectStep) -> None:
     if step.action in _DONE:
         click.echo(f"{step.which} {_DONE[step.action]}")
@@ -85,4 +98,4 @@ async def undoable(
             await complete_record(client, record)
     finally:
         if record is not None:
-            click.echo(f"to undo this: qd backup undo -n {record.namespace} --id {record.id}", err=True)
+            print_undo(f"backup undo -n {record.namespace} --id {record.id}")

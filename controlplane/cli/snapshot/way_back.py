@@ -8,14 +8,13 @@ from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 
-import click
-
 from controlplane.base.errors import Code, QuarterdeckError
 from controlplane.cli.common import CliSettings, fail, find_folder
 from controlplane.cli.snapshot.place import keys_of
 from controlplane.cli.snapshot.save import save_as_file
 from controlplane.cli.snapshot.source import Source
-from controlplane.client import ApiError, UnavailableError
+from controlplane.cli.snapshot.undoable import print_undo
+from controlplane.client import ApiError
 from controlplane.machine.settings import default_folder
 from controlplane.recovery.repository import BackupKeys
 
@@ -26,7 +25,7 @@ __all__ = ["state_saved"]
 async def state_saved(settings: CliSettings, key_file: Path | None, *, force: bool) -> AsyncIterator[None]:
     """Save a snapshot, and print the command that restores it after the block. With a key file, it is encrypted.
 
-    The snapshot is deleted only if the cluster refuses the restore.
+    The snapshot also stays after a refusal, because an earlier attempt of the commit may have been applied.
     """
     home = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "quarterdeck"
     machine = default_folder() if os.access(default_folder() / "machine.json", os.W_OK) else None
@@ -41,11 +40,5 @@ async def state_saved(settings: CliSettings, key_file: Path | None, *, force: bo
         fail(f"nothing was changed, because the present state cannot be saved: {error}. To go on, add --no-undo")
     try:
         yield
-    except ApiError as error:
-        if not error.unknown_outcome and not isinstance(error, UnavailableError):
-            path.unlink()
-        raise
     finally:
-        if path.exists():
-            words = Source(str(path), key_file=key_file).words()
-            click.echo(f"to undo this: qd snapshot restore {words}{' --force' if force else ''}", err=True)
+        print_undo(f"snapshot restore {Source(str(path), key_file=key_file).words()}{' --force' if force else ''}")

@@ -124,5 +124,6 @@ def test_a_restore_of_the_whole_store_prints_the_command_that_undoes_it(changed,
     said = changed.qd("snapshot", "restore", str(changed.file), "--key-file", "key", "--yes")
     assert [is_encrypted(path.read_bytes()) for path in tmp_path.glob("quarterdeck/undo/*")] == [True]
     assert values(changed) == {"changed": "old0", "lost": "old0"}
+    assert printed_undo(said)[:2] == ["--endpoints", changed.cluster.endpoint]
     changed.qd(*printed_undo(said), "--yes")
     assert values(changed) == {"changed": "new0"}
