@@ -184,7 +184,7 @@ async def _carry_out(client: Client, plan: _Restore, *, is_alone: bool, no_undo:
     steps = [] if is_alone else plan.objects.steps
     # Limits that are reset come early, although their kind follows the claims.
     split = max((number + 1 for number, step in enumerate(steps) if not follows_claims(step.which)), default=0)
-    async with undoable(client, plan.objects, None if no_undo else plan.record) as writer:
+    async with undoable(client, plan.objects, plan.record, no_undo=no_undo) as writer:
         if plan.claims:
             await writer.stop_other_versions()
         await writer.write(steps[:split])

@@ -16,7 +16,7 @@ from controlplane.cli.backup.volume_undo import VolumeUndo, list_replaced, plan_
 from controlplane.cli.common import Client, coroutine, fail, settings_of
 from controlplane.cli.options import offer_namespaces
 from controlplane.cli.snapshot.undoable import begin_record, fail_for, undoable
-from controlplane.client.backup_objects import VOLUMES, list_local_volumes
+from controlplane.client.backup_objects import list_local_volumes
 from controlplane.kube.backups import claim_of, moment_text, order_of
 from controlplane.kube.names import check_name_label
 from controlplane.recovery.objects.undo import UndoRecord, endangered_volumes, list_records, plan_undo
@@ -78,9 +78,7 @@ async def undo(
         if not yes:
             click.confirm("Make these changes?", abort=True, err=True)
         record = replace(record, has_volumes=volumes is not None)
-        async with undoable(client, plan, None if no_undo else record) as writer:
-            for volume in retained:
-                await client.patch(VOLUMES, volume, {"spec": {"persistentVolumeReclaimPolicy": "Retain"}})
+        async with undoable(client, plan, record, no_undo=no_undo) as writer:
             stopped = [] if volumes is None else await writer.stop_other_versions()
             steps = [step for step in plan.steps if step not in stopped]
             # An operator finalizes its custom resources before it is removed itself.

@@ -108,8 +108,8 @@ async def restore(
     async with snapshot_file(chosen) as path:
         if namespace or objects:
             await _restore_part(
-                settings_of(context), path, namespace or "default", objects, dry_run=dry_run, yes=yes, no_undo=no_undo,
-                encryption_config=encryption_provider_config,
+                settings_of(context), path, chosen, namespace or "default", objects, dry_run=dry_run, yes=yes,
+                no_undo=no_undo, encryption_config=encryption_provider_config,
             )  # fmt: skip
         else:
             seed = None if name is None else (name, data_dir, initial_cluster, cluster_token)
@@ -288,6 +288,7 @@ _DONE = {"create": "+ {} created", "reset": "~ {} put back", "replace": "~ {} re
 async def _restore_part(
     settings: CliSettings,
     path: Path,
+    source: Source,
     namespace: str,
     names: Sequence[str],
     *,
@@ -321,7 +322,8 @@ async def _restore_part(
         raise ConfigError(f"the snapshot has no namespace {namespace!r}")
     client = settings.client()
     try:
-        record = await begin_record(client, namespace, f"snapshot {path.name} {len(names)}", no_undo=no_undo or dry_run)
+        request = " ".join(["snapshot", source.words(), *sorted(map(str, named))])
+        record = await begin_record(client, namespace, request, no_undo=no_undo or dry_run)
         if named:
             plan = await plan_objects(client, contents, named, now_ms=record.time_ms)
             plan.problems += [f"{which}: {plan.left_out.pop(which)}" for which in named if which in plan.left_out]
@@ -338,7 +340,7 @@ async def _restore_part(
             return
         if not yes:
             confirm_replacements(plan)
-        async with undoable(client, plan, None if no_undo else record, show) as writer:
+        async with undoable(client, plan, record, show, no_undo=no_undo) as writer:
             await writer.write(plan.steps)
             await writer.wait()
     finally:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Final
 
 import click
@@ -14,11 +14,18 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import Client, err, fail, settings_of
 from controlplane.client import ApiError, UnavailableError
+from controlplane.client.backup_objects import VOLUMES
 from controlplane.kube.backups import moment_text
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.recovery.objects.plan import ObjectPlan, ObjectStep, find_live
-from controlplane.recovery.objects.undo import UndoRecord, complete_record, list_records, save_record
+from controlplane.recovery.objects.undo import (
+    UndoRecord,
+    complete_record,
+    endangered_volumes,
+    list_records,
+    save_record,
+)
 from controlplane.recovery.objects.writer import PlanWriter
 from controlplane.recovery.resources import ObjectId
 
@@ -29,12 +36,24 @@ _DONE: Final = {"create": "created", "reset": "reset", "replace": "replaced", "r
 _CONTINUE_MS: Final = 24 * 3_600_000
 
 
+@contextmanager
+def _advising_no_undo() -> Iterator[None]:
+    try:
+        yield
+    except UnavailableError:
+        raise
+    except (ApiError, ConfigError) as error:
+        fail(f"nothing was changed, because the present objects cannot be saved: {error}. To go on, add --no-undo")
+
+
 async def begin_record(client: Client, namespace: str, request: str, *, no_undo: bool = False) -> UndoRecord:
     """Return the record for a command. It has the id and the state of the last command if that was the same one, and
     did not complete. The newest state would have only the objects that were restored so far. An empty
     ``request`` continues nothing."""
     now_ms = SystemClock().wall_ms()
-    for last in [] if no_undo else (await list_records(client, namespace))[-1:]:
+    with _advising_no_undo():
+        records = [] if no_undo else await list_records(client, namespace)
+    for last in records[-1:]:
         if request and last.request == request and not last.is_complete and now_ms - last.time_ms < _CONTINUE_MS:
             if await find_live(client, ObjectId("Namespace", "", namespace), info_of(Namespace)) is not None:
                 err.print(f"continuing the incomplete restore {last.id}")
@@ -75,18 +94,27 @@ def _print_step(step: ObjectStep) -> None:
 
 @asynccontextmanager
 async def undoable(
-    client: Client, plan: ObjectPlan, record: UndoRecord | None, done: Callable[[ObjectStep], None] = _print_step
+    client: Client,
+    plan: ObjectPlan,
+    record: UndoRecord,
+    done: Callable[[ObjectStep], None] = _print_step,
+    *,
+    no_undo: bool,
 ) -> AsyncIterator[PlanWriter]:
-    """Save the record, and yield the writer of the plan. Print the undo command, also after a failure."""
-    try:
-        record = record and await save_record(client, record, plan)
-    except UnavailableError:
-        raise
-    except (ApiError, ConfigError) as error:
-        fail(f"nothing was changed, because the present objects cannot be saved: {error}. To go on, add --no-undo")
+    """Save the record, and yield the writer of the plan. Print the undo command, also after a failure.
+
+    Every volume whose claim the plan could delete gets the reclaim policy Retain before the first write.
+    """
+    endangered = await endangered_volumes(client, plan, record.namespace)
+    if not no_undo:
+        with _advising_no_undo():
+            record = await save_record(client, record, plan)
     writer = PlanWriter(client, plan, SystemClock(), done, err.print)
     try:
         try:
+            for volume, claim in endangered.items():
+                await client.patch(VOLUMES, volume, {"spec": {"persistentVolumeReclaimPolicy": "Retain"}})
+                err.print(f"the volume {volume} of the claim {claim} now has the reclaim policy Retain")
             yield writer
         except BaseException:
             for failure in writer.failures():
@@ -94,8 +122,8 @@ async def undoable(
             raise
         await writer.verify()
         fail_for(writer.failures())
-        if record is not None:
+        if not no_undo:
             await complete_record(client, record)
     finally:
-        if record is not None:
+        if not no_undo:
             print_undo(f"backup undo -n {record.namespace} --id {record.id}")

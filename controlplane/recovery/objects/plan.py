@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
 from controlplane.api.codec import to_dict
-from controlplane.base.errors import ConfigError
+from controlplane.base.errors import Code, ConfigError
 from controlplane.client import ApiClient, ApiError, ConflictError, InvalidError, NotFoundError, UnavailableError
 from controlplane.client.backup_objects import VOLUMES, list_objects
 from controlplane.client.storage_objects import read
@@ -171,7 +171,7 @@ async def plan_namespace(
             planner.plan.left_out[which] = f"such cluster-wide objects serve only the original, {namespace}"
         elif not is_shared:
             await planner.add_needed(which, f"it serves the namespace {namespace}")
-        elif await find_live(client, which, saved.info(which)) is None:
+        elif await planner.is_missing(which):
             planner.plan.left_out[which] = "it also concerns others; restore it with `qd snapshot restore --object`"
     return await planner.finish()
 
@@ -292,11 +292,21 @@ class _Planner:
             step.saved = Unstructured.FromString(step.saved.SerializeToString())
             step.saved.api_version = step.info.api_version
 
+    async def is_missing(self, which: ObjectId) -> bool:
+        """Whether a cluster-scoped object is known to be missing. The user may have rights only in the namespace."""
+        try:
+            return is_deleted(await self._find(which, self._saved.info(which)))
+        except ApiError as error:
+            if error.code is not Code.PERMISSION_DENIED:
+                raise
+        self.plan.left_out[which] = "you lack the right to check whether it exists"
+        return False
+
     async def add_needed(self, which: ObjectId, why: str) -> None:
         """Add a cluster-scoped object if it is missing. It is never reset, because other namespaces use it too."""
         if which in self.steps or which not in self._saved.objects:
             return
-        if is_deleted(await self._find(which, self._saved.info(which))):
+        if await self.is_missing(which):
             step = await self.add(which)
             step.notes.append(why)
             if (plain := manifests.not_default(step.saved)) is not None:

@@ -49,7 +49,7 @@ _HISTORY_OF: Final = {
 }
 _SLICE_MANAGERS: Final = ("endpointslice-controller.k8s.io", "endpointslicemirroring-controller.k8s.io")
 #: The fields that name a class, at any depth of a spec.
-_CLASS_FIELDS: Final = {
+CLASS_FIELDS: Final = {
     "priorityClassName": "PriorityClass", "runtimeClassName": "RuntimeClass", "storageClassName": "StorageClass",
     "volumeAttributesClassName": "VolumeAttributesClass", "ingressClassName": "IngressClass",
     "deviceClassName": "DeviceClass",
@@ -132,8 +132,8 @@ def _classes_in(value: Any) -> Iterator[ObjectId]:
             yield from _classes_in(item)
     elif isinstance(value, dict):
         for name, item in value.items():
-            if name in _CLASS_FIELDS and isinstance(item, str):
-                yield ObjectId(_CLASS_FIELDS[name], "", item)
+            if name in CLASS_FIELDS and isinstance(item, str):
+                yield ObjectId(CLASS_FIELDS[name], "", item)
             yield from _classes_in(item)
 
 

@@ -23,7 +23,7 @@ from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import KindInfo, info_named
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.recovery.objects.plan import ObjectPlan, ObjectStep, find_live, is_deleted, plan_objects, volume_id
-from controlplane.recovery.objects.selection import CLAIM, UNDO_LABEL, VOLUME
+from controlplane.recovery.objects.selection import CLAIM, CLASS_FIELDS, UNDO_LABEL, VOLUME
 from controlplane.recovery.resources import Contents, ObjectId, object_of
 
 KEEP_DAYS: Final = 14
@@ -36,7 +36,14 @@ _STAYING: Final = {
     "Namespace": "removing it would also delete the objects that were created since",
     "CustomResourceDefinition": "removing it would delete all objects of its kind",
     VOLUME: "it keeps its files",
+    **dict.fromkeys(("ClusterRole", *CLASS_FIELDS.values()), "other namespaces may use it"),
 }
+#: The kinds between a pod and its topmost owner. Owners precede their dependents.
+_OWNED_WORKLOADS: Final = (
+    *(info_named("apps/v1", kind) for kind in ("Deployment", "ReplicaSet", "StatefulSet", "DaemonSet")),
+    *(info_named("batch/v1", kind) for kind in ("CronJob", "Job")),
+    info_named("v1", "ReplicationController"),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +76,11 @@ class UndoRecord(JsonRecord):
 async def save_record(client: ApiClient, record: UndoRecord, plan: ObjectPlan) -> UndoRecord:
     """Save the present state of the objects that a plan changes. Raises ConfigError if they are too large."""
     entries = []
-    for step in plan.changes:
-        live = await find_live(client, step.which, step.info)
+    changed = {step.which: step.info for step in plan.changes}
+    for which, info in (changed | dict.fromkeys(await _scaled_away_claims(client, plan), CLAIMS)).items():
+        live = await find_live(client, which, info)
         before = None if live is None or is_deleted(live) else to_dict(live)
-        kind = step.info.api_version, step.info.kind, step.info.resource
-        entries.append({"id": step.which, "kind": kind, "before": before})
+        entries.append({"id": which, "kind": (info.api_version, info.kind, info.resource), "before": before})
     data = zlib.compress(json.dumps(entries).encode())
     if len(data) > _BYTES_MAX:
         raise ConfigError(f"the objects have {len(data)} bytes after compression, and the limit is {_BYTES_MAX}")
@@ -146,21 +153,70 @@ async def plan_undo(client: ApiClient, runs: list[UndoRecord], *, now_ms: int) -
             plan.left_out[which] = _STAYING[which.kind]
         else:
             plan.steps.append(ObjectStep(which, before.infos[which], live, "remove", live_uid=live.metadata.uid))
+    await _check_claims_unused(client, plan)
     return plan
 
 
-async def endangered_volumes(client: ApiClient, plan: ObjectPlan, namespace: str) -> dict[str, str]:
-    """Return the volumes whose files the removals of a plan could delete, each with the name of its claim.
+async def _check_claims_unused(client: ApiClient, plan: ObjectPlan) -> None:
+    """Raise ConfigError if a pod that stays uses a claim to remove. Its deletion could neither end nor be undone."""
+    claims = {step.which for step in plan.steps if step.action == "remove" and step.which.kind == CLAIM}
+    for namespace in {which.namespace for which in claims}:
+        ending = {step.live_uid for step in plan.changes if _may_release_claims(step)}
+        for kind in _OWNED_WORKLOADS:
+            for one in await list_objects(client, kind, namespace):
+                if any(owner.uid in ending for owner in one.metadata.ownerReferences):
+                    ending.add(one.metadata.uid)
+        for pod in await list_objects(client, info_named("v1", "Pod"), namespace):
+            meta = pod.metadata
+            if (
+                is_deleted(pod)
+                or not pod.spec.nodeName
+                or any(one.uid in ending for one in (meta, *meta.ownerReferences))
+            ):
+                continue
+            for volume in at(to_dict(pod), "spec", "volumes") or ():
+                if (claim := ObjectId(CLAIM, namespace, at(volume, "persistentVolumeClaim", "claimName"))) in claims:
+                    raise ConfigError(
+                        f"nothing was changed, because the undo would remove {claim}, which the pod {meta.name} uses; "
+                        "scale its workload to zero or delete the pod, and repeat the command"
+                    )
 
-    The garbage collector may delete any claim that has an owner, and an operator may delete any claim at all.
+
+def _may_release_claims(step: ObjectStep) -> bool:
+    """Whether a step may end the pods of its object, or give them other volumes."""
+    paths = ("spec",) if step.which.is_custom else ("spec.replicas", "spec.ordinals", "spec.template.spec.volumes")
+    return step.action in ("remove", "replace") or any(path.startswith(paths) for path, _, _ in step.fields)
+
+
+async def _scaled_away_claims(client: ApiClient, plan: ObjectPlan) -> list[ObjectId]:
+    """Return the claims that StatefulSets with ``whenScaled: Delete`` may delete when they get their saved size."""
+    found = []
+    for step in plan.changes:
+        spec = to_dict(step.saved)["spec"] if step.which.kind == "StatefulSet" and step.action != "remove" else {}
+        if at(spec, "persistentVolumeClaimRetentionPolicy", "whenScaled") != "Delete":
+            continue
+        prefixes = {f"{one['metadata']['name']}-{step.which.name}" for one in spec.get("volumeClaimTemplates", ())}
+        start = at(spec, "ordinals", "start") or 0
+        for claim in await list_objects(client, CLAIMS, step.which.namespace):
+            prefix, _, ordinal = claim.metadata.name.rpartition("-")
+            if prefix in prefixes and ordinal.isdigit() and not 0 <= int(ordinal) - start < spec.get("replicas", 1):
+                found.append(ObjectId(CLAIM, step.which.namespace, claim.metadata.name))
+    return found
+
+
+async def endangered_volumes(client: ApiClient, plan: ObjectPlan, namespace: str) -> dict[str, str]:
+    """Return the volumes whose files a plan could delete, each with the name of its claim.
+
+    After a removal, the garbage collector may delete any claim that has an owner, and an operator any claim at all.
     """
     removed = {step.which for step in plan.steps if step.action == "remove"}
     owners = {step.live_uid for step in plan.steps if step.action == "remove"}
     has_operator, found = any(which.is_custom for which in removed), {}
-    for claim in await list_objects(client, CLAIMS, namespace) if removed else ():
+    doomed = removed.union(await _scaled_away_claims(client, plan))
+    for claim in await list_objects(client, CLAIMS, namespace) if doomed else ():
         meta, which = claim.metadata, volume_id(claim)
-        is_owned = any(one.kind != "Pod" or one.uid in owners for one in meta.ownerReferences)
-        if which.name and (has_operator or is_owned or ObjectId(CLAIM, namespace, meta.name) in removed):
+        is_owned = bool(removed) and any(one.kind != "Pod" or one.uid in owners for one in meta.ownerReferences)
+        if which.name and (has_operator or is_owned or ObjectId(CLAIM, namespace, meta.name) in doomed):
             volume = await find_live(client, which, VOLUMES)
             if volume is not None and at(to_dict(volume), "spec", "persistentVolumeReclaimPolicy") != "Retain":
                 found[which.name] = meta.name

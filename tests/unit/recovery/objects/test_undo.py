@@ -7,9 +7,11 @@ import shlex
 
 import pytest
 
+from controlplane.base.errors import Code
+from controlplane.client import ApiError, GrpcClient
 from controlplane.recovery.encryption import generate_key_file, is_encrypted
 from controlplane.recovery.objects import undo
-from tests.unit.recovery.objects.support import owner_uids
+from tests.unit.recovery.objects.support import CONTAINERS, owner_uids
 
 
 def printed_undo(output):
@@ -103,6 +105,84 @@ def test_the_volume_of_a_removed_claim_is_retained_and_comes_back(app):
     claim = app.get("PersistentVolumeClaim", "data")
     assert claim["spec"]["volumeName"] == app.namespace
     assert owner_uids(claim) == [app.get("Db", "db")["metadata"]["uid"]]
+
+
+def workload(spec, pod=""):
+    template = f"{{metadata: {{labels: {{a: b}}}}, spec: {{{CONTAINERS}, {pod}}}}}"
+    return f"spec: {{selector: {{matchLabels: {{a: b}}}}, template: {template}, {spec}}}"
+
+
+def test_a_restore_that_scales_down_retains_the_volume_and_the_undo_binds_it_again(app):
+    both = "storageClassName: shop, accessModes: [ReadWriteOnce]"
+    volume = "capacity: {storage: 1Mi}, hostPath: {path: /data}, persistentVolumeReclaimPolicy: Delete"
+    claim = f"{{metadata: {{name: data}}, spec: {{{both}, resources: {{requests: {{storage: 1Mi}}}}}}}}"
+    policy = "persistentVolumeClaimRetentionPolicy: {whenScaled: Delete}"
+    app.add("StatefulSet", "db", workload(f"replicas: 0, {policy}, volumeClaimTemplates: [{claim}]"))
+    app.save()
+    app.add("PersistentVolume", "files", f"spec: {{{both}, {volume}}}")
+    app.patch("StatefulSet", "db", "spec: {replicas: 1}")
+    for scale_down in (app.restore, app.undo):
+        app.wait(lambda: app.status("StatefulSet", "db").get("readyReplicas"))
+        scale_down()
+        app.wait(lambda: not app.all("PersistentVolumeClaim"))
+        assert app.get("PersistentVolume", "files")["spec"]["persistentVolumeReclaimPolicy"] == "Retain"
+        app.undo()
+        assert app.get("PersistentVolumeClaim", "data-db-0")["spec"]["volumeName"] == "files"
+
+
+@pytest.mark.parametrize("stays", [True, False])
+def test_an_undo_removes_a_claim_only_together_with_its_pods(app, stays):
+    app.add_bound_claim()
+    spec = workload("replicas: 1", "volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]")
+    app.add("Deployment", "web", spec)
+    app.save()
+    app.delete("Deployment", "web")
+    app.delete("PersistentVolumeClaim", "data")
+    if stays:
+        app.add("Deployment", "web", spec)
+    app.restore()
+    app.wait(lambda: app.status("Deployment", "web").get("readyReplicas"))
+    if stays:
+        assert "scale its workload to zero" in app.undo(code=2)
+        assert "deletionTimestamp" not in app.get("PersistentVolumeClaim", "data")["metadata"]
+        app.delete("Deployment", "web")
+        app.wait(lambda: not app.all("Pod"))
+    app.undo()
+    assert app.all("PersistentVolumeClaim") == []
+
+
+def test_classes_and_cluster_roles_stay(app):
+    shared = {"PriorityClass": "value: 1", "ClusterRole": ""}
+    for kind, fields in shared.items():
+        app.add(kind, "shared", fields)
+    app.save()
+    for kind in shared:
+        app.delete(kind, "shared")
+        app.restore("--object", f"{kind.lower()}/shared")
+        assert "other namespaces may use it" in app.undo()
+        assert app.get(kind, "shared")
+
+
+def test_a_user_with_rights_only_in_the_namespace_restores_without_an_undo(app, monkeypatch):
+    app.add("ClusterRole", "shared")
+    app.add("RoleBinding", "team", "roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: shared}")
+    app.save()
+    app.delete("RoleBinding", "team")
+
+    def confined(method):
+        async def call(client, kind, *names, **options):
+            if app.namespace not in (*names, options.get("namespace")):
+                raise ApiError(Code.PERMISSION_DENIED, "forbidden")
+            return await method(client, kind, *names, **options)
+
+        return call
+
+    with monkeypatch.context() as patched:
+        for verb in ("get", "list"):
+            patched.setattr(GrpcClient, verb, confined(getattr(GrpcClient, verb)))
+        assert "add --no-undo" in app.restore(code=1)
+        assert "leave out clusterrole/shared" in app.restore("--no-undo")
+    assert app.get("RoleBinding", "team")
 
 
 def test_an_orphan_survives_the_removal_of_its_restored_owner(app):
