@@ -171,7 +171,7 @@ endif
 scale: setup ## Grow a cluster of NODES simulated nodes and PODS pods, kill its leader, with a verdict
 	@$(BIN)/python -m tools.bench.scale $(call said,NODES,--nodes $(NODES)) $(if $(PODS),--pods $(PODS)) $(call said,PORT_BASE,--port-base $(PORT_BASE)) $(SCALE)
 
-dr-drill: setup-dev ## Lose everything on purpose and bring it back, beside a real etcd; a few minutes
+dr-drill: setup-dev ## Lose everything on purpose and bring it back, beside a real etcd; about 15 minutes
 	@$(BIN)/python -m tools.drill $(DRILL)
 
 picture: setup-dev ## Make docs/console.png and docs/report.png anew: a cluster whose leader is killed (needs chromium-driver)

@@ -40,6 +40,10 @@ class TetheredProgram:
                 self.error_count += 1
 
     @property
+    def has_ended(self) -> bool:
+        return self._process.poll() is not None
+
+    @property
     def helper_pid(self) -> int:
         """The ID of the program's parent process."""
         return self._process.pid
