@@ -9,6 +9,7 @@ import pytest
 
 from controlplane.base.errors import Code
 from controlplane.client.interface import NotFoundError
+from controlplane.kube.objects import STOPPED_ANNOTATION
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
@@ -362,6 +363,16 @@ async def test_a_goodbye_is_told_to_the_leader(trio: Rig) -> None:
     assert contact.departed
     assert contact.drained
     assert agent.task.done()
+
+
+async def test_a_node_counts_as_stopped_from_a_goodbye_until_the_next_hello(trio: Rig) -> None:
+    agent = trio.agent("n1")
+    await agent.hello()
+    await agent.goodbye(drained=True)
+    await trio.pass_time(0.2, 0.02)
+    assert STOPPED_ANNOTATION in (await trio.client.get(Node, "n1")).metadata.annotations
+    await trio.agent("n1").hello()
+    assert STOPPED_ANNOTATION not in (await trio.client.get(Node, "n1")).metadata.annotations
 
 
 async def test_an_agent_hears_of_replicas_that_join_after_it(trio: Rig) -> None:
