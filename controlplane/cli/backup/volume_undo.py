@@ -9,7 +9,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.orders import follow_orders
 from controlplane.cli.common import Client
 from controlplane.client.backup_objects import give_order, list_local_volumes, list_objects
-from controlplane.kube.backups import OrderCause, RestoreOrder, claim_of, order_of
+from controlplane.kube.backups import OrderCause, RestoreOrder, claim_of, open_orders
 from controlplane.kube.objects import node_is_ready
 from controlplane.kube.volume_history import ReplacedFiles, history_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume
@@ -44,13 +44,16 @@ async def list_replaced(
 async def plan_volume_undo(client: Client, namespace: str, claim: str = "", restore_id: str = "") -> VolumeUndo | None:
     """Plan the undo of the newest order of a namespace or a claim, or of the order ``restore_id``. Return None if
     there is none. Raises ConfigError if it cannot be undone now."""
+    # Read the orders first. While one ends, only some volumes of its group have recorded their replaced files.
+    orders = open_orders(await list_local_volumes(client))
     found = [pair for pair in await list_replaced(client, namespace, claim) if restore_id in ("", pair[1].id)]
     if not found:
         return None
     ready = {node.metadata.name for node in await list_objects(client, Node) if node_is_ready(node)}
     newest, groups, lines, last_backups = found[-1][1], defaultdict(list), [], {}
     for volume, files in (pair for pair in found if pair[1].id == newest.id):
-        if (order := order_of(volume)) is not None and not order.lost:
+        order = orders.get(volume.metadata.name)
+        if order is not None and (not order.lost or order.id == files.id or order.step == "switching"):
             raise ConfigError(f"the claim {claim_of(volume)} is being restored or moved; see `qd backup status`")
         is_whole = files.saved or files.node in ready
         if not (is_whole or files.can_use_backup):
