@@ -115,7 +115,9 @@ class ReplacedDirectories:
         volumes, stored = self._term.inventory.volumes(), self._term.catalog.histories
         if stored is None or not (known := [one for one in volumes.values() if HISTORY in one.metadata.annotations]):
             return []
-        busy = {name for key, one in volumes.items() if (order := order_of(one)) for name in (key, *order.group)}
+        # The step ``saving`` can take hours, and no undo has it.
+        orders = ((key, order) for key, one in volumes.items() if (order := order_of(one)) and order.step != "saving")
+        busy = {name for key, order in orders for name in (key, *order.group)}
         free = ((one, history_of(one)) for one in known if one.metadata.name not in busy)
         return [one for one, history in free if history.changed_ms >= stored.get(one.metadata.name, history).changed_ms]
 
