@@ -107,6 +107,8 @@ async def plan_claims(
     if not plans:
         return []
     backups = await list_backups(client, wanted[0][0].place_id)
+    if gone := {backup.name for backup, _ in wanted} - {one.name for one in backups}:
+        raise ConfigError(f"the backup {min(gone)} has just left the list, so nothing was changed; try again")
     live = await list_groups(client, backups, wanted[0][1].metadata.namespace)
     live_group = {claim_of(volume): frozenset(map(claim_of, group)) for group in live for volume in group}
     for key, plan in list(plans.items()):

@@ -149,7 +149,9 @@ class VolumeFailovers:
         backups = list(filter(None, map(term.catalog.current, group)))
         if _is_in_maintenance(node):
             return "that node was cordoned or stopped on purpose"
-        if not all(_is_armed(one, node) for one in group):
+        # A rewound Node that was silent in the snapshot keeps its old version. The Nodes of running agents do not.
+        newest = max([node, *term.inventory.nodes.list()], key=version_of)
+        if not all(_is_armed(one, newest) for one in group):
             return "that node may have been stopped on purpose, or may not have paused the pod"
         if not self._is_witnessed(node.metadata.name, failed_ms):
             return "the control plane was down when that node fell silent, so it may have been stopped on purpose"
