@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
@@ -19,9 +20,11 @@ __all__ = [
     "RawResponse",
     "end_to_end",
     "fail_body_on_close",
+    "options_of",
     "splice",
     "take_connection",
     "wants_upgrade",
+    "without_hop_by_hop",
 ]
 
 #: Maximum number of bytes that are received at once.
@@ -31,6 +34,8 @@ _HOP_BY_HOP: Final = frozenset(
     {"connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "proxy-connection", "te", "trailer",
      "transfer-encoding", "upgrade"}
 )  # fmt: skip
+#: Control characters, and the surrogates that stand for invalid UTF-8.
+_UNSENDABLE: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f\ud800-\udfff]")
 
 _Receive = Callable[[], Awaitable[bytes]]
 _Send = Callable[[bytes], Awaitable[None]]
@@ -38,22 +43,24 @@ _Send = Callable[[bytes], Awaitable[None]]
 
 def wants_upgrade(request: web.BaseRequest) -> bool:
     """Whether the client asks to continue its connection with another protocol, such as WebSocket or SPDY."""
-    return "Upgrade" in request.headers and "upgrade" in _connection_options(request.headers)
+    return "Upgrade" in request.headers and "upgrade" in options_of(request.headers, "Connection")
+
+
+def without_hop_by_hop(headers: MultiMapping[str]) -> CIMultiDict[str]:
+    """Omit the headers that apply to one connection."""
+    omitted = _HOP_BY_HOP | options_of(headers, "Connection")
+    return CIMultiDict((name, value) for name, value in headers.items() if name.lower() not in omitted)
 
 
 def end_to_end(headers: MultiMapping[str]) -> CIMultiDict[str]:
-    """Omit hop-by-hop headers, and those that cannot be sent because they contain control characters or invalid
+    """Omit hop-by-hop headers, and those that aiohttp cannot send because they contain control characters or invalid
     UTF-8."""
-    omitted = _HOP_BY_HOP | _connection_options(headers)
-    return CIMultiDict(
-        (name, value)
-        for name, value in headers.items()
-        if name.lower() not in omitted and value.replace("\t", " ").isprintable()
-    )
+    return CIMultiDict(one for one in without_hop_by_hop(headers).items() if not _UNSENDABLE.search(one[1]))
 
 
-def _connection_options(headers: MultiMapping[str]) -> set[str]:
-    return {option.strip().lower() for value in headers.getall("Connection", ()) for option in value.split(",")}
+def options_of(headers: MultiMapping[str], name: str) -> set[str]:
+    """Return the items of a header that is a list with commas, in lower case."""
+    return {option.strip().lower() for value in headers.getall(name, ()) for option in value.split(",")} - {""}
 
 
 def fail_body_on_close(answer: aiohttp.ClientResponse) -> None:

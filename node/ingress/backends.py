@@ -15,6 +15,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.k8s.networking_v1_pb2 import IngressBackend
 from node.proxy.balancer import Balancer, Endpoint
+from node.proxy.silence import SilentMachines
 from node.proxy.table import is_ipv4, service_key
 
 __all__ = ["IngressBackends", "NoBackendError"]
@@ -29,10 +30,12 @@ class NoBackendError(QuarterdeckError):
 class IngressBackends:
     """A balancer for each Service port that has had a request. Keep :meth:`run` running."""
 
-    def __init__(self, client: ApiClient, *, clock: Clock, rand: Rand) -> None:
+    def __init__(self, client: ApiClient, silence: SilentMachines, *, clock: Clock, rand: Rand) -> None:
+        self._silence = silence
         self._rand = rand
         #: By the key of the Service, and the name of its port.
         self._balancers: dict[str, dict[str, Balancer]] = {}
+        silence.on_change(self._balancers.clear)
         self._services = Informer(client, Service, clock=clock, rand=rand)
         self._slices = Informer(client, EndpointSlice, clock=clock, rand=rand)
         self._slices.add_index(_BY_SERVICE, lambda one: [key] if (key := service_key(one)) else [])
@@ -65,7 +68,8 @@ class IngressBackends:
         balancers = self._balancers.setdefault(key := queue_key(service), {})
         if port.name not in balancers:
             balancers[port.name] = Balancer(self._rand.randint(0, 1_000_000))
-            balancers[port.name].update(_endpoints(self._slices.by_index(_BY_SERVICE, key), port.name), 0)
+            slices = self._slices.by_index(_BY_SERVICE, key)
+            balancers[port.name].update(_endpoints(slices, port.name, self._silence), 0)
         if not balancers[port.name].endpoints:
             raise NoBackendError(f"the Service {name} has no ready endpoints")
         return balancers[port.name]
@@ -75,8 +79,9 @@ class IngressBackends:
             self._balancers.pop(key, None)
 
 
-def _endpoints(slices: Iterable[EndpointSlice], port_name: str) -> tuple[Endpoint, ...]:
-    """The ready endpoints of a port. If there are none, those that are terminating but still serving."""
+def _endpoints(slices: Iterable[EndpointSlice], port_name: str, silence: SilentMachines) -> tuple[Endpoint, ...]:
+    """The ready endpoints of a port. If there are none, those that are terminating but still serving. Endpoints on
+    silent machines count only if all endpoints are silent."""
     ready: set[Endpoint] = set()
     serving: set[Endpoint] = set()
     for endpoint_slice in slices:
@@ -87,4 +92,5 @@ def _endpoints(slices: Iterable[EndpointSlice], port_name: str) -> tuple[Endpoin
                 ready |= found
             elif endpoint.conditions.serving and endpoint.conditions.terminating:
                 serving |= found
-    return tuple(sorted(ready or serving))
+    answering = ({one for one in group if not silence.is_silent(one[0])} for group in (ready, serving))
+    return tuple(sorted(next(filter(None, answering), ready or serving)))

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import socket
 from collections import Counter
+from functools import partial
 from typing import Final
 
 from aiohttp import web
@@ -22,9 +23,11 @@ from controlplane.pb.k8s.networking_v1_pb2 import Ingress
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from node.ingress.backends import IngressBackends, NoBackendError
 from node.ingress.certificates import IngressCertificates, ReadSecret
-from node.ingress.forward import HEADER_BYTES_MAX, IDLE_S, IngressForwarder, path_of
+from node.ingress.forward import IDLE_S, IngressForwarder
+from node.ingress.headers import headers_for_backend, path_of
 from node.ingress.routes import IngressRoutes
 from node.ingress.watch import IngressWatch
+from node.proxy.silence import SilentMachines
 from node.proxy.tcp import BACKLOG, bound_socket
 
 __all__ = ["IngressServer"]
@@ -41,7 +44,9 @@ CONNECTIONS_OF_CLIENT_MAX = 1024
 HANDSHAKE_S = 10.0
 #: The time for a client to send the headers of its first or next request.
 _HEADERS_S: Final = 60.0
+#: The maximum number of headers of a request, and the maximum size of one.
 _HEADERS_MAX: Final = 100
+HEADER_BYTES_MAX: Final = 32 * 1024
 #: The time for current requests to end when the server stops.
 _DRAIN_S: Final = 1.5
 #: The interval of attempts to open a port that is in use.
@@ -56,6 +61,7 @@ class IngressServer:
     Args:
         read_secret: reads a Secret with a certificate from the API.
         ports: the ports for HTTP and for HTTPS.
+        silence: the machines that do not answer. The caller keeps it up to date.
     """
 
     def __init__(
@@ -68,16 +74,18 @@ class IngressServer:
         clock: Clock,
         rand: Rand,
         ports: tuple[int, int] = (HTTP_PORT, HTTPS_PORT),
+        silence: SilentMachines | None = None,
     ) -> None:
+        silence = silence or SilentMachines()
         self._ip = ip
         self._ports = dict(zip(("http", "https"), ports, strict=True))
         self._events = events
         self._clock = clock
         self._changed = asyncio.Event()
         self._watch = IngressWatch(client, ip, self._changed.set, clock=clock, rand=rand)
-        self._backends = IngressBackends(client, clock=clock, rand=rand)
+        self._backends = IngressBackends(client, silence, clock=clock, rand=rand)
         self._certificates = IngressCertificates(read_secret, events, clock)
-        self._forwarder = IngressForwarder(clock)
+        self._forwarder = IngressForwarder(clock, silence)
         self._http = _LimitedServer(self)
         self._routes = IngressRoutes()
         #: The served Ingresses by their UID and resource version.
@@ -103,12 +111,12 @@ class IngressServer:
         route = self._routes.find(request.headers.get("Host", ""), path_of(request))
         if route is None:
             raise web.HTTPNotFound(text="no Ingress has a rule for this host and path\n")
+        find = partial(self._backends.balancer, route.ingress.metadata.namespace, route.backend)
         try:
-            balancer = self._backends.balancer(route.ingress.metadata.namespace, route.backend)
+            return await self._forwarder.forward(request, headers_for_backend(request), find)
         except NoBackendError as error:
             self._events.event(route.ingress, "Warning", "NoBackend", str(error))
             raise web.HTTPServiceUnavailable(text="the backend has no ready endpoints\n") from None
-        return await self._forwarder.forward(request, balancer)
 
     async def _follow(self) -> None:
         # The server of the previous agent may still listen. Share its clients only when they can be served correctly.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import gzip
 import json
 import socket
@@ -13,142 +12,14 @@ from typing import Any
 
 import aiohttp
 import pytest
-from aiohttp import web
 
 from controlplane.base.errors import Code
-from controlplane.base.identity import node
-from controlplane.base.pki import Authority, read_certificate
-from controlplane.client.interface import NotFoundError, UnavailableError
+from controlplane.client.interface import UnavailableError
 from controlplane.kube.ingresses import INGRESSES
-from controlplane.pb.k8s.core_v1_pb2 import Service
-from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from node.ingress import forward, server
-from node.ingress.routes import TlsSecret
-from node.ingress.server import IngressServer
-from tests.fakes.world import RecordedEvents
-from tests.unit.api.support import Cluster
-from tests.unit.node.ingress.support import IP, Api, rule
-
-
-async def application(request: web.BaseRequest) -> web.StreamResponse:
-    """The backend. It describes the request, except at some paths."""
-    if request.path == "/socket":
-        websocket = web.WebSocketResponse(protocols=["chat"])
-        await websocket.prepare(request)
-        await websocket.send_str("welcome")
-        async for message in websocket:
-            await websocket.send_bytes(message.data)
-        return websocket
-    if request.path in ("/echo", "/broken"):
-        response = web.StreamResponse()
-        await response.prepare(request)
-        async for data in request.content.iter_any():
-            await response.write(data)
-        if request.path == "/broken":
-            request.transport.close()
-        return response
-    if request.path == "/moved":
-        headers = [("Location", "/"), ("Set-Cookie", "a=1"), ("Set-Cookie", "b=2"), ("Content-Encoding", "gzip")]
-        return web.Response(status=302, headers=headers, body=gzip.compress(b"moved"))
-    if request.path == "/silent":
-        await asyncio.Event().wait()
-    body = (await request.read()).hex()
-    return web.json_response({"target": request.raw_path, "headers": dict(request.headers), "body": body})
-
-
-class Site(Api):
-    """A server whose Ingress sends all requests for ``shop.example`` to the backend."""
-
-    def __init__(self, cluster: Cluster, http: aiohttp.ClientSession) -> None:
-        super().__init__(cluster)
-        self.http = http
-        self.events = RecordedEvents()
-        self.secrets: dict[str, Unstructured | Exception] = {}
-        self.server = self.new_server(0)
-
-    def new_server(self, port: int) -> IngressServer:
-        return IngressServer(
-            self.client, IP, self._secret, self.events, clock=self.clock, rand=self.rand, ports=(port, 0)
-        )
-
-    async def _secret(self, secret: TlsSecret) -> Unstructured:
-        found = self.secrets.get(secret.name, NotFoundError(Code.NOT_FOUND, "not found"))
-        if isinstance(found, Exception):
-            raise found
-        return found
-
-    def put_secret(self, name: str, for_name: str, *, key: bytes = b"") -> None:
-        now_ms = self.clock.wall_ms()
-        pair = Authority.create("ca", now_ms=now_ms).issue(node("n"), names=[for_name], now_ms=now_ms)
-        data = {"tls.crt": pair.certificate, "tls.key": key or pair.key}
-        made = self.secrets[name] = Unstructured(metadata={"resourceVersion": for_name})
-        made.fields.text = json.dumps({"data": {k: base64.b64encode(v).decode() for k, v in data.items()}}).encode()
-
-    async def add_service(self, name: str, *ports: int) -> None:
-        """Create a Service with an endpoint at each of these ports."""
-        meta = {"name": name, "namespace": "default"}
-        await self.client.create(Service(metadata=meta, spec={"ports": [{"name": "http", "port": 80}]}))
-        for port in ports:
-            meta = {**meta, "name": f"{name}-{port}", "labels": {"kubernetes.io/service-name": name}}
-            endpoints = EndpointSlice(metadata=meta, addressType="IPv4", ports=[{"name": "http", "port": port}])
-            endpoints.endpoints.add(addresses=[IP])
-            await self.client.create(endpoints)
-
-    async def publish(self, name: str, **spec: Any) -> None:
-        await self.put_ingress(name, **spec)
-        await self.pass_time(*[0.1] * 4)
-
-    def ask(self, path: str = "/", method: str = "GET", host: str = "shop.example", **more: Any) -> Any:
-        headers = {"Host": host, **more.pop("headers", {})}
-        return self.http.request(method, self.url(path), headers=headers, allow_redirects=False, **more)
-
-    def url(self, path: str) -> str:
-        return f"http://{IP}:{self.server.listening['http']}{path}"
-
-    async def status(self, path: str = "/", **more: Any) -> int:
-        async with self.ask(path, **more) as answer:
-            return answer.status
-
-    async def raw(self, request: bytes) -> bytes:
-        """Send bytes, and return everything until the server closes the connection."""
-        reader, writer = await asyncio.open_connection(IP, self.server.listening["http"])
-        try:
-            writer.write(request)
-            return await reader.read()
-        finally:
-            writer.close()
-
-    async def names_shown_to(self, server_name: str) -> tuple[str, ...]:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        port = self.server.listening["https"]
-        _, writer = await asyncio.open_connection(IP, port, ssl=context, server_hostname=server_name)
-        shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        writer.transport.abort()
-        return read_certificate(ssl.DER_cert_to_PEM_cert(shown).encode()).names
-
-
-@pytest.fixture
-async def site(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    monkeypatch.setattr(forward, "CONNECT_S", 100.0)  # the machine may be busy
-    monkeypatch.setattr(server, "HANDSHAKE_S", 100.0)
-    runner = web.ServerRunner(web.Server(application, auto_decompress=False, handler_cancellation=True))
-    await runner.setup()
-    await web.TCPSite(runner, IP, 0).start()
-    async with aiohttp.ClientSession(auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar()) as http:
-        made = Site(await Cluster().start(), http)
-        made.backend_port = runner.addresses[0][1]
-        await made.add_service("web", made.backend_port)
-        await made.put_ingress("shop", rules=[rule("shop.example", "/", "web")])
-        task = asyncio.create_task(made.server.run())
-        await made.until(lambda: len(made.server.listening) == 2)
-        yield made
-    assert not task.done()
-    task.cancel()
-    await asyncio.wait([task])
-    await runner.cleanup()
-    await made.pass_time(0)  # closed transports release their sockets
+from tests.unit.node.ingress.served import Site
+from tests.unit.node.ingress.support import IP, rule
 
 
 async def test_the_backend_sees_the_request_unchanged_and_learns_who_sent_it(site: Site) -> None:

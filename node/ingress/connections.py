@@ -1,0 +1,226 @@
+"""HTTP/1.1 connections to the endpoints of Ingresses.
+
+aiohttp's client cannot serve a proxy here: it changes header bytes that are not UTF-8, hides interim answers and
+trailers, and loses an answer that arrives while it still writes the request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import socket
+import struct
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from multidict import CIMultiDict
+
+from controlplane.base.http_forwarding import READ_BYTES, options_of
+from controlplane.base.low_ports import on_host
+from node.proxy.balancer import Endpoint
+
+__all__ = ["AnswerHead", "BackendConnection", "BadAnswerError", "ConnectionPool", "reset_on_close"]
+
+#: The maximum size of all headers of an answer, and of its trailers.
+HEAD_BYTES_MAX: Final = 128 * 1024
+#: The maximum number of idle connections.
+POOLED_MAX: Final = 1024
+#: Idle connections are closed before the 5 s after which many servers close them.
+_POOLED_S: Final = 4.0
+
+_TEXT: Final = r"[^\x00-\x08\x0a-\x1f\x7f]*"
+_STATUS_LINE: Final = re.compile(rf"HTTP/1\.([01]) +([1-9][0-9][0-9])(?: ({_TEXT}))?")
+_HEADER: Final = re.compile(rf"([-!#$%&'*+.^_`|~0-9A-Za-z]+) *:({_TEXT})")
+_CONTINUATION: Final = re.compile(rf"[ \t]{_TEXT}")
+_CHUNK_SIZE: Final = re.compile(r"([0-9A-Fa-f]{1,16})[ \t]*(?:;.*)?")
+_LENGTH: Final = re.compile(r"[0-9]{1,18}")
+
+
+class BadAnswerError(OSError):
+    """An endpoint has sent an invalid or incomplete answer."""
+
+
+@dataclass(frozen=True, slots=True)
+class AnswerHead:
+    """The status and headers of an answer. Bytes that are not UTF-8 are kept as surrogates.
+
+    Attributes:
+        length: the value of Content-Length. None: the body is chunked, or ends with the connection.
+        keeps_alive: the endpoint accepts another request on this connection.
+    """
+
+    status: int
+    reason: str
+    headers: CIMultiDict[str]
+    length: int | None
+    is_chunked: bool
+    keeps_alive: bool
+
+
+class BackendConnection:
+    """A connection to an endpoint. All methods that wait raise OSError if the connection or its answer is broken.
+
+    A failed write does not close the socket, so the answer of an endpoint that refuses an upload stays readable.
+    """
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        self.endpoint = endpoint
+        #: The number of bytes that have arrived since the last request began.
+        self.received = 0
+        #: The trailers of the last body.
+        self.trailers = CIMultiDict[str]()
+        self._buffer = bytearray()
+        self._socket = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    async def connect(self) -> None:
+        await asyncio.get_running_loop().sock_connect(self._socket, on_host(*self.endpoint))
+
+    def close(self, *, reset: bool = False) -> None:
+        """Close the connection. With ``reset``, the kernel also discards the bytes that it has not delivered yet."""
+        if reset:
+            reset_on_close(self._socket)
+        self._socket.close()
+
+    def is_idle(self) -> bool:
+        """Return whether the endpoint has neither closed the connection nor sent bytes that nobody asked for."""
+        try:
+            self._socket.recv(1, socket.MSG_PEEK)
+        except OSError as error:
+            return isinstance(error, BlockingIOError) and not self._buffer
+        return False
+
+    async def send(self, data: bytes) -> None:
+        await asyncio.get_running_loop().sock_sendall(self._socket, data)
+        await asyncio.sleep(0)  # a socket that is always ready must not keep other requests waiting
+
+    async def receive(self, size_max: int = READ_BYTES) -> bytes:
+        """Return the next bytes, or an empty value if the endpoint has closed the connection."""
+        if not self._buffer:
+            return await self._read_socket(min(size_max, READ_BYTES))
+        data = bytes(self._buffer[:size_max])
+        del self._buffer[:size_max]
+        return data
+
+    async def read_head(self) -> AnswerHead:
+        """Read the head of the next answer, which may be an interim one."""
+        line = _STATUS_LINE.fullmatch(await self._read_line())
+        if line is None:
+            raise BadAnswerError("the answer does not begin with a status line of HTTP/1")
+        headers = await self._read_headers()
+        codings = options_of(headers, "Transfer-Encoding")
+        lengths = set() if codings else set(headers.getall("Content-Length", ()))
+        if codings - {"chunked"} or len(lengths) > 1 or not all(map(_LENGTH.fullmatch, lengths)):
+            raise BadAnswerError("the answer has an invalid Content-Length or Transfer-Encoding")
+        length = int(lengths.pop()) if lengths else None
+        keeps_alive = line[1] == "1" and "close" not in options_of(headers, "Connection")
+        return AnswerHead(int(line[2]), line[3] or "", headers, length, bool(codings), keeps_alive)
+
+    async def read_body(self, head: AnswerHead) -> AsyncIterator[bytes]:
+        """Yield the body of an answer as it arrives, and then set :attr:`trailers`."""
+        self.trailers = CIMultiDict()
+        if not head.is_chunked and head.length is None:
+            while data := await self.receive():
+                yield data
+            return
+        while left := await self._read_chunk_size() if head.is_chunked else head.length:
+            while left:
+                if not (data := await self.receive(left)):
+                    raise BadAnswerError("the connection has closed before the end of the body")
+                left -= len(data)
+                yield data
+            if not head.is_chunked:
+                return
+            if await self._read_line():
+                raise BadAnswerError("a chunk is longer than its size")
+        if head.is_chunked:
+            self.trailers = await self._read_headers()
+
+    async def _read_chunk_size(self) -> int:
+        if (size := _CHUNK_SIZE.fullmatch(await self._read_line())) is None:
+            raise BadAnswerError("a chunk has no valid size")
+        return int(size[1], 16)
+
+    async def _read_headers(self) -> CIMultiDict[str]:
+        found: list[tuple[str, str]] = []
+        size = 0
+        while line := await self._read_line():
+            if (size := size + len(line)) > HEAD_BYTES_MAX:
+                raise BadAnswerError(f"the headers have more than {HEAD_BYTES_MAX} bytes")
+            if header := _HEADER.fullmatch(line):
+                found.append((header[1], header[2].strip(" \t")))
+            elif found and _CONTINUATION.fullmatch(line):
+                found[-1] = found[-1][0], " ".join((found[-1][1], line.strip(" \t")))
+            else:
+                raise BadAnswerError("the answer has an invalid header")
+        return CIMultiDict(found)
+
+    async def _read_line(self) -> str:
+        while (end := self._buffer.find(b"\n")) < 0:
+            if len(self._buffer) > HEAD_BYTES_MAX:
+                raise BadAnswerError(f"a line has more than {HEAD_BYTES_MAX} bytes")
+            if not (data := await self._read_socket(READ_BYTES)):
+                raise BadAnswerError("the connection has closed before the end of the answer")
+            self._buffer += data
+        line = self._buffer[:end].removesuffix(b"\r").decode(errors="surrogateescape")
+        del self._buffer[: end + 1]
+        return line
+
+    async def _read_socket(self, size_max: int) -> bytes:
+        if self.received:
+            await asyncio.sleep(0)  # as in send
+        data = await asyncio.get_running_loop().sock_recv(self._socket, size_max)
+        self.received += len(data)
+        return data
+
+
+class ConnectionPool:
+    """The idle connections to all endpoints."""
+
+    def __init__(self) -> None:
+        self._idle: dict[Endpoint, dict[BackendConnection, asyncio.TimerHandle]] = {}
+        self._count = 0
+
+    def take(self, endpoint: Endpoint) -> BackendConnection | None:
+        """Remove and return the newest connection to an endpoint that is still open."""
+        while idle := self._idle.get(endpoint):
+            connection = next(reversed(idle))
+            self._remove(connection)
+            if connection.is_idle():
+                connection.received = 0
+                return connection
+            connection.close()
+        return None
+
+    def put(self, connection: BackendConnection) -> None:
+        """Keep a connection for a few seconds. If the pool is full, close the connection."""
+        if self._count >= POOLED_MAX:
+            connection.close()
+            return
+        timer = asyncio.get_running_loop().call_later(_POOLED_S, self._close, connection)
+        self._idle.setdefault(connection.endpoint, {})[connection] = timer
+        self._count += 1
+
+    def close(self) -> None:
+        """Close all idle connections."""
+        for connection in [one for idle in self._idle.values() for one in idle]:
+            self._close(connection)
+
+    def _close(self, connection: BackendConnection) -> None:
+        self._remove(connection)
+        connection.close()
+
+    def _remove(self, connection: BackendConnection) -> None:
+        idle = self._idle[connection.endpoint]
+        idle.pop(connection).cancel()
+        self._count -= 1
+        if not idle:
+            del self._idle[connection.endpoint]
+
+
+def reset_on_close(connection: socket.socket) -> None:
+    """Make a socket send a reset when it is closed."""
+    with suppress(OSError):  # it is closed already
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
