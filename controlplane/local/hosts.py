@@ -12,8 +12,8 @@ which no network routes. A host answers for the addresses that its agent makes l
 A lossy link drops packets where they leave the switch. As with a broken cable, neither side gets an error. Diverted
 packets are dropped inside the switch. Another program reads them where they enter and sends them on where they leave
 (``chaos.cluster.shaper``). Every rule contains the name of its fault. The kernel keeps all state, so any process can
-find, count and remove the faults that another process created. Only IP packets are affected. If ARP packets were
-dropped too, a fault in one direction would soon block both.
+find, count and remove the faults that another process created. These faults affect only IP packets. If ARP packets were
+dropped too, a fault in one direction would soon block both. A severed link drops all frames, in both directions.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from typing import Any, Final, Self
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
 
-__all__ = ["NETWORK_MAX", "OUTSIDE", "Hosts", "HostsError", "Link", "divert_text", "lose_text", "missing"]
+__all__ = ["NETWORK_MAX", "OUTSIDE", "Hosts", "HostsError", "Link", "divert_text", "lose_text", "missing", "sever_text"]
 
 #: One direction between two hosts: (sender, receiver).
 Link = tuple[str, str]
@@ -83,6 +83,17 @@ class Hosts:
     def address(self, name: str) -> str:
         """Return a host's IPv4 address."""
         return f"{self._prefix}.{254 if name == OUTSIDE else self._numbers[name]}"
+
+    def free_address(self, number: int = 100) -> str:
+        """Return the address with this number (1 to 250) in the hosts' network. No host may have the number."""
+        if number in self._numbers.values() or not 1 <= number <= _HOSTS_MAX:
+            raise ValueError(f"{number} is the number of a host, or is not between 1 and {_HOSTS_MAX}")
+        return f"{self._prefix}.{number}"
+
+    def holders(self, address: str) -> list[str]:
+        """Return the hosts that have this address on one of their devices now."""
+        listing = ("-o", "address", "show", "to", f"{address}/32")
+        return [name for name in self.names if _run("ip", "-n", self._namespace(name), *listing).stdout.strip()]
 
     def enter(self, name: str) -> list[str]:
         """Return the prefix for a command that runs on a host. The process keeps its pid."""
@@ -175,6 +186,12 @@ class Hosts:
         _run(*self.enter_switch(), "nft", "-f", "-", text=_chain(port))
         self._in_switch("link", "set", port, "master", "switch0", "up")
 
+    def renew(self, name: str) -> None:
+        """Give a host a new network stack, without connections, routes or rules. The caller must stop the host's
+        processes before. Severed links stay severed."""
+        self._in_switch("link", "delete", self.port(name))
+        self._make_host(name)
+
     def remove(self) -> None:
         """Remove all hosts of this network, including those that are not in ``names``. Safe to repeat."""
         # Remove the switch first, and all links with it. The namespace of a host remains as long as a process runs in
@@ -235,6 +252,15 @@ class Hosts:
         only packets that end a TCP stream (FIN)."""
         rules = divert_text(fault, [(self.port(source), self.port(target)) for source, target in links], ends_only)
         _run(*self.enter_switch(), "nft", "-f", "-", text=rules)
+
+    def sever(self, fault: str, some: Iterable[str], others: Iterable[str]) -> None:
+        """Drop all Ethernet frames between the two groups, in both directions. That includes ARP and broadcasts."""
+        rules = sever_text(fault, [self.port(name) for name in some], [self.port(name) for name in others])
+        _run(*self.enter_switch(), "nft", "-f", "-", text=rules)
+
+    def set_carrier(self, name: str, *, up: bool) -> None:
+        """Switch a host's port on or off. Unlike with a severed link, the host's kernel notices it."""
+        self._in_switch("link", "set", self.port(name), "up" if up else "down")
 
     def heal(self, fault: str | None = None) -> None:
         """Remove a fault, or all faults if ``fault`` is None. Safe to repeat."""
@@ -331,6 +357,16 @@ def divert_text(fault: str, links: Iterable[tuple[str, str]], ends_only: bool = 
         f"add rule bridge {_TABLE} links iifname {source} oifname {target} ether type ip {which}counter drop "
         f'comment "{fault}"\n'
         for source, target in links
+    )
+
+
+def sever_text(fault: str, some: Sequence[str], others: Sequence[str]) -> str:
+    """Return nftables rules that drop and count all frames between two groups of the switch's ports."""
+    return "".join(
+        f'add rule bridge {_TABLE} links iifname {source} oifname {target} counter drop comment "{fault}"\n'
+        for one in some
+        for other in others
+        for source, target in ((one, other), (other, one))
     )
 
 
