@@ -1,8 +1,7 @@
 title: the agent of a node with a pod of a StatefulSet is paused
 description: >-
   SIGSTOP of an agent for ten seconds, while its pods continue to run. The node is considered dead. There are never
-  two pods with the same ordinal of a StatefulSet: its pod is replaced only after the agent continues and has stopped
-  the old one.
+  two pods with the same ordinal of a StatefulSet: its pod is not replaced while it may still run.
 tags: [node]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers

@@ -33,6 +33,7 @@ KUBERNETES_NAMES: Final = {
     "podautoscaler": "horizontal-pod-autoscaler-controller",
     "podcertificaterequestcleaner": "podcertificaterequest-cleaner-controller",
     "podgc": "pod-garbage-collector-controller",
+    "podreadiness": "node-lifecycle-controller",
     "replicaset": "replicaset-controller",
     "replicationcontroller": "replicationcontroller-controller",
     "resourcequota": "resourcequota-controller",

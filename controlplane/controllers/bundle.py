@@ -14,6 +14,7 @@ from controlplane.controllers.manager import ControllerFactory
 from controlplane.controllers.network.endpoints import EndpointsController
 from controlplane.controllers.network.endpointslice import EndpointSliceController
 from controlplane.controllers.network.endpointslice_mirroring import EndpointSliceMirroring
+from controlplane.controllers.nodes.pod_readiness import PodReadiness
 from controlplane.controllers.nodes.tainteviction import TaintEviction
 from controlplane.controllers.storage.attribute_classes import AttributesClassProtection
 from controlplane.controllers.storage.ephemeral_volumes import EphemeralVolumes
@@ -55,6 +56,7 @@ def all_controllers() -> list[ControllerFactory]:
         StorageMigrator,
         ClusterRoleAggregation,
         TaintEviction,
+        PodReadiness,
         PodSweeper,
         EventSweeper,
         CertificateRequestSweeper,

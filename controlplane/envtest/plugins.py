@@ -75,7 +75,7 @@ def add_plugins(api: ApiServer, settings: PluginSettings) -> None:
 
 
 async def _tolerate(settings: PluginSettings, write: Write) -> None:
-    """Add Kubernetes' default tolerations. Those of our clusters leave an unreachable node at once."""
+    """Add Kubernetes' default tolerations. In our clusters, some pods leave an unreachable node at once."""
     spec = write.new.spec
     tolerated = {one.key for one in spec.tolerations if one.effect in ("", "NoExecute")}
     for state, seconds in (("not-ready", settings.not_ready_s), ("unreachable", settings.unreachable_s)):

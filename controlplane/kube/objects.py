@@ -21,6 +21,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
     "MIRROR_ANNOTATION",
+    "OUT_OF_SERVICE",
     "SHUTTING_DOWN",
     "STOPPED_ANNOTATION",
     "SUSPECT_CONDITION",
@@ -30,7 +31,9 @@ __all__ = [
     "ObjT",
     "TaintKey",
     "containers_of",
+    "node_is_out_of_service",
     "node_is_ready",
+    "node_is_silent",
     "node_is_simulated",
     "node_is_suspect",
     "node_relays",
@@ -51,6 +54,8 @@ TaintKey = tuple[str, str, str]
 SUSPECT_CONDITION: Final = "Suspect"
 #: Key and effect of the taint of a Suspect node.
 SUSPECT_TAINT: Final = ("quarterdeck.dev/suspect", "NoSchedule")
+#: Key of the taint by which a user confirms that the machine of a node is off.
+OUT_OF_SERVICE: Final = "node.kubernetes.io/out-of-service"
 #: Message of the Ready condition (False) of a node that is shutting down. Such a node stops its pods in several groups.
 SHUTTING_DOWN: Final = "node is shutting down"
 #: A Node has this annotation from the goodbye of its agent until an agent registers again.
@@ -82,6 +87,16 @@ def node_is_ready(node: Node) -> bool:
     return _condition_status(node, "Ready") == "True"
 
 
+def node_is_silent(node: Node) -> bool:
+    """Whether the node counts as dead, so that the statuses of its pods are outdated."""
+    return _condition_status(node, "Ready") == "Unknown"
+
+
+def node_is_out_of_service(node: Node) -> bool:
+    """Whether the node has the taint ``out-of-service``, with any value and effect."""
+    return any(taint.key == OUT_OF_SERVICE for taint in node.spec.taints)
+
+
 def node_is_suspect(node: Node) -> bool:
     """Whether the session of the node broke or its heartbeat is late, but the node does not count as dead yet."""
     return _condition_status(node, SUSPECT_CONDITION) == "True"
@@ -102,8 +117,7 @@ def state_taint(node: Node) -> TaintKey | None:
     Node object does not have the taint yet."""
     if node_is_ready(node):
         return (SUSPECT_TAINT[0], "", SUSPECT_TAINT[1]) if node_is_suspect(node) else None
-    unheard = _condition_status(node, "Ready") == "Unknown"
-    return f"node.kubernetes.io/{'unreachable' if unheard else 'not-ready'}", "", "NoSchedule"
+    return f"node.kubernetes.io/{'unreachable' if node_is_silent(node) else 'not-ready'}", "", "NoSchedule"
 
 
 def node_relays(node: Node) -> bool:

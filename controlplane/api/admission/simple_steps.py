@@ -10,6 +10,7 @@ from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.rules.core.pod_defaults import add_default_tolerations
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.values import at
+from controlplane.kube.pod_mobility import is_interchangeable
 
 __all__ = ["refuse_master_certificates", "taint_new_node", "tolerate_failed_nodes"]
 
@@ -18,7 +19,7 @@ _NOT_READY: Final = "node.kubernetes.io/not-ready"
 
 async def tolerate_failed_nodes(write: Write) -> None:
     """Add tolerations that limit how long a new pod stays on a failed node, unless the pod has its own."""
-    add_default_tolerations(write.new.spec)
+    add_default_tolerations(write.new.spec, leaves_at_once=is_interchangeable(write.new))
 
 
 async def taint_new_node(write: Write) -> None:

@@ -1,4 +1,4 @@
-"""Controllers that delete surplus finished pods, old Events and old PodCertificateRequests, a few at a time."""
+"""Controllers that delete pods that are over, old Events and old PodCertificateRequests, a few at a time."""
 
 from __future__ import annotations
 
@@ -8,16 +8,24 @@ from collections.abc import Iterable, Sequence
 
 from controlplane.client.interface import ApiError, ConflictError, NotFoundError, UnavailableError
 from controlplane.controllers.base import Controller, Environment
-from controlplane.controllers.cluster.cleanup_decide import expired_events, finished_surplus
+from controlplane.controllers.cluster.cleanup_decide import (
+    expired_events,
+    finished_surplus,
+    is_off,
+    waits_for_confirmation,
+)
+from controlplane.controllers.indexes import BY_NODE
 from controlplane.kube.kinds import info_of
-from controlplane.kube.objects import queue_key, split_key
+from controlplane.kube.objects import pod_is_finished, queue_key, split_key
 from controlplane.pb.k8s.certificates_v1_pb2 import PodCertificateRequest
-from controlplane.pb.k8s.core_v1_pb2 import Event, Pod
+from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod
 
 __all__ = ["CertificateRequestSweeper", "EventSweeper", "PodSweeper"]
 
 log = logging.getLogger("quarterdeck.cleanup")
 
+#: The key for finished pods. All other keys of the pod sweeper are node names, which contain no slash.
+_FINISHED = "/finished"
 _POD_SWEEP_S = 20.0
 _EVENT_SWEEP_S = 30.0
 #: Maximum number of deletions in one sweep, so that sweeps do not delay other writes.
@@ -28,20 +36,53 @@ _REQUEST_LIFETIME_S = 15 * 60
 
 
 class PodSweeper(Controller):
-    """Delete finished pods beyond the limit."""
+    """Delete finished pods beyond the limit, and the terminating pods of nodes that are out of service.
+
+    Invariant: a pod that may still run is deleted only if it is terminating, and its node is not ready and has the
+    taint ``out-of-service``. ``tainteviction`` begins the termination of the pods that do not tolerate that taint.
+    """
 
     name = "podgc"
 
     def __init__(self, env: Environment) -> None:
         super().__init__(env)
         self._pods = env.caches.of(Pod)
+        self._nodes = env.caches.of(Node)
+        self._nodes.on_change(self._node_changed)
+        self._pods.on_change(self._pod_changed)
 
     def keys(self) -> Iterable[str]:
-        return ["pods"]
+        return [_FINISHED, *(node.metadata.name for node in self._nodes.list() if is_off(node))]
+
+    def _node_changed(self, old: Node | None, new: Node | None) -> None:
+        if new is not None and is_off(new):
+            self.enqueue(new.metadata.name)
+
+    def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
+        if new is not None and waits_for_confirmation(new) and is_off(self._nodes.get(new.spec.nodeName)):
+            self.enqueue(new.spec.nodeName)
 
     async def reconcile(self, key: str) -> float | None:
-        await self._remove(finished_surplus(self._pods.list())[:_PODS_PER_SWEEP])
-        return _POD_SWEEP_S
+        if key == _FINISHED:
+            await self._remove(finished_surplus(self._pods.list())[:_PODS_PER_SWEEP])
+            return _POD_SWEEP_S
+        for pod in filter(waits_for_confirmation, self._pods.by_index(BY_NODE, key)):
+            if is_off(self._nodes.get(key)):  # the node may return meanwhile
+                await self._confirm_end(pod)
+        return None
+
+    async def _confirm_end(self, pod: Pod) -> None:
+        """Do what the node would do. The phase matters if a finalizer keeps the pod, as that of a Job does."""
+        if not pod_is_finished(pod):
+            failed = Pod()
+            failed.CopyFrom(pod)
+            failed.status.phase = "Failed"
+            try:
+                await self.env.client.update_status(failed)
+            except NotFoundError:
+                return
+        await self._remove_one(pod)
+        log.info("event=pod_removed pod=%s node=%s reason=out-of-service", queue_key(pod), pod.spec.nodeName)
 
     async def _remove(self, pods: Sequence[Pod]) -> None:
         await asyncio.gather(*(self._remove_one(p) for p in pods))

@@ -37,6 +37,7 @@ from controlplane.controllers.nodes.nodelifecycle_decide import (
     pods_to_evict,
     waits_for_its_node,
 )
+from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import node_is_ready, node_is_simulated
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Disruption
@@ -113,6 +114,7 @@ class NodeLifecycle(Controller):
         self._evictions = TokenBucket(self._config.evictions_burst, self._config.evictions_per_s)
         self._next_orphan_scan_s = 0.0
         self._orphaned_nodes: set[str] = set()
+        self._movable: dict[str, bool] = {}
 
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
         """Update the facts that each run needs, so that a run does not read the objects of all nodes."""
@@ -239,7 +241,7 @@ class NodeLifecycle(Controller):
         self._evicting &= {intent.node for intent in intents}
         doomed: list[tuple[Pod, str]] = []
         for intent in intents:
-            pods = pods_to_evict(self._pods.by_index(BY_NODE, intent.node), intent.dead_for_s)
+            pods = pods_to_evict(self._pods.by_index(BY_NODE, intent.node), intent.dead_for_s, self._may_move)
             if not pods:
                 continue
             if judge(self._table.contact(intent.node), now_s, self._config).health is not NodeHealth.DEAD:
@@ -250,6 +252,15 @@ class NodeLifecycle(Controller):
                 self._evicting.add(intent.node)
             doomed.extend((pod, intent.cause.name.lower()) for pod in pods)
         await _all(lambda one: self._evict_pod(*one), doomed)
+
+    def _may_move(self, pod: Pod) -> bool:
+        """Whether the node selection of a pod allows another node. The answer is kept until the next search for
+        orphans, because a pod that cannot move is examined in each run."""
+        uid = pod.metadata.uid
+        if uid not in self._movable:
+            others = (node for name, node in self._by_name.items() if name != pod.spec.nodeName)
+            self._movable[uid] = any(selects_node(pod.spec, node) for node in others)
+        return self._movable[uid]
 
     async def _evict_pod(self, pod: Pod, reason: str) -> None:
         if not self._is_heard(pod.spec.nodeName):
@@ -287,6 +298,7 @@ class NodeLifecycle(Controller):
         if now_s < self._next_orphan_scan_s:
             return
         self._next_orphan_scan_s = now_s + _ORPHAN_SCAN_S
+        self._movable.clear()
         missing = {name for name in self._pods.index_keys(BY_NODE) if name not in self._by_name}
         twice = [pod for name in sorted(missing & self._orphaned_nodes) for pod in self._pods.by_index(BY_NODE, name)]
         self._orphaned_nodes = missing

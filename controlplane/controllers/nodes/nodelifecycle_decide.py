@@ -7,7 +7,8 @@ All times are in seconds of the leader's own monotonic clock.
 A node is *heard* when a replica receives a message from its agent. A node becomes **Suspect** when its session broke
 and was not reopened on any replica within a short time, or when it has not been heard for longer than a healthy node is
 ever silent. Its endpoints are then removed from load balancing, and nothing else happens. If it stays Suspect, the node
-is **dead**: its pods are deleted and run elsewhere. Three causes of missing heartbeats are treated separately:
+is **dead**. The pods that a controller replaces elsewhere are then deleted at once. All other pods gain nothing from
+that, so they wait as long as in Kubernetes (``stays_s``). Three causes of missing heartbeats are treated separately:
 
 * The replica that holds the session may have failed. Agents then get time to connect to another replica.
 * That replica may be late, because it is overloaded. Its agents then get time until it has caught up, 50 s at most.
@@ -51,7 +52,8 @@ from controlplane.api.nodes.session_table import NodeContact
 from controlplane.base.cooperative import Parts
 from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.kube.objects import SUSPECT_CONDITION, SUSPECT_TAINT, pod_is_finished
-from controlplane.kube.tolerations import tolerated_s
+from controlplane.kube.pod_mobility import is_interchangeable
+from controlplane.kube.tolerations import NOT_READY, UNREACHABLE, patient_toleration_s, tolerated_s
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, Pod, Taint
 
 __all__ = [
@@ -74,14 +76,15 @@ __all__ = [
     "judge",
     "marked",
     "pods_to_evict",
+    "stays_s",
     "waits_for_its_node",
 ]
 
-UNREACHABLE_TAINT: Final = ("node.kubernetes.io/unreachable", "NoExecute")
+UNREACHABLE_TAINT: Final = (UNREACHABLE, "NoExecute")
 #: Taints of a node that is heard but not ready. The first keeps new pods away, and the second evicts existing pods
 #: after some time.
-_NO_NEW_PODS: Final = ("node.kubernetes.io/not-ready", "NoSchedule")
-NOT_READY_TAINT: Final = ("node.kubernetes.io/not-ready", "NoExecute")
+_NO_NEW_PODS: Final = (NOT_READY, "NoSchedule")
+NOT_READY_TAINT: Final = (NOT_READY, "NoExecute")
 _NOT_READY: Final = {_NO_NEW_PODS, NOT_READY_TAINT}
 #: kube-controller-manager adds this taint. It is removed here, because that program may be gone when the node returns.
 _NO_PODS_WHILE_UNREACHABLE: Final = (UNREACHABLE_TAINT[0], "NoSchedule")
@@ -388,17 +391,29 @@ def _intents(case: _Case, *, may_evict: bool, awaited: bool) -> Iterable[Intent]
         yield EvictPods(name, verdict.dead_for_s, verdict.cause)
 
 
-def pods_to_evict(pods: Iterable[Pod], dead_for_s: float) -> list[Pod]:
-    """The pods of a dead node to delete. These are all pods except finished ones, pods that still tolerate the taint,
-    and pods that are already terminating and wait for their node."""
-    key, effect = UNREACHABLE_TAINT
+def pods_to_evict(
+    pods: Iterable[Pod], dead_for_s: float, may_move: Callable[[Pod], bool] = lambda pod: True
+) -> list[Pod]:
+    """The pods of a dead node to delete. These are all pods except finished ones, pods whose time has not come, and
+    pods that are already terminating and wait for their node. ``may_move`` is as in :func:`stays_s`."""
     return [
         pod
         for pod in pods
         if (not pod_is_finished(pod) or pod.metadata.HasField("deletionTimestamp"))
         and not (pod.metadata.HasField("deletionTimestamp") and waits_for_its_node(pod))
-        and dead_for_s >= tolerated_s(pod.spec.tolerations, (key, "", effect))
+        and dead_for_s >= stays_s(pod, may_move)
     ]
+
+
+def stays_s(pod: Pod, may_move: Callable[[Pod], bool]) -> float:
+    """How long a pod stays on a dead node. ``may_move`` says whether the pod's node selection allows another node.
+
+    The pod's toleration decides. But the default of 0 s counts only for a pod that is replaced elsewhere at once. Other
+    pods have that default if an earlier release created them, or if they have lost their controller since.
+    """
+    taint = UNREACHABLE_TAINT[0], "", UNREACHABLE_TAINT[1]
+    quick_s, patient_s = tolerated_s(pod.spec.tolerations, taint), patient_toleration_s(pod.spec.tolerations, taint)
+    return quick_s if quick_s != patient_s and is_interchangeable(pod) and may_move(pod) else patient_s
 
 
 def waits_for_its_node(pod: Pod) -> bool:

@@ -18,16 +18,14 @@ import asyncio
 import logging
 import math
 from collections.abc import Iterable
-from itertools import pairwise
 from typing import Final
 
 from controlplane.client.interface import ConflictError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_NODE
-from controlplane.controllers.nodes.kubelet_lifecycle_decide import ready_condition
-from controlplane.controllers.nodes.nodelifecycle_decide import NOT_READY_TAINT, UNREACHABLE_TAINT
-from controlplane.kube.objects import node_is_suspect, pod_is_finished
-from controlplane.kube.tolerations import TaintKey, tolerated_s, tolerates
+from controlplane.controllers.nodes.nodelifecycle_decide import UNREACHABLE_TAINT
+from controlplane.kube.objects import OUT_OF_SERVICE, node_is_silent, node_is_suspect, pod_is_finished
+from controlplane.kube.tolerations import TaintKey, patient_toleration_s
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Disruption
 
@@ -38,8 +36,6 @@ log = logging.getLogger("quarterdeck.tainteviction")
 _DISRUPTION: Final = Disruption(
     reason="DeletionByTaintManager", message="Taint manager: deleting due to NoExecute taint"
 )
-#: How long a pod without its own toleration stays on a node that is not ready or unreachable.
-_NOT_READY_S: Final = 300
 
 
 class TaintEviction(Controller):
@@ -82,14 +78,15 @@ class TaintEviction(Controller):
         since = self._since[key] = {}
         doomed: list[Pod] = []
         next_s = math.inf
+        keeps_finished = all(taint[0] != OUT_OF_SERVICE for taint in taints)  # users may want to read their logs
         for pod in self._pods.by_index(BY_NODE, key):
-            if pod_is_finished(pod) or pod.metadata.HasField("deletionTimestamp"):
+            if (keeps_finished and pod_is_finished(pod)) or pod.metadata.HasField("deletionTimestamp"):
                 continue
             left_s = math.inf
             for taint in taints:
                 together = (pod.metadata.uid, taint)
                 since[together] = before.get(together, now_s)
-                left_s = min(left_s, since[together] + _stays_s(pod, taint) - now_s)
+                left_s = min(left_s, since[together] + patient_toleration_s(pod.spec.tolerations, taint) - now_s)
             if left_s <= 0:
                 doomed.append(pod)
             else:
@@ -108,26 +105,11 @@ class TaintEviction(Controller):
         self.env.events.event(pod, "Normal", "TaintManagerEviction", f"Deleted pod {meta.name}: {why}")
 
 
-def _stays_s(pod: Pod, taint: TaintKey) -> float:
-    if (taint[0], taint[2]) in (NOT_READY_TAINT, UNREACHABLE_TAINT) and not tolerates(pod.spec.tolerations, taint):
-        return _NOT_READY_S
-    if (taint[0], taint[2]) == UNREACHABLE_TAINT and _has_default_tolerations(pod):
-        return _NOT_READY_S
-    return tolerated_s(pod.spec.tolerations, taint)
-
-
-def _has_default_tolerations(pod: Pod) -> bool:
-    """Whether the pod has the pair of tolerations that the API adds if a pod has no own ones for failed nodes."""
-    limits = [(t.key, t.tolerationSeconds if t.HasField("tolerationSeconds") else None) for t in pod.spec.tolerations]
-    default = (NOT_READY_TAINT[0], _NOT_READY_S), (UNREACHABLE_TAINT[0], 0)
-    return any(pair == default for pair in pairwise(limits))
-
-
 def _driving(node: Node | None) -> list[TaintKey]:
     """The taints that evict pods. The taint ``unreachable`` counts only while a kubelet is silent. The node lifecycle
     controller handles silent agents, and a node that has returned keeps the taint until the next write."""
     if node is None or not node.spec.taints:
         return []
     taints = [(taint.key, taint.value, taint.effect) for taint in node.spec.taints]
-    is_silent_kubelet = ready_condition(node).status == "Unknown" and not node_is_suspect(node)
+    is_silent_kubelet = node_is_silent(node) and not node_is_suspect(node)
     return [t for t in taints if t[2] == "NoExecute" and (is_silent_kubelet or (t[0], t[2]) != UNREACHABLE_TAINT)]

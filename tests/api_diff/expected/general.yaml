@@ -11,7 +11,9 @@
   quarterdeck: ^400 .*attestations
 - deliberate: A mistake in a request gets status 400 or 422 where Kubernetes answers 500, as for a wrong type in an apply.
   name: ^(400|422) instead of 500$
-- deliberate: By default, pods tolerate an unreachable node for 0 s, not for 300 s, so that they are replaced at once.
+- deliberate: >-
+    By default, pods of ReplicaSets and ReplicationControllers without persistent volumes tolerate an unreachable node
+    for 0 s, not for 300 s, so that they are replaced at once.
   kind: ^Pod$
   path: ^spec\.tolerations\[\]\.tolerationSeconds$
   kubernetes: ^300$

@@ -184,11 +184,13 @@ class Rig:
         await _cancel([task for tasks in self._tasks.values() for task in tasks])
         await _cancel([agent.task for agent in self.agents])
 
-    async def bound_pod(self, name: str, node: str) -> Pod:
+    async def bound_pod(self, name: str, node: str, controller: str = "ReplicaSet") -> Pod:
         """Create a pod through the API and bind it to the node."""
         pod = Pod()
         pod.metadata.name = name
         pod.metadata.namespace = "default"
+        if controller:
+            pod.metadata.ownerReferences.add(apiVersion="apps/v1", kind=controller, name="o", uid="1", controller=True)
         container = pod.spec.containers.add()
         container.name = "main"
         container.image = "host"

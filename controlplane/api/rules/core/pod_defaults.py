@@ -20,6 +20,8 @@ from controlplane.api.rules.core.pod_volume_sources import default_storage_sourc
 from controlplane.api.rules.core.quantities import round_up
 from controlplane.kube.encoding.presence import keep_form, same
 from controlplane.kube.objects import containers_of
+from controlplane.kube.pod_mobility import is_interchangeable
+from controlplane.kube.tolerations import FAILED_NODE_S, NOT_READY, UNREACHABLE
 from controlplane.pb.k8s import core_v1_pb2 as core
 
 __all__ = [
@@ -40,9 +42,6 @@ MessageT = TypeVar("MessageT", bound=Message)
 
 #: Prefix of the volumes that the server adds to new pods (``admission.pod_account``).
 TOKEN_VOLUME: Final = "kube-api-access-"  # noqa: S105
-#: How long a pod stays on a failed node, by the taint of that node. Kubernetes waits 300 s in both cases; here, the
-#: pods of an unreachable node are replaced within seconds.
-_FAILED_NODE_S: Final = {"node.kubernetes.io/not-ready": 300, "node.kubernetes.io/unreachable": 0}
 #: Old kubelets would run the containers in these annotations, which no admission step has seen.
 _DROPPED_ANNOTATIONS: Final = tuple(
     f"pod.{stage}.kubernetes.io/{name}"
@@ -82,10 +81,11 @@ def default_pod(pod: core.Pod) -> None:
             port.hostPort = port.hostPort or port.containerPort
 
 
-def add_default_tolerations(spec: core.PodSpec) -> None:
-    """Add tolerations that limit how long the pod stays on a failed node, unless the pod has its own."""
+def add_default_tolerations(spec: core.PodSpec, *, leaves_at_once: bool = True) -> None:
+    """Add tolerations that limit how long the pod stays on a failed node, unless the pod has its own. They are those of
+    Kubernetes, except that ``leaves_at_once`` gives the pod no time on an unreachable node."""
     tolerated = {one.key for one in spec.tolerations if one.effect in ("", "NoExecute")}
-    for key, seconds in _FAILED_NODE_S.items():
+    for key, seconds in ((NOT_READY, FAILED_NODE_S), (UNREACHABLE, 0 if leaves_at_once else FAILED_NODE_S)):
         if key not in tolerated and "" not in tolerated:
             spec.tolerations.add(key=key, operator="Exists", effect="NoExecute", tolerationSeconds=seconds)
 
@@ -156,7 +156,7 @@ def carry_over_pod(new: core.Pod, old: core.Pod) -> None:
 def prepare_pod_update(new: core.Pod, old: core.Pod) -> None:
     """Restore the default tolerations that an update removes, and keep the form of a pod of an earlier release."""
     if new.spec.tolerations != old.spec.tolerations:
-        add_default_tolerations(new.spec)
+        add_default_tolerations(new.spec, leaves_at_once=is_interchangeable(new))
     if new.spec != old.spec:
         keep_undefaulted(new, old, default_pod)
 

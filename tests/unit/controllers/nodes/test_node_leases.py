@@ -6,10 +6,10 @@ import pytest
 
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.client.interface import FencedError, NotFoundError
-from controlplane.controllers.nodes.tainteviction import _stays_s
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.objects import pod_is_ready
-from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.kube.tolerations import patient_toleration_s
+from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1.api_pb2 import Fence
 from tests.unit.api.session_rig import settle
@@ -53,7 +53,7 @@ async def test_a_pod_with_its_own_toleration_leaves_a_silent_kubelet_earlier() -
 
 
 def test_a_pod_of_an_earlier_release_has_no_toleration_and_stays_5_minutes_on_an_unreachable_node() -> None:
-    assert _stays_s(Pod(), ("node.kubernetes.io/unreachable", "", "NoExecute")) == 300
+    assert patient_toleration_s([], ("node.kubernetes.io/unreachable", "", "NoExecute")) == 300
 
 
 async def test_a_returned_agent_keeps_its_pods_until_its_taint_is_removed() -> None:

@@ -178,6 +178,29 @@ async def test_a_node_that_falls_silent_without_closing_is_found_too() -> None:
         assert evicted("silent") - before == 1
 
 
+@pytest.mark.parametrize("leads", [False, True])
+async def test_a_short_outage_of_a_machine_ends_only_pods_that_are_replaced_elsewhere(leads: bool) -> None:
+    """Regression: a link that was down for 5 s shut a database down."""
+    async with ship() as s:
+        agents = await s.agents(3)
+        name = agents.pop(0 if leads else 2).name
+        for pod, controller in (("web", "ReplicaSet"), ("db", "StatefulSet"), ("bare", "")):
+            await s.rig.bound_pod(pod, name, controller)
+        pinned = await s.rig.client.get(Pod, "web", namespace="default")
+        pinned.metadata.name, pinned.metadata.resourceVersion = "pinned", ""
+        pinned.spec.nodeSelector["disk"] = "only-here"
+        await s.rig.client.create(pinned)
+        if leads:
+            await s.rig.kill(0)
+            await s.lead(1)
+        await s.pass_time(8.0, *agents)
+        assert await s.node(name) == DEAD
+        left = (await s.rig.replicas[s.leader].client.list(Pod)).items
+        assert {p.metadata.name for p in left if not p.metadata.HasField("deletionTimestamp")} == {
+            "bare", "db", "pinned",
+        }  # fmt: skip
+
+
 async def test_a_session_opened_again_on_another_replica_changes_nothing() -> None:
     async with ship() as s:
         moving, *living = await s.agents(3)

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from controlplane.api.nodes.session_table import NodeContact
+from controlplane.api.rules.core.pod_defaults import add_default_tolerations
 from controlplane.controllers.nodes.nodelifecycle_decide import (
     SUSPECT_TAINT,
     UNREACHABLE_TAINT,
@@ -18,6 +19,7 @@ from controlplane.controllers.nodes.nodelifecycle_decide import (
     judge,
     marked,
     pods_to_evict,
+    stays_s,
 )
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from tests.unit.controllers.objects import whole
@@ -318,6 +320,7 @@ def pod(name: str, *, phase: str = "Running", **toleration: str | int) -> Pod:
     p = Pod()
     p.metadata.name = name
     p.status.phase = phase
+    p.metadata.ownerReferences.add(apiVersion="apps/v1", kind="ReplicaSet", controller=True)
     if toleration:
         t = p.spec.tolerations.add()
         for field, value in toleration.items():
@@ -342,3 +345,48 @@ def pod(name: str, *, phase: str = "Running", **toleration: str | int) -> Pod:
 )
 def test_which_pods_of_a_node_dead_for_ten_seconds_go(case: Pod, goes: bool) -> None:
     assert pods_to_evict([case], 10.0) == ([case] if goes else [])
+
+
+def owned(api_version: str = "apps/v1", kind: str = "ReplicaSet", source: str = "", *, read_only: bool = False) -> Pod:
+    """A pod with this controller, and with a volume of this source."""
+    made = Pod()
+    if kind:
+        made.metadata.ownerReferences.add(apiVersion=api_version, kind=kind, controller=True)
+    if source:
+        getattr(made.spec.volumes.add(name="v").volumeSource, source).SetInParent()
+        made.spec.containers.add().volumeMounts.add(name="v", readOnly=read_only)
+    return made
+
+
+@pytest.mark.parametrize(
+    ("case", "seconds"),
+    [
+        pytest.param(owned(), 0, id="ReplicaSet"),
+        pytest.param(owned("v1", "ReplicationController"), 0, id="ReplicationController"),
+        pytest.param(owned(source="emptyDir"), 0, id="emptyDir"),
+        pytest.param(owned(source="configMap"), 0, id="ConfigMap"),
+        pytest.param(owned(source="hostPath", read_only=True), 0, id="read-only hostPath"),
+        pytest.param(owned(source="hostPath"), 300, id="hostPath"),
+        pytest.param(owned(source="nfs"), 300, id="NFS"),
+        pytest.param(owned(source="ephemeral"), 300, id="ephemeral claim"),
+        pytest.param(owned(source="persistentVolumeClaim", read_only=True), 300, id="claim"),
+        pytest.param(owned(kind=""), 300, id="no controller"),
+        pytest.param(owned(kind="StatefulSet"), 300, id="StatefulSet"),
+        pytest.param(owned("batch/v1", "Job"), 300, id="Job"),
+        pytest.param(owned("example.com/v1", "ReplicaSet"), 300, id="operator"),
+    ],
+)
+def test_the_default_toleration_of_0_5_0_evicts_only_pods_that_are_replaced_at_once(case: Pod, seconds: int) -> None:
+    assert stays_s(case, lambda pod: True) == seconds
+    add_default_tolerations(case.spec)
+    assert stays_s(case, lambda pod: True) == seconds
+    assert stays_s(case, lambda pod: False) == 300
+
+
+@pytest.mark.parametrize("seconds", [0, 20, 900])
+@pytest.mark.parametrize("kind", ["", "StatefulSet", "ReplicaSet"])
+def test_an_explicit_toleration_decides_for_every_pod(kind: str, seconds: int) -> None:
+    case = owned(kind=kind)
+    case.spec.tolerations.add(key=UNREACHABLE_TAINT[0], operator="Exists", tolerationSeconds=seconds)
+    add_default_tolerations(case.spec)
+    assert stays_s(case, lambda pod: False) == seconds

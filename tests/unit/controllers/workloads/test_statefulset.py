@@ -190,6 +190,7 @@ async def test_an_update_of_several_pods_at_once_reaches_all(policy: str) -> Non
         assert await images(f) == ["host:2"] * 4
 
 
+@pytest.mark.slow
 async def test_a_pod_of_a_node_that_is_cut_off_is_not_replaced_until_the_node_has_stopped_it() -> None:
     async with fleet() as f:
         await f.apply(SET)
@@ -200,9 +201,10 @@ async def test_a_pod_of_a_node_that_is_cut_off_is_not_replaced_until_the_node_ha
         def doubles() -> list[str]:
             return [name for name, n in Counter(p.metadata.name for p in f.alive.values()).items() if n > 1]
 
-        for _ in range(150):
-            await f.live(0.1)
+        for seconds, is_terminating in ((290, False), (30, True)):
+            await f.pass_time(seconds)
             assert doubles() == []
+            assert (await f.pods())["db-1"].metadata.HasField("deletionTimestamp") == is_terminating
         node = await f.client.get(Node, lost.spec.nodeName)
         assert {c.type: c.status for c in node.status.conditions}["Ready"] == "Unknown"
         waiting = (await f.pods())["db-1"]

@@ -41,7 +41,7 @@ async def test_requests_are_filled_from_limits_in_pods() -> None:
     assert (await cluster.get("pods", "a")).spec.containers[0].resources.requests["cpu"].string == "500m"
 
 
-FAILED = [("node.kubernetes.io/not-ready", 300), ("node.kubernetes.io/unreachable", 0)]
+FAILED = [("node.kubernetes.io/not-ready", 300), ("node.kubernetes.io/unreachable", 300)]
 
 
 async def test_a_new_pod_gets_the_defaults_that_kubelets_need() -> None:
@@ -50,6 +50,15 @@ async def test_a_new_pod_gets_the_defaults_that_kubelets_need() -> None:
     assert (spec.enableServiceLinks, spec.priority, spec.preemptionPolicy) == (True, 0, "PreemptLowerPriority")
     assert [(t.key, t.tolerationSeconds) for t in spec.tolerations] == FAILED
     assert {(t.operator, t.effect) for t in spec.tolerations} == {("Exists", "NoExecute")}
+
+
+async def test_only_a_replica_without_a_claim_leaves_an_unreachable_node_at_once() -> None:
+    cluster = await Cluster().start()
+    web, database = pod("a"), pod("b")
+    database.spec.volumes.add(name="data").volumeSource.persistentVolumeClaim.claimName = "data"
+    for made, seconds in ((web, 0), (database, 300)):
+        made.metadata.ownerReferences.add(apiVersion="apps/v1", kind="ReplicaSet", name="o", uid="1", controller=True)
+        assert (await cluster.create(made)).spec.tolerations[-1].tolerationSeconds == seconds
 
 
 async def test_a_pod_keeps_its_own_toleration_for_failed_nodes() -> None:
