@@ -12,12 +12,14 @@ import asyncio
 import errno
 import logging
 import os
+import re
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
+from string import punctuation
 from typing import Final, Protocol
-from urllib.parse import urljoin, urlsplit
+from urllib.parse import quote, urljoin, urlsplit
 
 import aiohttp
 import grpc
@@ -53,6 +55,9 @@ _EARLY_S: Final = 0.005
 #: The limit of Go's HTTP client, which Kubernetes uses.
 _REDIRECTS_MAX: Final = 10
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
+#: The characters that Go leaves in a path, besides letters and digits.
+_PATH_SAFE: Final = "/$&+,:;=@"
+_BAD_ESCAPE: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
 _BODY_BYTES_MAX: Final = 10 * 1024
 #: The number of attempts in each period while a probe cannot be run at all.
 _TRIES: Final = 3
@@ -247,7 +252,7 @@ class RealProber:
 
     async def _get(self, action: HTTPGetAction, target: ProbeTarget, timeout_s: float, purpose: str) -> ProbeResult:
         address = _address(action.host or target.ip, target.port(action.port))
-        at = url = f"{(action.scheme or 'HTTP').lower()}://{address}/{action.path.removeprefix('/')}"
+        at = url = f"{(action.scheme or 'HTTP').lower()}://{address}{_request_target(action.path)}"
         headers = _headers(action, purpose)
         if self._http is None:
             # Do not reuse connections, because a probe tests whether the container accepts a *new* client.
@@ -264,7 +269,7 @@ class RealProber:
                 for _ in range(_REDIRECTS_MAX):
                     async with self._http.get(_moved(at), headers=headers, allow_redirects=False, ssl=False) as answer:
                         location = answer.headers.get("Location", "") if answer.status in _REDIRECTS else ""
-                        at = urljoin(at, location)
+                        at = urljoin(at, quote(location, safe=punctuation, errors="surrogateescape"))
                         # A redirect to another host is not followed, because that host's health does not matter.
                         if not location or urlsplit(at).hostname != urlsplit(url).hostname:
                             is_answered = True
@@ -281,6 +286,18 @@ class RealProber:
 
 def _address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _request_target(path: str) -> str:
+    """Return the path and query that a kubelet sends. Escapes and dot segments stay as they are written. A text that is
+    not a valid URL is sent as a path, with all its special characters escaped."""
+    parts = urlsplit(path)
+    if _BAD_ESCAPE.search(parts.path) or any(char < " " for char in path):
+        target = quote(path, safe=_PATH_SAFE)
+    else:
+        query = f"?{quote(parts.query, safe=punctuation)}" if parts.query else ""
+        target = quote(parts.path, safe=f"{_PATH_SAFE}%!'()*[]") + query
+    return "/" + target.removeprefix("/")
 
 
 def _headers(action: HTTPGetAction, purpose: str) -> list[tuple[str, str]]:
@@ -303,11 +320,11 @@ async def _judged(answer: aiohttp.ClientResponse) -> ProbeResult:
     return ProbeResult(ok=True, warning=warning)
 
 
-def _moved(url: str) -> str | URL:
-    """Return the URL with the port at which the host serves it. Raises ValueError: the URL is invalid."""
-    parsed = URL(url)
+def _moved(url: str) -> URL:
+    """Return a percent-encoded URL with the port at which the host serves it. Raises ValueError: the URL is invalid."""
+    parsed = URL(url, encoded=True)
     _, port = on_host(parsed.host or "", parsed.port or 0)
-    return url if port == (parsed.port or 0) else parsed.with_port(port)
+    return parsed if port == (parsed.port or 0) else parsed.with_port(port)
 
 
 async def _ask_health(address: str, service: str, timeout_s: float) -> ProbeResult:

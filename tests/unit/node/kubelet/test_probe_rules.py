@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from controlplane.pb.k8s.core_v1_pb2 import Container, Probe
 from node.kubelet.probes import ProbeResult, ProbeTarget, RealProber
 from node.runtime.base import ExecResult, ExecTimeoutError
@@ -168,3 +170,33 @@ async def test_requests_have_the_headers_and_verdicts_of_a_kubelet():
         "accept: *", "connection: close", "user-agent: kube-probe",
     ]  # fmt: skip
     assert heads[1] == ["connection: close", "host: web", "user-agent: mine", "x-a: 1", "x-a: 2"]
+
+
+@pytest.mark.parametrize(
+    ("path", "sent"),
+    [
+        ("/?check=a%2Fb&sum=1+%2B%3d|", "/?check=a%2Fb&sum=1+%2B%3d|"),
+        ("/a%2fb/../%41//c#part", "/a%2fb/../%41//c"),
+        ("health é?q=a b", "/health%20%C3%A9?q=a%20b"),
+        ("/100%?a", "/100%25%3Fa"),
+        ("", "/"),
+    ],
+)
+async def test_probes_and_hooks_send_their_path_and_follow_redirects_as_written(path, sent):
+    """Regression: /?check=a%2Fb arrived as /?check=a/b."""
+    seen = []
+
+    async def serve(reader, writer):
+        seen.append((await reader.readuntil(b"\r\n\r\n")).split()[1].decode())
+        writer.write(
+            b"HTTP/1.0 302 Found\r\nLocation: /next?a=%2F\r\n\r\n" if len(seen) % 2 else b"HTTP/1.0 200 OK\r\n\r\n"
+        )
+        writer.close()
+
+    prober, target = RealProber(None), ProbeTarget("127.0.0.1", Container(), "")
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        action = {"path": path, "port": {"intVal": server.sockets[0].getsockname()[1]}}
+        probe = Probe(handler={"httpGet": action}, timeoutSeconds=60)
+        results = [await prober.check(probe, target), await prober.get(probe.handler.httpGet, target, 60)]
+    await prober.close()
+    assert (seen, [one.ok for one in results]) == ([sent, "/next?a=%2F"] * 2, [True, True])
