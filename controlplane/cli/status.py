@@ -24,6 +24,7 @@ from controlplane.client.operator_client import disk_problem, leader_of
 from controlplane.diagnosis import backups, workload
 from controlplane.diagnosis.cluster import LocalFacts, diagnose
 from controlplane.diagnosis.finding import ClusterFinding
+from controlplane.diagnosis.ingresses import read_ingress_findings
 from controlplane.diagnosis.replicas import ReplicaAnswer, busiest_callers
 from controlplane.kube.objects import pod_is_ready, queue_key
 from controlplane.local import etcdctl
@@ -237,6 +238,7 @@ async def _workload(
     try:
         nodes = await client.list(Node, serializable=True)
         pods = await client.list(Pod, serializable=True)
+        of_ingresses = await read_ingress_findings(client)
         # This read needs a majority.
         backed_up = await backups.read_backups(client, SystemClock().wall_ms()) if has_leader else None
     except StatusError as error:
@@ -257,6 +259,7 @@ async def _workload(
     ]
     now_ms = SystemClock().wall_ms()
     findings = [*workload.of_nodes(nodes.items), *workload.of_pods(pods.items, now_ms)]
+    findings += of_ingresses
     troubles = {pod: finding.status for finding in findings for pod in finding.pods}
     states = Counter(troubles.get(queue_key(pod)) or pod.status.phase or "Pending" for pod in pods.items)
     return _Workload(rows, dict(sorted(states.items())), sum(map(pod_is_ready, pods.items)), findings, backed_up)

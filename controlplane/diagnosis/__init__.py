@@ -11,9 +11,10 @@ module          content
 ``replicas``    problems in the statuses of the replicas
 ``readings``    problems that a replica finds in its own metrics
 ``workload``    problems of nodes and pods
+``ingresses``   Ingresses whose access rules nobody enforces
 ``published``   problems that other programs store in the cluster, such as a missing API address
 ``backups``     the state of the backups, which is shown beside the problems
 ==============  ===============================================================================================
 
-All modules except ``published`` and ``backups`` are pure.
+All modules except ``ingresses``, ``published`` and ``backups`` are pure.
 """

@@ -33,6 +33,7 @@ _POOLED_S: Final = 4.0
 _TEXT: Final = r"[^\x00-\x08\x0a-\x1f\x7f]*"
 _STATUS_LINE: Final = re.compile(rf"HTTP/1\.([01]) +([1-9][0-9][0-9])(?: ({_TEXT}))?")
 _HEADER: Final = re.compile(rf"([-!#$%&'*+.^_`|~0-9A-Za-z]+) *:({_TEXT})")
+_SPACE_IN_NAME: Final = re.compile(r"[^ :]+ [^:]*:")
 _CONTINUATION: Final = re.compile(rf"[ \t]{_TEXT}")
 _CHUNK_SIZE: Final = re.compile(r"([0-9A-Fa-f]{1,16})[ \t]*(?:;.*)?")
 _LENGTH: Final = re.compile(r"[0-9]{1,18}")
@@ -153,7 +154,7 @@ class BackendConnection:
                 found.append((header[1], header[2].strip(" \t")))
             elif found and _CONTINUATION.fullmatch(line):
                 found[-1] = found[-1][0], " ".join((found[-1][1], line.strip(" \t")))
-            else:
+            elif not _SPACE_IN_NAME.match(line):  # such a header is dropped
                 raise BadAnswerError("the answer has an invalid header")
         return CIMultiDict(found)
 

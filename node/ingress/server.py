@@ -4,12 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import socket
 from collections import Counter
 from functools import partial
+from string import punctuation
 from typing import Final
+from urllib.parse import quote
 
 from aiohttp import web
+from aiohttp.http_parser import HttpRequestParserPy, RawRequestMessage
+from aiohttp.web_protocol import MAX_MSG_QUEUE_SIZE
+from multidict import CIMultiDict, CIMultiDictProxy
 
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.http_forwarding import READ_BYTES
@@ -24,7 +30,8 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from node.ingress.backends import IngressBackends, NoBackendError
 from node.ingress.certificates import IngressCertificates, ReadSecret
 from node.ingress.forward import IDLE_S, IngressForwarder
-from node.ingress.headers import headers_for_backend, path_of
+from node.ingress.headers import headers_for_backend, is_https, path_of
+from node.ingress.policies import IngressPolicies, IngressPolicy
 from node.ingress.routes import IngressRoutes
 from node.ingress.watch import IngressWatch
 from node.proxy.silence import SilentMachines
@@ -44,8 +51,8 @@ CONNECTIONS_OF_CLIENT_MAX = 1024
 HANDSHAKE_S = 10.0
 #: The time for a client to send the headers of its first or next request.
 _HEADERS_S: Final = 60.0
-#: The maximum number of headers of a request, and the maximum size of one.
-_HEADERS_MAX: Final = 100
+#: The maximum number of headers of a request, and the maximum size of one, and of the request line.
+HEADERS_MAX: Final = 100
 HEADER_BYTES_MAX: Final = 32 * 1024
 #: The time for current requests to end when the server stops.
 _DRAIN_S: Final = 1.5
@@ -53,6 +60,10 @@ _DRAIN_S: Final = 1.5
 _RETRY_S: Final = 5.0
 #: The shortest time between two updates of the routes.
 _GATHER_S: Final = 0.1
+#: Certificate authorities ask for this path over HTTP, before a certificate exists.
+_ACME_PATH: Final = "/.well-known/acme-challenge/"
+_HOST: Final = re.compile(r"([-\w.]+|\[[0-9A-Fa-f:.]+\])(:[0-9]*)?", re.ASCII)
+_ABSOLUTE_TARGET: Final = re.compile(r"https?://([^/?#@]+)(?:/|(?=\?)|$)(.*)", re.IGNORECASE)
 
 
 class IngressServer:
@@ -85,6 +96,7 @@ class IngressServer:
         self._watch = IngressWatch(client, ip, self._changed.set, clock=clock, rand=rand)
         self._backends = IngressBackends(client, silence, clock=clock, rand=rand)
         self._certificates = IngressCertificates(read_secret, events, clock)
+        self._policies = IngressPolicies(client, events, clock=clock, rand=rand)
         self._forwarder = IngressForwarder(clock, silence)
         self._http = _LimitedServer(self)
         self._routes = IngressRoutes()
@@ -97,7 +109,8 @@ class IngressServer:
     async def run(self) -> None:
         """Serve until cancelled. Then current requests get a moment to end."""
         try:
-            await run_until_first(self._watch.run(), self._backends.run(), self._certificates.run(), self._follow())
+            parts = self._watch, self._backends, self._certificates, self._policies
+            await run_until_first(*(part.run() for part in parts), self._follow())
         finally:
             await self._close_ports()
             self._http.pre_shutdown()
@@ -111,12 +124,31 @@ class IngressServer:
         route = self._routes.find(request.headers.get("Host", ""), path_of(request))
         if route is None:
             raise web.HTTPNotFound(text="no Ingress has a rule for this host and path\n")
+        policy = await self._policies.of(route.ingress)
+        if policy.restriction is not None and policy.restriction.is_refused:
+            raise web.HTTPForbidden(text="this server cannot enforce the access rules of the Ingress\n")
+        headers = headers_for_backend(request, policy.trusted_proxies)
+        if not is_https(headers) and (location := self._https_location(request, policy)):
+            return web.Response(status=308, headers={"Location": location})
         find = partial(self._backends.balancer, route.ingress.metadata.namespace, route.backend)
         try:
-            return await self._forwarder.forward(request, headers_for_backend(request), find)
+            return await self._forwarder.forward(request, headers, find)
         except NoBackendError as error:
             self._events.event(route.ingress, "Warning", "NoBackend", str(error))
             raise web.HTTPServiceUnavailable(text="the backend has no ready endpoints\n") from None
+
+    def _https_location(self, request: web.BaseRequest, policy: IngressPolicy) -> str | None:
+        """Return the URL to which a request over HTTP is redirected, if it is."""
+        if not policy.redirects_tls_hosts or request.raw_path.startswith(_ACME_PATH):
+            return None
+        if (host := _HOST.fullmatch(request.headers.get("Host", ""))) is None:
+            raise web.HTTPBadRequest(text="the request needs a valid header Host\n")
+        if not policy.redirects_all_hosts and self._routes.secret_for(host[1]) is None:
+            return None
+        # A client that has named our own port for HTTP also needs our own port for HTTPS.
+        is_moved = host[2] == f":{self.listening.get('http')}" != f":{HTTP_PORT}"
+        port = f":{self.listening.get('https', HTTPS_PORT)}" if is_moved else ""
+        return f"https://{host[1]}{port}{quote(request.raw_path, safe=punctuation, errors='surrogateescape')}"
 
     async def _follow(self) -> None:
         # The server of the previous agent may still listen. Share its clients only when they can be served correctly.
@@ -141,6 +173,7 @@ class IngressServer:
             self._ingresses = {key: known[key] if key in known else self._read(one) for key, one in served.items()}
             self._routes = IngressRoutes(self._ingresses.values())
             self._certificates.follow(self._routes)
+            self._policies.follow(self._ingresses.values())
 
     def _read(self, obj: Unstructured) -> Ingress:
         try:
@@ -193,6 +226,18 @@ def _listen(ip: str, port: int) -> socket.socket:
     return listening
 
 
+class _RequestParser(HttpRequestParserPy):
+    """aiohttp's parser in Python. The one in C refuses unknown methods, and targets that are not ASCII."""
+
+    def parse_message(self, lines: list[bytes]) -> RawRequestMessage:
+        message = super().parse_message(lines)
+        if (absolute := _ABSOLUTE_TARGET.fullmatch(message.path)) is None:
+            return message
+        headers = CIMultiDict(message.headers)
+        headers["Host"] = absolute[1]  # RFC 9112, section 3.2.2
+        return message._replace(path=f"/{absolute[2]}", headers=CIMultiDictProxy(headers))
+
+
 class _LimitedServer(web.Server):
     """aiohttp's server, with limits on its connections."""
 
@@ -200,16 +245,28 @@ class _LimitedServer(web.Server):
         super().__init__(
             server.answer,
             handler_cancellation=True,
-            auto_decompress=False,
             access_log=None,
             logger=_protocol_log,
             keepalive_timeout=_HEADERS_S,
-            max_field_size=HEADER_BYTES_MAX,
-            max_headers=_HEADERS_MAX,
             read_bufsize=READ_BYTES,
         )
         self._clients: dict[web.RequestHandler, str] = {}
         self._of_client = Counter[str]()
+
+    def __call__(self) -> web.RequestHandler:
+        handler = super().__call__()
+        handler._parser = _RequestParser(
+            handler,
+            asyncio.get_running_loop(),
+            READ_BYTES,
+            max_line_size=HEADER_BYTES_MAX,
+            max_field_size=HEADER_BYTES_MAX,
+            max_headers=HEADERS_MAX,
+            payload_exception=web.RequestPayloadError,
+            auto_decompress=False,
+            max_msg_queue_size=MAX_MSG_QUEUE_SIZE,
+        )
+        return handler
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         super().connection_made(handler, transport)

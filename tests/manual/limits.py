@@ -13,6 +13,7 @@ from controlplane.base import http, limits, paced_port
 from controlplane.cli import manifests
 from controlplane.console import server as console
 from controlplane.etcd import history_limit, kv
+from controlplane.kube import ingress_annotations
 from controlplane.kube.encoding import documents, structural
 from controlplane.rest import aggregator, flow, relay
 from controlplane.rest import exec as rest_exec
@@ -23,6 +24,9 @@ from controlplane.transport.h2 import shares
 from controlplane.transport.server import ServerOptions
 from node.dns import dns_server
 from node.images import archive, store, unpack
+from node.ingress import connections as ingress_connections
+from node.ingress import exchange as ingress_exchange
+from node.ingress import forward as ingress_forward
 from node.ingress import server as ingress
 from node.serving import exec as node_exec
 from node.serving import forward as node_forward
@@ -128,6 +132,14 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "DNS queries that are forwarded at a time": dns_server._FORWARDS_MAX,
         "connections to Ingresses": ingress.CONNECTIONS_MAX,
         "connections of one client to Ingresses": ingress.CONNECTIONS_OF_CLIENT_MAX,
+        "headers of a request to an Ingress": ingress.HEADERS_MAX,
+        "the size of such a header, or of the request line": _size(ingress.HEADER_BYTES_MAX),
+        "the size of all headers of a backend's answer": _size(ingress_connections.HEAD_BYTES_MAX),
+        "interim answers of a backend to one request": ingress_exchange.INTERIM_MAX,
+        "endpoints that an Ingress tries for one request": ingress_forward.ATTEMPTS_MAX,
+        "endpoints that may get the same safe request": ingress_forward.SENDS_MAX,
+        "idle connections to backends": ingress_connections.POOLED_MAX,
+        "trusted proxies of an IngressClass": ingress_annotations.TRUSTED_PROXIES_MAX,
         "the size of an image": _size(archive._BYTES_MAX),
         "layers of an image": archive._LAYERS_MAX,
         "files of an image": unpack._ENTRIES_MAX,

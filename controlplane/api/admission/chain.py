@@ -17,7 +17,7 @@ from controlplane.api.admission import device_access, simple_steps
 from controlplane.api.admission.claims import PROTECTION_FINALIZERS, ClaimClasses, grows, protect_storage
 from controlplane.api.admission.definition_names import check_kind_is_free
 from controlplane.api.admission.earlier_rules import EarlierRules
-from controlplane.api.admission.ingress_classes import IngressClasses
+from controlplane.api.admission.ingress_classes import IngressClasses, refuse_restricted_by_default
 from controlplane.api.admission.namespace_lifecycle import require_open_namespace
 from controlplane.api.admission.pod_account import PodAccounts
 from controlplane.api.admission.pod_security import PodSecurity
@@ -129,6 +129,11 @@ class AdmissionChain:
             # Kubernetes does the following outside of admission. Webhooks must not change the results.
             Step("", mutate={f"CREATE {SIGNING_REQUESTS}": _name_requester}),
             Step("", mutate={"CREATE,UPDATE secrets": lambda write: tokens.complete(write.new, write.old)}),
+            Step(
+                "",
+                mutate={"CREATE,UPDATE ingressclasses.networking.k8s.io": refuse_restricted_by_default},
+                validate={"CREATE,UPDATE ingresses.networking.k8s.io": self.ingress_classes.warn_of_restriction},
+            ),
             Step("", validate=dict.fromkeys(device_access.WRITES, partial(device_access.check_admin_access, store))),
             Step("", validate={"CREATE customresourcedefinitions.apiextensions.k8s.io": self._check_kind_is_free}),
             Step("", validate={"CREATE,UPDATE */*": lambda w: access.admit(w.request, w.kind, w.new, w.old)}),

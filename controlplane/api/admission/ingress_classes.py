@@ -1,27 +1,30 @@
-"""The default IngressClass for new Ingresses that do not specify a class, and the class of new clusters."""
+"""The class of new clusters, the default class of new Ingresses, and warnings about unenforced access rules."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from controlplane.api.admission.claims import make_once, newest_default
+from controlplane.api.admission.step import Write
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
+from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, kv_errors
 from controlplane.base.rand import Rand
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
-from controlplane.kube.ingresses import CONTROLLER, DEFAULT_CLASS, OLD_CLASS
+from controlplane.kube.ingress_annotations import REFUSE, RESTRICTED, restriction_of, settings_by_class
+from controlplane.kube.ingresses import CONTROLLER, DEFAULT_CLASS, OLD_CLASS, class_of
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
-__all__ = ["IngressClasses"]
+__all__ = ["IngressClasses", "refuse_restricted_by_default"]
 
 #: This key exists once the class ``quarterdeck`` was created.
 _MADE_KEY: Final = b"/quarterdeck/ingress-class"
 
 
 class IngressClasses:
-    """Sets the IngressClass of new Ingresses."""
+    """The admission of Ingresses."""
 
     def __init__(self, store: ObjectStore, classes: Kind) -> None:
         self._store = store
@@ -37,6 +40,7 @@ class IngressClasses:
         made.metadata.name = "quarterdeck"
         if not (await self._has_objects(self._classes) or await self._has_objects(ingresses)):
             made.metadata.annotations[DEFAULT_CLASS] = "true"
+        made.metadata.annotations[RESTRICTED] = REFUSE
         set_fields(made, {"spec": {"controller": CONTROLLER}})
         await make_once(self._store, self._classes, made, _MADE_KEY, now_s=now_s, rand=rand)
 
@@ -56,3 +60,21 @@ class IngressClasses:
             return
         if default := await newest_default(self._store, self._classes, DEFAULT_CLASS):
             set_fields(ingress, {**fields, "spec": {**spec, "ingressClassName": default}})
+
+    async def warn_of_restriction(self, write: Write) -> None:
+        """Warn if an Ingress of a built-in class has annotations that restrict access."""
+        annotations = write.new.metadata.annotations
+        if not write.request.warnings.is_read or restriction_of(annotations, {}) is None:
+            return
+        classes = (await list_page(self._store.kv, self._classes, "", serializable=True)).objects()
+        if (settings := settings_by_class(classes).get(class_of(write.new))) is not None:
+            write.request.warnings.warn([str(restriction_of(annotations, settings))])
+
+
+async def refuse_restricted_by_default(write: Write) -> None:
+    """Make a new built-in class refuse the Ingresses that it cannot protect. An update that omits the setting, as
+    ``kubectl replace`` does, keeps it."""
+    annotations = write.new.metadata.annotations
+    value = REFUSE if write.old is None else write.old.metadata.annotations.get(RESTRICTED)
+    if value and RESTRICTED not in annotations and settings_by_class([write.new]):
+        annotations[RESTRICTED] = value

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from controlplane.api.rules.addresses import check_cidr, check_ip, form_warnings, parse_cidr
 from controlplane.api.rules.core.endpoints import PROTOCOLS, validate_host_name
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.ingress_annotations import REDIRECT, REFUSE, RESTRICTED, SERVE, TRUSTED_PROXIES, parse_proxies
 from controlplane.kube.ingresses import OLD_CLASS
 from controlplane.kube.names import check_name_label, check_name_subdomain, check_path_segment, check_port_name
 from controlplane.kube.validation import immutable, validate_label_selector
@@ -55,6 +56,7 @@ _CONTROLLER_BYTES_MAX: Final = 250
 
 
 def validate_ingress(ingress: Ingress, faults: FieldErrors) -> None:
+    _validate_settings(ingress.metadata.annotations, faults)
     spec = ingress.spec
     if spec.HasField("ingressClassName"):
         faults.check("spec.ingressClassName", spec.ingressClassName, check_name_subdomain(spec.ingressClassName))
@@ -159,6 +161,7 @@ def validate_ingress_class(ingress_class: IngressClass, faults: FieldErrors) -> 
     spec = ingress_class.spec
     faults.at_most_bytes("spec.controller", spec.controller, _CONTROLLER_BYTES_MAX)
     faults.required_name("spec.controller", spec.controller, _check_controller)
+    _validate_settings(ingress_class.metadata.annotations, faults)
     if not spec.HasField("parameters"):
         return
     parameters, at = spec.parameters, "spec.parameters.namespace"
@@ -168,6 +171,18 @@ def validate_ingress_class(ingress_class: IngressClass, faults: FieldErrors) -> 
         faults.forbidden(at, "`parameters.scope` is set to 'Cluster'")
     if parameters.scope == "Namespace" and faults.present(at, parameters.HasField("namespace")):
         faults.check(at, parameters.namespace, check_name_label(parameters.namespace))
+
+
+def _validate_settings(annotations: Mapping[str, str], faults: FieldErrors) -> None:
+    """Validate the annotations that configure the built-in controller."""
+    for name, values in ((RESTRICTED, (REFUSE, SERVE)), (REDIRECT, ("false", "true"))):
+        if name in annotations:
+            faults.one_of(f"metadata.annotations[{name}]", annotations[name], values)
+    try:
+        parse_proxies(proxies := annotations.get(TRUSTED_PROXIES, ""))
+    except ValueError as error:
+        why = f"must be IP addresses or CIDRs, separated by commas: {error}"
+        faults.check(f"metadata.annotations[{TRUSTED_PROXIES}]", proxies, why)
 
 
 def _check_controller(name: str) -> str | None:

@@ -67,7 +67,7 @@ async def test_a_partial_answer_does_not_look_complete(site: Site) -> None:
             await answer.read()
 
 
-async def test_websockets_pass_and_other_upgrades_are_ignored(site: Site) -> None:
+async def test_websockets_pass_and_an_upgrade_to_h2c_is_ignored(site: Site) -> None:
     async with site.http.ws_connect(site.url("/socket"), headers={"Host": "shop.example"}, protocols=["chat"]) as ws:
         assert (ws.protocol, await ws.receive_str()) == ("chat", "welcome")
         await ws.send_bytes(b"x" * 1_000_000)
@@ -109,7 +109,7 @@ async def test_malformed_requests_are_refused_without_a_log_message(site: Site, 
     for request in (
         b"GET /a/../b" + rest,
         b"GET /a/%2e%2E%2fb" + rest,
-        b"GET http://other.example/" + rest,
+        b"GET ftp://shop.example/" + rest,
         b"POST /" + rest + b"Content-Length: 1\r\nTransfer-Encoding: chunked\r\n",
         b"GET /" + rest + b"A: b\r\n" * 200,
     ):

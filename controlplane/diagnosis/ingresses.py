@@ -1,0 +1,37 @@
+"""Finds the Ingresses whose annotations restrict access in ways that the built-in controller cannot enforce."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from controlplane.base.errors import Code, StatusError
+from controlplane.client.interface import ApiClient
+from controlplane.diagnosis.finding import ClusterFinding
+from controlplane.kube.ingress_annotations import restriction_of, settings_by_class
+from controlplane.kube.ingresses import INGRESS_CLASSES, INGRESSES, class_of
+from controlplane.kube.objects import queue_key
+from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+
+__all__ = ["of_ingresses", "read_ingress_findings"]
+
+
+def of_ingresses(ingresses: Iterable[Unstructured], classes: Iterable[Unstructured]) -> Iterator[ClusterFinding]:
+    """Yield a problem for each such Ingress of a built-in class."""
+    settings = settings_by_class(classes)
+    for ingress in sorted(ingresses, key=queue_key):
+        of_class = settings.get(class_of(ingress))
+        if of_class is not None and (found := restriction_of(ingress.metadata.annotations, of_class)):
+            cause = "ingress_refused" if found.is_refused else "ingress_unprotected"
+            yield ClusterFinding(cause, found.problem, found.remedy, f"Ingress {queue_key(ingress)}")
+
+
+async def read_ingress_findings(client: ApiClient) -> list[ClusterFinding]:
+    """Read and examine all Ingresses. A user who may not list them learns nothing about them. Raises StatusError."""
+    try:
+        ingresses = await client.list(INGRESSES, serializable=True)
+        classes = await client.list(INGRESS_CLASSES, serializable=True)
+    except StatusError as error:
+        if error.code is Code.PERMISSION_DENIED:
+            return []
+        raise
+    return list(of_ingresses(ingresses.items, classes.items))
