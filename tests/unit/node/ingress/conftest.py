@@ -1,3 +1,5 @@
+"""Fixtures: an Ingress server, and pods behind it."""
+
 from __future__ import annotations
 
 import asyncio
