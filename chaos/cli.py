@@ -11,16 +11,19 @@ import json
 import signal
 import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
 
+from chaos import releases
 from chaos.agent.cli import agent
+from chaos.cluster import machine_cluster
 from chaos.cluster.cluster import NAMESPACE, WORKLOAD
 from chaos.cluster.remote import RemoteCluster
+from chaos.cluster.undo import only_one
 from chaos.experiment import file as experiments
 from chaos.experiment.file import Experiment
 from chaos.experiment.slack import eased
@@ -31,6 +34,7 @@ from chaos.report import as_dict, matrix, render, render_repeats, targets_met, w
 from chaos.run.actions import catalogue
 from chaos.run.describe import describe_experiment, dry_run, faults_as_table, faults_here
 from chaos.run.display import Display, timed_printer
+from chaos.run.machines import temporary_machines
 from chaos.run.runner import RunResult, heal_cluster
 from chaos.run.runner import run as run_experiments
 from chaos.run.soak import soak
@@ -196,7 +200,9 @@ async def run_all(
     began = time.monotonic()
     chosen = _patient(_of_the_set(only), slack)  # unknown names are refused before a cluster is started
     cluster = await _started(settings_of(context), **wanted)
-    verdict = await interruptible(_play(cluster, chosen, _chosen(seed), repeat, _rates(rate, slack), "table"))
+    verdict = await interruptible(
+        _play(lambda *_: nullcontext(cluster), chosen, _chosen(seed), repeat, _rates(rate, slack), "table")
+    )
     err.print(f"finished after {time.monotonic() - began:.0f} s; the cluster is still running")
     context.exit(EXIT_CODES[verdict])
 
@@ -216,6 +222,7 @@ def _rates(writes: float, slack: float) -> Rates:
         answer_s=slack * usual.answer_s,
         http_timeout_s=slack * usual.http_timeout_s,
         http_retry_after_s=slack * usual.http_retry_after_s,
+        path_timeout_s=slack * usual.path_timeout_s,
     )
 
 
@@ -233,6 +240,12 @@ def _of_the_set(only: Sequence[str]) -> list[Experiment]:
 @chaos.command()
 @click.argument("names", nargs=-1, metavar="NAME|FILE...", type=_EXPERIMENT)
 @click.option("--all", "every", is_flag=True, help="Run every experiment that this cluster supports.")
+@click.option("--machines", is_flag=True, help="Run every experiment that creates its own machines. Needs root.")
+@click.option(
+    "--release",
+    type=click.Choice(list(releases.RELEASES)),
+    help="Install this earlier release on the machines that experiments create. Needs a git clone.",
+)
 @_agents
 @click.option(
     "--repeat",
@@ -251,6 +264,8 @@ async def run(
     context: click.Context,
     names: Sequence[str],
     every: bool,
+    machines: bool,
+    release: str | None,
     agents: str,
     repeat: int,
     seed: int | None,
@@ -258,32 +273,56 @@ async def run(
     slack: float,
     output: str,
 ) -> None:
-    """Run experiments on the running cluster, by name or file. --repeat runs several trials under one load."""
-    known = catalogue()
-    if every == bool(names):
-        raise ConfigError("give names or files of experiments, or --all; `qd chaos list` shows the names")
-    chosen = _patient((experiments.read(name, known) for name in (experiments.names() if every else names)), slack)
-    with reached(settings_of(context), agents) as cluster:
-        if every:
-            chosen = [e for e in chosen if e.settings.store in ("", cluster.spec.store_kind)]
-        verdict = await interruptible(_play(cluster, chosen, _chosen(seed), repeat, _rates(rate, slack), output))
+    """Run experiments on the running cluster, by name or file. --repeat runs several trials under one load.
+
+    An experiment with the tag `machines` needs root and no running cluster: it creates and removes its own machines.
+    """
+    known, settings = catalogue(), settings_of(context)
+    if (every or machines) == bool(names):
+        raise ConfigError("give names or files of experiments, or --all, or --machines; `qd chaos list` shows them")
+    found = (experiments.read(name, known) for name in names or experiments.names())
+    chosen = _patient((e for e in found if names or (machines if e.settings.machines else every)), slack)
+    on_machines = [e.name for e in chosen if e.settings.machines]
+    if release and len(on_machines) < len(chosen):
+        raise ConfigError("--release is only for experiments that create their own machines, as those of --machines")
+    if on_machines and agents:
+        raise ConfigError(f"{on_machines[0]} creates its own machines, so it cannot run with --agents")
+    if on_machines:
+        machine_cluster.check_possible(on_machines[0])
+    with ExitStack() as stack:
+        local = stack.enter_context(reached(settings, agents)) if len(on_machines) < len(chosen) else None
+        if every and local is not None:
+            chosen = [e for e in chosen if e.settings.store in ("", local.spec.store_kind)]
+
+        def cluster_for(each: Experiment, say: Callable[[str], None]) -> AbstractAsyncContextManager[LocalCluster]:
+            if local is not None and not each.settings.machines:
+                return nullcontext(local)
+            return temporary_machines(_machines_root(settings), each.settings.machines, release=release or "", say=say)
+
+        verdict = await interruptible(_play(cluster_for, chosen, _chosen(seed), repeat, _rates(rate, slack), output))
     context.exit(EXIT_CODES[verdict])
 
 
 async def _play(
-    cluster: LocalCluster, chosen: Sequence[Experiment], seed: int, repeat: int, rates: Rates, output: str
+    cluster_for: Callable[[Experiment, Callable[[str], None]], AbstractAsyncContextManager[LocalCluster]],
+    chosen: Sequence[Experiment],
+    seed: int,
+    repeat: int,
+    rates: Rates,
+    output: str,
 ) -> Verdict:
     """Play each experiment in its own run. If there are several, also print a table of all runs, or their reports as a
-    JSON array."""
+    JSON array. ``cluster_for`` provides the cluster of an experiment, and prints its progress."""
     reports: list[Report] = []
     verdicts: list[Verdict] = []
     err.print(f"seed {seed}  (to repeat the same choices: --seed {seed})")
     for each in chosen:
         times = repeat if each.settings.repeatable else 1
-        found = await run_experiments(
-            cluster, [each], name=each.name, seed=seed, repeat=times, rates=rates, say=timed_printer(err),
-            display=Display(err),
-        )  # fmt: skip
+        say = timed_printer(err)
+        async with cluster_for(each, say) as cluster:
+            found = await run_experiments(
+                cluster, [each], name=each.name, seed=seed, repeat=times, rates=rates, say=say, display=Display(err)
+            )
         reports.append(found.report)
         verdicts.append(found.verdict)
         if len(chosen) == 1 or (output == "table" and found.verdict is not Verdict.PASS):
@@ -346,6 +385,8 @@ async def dry_run_command(context: click.Context, names: Sequence[str], agents: 
     """Show what an experiment would do to this cluster now, and how it would be undone. Changes nothing."""
     known = catalogue()
     chosen = [experiments.read(name, known) for name in names]
+    if own := [each.name for each in chosen if each.settings.machines]:
+        raise ConfigError(f"{own[0]} changes no running cluster, but creates its own; see: qd chaos describe {own[0]}")
     seed = _chosen(seed)
     click.echo(f"seed {seed}")
     with reached(settings_of(context), agents) as cluster:
@@ -358,11 +399,29 @@ async def dry_run_command(context: click.Context, names: Sequence[str], agents: 
 @click.pass_context
 @coroutine
 async def heal(context: click.Context, agents: str) -> None:
-    """Undo the faults that a killed run has left, and start stopped processes."""
-    with reached(settings_of(context), agents, whole=False) as cluster:
+    """Undo the faults that a killed run has left, and start stopped processes. Remove the machines of such a run."""
+    settings = settings_of(context)
+    if not agents and (root := _machines_root(settings)).exists():
+        had_machines = _remove_left_machines(root)
+        if not LocalCluster.exists(root.parent):
+            if not had_machines:
+                click.echo("nothing to undo")
+            return
+    with reached(settings, agents, whole=False) as cluster:
         count = await interruptible(heal_cluster(cluster, timed_printer(err)))
     faults = "1 fault" if count == 1 else f"{count} faults"
     click.echo(f"undid {faults}; every replica serves, every pod is Ready" if count else "nothing to undo")
+
+
+def _remove_left_machines(root: Path) -> bool:
+    """Remove the machines of a killed run, and say so. Return whether there were any."""
+    if not machine_cluster.has_machines(root):
+        return False
+    machine_cluster.check_possible("the killed run")
+    with only_one(root):
+        machine_cluster.remove_machines(root)
+    click.echo("removed the machines that a killed run had left")
+    return True
 
 
 @chaos.command()
@@ -512,11 +571,16 @@ def newest_run(settings: CliSettings, agents: str) -> Path:
         roots = [_remote_root(settings, parse_endpoints(agents))]
     else:
         here = settings.folder or Path(FOLDER)
-        roots = [settings.folder or find_folder() or here, *(here / _REMOTE).glob("*")]
+        roots = [settings.folder or find_folder() or here, _machines_root(settings), *(here / _REMOTE).glob("*")]
     found = [history.parent for root in roots for history in (root / "chaos").glob("*/history.jsonl")]
     if not found:
         raise ConfigError("no run has been recorded here; start one with: qd chaos run leader-kill")
     return max(found, key=lambda folder: folder.name)  # the names begin with the time of the run
+
+
+def _machines_root(settings: CliSettings) -> Path:
+    """Return the folder of the test machines and of the runs on them."""
+    return (settings.folder or find_folder() or Path(FOLDER)) / machine_cluster.FOLDER
 
 
 def _remote_root(settings: CliSettings, agents: Sequence[str]) -> Path:

@@ -57,7 +57,7 @@ __all__ = [
 
 FORMAT_VERSION: Final = 1
 
-Kind = Literal["put", "get", "http", "delete", "txn", "grant", "keepalive", "revoke", "compact", "api"]
+Kind = Literal["put", "get", "http", "delete", "txn", "grant", "keepalive", "revoke", "compact", "api", "connection"]
 #: Operations on keys, and the subset of them that may write.
 KEYED: Final = frozenset({"put", "get", "delete", "txn"})
 WRITES: Final = frozenset({"put", "delete", "txn"})
@@ -113,6 +113,9 @@ class Op:
     longer exists. ``asked`` is the revision that a compaction requested.
 
     The kind ``api`` is a request of a bystander. Its part is ``renewal``, ``admin`` or ``dns``.
+
+    On test machines, the ``key`` of an ``http`` request names its path, and ``via`` the machine on which its client
+    depends. The kind ``connection`` is the whole life of a kept connection to a pod on the machine ``reached``.
     """
 
     id: int
@@ -142,6 +145,8 @@ class Op:
     then: Sequence[Step] = ()
     otherwise: Sequence[Step] = ()
     results: Sequence[Seen | None] = ()
+    via: str = ""
+    reached: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,7 +196,8 @@ class Mark:
     The verdict reads marks with these names and details:
 
     - ``begin``: title, seed, budgets, workload, proves.
-    - ``fault``: id, fault, victims, says, excused. With ``prepares``, it only sets the scene.
+    - ``fault``: id, fault, victims, says, excused. With ``prepares``, it only sets the scene. With ``away``, its
+      victims are machines that it takes away.
     - ``healed``: id, proof. If ``proof.bit`` is false, the fault had no effect.
     - ``recovered``, ``observed``, ``restored``, ``load-recovered``, ``run-ended``.
     - ``impossible``: reason.

@@ -6,5 +6,6 @@ the list of what must be undone, which is on disk before a fault is injected. ``
 
 ``observe`` reads the leader, the pods and the processes, and ``managers`` finds the manager processes. ``remote``
 reaches a cluster on other machines through chaos agents. ``kubelet_machine`` is a test host for Kubernetes' kubelet.
-``machines`` are test hosts that run ``qd server``, and can lose their link or their power.
+``machines`` are test hosts that run ``qd server``, and can lose their link or their power. ``machine_cluster`` is
+a temporary cluster on them.
 """

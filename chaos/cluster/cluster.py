@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final, ParamSpec, TypeVar
 
 from chaos.cluster.links import Links, links_of
+from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.managers import appointment
 from chaos.cluster.observe import DeploymentPods, ReplicaConnections
 from chaos.cluster.selectors import ObservedCluster
@@ -118,12 +119,14 @@ class TestCluster:
         down = {name for args in in_force for name in args.get("down", ())}
         silent = {name for name in names if name not in answers}
         ids = {member.name: member.id for answer in answers.values() for member in answer.members if member.name}
+        holders = await run_in_thread(self.local.holders) if isinstance(self.local, MachineCluster) else []
         self.seen = ObservedCluster(
             replicas=names,
             nodes=tuple(n.name for n in spec.nodes),
             leader=leader,
             term=term,
             manager=await self._appointed(),
+            holders=tuple(holders),
             down=frozenset((down | silent) & set(names)),
             pods=tuple(self.pods.views()),
             wanted=self.seen.wanted,

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Self
 
+from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.remote import RemoteCluster
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
@@ -132,7 +133,7 @@ def processes_of_pods(cluster: LocalCluster) -> Mapping[str, Sequence[int]]:
 
 def processes_by_node(cluster: LocalCluster) -> Mapping[str, Mapping[str, Sequence[int]]]:
     """Return the running process groups of each node: node -> pod uid -> process groups."""
-    if isinstance(cluster, RemoteCluster):
+    if isinstance(cluster, RemoteCluster | MachineCluster):
         return cluster.pods_by_node()
     if not cluster.spec.has_images:
         return {node.name: local_pods.running(cluster.node_dir(node.name)) for node in cluster.spec.nodes}

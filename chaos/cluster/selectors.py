@@ -11,6 +11,8 @@ Selectors:
 - ``zone`` (any), ``zone-of-pod`` (a zone with pods of the workload), ``zone-1`` and so on.
 - ``pod`` (any pod of the workload), ``pod/NAME``, ``all-pods``.
 - ``container`` (any container of the workload), ``container/POD/NAME``.
+- ``address-holder``, ``other-machine`` (any without the address), ``majority-with-holder``: test machines, by the
+  address of ``qd api-address``. The replica and the node of a machine have its name, such as ``m1``.
 - ``cluster``: no process in particular.
 
 A local cluster has as many zones as replicas. Zone i contains replica i, and the nodes are distributed over the zones
@@ -68,6 +70,9 @@ SELECTORS: Final[Mapping[str, str]] = {
     "pod": "one",
     "all-pods": "all",
     "container": "one",
+    "address-holder": "one",
+    "other-machine": "one",
+    "majority-with-holder": "all",
     "cluster": "all",
 }
 
@@ -101,6 +106,8 @@ class ObservedCluster:
     store_down: frozenset[str] = frozenset()
     #: Pairs of processes whose link is cut by an active fault, in either direction.
     cut: frozenset[frozenset[str]] = frozenset()
+    #: The test machines that have the cluster's movable address.
+    holders: tuple[str, ...] = ()
 
 
 def majority_of(size: int) -> int:
@@ -140,7 +147,7 @@ def check_selector(selector: str) -> None:
     """
     if selector in SELECTORS or selector.startswith(("pod/", "zone-", "node-", "etcd-")):
         return
-    if selector[:1] == "r" and selector[1:].isdigit():
+    if selector[:1] in {"r", "m"} and selector[1:].isdigit():
         return
     if selector.startswith("container/"):
         if len(parts := selector.split("/")) != 3 or not all(parts):
@@ -182,6 +189,8 @@ def _candidates(seen: ObservedCluster, selector: str, rand: Rand) -> tuple[str, 
         return tuple(sorted(sample(seen.replicas, majority_of(size), rand)))
     if selector == "minority":
         return tuple(sorted(sample(seen.replicas, size - majority_of(size), rand)))
+    if selector in {"address-holder", "other-machine", "majority-with-holder"}:
+        return _by_address(seen, selector, rand)
     if selector in {"busiest-node", "node-of-pod"}:
         on = _pods_on(seen)
         if selector == "busiest-node":
@@ -206,6 +215,15 @@ def _candidates(seen: ObservedCluster, selector: str, rand: Rand) -> tuple[str, 
     if selector in groups:
         return groups[selector]
     return (selector,) if selector in {*seen.replicas, *seen.nodes, *seen.store} else ()
+
+
+def _by_address(seen: ObservedCluster, selector: str, rand: Rand) -> tuple[str, ...]:
+    if selector == "address-holder" or not seen.holders:
+        return seen.holders
+    others = tuple(name for name in seen.replicas if name not in seen.holders and name not in seen.down)
+    if selector == "other-machine":
+        return others
+    return tuple(sorted([seen.holders[0], *sample(others, majority_of(len(seen.replicas)) - 1, rand)]))
 
 
 def _pods_on(seen: ObservedCluster) -> Counter[str]:

@@ -16,12 +16,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from chaos.cluster.machine_cluster import MACHINES_MAX
 from chaos.cluster.selectors import MODES, check_selector
 from chaos.cluster.undo import JSON
 from chaos.experiment.schedule import FaultChoice, FaultSchedule
 from chaos.judge.budgets import TrialBudgets
 from chaos.judge.claims import CLAIMS
-from chaos.workload.load import PARTS
+from chaos.workload.load import MACHINE_PARTS, PARTS
+from chaos.workload.paths import PATH_PARTS
 from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.config_file import Section, nearest
 from controlplane.kube.encoding.config_file import read_settings as read_file
@@ -418,10 +420,12 @@ BUDGETS: Final = (
     "write_gap_s", "read_gap_s", "leader_s", "replaced_s", "controllers_s", "converged_s", "first_write_s",
     "requests_failed", "operations_failed", "operations_unknown", "leases_failed", "pods_restarted", "elections",
     "steady_gap_s", "downtime", "api_failed", "api_p99_s", "load_recovered_s", "sessions_lost", "memory_mib",
+    "address_gap_s", "service_failed", "ingress_failed", "paths_failed", "failing_s", "reset_s", "address_settled_s",
+    "kept_pods_ended",
 )  # fmt: skip
 _SETTINGS: Final = (
     "name", "budgets", "workload", "proves", "allow-quorum-loss", "repeatable", "steady_s", "store", "replicas_min",
-    "nodes_min",
+    "nodes_min", "machines",
 )  # fmt: skip
 
 
@@ -437,6 +441,7 @@ class ExperimentSettings:
         store: the store that the experiment needs; empty means any.
         proves: coincidences that the experiment claims (see ``claims``). A trial that lacks proof of one of them is
             INCONCLUSIVE.
+        machines: the number of test machines that the experiment creates. 0: it uses the running cluster.
     """
 
     budgets: Mapping[str, JSON] = field(default_factory=dict)
@@ -448,6 +453,7 @@ class ExperimentSettings:
     replicas_min: int = 1
     nodes_min: int = 1
     proves: tuple[str, ...] = ()
+    machines: int = 0
 
 
 def read_settings(reader: _Reader, value: Any) -> ExperimentSettings:
@@ -483,9 +489,16 @@ def read_settings(reader: _Reader, value: Any) -> ExperimentSettings:
     store = raw.get("store", "")
     if store not in ("", "embedded", "etcd"):
         reader.refuse(f"{where}.store", f"{store!r}: must be embedded or etcd")
+    machines = reader.whole(raw.get("machines", 0), f"{where}.machines", 0, MACHINES_MAX)
+    for part in workload:
+        if machines and part not in MACHINE_PARTS:
+            reader.refuse(f"{where}.workload", f"{part!r}: test machines have only {', '.join(MACHINE_PARTS)}")
+        if not machines and part in PATH_PARTS:
+            reader.refuse(f"{where}.workload", f"{part!r}: needs test machines; add `machines: 3`")
     return ExperimentSettings(
         budgets=budgets,
-        workload=workload or ExperimentSettings().workload,
+        machines=machines,
+        workload=workload or (("kv", "watch", "paths") if machines else ExperimentSettings().workload),
         allow_quorum_loss=reader.yes_or_no(raw.get("allow-quorum-loss", False), f"{where}.allow-quorum-loss"),
         repeatable=reader.yes_or_no(raw.get("repeatable", True), f"{where}.repeatable"),
         steady_s=reader.number(raw.get("steady_s", 2), f"{where}.steady_s", 0.5, 600.0),

@@ -13,6 +13,8 @@ __all__ = ["eased"]
 
 #: The actions that overload a cluster, each with its arguments that are sizes.
 _SIZES: Final = {"tenant": ("pods", "keys"), "flood": ("clients",), "dns_flood": ("clients",), "crowd": ("clients",)}
+#: The probes that give a budget its time. Their limits grow with the budgets.
+_WAITS: Final = frozenset({"connections_ended", "one_address_holder"})
 #: A fight needs two clients.
 _SIZE_MIN: Final = 2
 
@@ -31,10 +33,16 @@ def eased(experiment: Experiment, slack: float) -> Experiment:
         told += " Floods were divided by it. Elections, lost sessions and failures of bystanders were not judged."
     return replace(
         experiment,
-        method=tuple(_shrunk(activity, slack) for activity in experiment.method),
+        method=tuple(_patient(_shrunk(activity, slack), slack) for activity in experiment.method),
         settings=replace(experiment.settings, budgets=budgets),
         raw={**experiment.raw, "description": f"{experiment.description.rstrip()} {told}"},
     )
+
+
+def _patient(activity: Activity, slack: float) -> Activity:
+    if activity.func not in _WAITS or "within_s" not in activity.arguments:
+        return activity
+    return replace(activity, arguments={**activity.arguments, "within_s": slack * activity.arguments["within_s"]})
 
 
 def _shrunk(activity: Activity, slack: float) -> Activity:

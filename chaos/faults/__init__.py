@@ -3,6 +3,7 @@
 Start with ``fault``, which has their base class.
 
 - Processes and machines: ``process``, ``managers``, ``kubelets``, ``resources``, ``clocks``, ``network``.
+- Test machines: ``machines``, ``machine_pods``.
 - Disks and state: ``disks``, ``small_disk``, ``moments``, ``state``.
 - The cluster and its clients: ``members``, ``objects``, ``poison``, ``floods``.
 """
@@ -14,12 +15,15 @@ from collections.abc import Mapping
 from typing import Final
 
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.remote import RemoteCluster
 from chaos.faults import (
     clocks,
     disks,
     floods,
     kubelets,
+    machine_pods,
+    machines,
     managers,
     members,
     moments,
@@ -51,9 +55,13 @@ REGISTRY: Final[Mapping[str, Fault]] = {
         state,
         kubelets,
         floods,
+        machines,
+        machine_pods,
     )
     for fault in module.FAULTS
 }
+#: The faults that work on test machines besides their own. These faults need only the API.
+_ALSO_ON_MACHINES: Final = frozenset({"compact", "drain", "move-leader", "rollout", "scale", "snapshot-cut"})
 #: Faults that chaos agents can inject. The value is the agent's act that the fault needs besides killing, starting and
 #: API calls; empty if it needs no other act.
 _BY_AGENTS: Final[Mapping[str, str]] = {
@@ -97,6 +105,10 @@ def fault_named(name: str) -> Fault:
 
 def missing(cluster: TestCluster, fault: Fault) -> str | None:
     """Return the reason why a fault cannot be injected on this cluster, or None if it can."""
+    if isinstance(fault, machines.OnMachines):
+        return fault.missing(cluster)
+    if isinstance(cluster.local, MachineCluster) and fault.name not in _ALSO_ON_MACHINES:
+        return "it needs a local cluster: remove the setting `machines` from the experiment"
     if isinstance(cluster.local, RemoteCluster):
         if fault.name not in _BY_AGENTS:
             why = _NOT_BY_AGENTS.get(fault.name, "chaos agents do not support it")

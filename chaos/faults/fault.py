@@ -42,6 +42,8 @@ class Fault(Protocol):
     pods_leave: Literal["none", "victims", "some"] = "none"
     #: The fault only sets the scene for another one, so an incident does not begin with it.
     prepares: bool = False
+    #: The fault takes whole machines away, so clients that depend on a victim do not count.
+    takes_away: bool = False
 
     def missing(self, cluster: TestCluster) -> str | None:
         """Return the reason why the fault cannot be injected on this cluster (no root, no namespaces), or None if it

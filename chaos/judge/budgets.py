@@ -32,6 +32,13 @@ class TrialBudgets:
         load_recovered_s: from the end of the trigger until all clients are served as before.
         sessions_lost: sessions that each node agent may lose.
         memory_mib: growth of a replica's resident memory.
+        address_gap_s: longest time without a timely answer at a published address of the application.
+        service_failed, ingress_failed, paths_failed: failed requests on each path to the Service (from inside, or
+            through a NodePort), on each path through a machine's Ingress, and on each path of any kind.
+        failing_s: from the fault until no request fails any more.
+        reset_s: from the fault until the kept connections to the victims' pods have ended.
+        address_settled_s: from the end of the fault until exactly one machine has the address.
+        kept_pods_ended: pods of the fault ``kept-pods`` that were deleted or lost their process.
         downtime: a loss of service is expected. Write gaps, failed and unanswered operations are then only judged if
             the experiment sets their budgets.
     """
@@ -56,6 +63,14 @@ class TrialBudgets:
     load_recovered_s: float | None = None
     sessions_lost: int | None = None
     memory_mib: float | None = None
+    address_gap_s: float | None = None
+    service_failed: int | None = None
+    ingress_failed: int | None = None
+    paths_failed: int | None = None
+    failing_s: float | None = None
+    reset_s: float | None = None
+    address_settled_s: float | None = None
+    kept_pods_ended: int | None = None
 
     @classmethod
     def of(cls, given: Mapping[str, Any]) -> Self:

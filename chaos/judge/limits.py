@@ -45,6 +45,7 @@ _DETAILS: Final[Mapping[str, Mapping[str, tuple[type, ...]]]] = {
             ("leader_s", "replaced_s", "controllers_s", "scaled_s", "first_write_s", "converged_s", "recovered_s"),
             _TIME,
         ),
+        "address_settled_s": _TIME,
         **dict.fromkeys(_COUNTS, (int,)),
     },
 }

@@ -61,6 +61,8 @@ def observed_findings(
         findings.append(within("a write acknowledged", "first_write_s", budgets.first_write_s))
     if budgets.load_recovered_s is not None:
         findings.append(within("all clients served as before", "load_recovered_s", budgets.load_recovered_s))
+    if budgets.address_settled_s is not None:
+        findings.append(within("exactly one machine has the address", "address_settled_s", budgets.address_settled_s))
     if budgets.converged_s is not None:
         findings.append(within("everything as it should be", "converged_s", budgets.converged_s))
     return findings

@@ -23,6 +23,7 @@ from chaos.judge.findings import Finding, Verdict, judge, worst
 from chaos.judge.limits import check_history, check_trials
 from chaos.judge.observed import observed_findings
 from chaos.judge.overload import bystander_findings, incident_of, slowest_p99_s, strain_findings
+from chaos.judge.paths import path_findings, without_lost_clients
 from chaos.judge.stalls import doubted, longest_stall_s, spoiled_by_stall
 from controlplane.base.errors import ConfigError
 from controlplane.base.process import uncollected
@@ -99,7 +100,7 @@ def judge_history(history: History) -> Report:
     by_trial: dict[tuple[str, int], list[Mark]] = {}
     for mark in history.marks:
         by_trial.setdefault((mark.act, mark.n), []).append(mark)
-    timeline = Timeline(history.ops)
+    timeline = Timeline(without_lost_clients(history.ops, history.marks))
     found = [
         _Trial(history, timeline, trial, n, marks)
         for (trial, n), marks in by_trial.items()
@@ -183,6 +184,7 @@ class _Trial:
         ]
         incident = incident_of(self._marks, self.window)
         findings += bystander_findings(ops, self._workload, incident, self._budgets, stalls)
+        findings += path_findings(ops, self._marks, self.window.end_ns, self._budgets, stalls)
         starts_ns = [mark.at_ns for mark in (*self._faults, *self._healed)]
         try:
             findings += observed_findings(observed, self._budgets, partial(longest_stall_s, stalls, starts_ns))
@@ -311,7 +313,7 @@ class _Trial:
             enough &= seen.writes_acknowledged >= STEADY_ACKS_MIN
             said.append(f"{seen.writes_acknowledged} writes")
         broken = []
-        if "http" in self._workload:
+        if {"http", "paths"} & set(self._workload):
             enough &= seen.http_requests >= STEADY_REQUESTS_MIN
             said.append(f"{seen.http_requests} requests")
             broken = [f"{seen.http_requests_failed} requests failed"] if seen.http_requests_failed else []

@@ -5,7 +5,8 @@ trial. ``actions`` and ``probes`` are what experiments may call. ``observers`` w
 ``overload`` during a flood. ``display`` shows a run in the terminal, and ``progress`` shows it to another process.
 
 ``steady_state`` is checked before and after the faults, and ``manager_probes`` has the probes of controllers. ``soak``
-plays random faults for hours, and ``describe`` explains experiments without playing them.
+plays random faults for hours, and ``describe`` explains experiments without playing them. ``machines`` sets up
+the test machines of an experiment, and has their probes.
 
 A run writes a history, which ``chaos.judge`` reads, and a ``journal`` in the format of Chaos Toolkit.
 """

@@ -21,6 +21,7 @@ from chaos.faults import missing as missing_here
 from chaos.faults.state import restore
 from chaos.run.overload import delete_noisy_account
 from chaos.run.probes import PROBES, store_leader
+from chaos.run.steady_state import SteadyState
 from chaos.run.trial import BlastRadiusError, Trial, catalogue_of
 from controlplane.base.rand import SeededRand
 from controlplane.cli.common import CliSettings
@@ -59,6 +60,13 @@ async def _heal(trial: Trial, fault: str = "") -> JSON:
         return True
     for active in reversed([s for s in trial.active if s.entry.injection.fault == fault]):
         await trial.undo(active)
+    return True
+
+
+async def _recover(trial: Trial, fault: str = "") -> JSON:
+    """Undo faults and wait for the steady state, so that the next fault meets a whole cluster."""
+    await _heal(trial, fault)
+    await SteadyState(trial.cluster, trial.wanted).wait()
     return True
 
 
@@ -165,6 +173,7 @@ def _lasting(kvs: Sequence[kv_pb2.KeyValue]) -> list[kv_pb2.KeyValue]:
 
 ACTIONS: Final[Mapping[str, Action]] = {
     "heal": Action("undo what this trial has injected", _heal, {"fault": "only faults with this name"}),
+    "recover": Action("heal, and wait for the steady state", _recover, {"fault": "only faults with this name"}),
     "store_leader_kill": Action(
         "kill -9 of the leader of the etcd cluster that holds the state", _store_leader_kill, {}
     ),

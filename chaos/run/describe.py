@@ -56,6 +56,8 @@ def describe_experiment(experiment: Experiment) -> str:
     parts += _listed("judged by", [f"{name}: {value}" for name, value in settings.budgets.items()] or ["the defaults"])
     parts.append(f"load: {', '.join(settings.workload)}; steady load for {settings.steady_s:g} s before and after")
     parts.append(f"may cost the majority: {'yes' if settings.allow_quorum_loss else 'no'}")
+    if settings.machines:
+        parts.append(f"runs on {settings.machines} temporary machines, which need root")
     if experiment.raw.get("controls"):
         parts.append("only Chaos Toolkit's `chaos run` uses its controls")
     return "\n".join(parts)

@@ -14,14 +14,17 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from chaos.cluster.cluster import NAMESPACE, WORKLOAD
+from chaos.cluster.cluster import NAMESPACE, WORKLOAD, TestCluster
+from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.undo import JSON, DeviationError
 from chaos.faults import kubelets
 from chaos.judge.claims import BINDS_IN_FLIGHT
+from chaos.run.machines import connections_ended, connections_kept, one_address_holder
 from chaos.run.manager_probes import controllers_work, one_manager_works
 from chaos.run.overload import load_recovers
 from chaos.run.trial import Trial
 from chaos.workload import fetch
+from chaos.workload.application import NODE_PORT
 from controlplane.base.errors import StatusError
 from controlplane.client import ApiClient, EtcdClient
 from controlplane.client.etcd_client import Acknowledged
@@ -30,7 +33,17 @@ from controlplane.pb.etcd import kv_pb2, rpc_pb2
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.runtime_pb2 import Unknown
 
-__all__ = ["PROBES", "PROBE_KEYS", "Probe", "node_ready", "service_address", "states_of", "store_leader", "within"]
+__all__ = [
+    "PROBES",
+    "PROBE_KEYS",
+    "Probe",
+    "node_ready",
+    "service_address",
+    "states_of",
+    "store_leader",
+    "within",
+    "workload_address",
+]
 
 _WITHIN: Final = {"within_s": "time limit in seconds"}
 #: Keys that probes write. While faults are active, the steady state is checked with a separate key, because two probes
@@ -68,6 +81,13 @@ async def service_address(client: ApiClient) -> tuple[str, int]:
     return service.spec.clusterIP, service.spec.ports[0].port
 
 
+async def workload_address(cluster: TestCluster) -> tuple[str, int]:
+    """Return an address at which this process reaches the workload's Service. Raises ApiError."""
+    if isinstance(local := cluster.local, MachineCluster):
+        return local.machines.hosts.address(local.present()[0]), NODE_PORT
+    return await service_address(cluster.client)
+
+
 # -- checks of the current state ---------------------------------------------------------------------------------------
 
 
@@ -103,7 +123,7 @@ async def _all_pods_ready(trial: Trial) -> bool:
 
 
 async def _service_answers(trial: Trial) -> bool:
-    address = await service_address(trial.cluster.client)
+    address = await workload_address(trial.cluster)
     for _ in range(2):  # one retry, as clients of a service do
         if await fetch(*address, timeout_s=2.0) is None:
             return True
@@ -409,6 +429,11 @@ PROBES: Final[Mapping[str, Probe]] = {
         _WITHIN,
     ),
     "writes_go_on": Probe("wait for an acknowledged write", _writes_go_on, _WITHIN),
+    "connections_kept": Probe("wait until the connections of the workload `kept` are open", connections_kept, _WITHIN),
+    "connections_ended": Probe("wait until kept connections to lost machines have ended", connections_ended, _WITHIN),
+    "one_address_holder": Probe(
+        "wait until exactly one machine has the address; measures address_settled_s", one_address_holder, _WITHIN
+    ),
 }  # fmt: skip
 
 

@@ -23,6 +23,7 @@ from typing import Any, Final
 import psutil
 
 from chaos.cluster.cluster import WORKLOAD, TestCluster, await_to_end, run_in_thread
+from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.undo import FaultError, UndoList, only_one
 from chaos.experiment.file import Experiment
 from chaos.faults.moments import AWAY_KEY
@@ -35,7 +36,7 @@ from chaos.run.display import Display, FrameSource
 from chaos.run.journal import journal
 from chaos.run.observers import NodeObserver, ReplicaObserver
 from chaos.run.play import TrialLog, play_trial
-from chaos.run.probes import PROBE_KEYS, service_address
+from chaos.run.probes import PROBE_KEYS, workload_address
 from chaos.run.steady_state import SteadyState
 from chaos.run.trial import Trial, undo_entry
 from chaos.workload import fetch
@@ -91,6 +92,8 @@ def check_runnable(local: LocalCluster, experiments: Sequence[Experiment]) -> No
     spec = local.spec
     for experiment in experiments:
         wants = experiment.settings
+        if wants.machines and not isinstance(local, MachineCluster):
+            raise ConfigError(f"{experiment.name} creates its own machines; start it with `qd chaos run`")
         if wants.store and wants.store != spec.store_kind:
             raise ConfigError(
                 f"{experiment.name} needs a cluster with the store {wants.store}: {hints.start(store=wants.store)}"
@@ -240,7 +243,7 @@ class _Runner:
     async def _workload(self, cluster: TestCluster) -> tuple[str, int]:
         try:
             await cluster.count_wanted()
-            return await service_address(cluster.client)
+            return await workload_address(cluster)
         except NotFoundError as error:
             raise ConfigError(
                 f"the chaos workload needs a Deployment and a Service {WORKLOAD!r}: {error.message}. Try: qd apply "
@@ -289,8 +292,6 @@ class _Runner:
                     except StatusError as error:
                         cut_short = cut_short or f"the final read-back: {error.message}"
             finally:
-                if cluster.undo.entries:
-                    self._say(f"undoing: {', '.join(e.injection.says for e in cluster.undo.entries)}")
                 not_healed = await self._put_back(cluster, steady_state, header)
             # This mark comes last: a run whose faults could not all be undone must not be marked as ended.
             if not (cut_short or not_healed):
@@ -301,6 +302,11 @@ class _Runner:
         """Undo the remaining faults. Then delete the keys of the load, the probes and the faults, after the watches
         have ended. Return a description of what is still wrong, or an empty string. The recorded history is judged in
         any case."""
+        left = ", ".join(entry.injection.says for entry in cluster.undo.entries)
+        if isinstance(self._local, MachineCluster):  # the faults and the keys go with the machines
+            return left and f"not undone: {left}"
+        if left:
+            self._say(f"undoing: {left}")
         try:
             await put_back(cluster)
             await steady_state.wait()
@@ -363,6 +369,7 @@ class _Runner:
                 "nodes": len(self._local.spec.nodes),
                 "store": self._local.spec.store_kind,
                 "tls": self._local.spec.tls,
+                **({"release": self._local.installed or "this"} if isinstance(self._local, MachineCluster) else {}),
             },
             "experiments": [{"name": e.name, **e.raw} for e in self._experiments],
         }

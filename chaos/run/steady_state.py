@@ -12,10 +12,13 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Self
 
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import POLL_S, processes_of_pods
 from chaos.experiment.file import Activity
 from chaos.run.probes import PROBES, node_ready, within
 from chaos.run.trial import Trial
+from chaos.workload.application import move_crowded_pod
+from chaos.workload.paths import find_paths, request
 from controlplane.base.errors import QuarterdeckError
 
 __all__ = ["ActivityResult", "NotSteadyError", "SteadyState", "SteadyStateWatch"]
@@ -23,6 +26,8 @@ __all__ = ["ActivityResult", "NotSteadyError", "SteadyState", "SteadyStateWatch"
 _REPLICAS_TIMEOUT_S: Final = 45.0
 _NODES_TIMEOUT_S: Final = 30.0
 _PODS_TIMEOUT_S: Final = 45.0
+_PATHS_TIMEOUT_S: Final = 60.0
+_MOVES_MAX: Final = 20
 
 
 class NotSteadyError(QuarterdeckError):
@@ -40,7 +45,8 @@ class SteadyState:
     async def wait(self) -> None:
         """Wait until every replica serves, every node is Ready, and exactly the wanted number of pods exists, all
         Ready, none being deleted, and each with a running process. The processes are checked because the API still
-        reports pods as Ready for a moment after their node has died.
+        reports pods as Ready for a moment after their node has died. On test machines, also spread the pods evenly, and
+        wait until every path to them answers.
 
         Raises:
             NotSteadyError: the state was not reached in time.
@@ -54,10 +60,40 @@ class SteadyState:
                 f"after {_REPLICAS_TIMEOUT_S:g} s, not every replica serves (serving: {serving}); see: qd status"
             )
         await asyncio.gather(*(self._until_node_ready(node.name) for node in local.spec.nodes))
-        if await cluster.pods.until(self._pods_settled, _PODS_TIMEOUT_S) is None:
+        await self._until_pods_settled()
+        if isinstance(local, MachineCluster):
+            await self._spread_pods()
+            await self._until_paths_answer(local)
+            local.away.clear()
+
+    async def _until_pods_settled(self) -> None:
+        if await self.cluster.pods.until(self._pods_settled, _PODS_TIMEOUT_S) is None:
             raise NotSteadyError(
                 f"after {_PODS_TIMEOUT_S:g} s, fewer than {self.wanted} pods are Ready; see: qd get pods"
             )
+
+    async def _spread_pods(self) -> None:
+        for _ in range(_MOVES_MAX):
+            if not await self.cluster.patiently(lambda: move_crowded_pod(self.cluster)):
+                return
+            await self._until_pods_settled()
+        raise NotSteadyError(f"the pods are not spread evenly, although {_MOVES_MAX} of them were replaced")
+
+    async def _until_paths_answer(self, local: MachineCluster) -> None:
+        cluster = self.cluster
+        deadline_s = cluster.clock.monotonic() + _PATHS_TIMEOUT_S
+        while True:
+            paths = await find_paths(local)
+            # A machine that has returned may reach some pods before it reaches all of them.
+            asked = [path for path in paths for _ in range(2 * self.wanted)]
+            results = await asyncio.gather(*(request(local, path, _ANSWER_S) for path in asked))
+            failures = {path.name: why for path, why in zip(asked, results, strict=True) if why}
+            if paths and not failures:
+                return
+            if cluster.clock.monotonic() > deadline_s:
+                said = "; ".join(f"{name}: {why}" for name, why in failures.items()) or "no address is published"
+                raise NotSteadyError(f"after {_PATHS_TIMEOUT_S:g} s, the application is not served: {said}")
+            await cluster.clock.sleep(_EVERY_S)
 
     async def _until_node_ready(self, name: str) -> None:
         deadline_s = self.cluster.clock.monotonic() + _NODES_TIMEOUT_S

@@ -152,6 +152,7 @@ class Trial:
             "fault", id=active.entry.id, fault=name, victims=list(injection.victims), params=dict(arguments),
             says=injection.says, excused=list(injection.excused),
             **({"prepares": True} if REGISTRY[name].prepares else {}),
+            **({"away": True} if REGISTRY[name].takes_away else {}),
         )  # fmt: skip
         if self.census is not None:
             self.census.include(injection.victims)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 from typing import Final, Protocol
 
 from chaos.history import Event, ListedKey, Listing, Op, Outcome, Recorder
@@ -289,12 +290,14 @@ class ServiceClient:
         await self._process.run(call, done)
 
 
-async def fetch(host: str, port: int, *, timeout_s: float, path: str = "/") -> str | None:
+async def fetch(
+    host: str, port: int, *, timeout_s: float, path: str = "/", sock: socket.socket | None = None
+) -> str | None:
     """Send a GET request on a new connection. Return None if a complete answer with status 200 came in time, or
-    otherwise a description of the failure."""
+    otherwise a description of the failure. ``sock`` is a new non-blocking socket to use and to close."""
     try:
         async with asyncio.timeout(timeout_s):
-            reader, writer = await asyncio.open_connection(host, port)
+            reader, writer = await (asyncio.open_connection(host, port) if sock is None else _open(sock, host, port))
             try:
                 writer.write(f"GET {path} HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n".encode())
                 answer = await reader.read(-1)
@@ -315,6 +318,15 @@ async def fetch(host: str, port: int, *, timeout_s: float, path: str = "/") -> s
         if name.strip().lower() == b"content-length" and int(value) != len(body):
             return f"{len(body)} bytes of {int(value)}"
     return None
+
+
+async def _open(sock: socket.socket, host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    try:
+        await asyncio.get_running_loop().sock_connect(sock, (host, port))
+    except BaseException:
+        sock.close()
+        raise
+    return await asyncio.open_connection(sock=sock)
 
 
 async def read_prefix(client: KeyValue, prefix: str) -> tuple[int, list[ListedKey]]:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol, Self
 
+from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import processes_by_node
 from chaos.history import Listing, Recorder, Stalled
 from chaos.workload import AcknowledgedKeys, KeyWatcher, Reader, ServiceClient, Writer
@@ -15,6 +16,7 @@ from chaos.workload.deploy import Rollouts
 from chaos.workload.fresh import RETRY_AFTER_S, read_prefix
 from chaos.workload.leases import LeaseHolder, LockUser
 from chaos.workload.pace import Pace
+from chaos.workload.paths import PATH_PARTS, PathClients
 from chaos.workload.shared import ListAppender, Lists, NewestRevisions, RegisterClient
 from chaos.workload.stateful import StatefulPods
 from chaos.workload.watchers import Compactor, LongWatch, ShortWatches, WatchKind
@@ -25,11 +27,13 @@ from controlplane.client import ApiClient, EtcdClient
 from controlplane.local.cluster import LocalCluster
 from controlplane.transport.channel import Credentials
 
-__all__ = ["PARTS", "Load", "LoadError", "Rates", "StallDetector", "shared_prefix"]
+__all__ = ["MACHINE_PARTS", "PARTS", "Load", "LoadError", "Rates", "StallDetector", "shared_prefix"]
 
 #: All parts that a load can have, and the default parts.
-PARTS: Final = ("kv", "watch", "http", "txn", "lease", "lock", "deploy", "stateful", "api", "dns")
+PARTS: Final = ("kv", "watch", "http", "txn", "lease", "lock", "deploy", "stateful", "api", "dns", "paths", "kept")
 DEFAULT_PARTS: Final = ("kv", "watch", "http", "txn", "lease", "lock", "deploy")
+#: The parts that work on test machines.
+MACHINE_PARTS: Final = ("kv", "watch", "txn", "lease", "lock", "paths", "kept")
 
 _CATCH_UP_TIMEOUT_S = 5.0
 
@@ -44,7 +48,7 @@ class Rates:
 
     ``writes`` and ``reads`` are operations per second of each writer and each reader. ``requests`` is the total per
     second of all HTTP clients. ``answer_s`` is how long a client of the key-value API waits, including all its
-    attempts, before a call counts as failed.
+    attempts, before a call counts as failed. ``path_timeout_s`` is the same for a request on a path to test machines.
     """
 
     writes: float = 40.0
@@ -54,6 +58,7 @@ class Rates:
     http_timeout_s: float = 1.0
     answer_s: float = 10.0
     http_retry_after_s: float = RETRY_AFTER_S
+    path_timeout_s: float = 2.0
 
 
 class Load:
@@ -140,6 +145,11 @@ class Load:
             if cluster is None or cluster.remote:
                 raise ConfigError("the workloads api and dns need a local cluster: run this on the cluster's machine")
             self.bystanders = Bystanders(self._parts, cluster, recorder, clock, rates.answer_s)
+        self.paths: PathClients | None = None
+        if PATH_PARTS & self._parts:
+            if not isinstance(cluster, MachineCluster):
+                raise ConfigError("the workloads paths and kept need test machines")
+            self.paths = PathClients(self._parts, cluster, recorder, clock, rates.path_timeout_s)
 
     def _client(self, endpoints: Sequence[str], first: str) -> EtcdClient:
         client = EtcdClient(
@@ -168,6 +178,8 @@ class Load:
             await self._stateful.start()
         if self.bystanders is not None:
             self._tasks += map(asyncio.create_task, await self.bystanders.start(self._stopping))
+        if self.paths is not None:
+            self._tasks += map(asyncio.create_task, await self.paths.start(self._stopping))
 
     def check(self) -> None:
         """Raise LoadError if a part has ended."""

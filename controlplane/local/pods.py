@@ -18,10 +18,11 @@ from controlplane.local.procfs import boot_id, stat_of
 __all__ = ["containers", "kill", "kill_all", "running"]
 
 
-def running(node_dir: Path) -> dict[str, list[int]]:
-    """Return the process groups of the running containers, by pod uid."""
+def running(node_dir: Path, boot: str = "") -> dict[str, list[int]]:
+    """Return the process groups of the running containers, by pod uid. ``boot`` is the boot id that the agent sees, if
+    it differs from that of this process."""
     found: dict[str, list[int]] = {}
-    for uid, _, pgid in _alive(node_dir):
+    for uid, _, pgid in _alive(node_dir, boot):
         found.setdefault(uid, []).append(pgid)
     return found
 
@@ -34,9 +35,9 @@ def containers(node_dir: Path) -> dict[str, dict[str, int]]:
     return found
 
 
-def _alive(node_dir: Path) -> Iterator[tuple[str, str, int]]:
+def _alive(node_dir: Path, boot: str = "") -> Iterator[tuple[str, str, int]]:
     """Yield (pod uid, container name, process group) of each running container."""
-    boot = boot_id()
+    boot = boot or boot_id()
     for path in sorted(node_dir.glob("pods/*/.agent/containers/*.json")):
         try:
             record = json.loads(path.read_text())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -124,7 +125,7 @@ async def test_several_experiments_as_json_are_one_array(
 
     monkeypatch.setattr(cli_module, "run_experiments", run)
     both = [experiment.read(name, catalogue()) for name in reports]
-    cluster: Any = None  # the fake runner does not use the cluster
+    cluster: Any = lambda *_: nullcontext()  # noqa: E731 - the fake runner does not use the cluster
     assert await cli_module._play(cluster, both, 7, 1, Rates(), "json") is Verdict.INCONCLUSIVE
     shown = json.loads(capsys.readouterr().out)
     assert [report["verdict"] for report in shown] == ["PASS", "INCONCLUSIVE"]

@@ -1,0 +1,209 @@
+"""A temporary cluster on test machines, which ``qd server`` and ``qd join`` set up with their defaults.
+
+The class replaces a local cluster for faults, probes and the runner. Each machine has a replica and a node, and both
+have the machine's name. The cluster has one free address, as ``qd api-address`` sets it. Layout of its folder::
+
+    chaos/      the runs, and the undo list
+    network     the number of the machines' network, while they exist
+    hosts/      the machines' disks and the output of their commands, while they exist
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from chaos import releases
+from chaos.cluster.machines import Machines
+from controlplane.base.directories import remove_tree, unmount_below
+from controlplane.base.errors import ConfigError
+from controlplane.local import pods as local_pods
+from controlplane.local.cluster import LocalCluster
+from controlplane.local.hosts import Hosts
+from controlplane.local.hosts import missing as hosts_missing
+from controlplane.local.pki import Pki
+from controlplane.local.processes import ProcessError, Processes
+from controlplane.local.spec import ClusterSpec, NodeSpec, ReplicaSpec
+from controlplane.machine.settings import MachineSettings, pki_of
+from node.runtime.helper.linux import setns
+
+__all__ = ["FOLDER", "MACHINES_MAX", "MachineCluster", "check_possible", "has_machines", "remove_machines"]
+
+#: The name of the cluster's folder, inside that of the local cluster.
+FOLDER: Final = "machines"
+MACHINES_MAX: Final = 9
+#: The size of each machine's disk. It is in memory, and takes only as much as it holds.
+_DISK_MIB: Final = 1024
+#: The networks of ``controlplane.local.hosts`` from which the cluster takes a free one.
+_NETWORKS: Final = range(480, 512)
+
+
+def check_possible(what: str) -> None:
+    """Raise ConfigError if this host cannot have test machines. ``what`` names the work that needs them."""
+    if (why := hosts_missing()) is not None:
+        advice = "run the command with sudo" if os.geteuid() else "install it, and run the command again"
+        raise ConfigError(f"{what} uses test machines on this host, but {why}; {advice}")
+
+
+class _MachineLogs(Processes):
+    """The logs of the machines. That of a machine consists of the logs of its command, its replica and its agent."""
+
+    def __init__(self, machines: Machines) -> None:
+        super().__init__(machines.folder, machines.folder)
+        self._machines = machines
+
+    def log_path(self, name: str) -> Path:
+        return self._machines.log_path(name)
+
+    def log_tail(self, name: str, lines: int = 8, bytes_max: int = 64 * 1024) -> str:
+        own = Processes(self._machines.folder / name / "run", self._machines.folder / name / "log")
+        parts = [own.log_tail(part, lines, bytes_max // 3) for part in ("replica", "agent")]
+        return "\n".join([*parts, super().log_tail(name, lines, bytes_max // 3)])
+
+
+class MachineCluster(LocalCluster):
+    """A cluster of ``count`` machines. It exists from :meth:`up` until :meth:`remove`. The caller must hold
+    the folder's lock (``undo.only_one``) meanwhile. The methods block.
+
+    Args:
+        release: the earlier release that the machines run. Empty: they run this program.
+
+    Raises:
+        ConfigError: all networks are in use.
+    """
+
+    def __init__(self, root: Path, count: int, release: str = "") -> None:
+        root = root.absolute()
+        names = [f"m{number}" for number in range(1, count + 1)]
+        self._network = _free_network(root)
+        self.machines = Machines(root / "hosts", Hosts(names, network=self._network, owner=str(root)))
+        settings = [MachineSettings(name, self.machines.hosts.address(name)) for name in names]
+        replicas = tuple(ReplicaSpec(one.name, one.client, one.http, one.peer) for one in settings)
+        nodes = tuple(NodeSpec(one.name, one.agent, "") for one in settings)
+        super().__init__(root, ClusterSpec(0, "", "", "", replicas, nodes, tls=True))
+        self.processes = _MachineLogs(self.machines)
+        self.installed = release
+        #: The address that moves between the machines.
+        self.address = self.machines.hosts.free_address()
+        #: The machines that a fault has taken away, and that have not been in the steady state since.
+        self.away: set[str] = set()
+
+    def up(self) -> None:
+        """Create the machines, form the cluster and give it its address.
+
+        Raises:
+            ConfigError: the release is not available.
+            FaultError, HostsError: a command failed.
+        """
+        machines = self.machines
+        machines.folder.mkdir(mode=0o711)
+        (self.root / "network").write_text(json.dumps([self._network, self.names]))
+        machines.hosts.ensure()
+        for name in self.names:
+            machines.stop_forwarding(name)
+            machines.add_disk(name, _DISK_MIB)
+            if self.installed:
+                machines.install(name, releases.source_of(self.installed, machines.folder / "release"))
+        machines.form_cluster(self.names)
+        machines.qd(self.names[0], "api-address", self.address)
+
+    def remove(self) -> None:
+        """Remove the machines. Safe to repeat."""
+        for name in self.running():
+            self.machines.die(name)
+        remove_machines(self.root)
+
+    def apply(self, objects: Iterable[Mapping[str, Any]]) -> None:
+        """Apply objects with ``qd apply``. Raises FaultError."""
+        path = self.machines.folder / "objects.json"
+        path.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": list(objects)}))
+        self.machines.qd(self.present()[0], "apply", "-f", str(path))
+
+    def present(self) -> list[str]:
+        """Return the machines that are not away, or all machines if all are away."""
+        return [name for name in self.names if name not in self.away] or self.names
+
+    def holders(self) -> list[str]:
+        """Return the machines that have the cluster's address now."""
+        return self.machines.hosts.holders(self.address)
+
+    def socket_on(self, name: str) -> socket.socket:
+        """Return a non-blocking TCP socket in a machine's network, which its pods with ``image: host`` use too. Raises
+        OSError."""
+        namespace = Path("/run/netns", self.machines.hosts.enter(name)[-1])
+        with open("/proc/thread-self/ns/net", "rb") as ours, namespace.open("rb") as theirs:
+            setns(theirs.fileno())
+            try:
+                return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+            finally:
+                setns(ours.fileno())
+
+    def pods_by_node(self) -> Mapping[str, Mapping[str, Sequence[int]]]:
+        """Return node -> pod uid -> process groups, for pods that have processes."""
+        return {name: local_pods.running(self.node_dir(name), self.machines.boot_id(name)) for name in self.names}
+
+    # -- interface of a local cluster ---------------------------------------------------------------------------------
+
+    @property
+    def names(self) -> list[str]:
+        return list(self.machines.hosts.names)
+
+    @property
+    def pki(self) -> Pki:
+        return pki_of(self.machines.folder / self.names[0])
+
+    def node_dir(self, name: str) -> Path:
+        return self.machines.folder / name / "node"
+
+    def running(self) -> list[str]:
+        return [name for name in self.names if self.machines.is_running(name)]
+
+    def check_alive(self, names: Sequence[str]) -> None:
+        for name in names:
+            if not self.machines.is_running(name):
+                raise ProcessError(f"`qd server` on {name} ended; its logs end with:\n{self.processes.log_tail(name)}")
+
+    def start(self, name: str) -> int:
+        self.machines.plug_in(name)
+        return 0
+
+
+def has_machines(root: Path) -> bool:
+    """Whether the folder has machines."""
+    return (root / "network").exists()
+
+
+def remove_machines(root: Path) -> bool:
+    """Remove the machines of the cluster in this folder with their processes and disks, and keep the runs. Any process
+    can do this. Return whether there were machines."""
+    root = root.absolute()
+    record, folder = root / "network", root / "hosts"
+    if existed := has_machines(root):
+        network, names = json.loads(record.read_text())
+        hosts = Hosts(names, network=network, owner=str(root))
+        if hosts.mine():
+            for name in names:
+                Machines(folder, hosts).die(name)
+            hosts.remove()
+    if folder.exists():
+        unmount_below(folder)
+        remove_tree(folder)
+    (root / "chaos" / "undo.json").unlink(missing_ok=True)  # the faults have gone with the machines
+    record.unlink(missing_ok=True)
+    return existed
+
+
+def _free_network(root: Path) -> int:
+    """Return a network that no other folder uses. The search starts at a number that depends on the folder, so that two
+    runs that start at the same time rarely choose the same."""
+    first = zlib.crc32(os.fsencode(root))
+    for step in range(len(_NETWORKS)):
+        network = _NETWORKS[(first + step) % len(_NETWORKS)]
+        if Hosts((), network=network, owner=str(root)).mine():
+            return network
+    raise ConfigError(f"all {len(_NETWORKS)} networks are in use; run `qd chaos heal` where runs were killed")

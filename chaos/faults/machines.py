@@ -1,0 +1,129 @@
+"""Faults of whole machines: a pulled plug, a clean stop, a link that is down, and a partition. They need the test
+machines of an experiment with the setting ``machines``."""
+
+from __future__ import annotations
+
+import signal
+from abc import abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from chaos.cluster.cluster import TestCluster, run_in_thread
+from chaos.cluster.machine_cluster import MachineCluster
+from chaos.cluster.machines import Machines
+from chaos.cluster.selectors import quorum_lost
+from chaos.cluster.undo import JSON, DeviationError, ImpossibleError, Injection, Undo
+from chaos.faults.fault import Fault, known, nodes_only, word
+from controlplane.base.rand import Rand
+
+__all__ = ["FAULTS", "OnMachines", "machines_of"]
+
+_NEEDS_MACHINES: Final = "it needs an experiment with the setting `machines` (root)"
+
+
+def machines_of(cluster: TestCluster) -> MachineCluster:
+    """Return the machines of the cluster. Raises ImpossibleError if it is a cluster of processes."""
+    if not isinstance(cluster.local, MachineCluster):
+        raise ImpossibleError(f"this cluster has no machines: {_NEEDS_MACHINES}")
+    return cluster.local
+
+
+class OnMachines(Fault):
+    """A fault that is possible only on test machines."""
+
+    params: Mapping[str, str] = {}
+
+    def missing(self, cluster: TestCluster) -> str | None:
+        return None if isinstance(cluster.local, MachineCluster) else _NEEDS_MACHINES
+
+
+class _MachineAway(OnMachines):
+    """A fault that takes machines away until it is undone. ``says`` has a place for their names."""
+
+    target = "address-holder"
+    takes_away = True
+    says: str
+
+    def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
+        known(self.name, params, self.params)
+        nodes_only(self.name, targets, cluster.seen.nodes)
+        victims, carrier = tuple(targets), word(self.name, params, "carrier", "kept", ("kept", "lost"))
+        return Injection(
+            self.name, victims, {"down": victims, "carrier": carrier}, (Undo(self.name, {"machines": victims}),),
+            quorum_lost=quorum_lost(cluster.seen, victims), says=self.says.format(" and ".join(victims)),
+            excused=victims,
+        )  # fmt: skip
+
+    async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+        local = machines_of(cluster)
+        local.away.update(injection.victims)
+        await run_in_thread(self._take_away, local.machines, injection)
+        return {}
+
+    @abstractmethod
+    def _take_away(self, machines: Machines, injection: Injection) -> None:
+        """Inject the fault. This blocks."""
+
+    async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+        machines = machines_of(cluster).machines
+        dropped = await run_in_thread(lambda: sum(map(machines.dropped, injection.victims)))
+        return {"bit": dropped > 0, "frames_dropped": dropped}
+
+    async def undo(self, cluster: TestCluster, undo: Undo) -> None:
+        await run_in_thread(machines_of(cluster).machines.plug_in, *undo.args["machines"])
+
+
+class PullPlug(_MachineAway):
+    """A machine loses its power."""
+
+    name = "pull-plug"
+    doc = "a machine falls silent and its processes die; healing boots it with its disk"
+    says = "pull the plug of {}"
+
+    def _take_away(self, machines: Machines, injection: Injection) -> None:
+        machines.pull_plug(*injection.victims)
+
+
+class Shutdown(_MachineAway):
+    """A machine is shut down cleanly."""
+
+    name = "shutdown"
+    doc = "SIGTERM to a machine's `qd server`, and power off when it has ended; healing boots the machine"
+    says = "shut down {}"
+
+    def _take_away(self, machines: Machines, injection: Injection) -> None:
+        for name in injection.victims:
+            code = machines.stop(name, signal.SIGTERM)
+            machines.pull_plug(name)
+            if code:
+                raise DeviationError(f"`qd server` on {name} exited with {code} after SIGTERM")
+
+
+class LinkDown(_MachineAway):
+    """A machine keeps running without its network."""
+
+    name = "link-down"
+    doc = "drop all frames from and to a machine, which keeps running"
+    says = "the link of {} is down"
+    params: Mapping[str, str] = {"carrier": "kept (the default), or lost, which the machine's kernel notices"}
+
+    def _take_away(self, machines: Machines, injection: Injection) -> None:
+        machines.link_down(*injection.victims, carrier=injection.args["carrier"] == "kept")
+
+    async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+        # No frame reaches the filter of a port without a carrier.
+        return await super().proof(cluster, injection) if injection.args["carrier"] == "kept" else {}
+
+
+class MachinePartition(_MachineAway):
+    """Machines are cut off from the other machines, but not from the clients."""
+
+    name = "machine-partition"
+    doc = "drop all frames between these machines and the others; clients reach both sides"
+    says = "cut {} off from the other machines"
+
+    def _take_away(self, machines: Machines, injection: Injection) -> None:
+        machines.partition(*injection.victims)
+
+
+FAULTS: Final[tuple[Fault, ...]] = (PullPlug(), Shutdown(), LinkDown(), MachinePartition())

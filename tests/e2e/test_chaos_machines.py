@@ -1,0 +1,79 @@
+"""``qd chaos`` on test machines: an application stays reachable, and no run leaves anything behind."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from chaos.experiment.file import names, read
+from chaos.run.actions import catalogue
+from tests.e2e.support import QD, Qd, wait_until
+
+pytestmark = [pytest.mark.hosts, pytest.mark.timeout(900)]
+
+ON_MACHINES = [name for name in names() if read(name, catalogue()).settings.machines]
+#: The last release that did not survive a pulled plug.
+OLD_RELEASE = "0.5.0"
+
+
+@pytest.fixture
+def qd(tmp_path: Path) -> Iterator[Qd]:
+    made = Qd(tmp_path)
+    yield made
+    left = leftovers(made)
+    if left:
+        made.run("chaos", "heal")
+    assert left == []
+
+
+def leftovers(qd: Qd) -> list[str]:
+    mounts = [line for line in Path("/proc/mounts").read_text().splitlines() if str(qd.folder) in line]
+    files = [str(path) for name in ("network", "hosts") if (path := qd.root / "machines" / name).exists()]
+    return [*qd.processes(), *mounts, *files]
+
+
+def history_of(qd: Qd) -> Path:
+    (history,) = qd.root.glob("machines/chaos/*/history.jsonl")
+    return history
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ON_MACHINES)
+def test_the_experiment_passes_with_its_exact_limits(qd: Qd, name: str) -> None:
+    qd.ok("chaos", "run", name, timeout_s=600)
+    qd.ok("chaos", "verify", str(history_of(qd)))
+
+
+@pytest.mark.long
+def test_a_release_without_a_movable_address_fails_every_rule_of_the_pulled_plug(qd: Qd) -> None:
+    done = qd.run("chaos", "run", "plug-holder", "--release", OLD_RELEASE, "-o", "json", timeout_s=600)
+    assert done.returncode == 1, done.stderr
+    (trial,) = json.loads(done.stdout)["acts"]
+    assert [one["verdict"] for one in trial["findings"] if one["rule"].startswith("pull the plug")] == ["FAIL"] * 5
+    assert qd.run("chaos", "verify", str(history_of(qd))).returncode == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("moment", ["setting up 3 machines", "pull the plug of"])
+def test_ctrl_c_removes_the_machines(qd: Qd, moment: str) -> None:
+    code, said = qd.interrupted("chaos", "run", "plug-holder", when=lambda text: moment in text, timeout_s=300)
+    assert (code, "removing the machines" in said, "Traceback" in said) == (130, True, False), said
+
+
+@pytest.mark.long
+def test_heal_removes_the_machines_of_a_killed_run(qd: Qd) -> None:
+    log = qd.folder / "killed.log"
+    with log.open("wb") as output:
+        run = subprocess.Popen([QD, "chaos", "run", "plug-holder"], env=qd.environment, stdout=output, stderr=output)
+    try:
+        wait_until(lambda: "pull the plug of" in log.read_text(), 300)
+        assert "another chaos run" in qd.run("chaos", "heal").stderr
+    finally:
+        run.kill()
+        run.wait()
+    assert "removed the machines" in qd.ok("chaos", "heal").stdout
+    assert "nothing to undo" in qd.ok("chaos", "heal").stdout
