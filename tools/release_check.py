@@ -27,7 +27,12 @@ _PORT_BASE: Final = os.environ.get("PORT_BASE", "7400")
 _UPGRADE_TESTS: Final = ("tests/e2e/test_release_upgrade.py", "tests/integration/test_rolling_upgrade.py")
 _CONDA_PACKAGES: Final = ("kubernetes-server=1.34.3", "kubernetes-node=1.34.3", "coredns", "seaweedfs")
 #: The programs that only the long tests need, and their Debian packages.
-_DEBIAN_PACKAGES: Final = {"cpio": "cpio", "psql": "postgresql", "qemu-system-x86_64": "qemu-system-x86"}
+_DEBIAN_PACKAGES: Final = {
+    "cpio": "cpio",
+    "keepalived": "keepalived",
+    "psql": "postgresql",
+    "qemu-system-x86_64": "qemu-system-x86",
+}
 
 
 def _run(*command: object, cwd: Path = _ROOT, env: Mapping[str, str] | None = None) -> None:

@@ -64,6 +64,20 @@ def test_ctrl_c_keeps_the_finished_cases_and_leaves_nothing_running(tmp_path: Pa
     nothing_runs()
 
 
+@pytest.mark.long
+@pytest.mark.hosts
+@pytest.mark.needs("keepalived", "keepalived")
+def test_the_gap_at_the_address_is_measured_beside_keepalived(tmp_path: Path) -> None:
+    out = tmp_path / "benchmarks.md"
+    done = subprocess.run(
+        [*BENCH, "--only", "address", "--out", str(out)], cwd=REPOSITORY, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    row = next(line for line in out.read_text().splitlines() if "beside keepalived with its defaults" in line)
+    ours, keepalived = (float(cell.split()[0]) for cell in row.split("|")[2:4])
+    assert 0 < ours < keepalived
+
+
 def test_every_front_answers_calls_and_streams() -> None:
     command = [sys.executable, "-m", "tools.bench.fronts", "--clients", "4", "--seconds", "0.2"]
     done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)

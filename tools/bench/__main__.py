@@ -32,6 +32,7 @@ import uvloop
 from controlplane.base.errors import ConfigError
 from controlplane.local.programs import compiled
 from tools.bench import report
+from tools.bench.address import find_keepalived
 from tools.bench.apiserver import find_program
 from tools.bench.budget import NAMES, BenchProgress, BenchSettings, affordable, expected
 from tools.bench.cases import CASES, WITH_KUBERNETES, WITH_KWOK, WITHOUT_ETCD
@@ -221,6 +222,7 @@ def _publish(name: str, context: BenchContext, etcd: str | None, out: Path | Non
             "etcd": None if name in WITHOUT_ETCD else etcd,
             "Kubernetes": context.kube_apiserver if name in WITH_KUBERNETES else None,
             "KWOK": context.kwok if name in WITH_KWOK else None,
+            "keepalived": find_keepalived() if name == "address" else None,
         }
         competitors = [f"{title} {version_of(path)}" for title, path in programs.items() if path]
         report.write({**report.load(out), name: report.record_of(context, competitors)}, out)

@@ -59,6 +59,7 @@ def _sizes(s: BenchSettings) -> list[float]:
 #: Expected seconds of every step of each case. The cases run in this order.
 _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
     "gaps": lambda s: [5.0] * (4 * s.trials),
+    "address": lambda s: [18.0, *[22.0] * s.rounds],
     "writes": _loads(2, 1.0),
     "reads": _loads(1, 2.0),
     "check-perf": lambda s: [67.0] * (2 * s.rounds),

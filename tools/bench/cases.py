@@ -8,6 +8,7 @@ from typing import Final
 
 from controlplane.local import etcdctl
 from tools.bench import checkperf, large, load
+from tools.bench.address import address
 from tools.bench.api import api
 from tools.bench.apiserver import of_replicas, working
 from tools.bench.context import BenchContext
@@ -151,6 +152,7 @@ def _on_both_stores(measure: Callable[[BenchContext, _Pair], Awaitable[None]]) -
 
 CASES: Final[Mapping[str, _Case]] = {
     "gaps": _on_both_stores(gaps),
+    "address": address,
     "writes": _on_both_stores(writes),
     "steady": _on_both_stores(steady_writes),
     "reads": _on_both_stores(reads),
@@ -171,6 +173,6 @@ CASES: Final[Mapping[str, _Case]] = {
     "growth": growth,
     "sizes": sizes,
 }
-WITHOUT_ETCD: Final = frozenset({"non-voting", "volumes", "database-pause", "stalls", "growth"})
+WITHOUT_ETCD: Final = frozenset({"address", "non-voting", "volumes", "database-pause", "stalls", "growth"})
 WITH_KUBERNETES: Final = frozenset({"api", "pods", "idle", "envtest", "nodes"})
 WITH_KWOK: Final = frozenset({"pods", "nodes"})

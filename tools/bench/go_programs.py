@@ -69,8 +69,9 @@ def current_kwok(say: _Say) -> str:
 
 
 def version_of(program: str) -> str:
-    """Return the version of etcd, KWOK or a program of Kubernetes."""
-    words = subprocess.run([program, "--version"], capture_output=True, text=True, check=False).stdout.split()
+    """Return the version of etcd, KWOK, keepalived or a program of Kubernetes."""
+    done = subprocess.run([program, "--version"], capture_output=True, text=True, check=False)
+    words = (done.stdout or done.stderr).split()
     return next((word.removeprefix("v") for word in words if word.removeprefix("v")[:1].isdigit()), "unknown")
 
 

@@ -44,6 +44,15 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
         "goes silent. Both stores have their default election timeouts: 0.5 to 1 s for Quarterdeck, 1 to 2 s for etcd. "
         "`make scale` measures the same in a large cluster.",
     ),
+    "address": PageSection(
+        "When a machine loses its power",
+        "Three [test machines](../operating/chaos.md#pull-the-plug) on one bridge run Quarterdeck with its defaults, "
+        "and keepalived with distinct priorities. The plug of the machine that holds all addresses is pulled. The gap "
+        "is the longest time without an answer for a client outside, which opens 50 connections a second to each "
+        "address. Quarterdeck's address leads to a LoadBalancer Service with a pod on each machine. Behind "
+        "keepalived's addresses, a server of the machine itself answers.",
+        ("Quarterdeck", "keepalived"),
+    ),
     "writes": PageSection(
         "Writes",
         "Each client puts values of 256 bytes, one after another, without TLS. A single client uses the leader.",
@@ -114,8 +123,8 @@ _METHOD: Final = (
 )
 _COMMAND: Final = (
     "`make bench` measures everything in about 45 minutes, and writes this page and [its data]({link}). It builds etcd "
-    "3.7 and KWOK with Go, and needs etcdctl, restic and Kubernetes' programs on PATH. The name below a table renews "
-    'only that section: `make bench BENCH="--only NAME"`.'
+    "3.7 and KWOK with Go, and needs etcdctl, restic, keepalived and Kubernetes' programs on PATH. The name below a "
+    'table renews only that section: `make bench BENCH="--only NAME"`.'
 )
 
 
