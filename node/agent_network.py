@@ -33,6 +33,7 @@ from node.network.podips import PodIPs
 from node.policy.enforcer import PolicyEnforcer, limitation
 from node.proxy import nftables
 from node.proxy.follower import ServiceProxy
+from node.proxy.silence import SilentMachines
 from node.proxy.table import ZONE_LABEL, ProxyLocation
 from node.proxy.userspace import UserspaceProxy
 from node.rules.static_pods import is_static
@@ -55,8 +56,12 @@ class AgentNetwork:
         self._events = events
         self._containers = config.runtime == "cri"
         self._has_nftables = nftables.missing() is None
-        self._machines = pod_network_of(config, client, clock=clock, rand=rand)
-        self._ingress = IngressProcess(client, config.host_ip, server_argv(config), clock=clock, rand=rand)
+        self._silence = silence = SilentMachines()
+        on_silence = silence.update if config.proxy else None
+        self._machines = pod_network_of(config, client, clock=clock, rand=rand, on_silence=on_silence)
+        self._ingress = IngressProcess(
+            client, config.host_ip, server_argv(config), clock=clock, rand=rand, silence=silence
+        )
         self._stand_in = ProxyStandIn(config.state_dir)
         #: Exists if an agent with this state directory has used nftables.
         self._tables_record = config.state_dir / "proxy-table"
@@ -90,7 +95,7 @@ class AgentNetwork:
         config = self._config
         place = ProxyLocation(config.host_ip, config.name, config.labels.get(ZONE_LABEL, ""), config.api_listen)
         if config.proxy_mode == "userspace":
-            return UserspaceProxy(client, clock=clock, rand=rand, report=self._report_service, place=place)
+            return UserspaceProxy(client, clock=clock, rand=rand, report=self._report_service, place=place, silence=self._silence)
         if (why := nftables.missing()) is not None:
             raise ConfigError(f"--proxy-mode nftables {why}")
         return nftables.NftablesProxy(
@@ -101,6 +106,7 @@ class AgentNetwork:
             place=place,
             pods=lambda: self._ips.cidr if self._containers else "",  # only pods on a bridge must be masqueraded
             containers=self._containers,
+            silence=self._silence,
         )
 
     def _report_service(self, service: Service, reason: str, message: str) -> None:

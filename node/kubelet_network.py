@@ -48,6 +48,7 @@ from node.dns.dns_server import PORT, DnsServer
 from node.dns.pod_names import host_resolver
 from node.policy.enforcer import PolicyEnforcer, limitation
 from node.proxy import nftables
+from node.proxy.silence import SilentMachines
 from node.proxy.table import ProxyLocation
 
 __all__ = ["KubeletNetwork", "KubeletNetworkSettings", "main"]
@@ -87,9 +88,11 @@ class KubeletNetwork:
         self._pods = ""
         self._node = Informer(client, Node, field_selector=f"metadata.name={settings.name}", clock=clock, rand=rand)
         self._events = EventRecorder(client, "kubelet-network", host=settings.name, clock=clock, rand=rand)
+        silence = SilentMachines()
         self._network = PodNetwork(
             client, machine, settings.address, str(settings.cluster), clock=clock, rand=rand,
             always_tunnel=settings.always_tunnel, containers=True, kernel_proxy=True, kubelet=True,
+            on_silence=silence.update,
         )  # fmt: skip
         self._proxy = nftables.NftablesProxy(
             client,
@@ -99,6 +102,7 @@ class KubeletNetwork:
             place=ProxyLocation(str(machine.uplink(settings.address).address.ip), settings.name),
             pods=lambda: self._pods,
             containers=True,
+            silence=silence,
         )
         self._dns = DnsServer(
             ClusterNames(self._proxy),

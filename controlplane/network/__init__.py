@@ -3,4 +3,7 @@
 Start with ``plan``, which decides what a machine needs. ``kernel`` applies and removes it, and ``follower`` keeps it up
 to date. ``firewall`` lets the packets of pods pass the rules of other programs, and ``commands`` runs ``ip`` and
 ``nft``. ``stand_in`` serves Services while an agent is replaced.
+
+``pulse`` finds silent machines. ``conntrack`` reads and changes the kernel's connections, and ``tickle`` makes clients
+notice that theirs are lost.
 """

@@ -22,6 +22,7 @@ from controlplane.kube import api_service
 from controlplane.kube.objects import node_serves
 from controlplane.network.kernel import MachineNetwork, NetworkError
 from controlplane.network.plan import ADDRESS_ANNOTATION, TUNNEL_PORT, NetworkPeer, NetworkPlan, Uplink, peers_of
+from controlplane.network.pulse import Pulse, TcpProbe
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 
@@ -31,6 +32,8 @@ log = logging.getLogger("quarterdeck.network")
 
 #: Tests whether a node answers: (source address, its address).
 Probe = Callable[[IPv4Address, IPv4Address], Awaitable[bool]]
+#: Takes the address ranges of the silent machines with their pods, and those of the dead ones.
+SilenceListener = Callable[[list[IPv4Network], list[IPv4Network]], None]
 
 _REPAIR_S: Final = 30.0
 _RETRY_S: Final = 5.0
@@ -80,6 +83,7 @@ class PodNetwork:
         is_node: the machine runs pods. Then nothing changes before :meth:`assign` is called.
         always_tunnel: also use the tunnel within the subnet, because the network drops packets with addresses of pods.
         containers, kernel_proxy, kubelet: see :class:`NetworkPlan`.
+        on_silence: is called when other nodes stop or begin to answer. Without it, their pulse is not taken.
     """
 
     def __init__(
@@ -97,12 +101,17 @@ class PodNetwork:
         kernel_proxy: bool = False,
         kubelet: bool = False,
         probe: Probe = answers,
+        on_silence: SilenceListener | None = None,
     ) -> None:
         self._machine = machine
         self._host = host
         self._clock = clock
         self._always_tunnel = always_tunnel
         self._probe = probe
+        self._on_silence = on_silence
+        self._pulse = Pulse(self._send_pulse, self._silence_changed, clock=clock, rand=rand)
+        #: The nodes of other machines, by their addresses in the pod network.
+        self._pulsed: dict[IPv4Address, NetworkPeer] = {}
         self._nodes = Informer(client, Node, clock=clock, rand=rand)
         of_api = f"kubernetes.io/service-name={api_service.NAME}"
         self._replicas = Informer(
@@ -169,7 +178,8 @@ class PodNetwork:
     async def run(self) -> None:
         """Run until cancelled. The settings stay in the kernel afterwards."""
         self._machine.record_problem(self.problem)
-        await run_until_first(self._nodes.run(), self._replicas.run(), self._keep_settings(), self._keep_probing())
+        parts = [self._nodes.run(), self._replicas.run(), self._keep_settings(), self._keep_probing()]
+        await run_until_first(*parts, *([self._pulse.run()] if self._on_silence is not None else []))
 
     async def wait_applied(self) -> None:
         """Wait for the end of the first attempt to apply the settings."""
@@ -196,6 +206,31 @@ class PodNetwork:
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
         if old is None or new is None or _network_facts(old) != _network_facts(new):
             self._changed.set()
+        if old is not None and new is not None and node_serves(old) != node_serves(new):
+            for address in (ip for ip, peer in self._pulsed.items() if peer.name == new.metadata.name):
+                self._pulse.doubt(address)
+
+    def _follow_pulses(self) -> None:
+        own = self._plan.uplink.address.ip
+        peers = (one for one in self._plan.peers if one.is_node and one.has_tunnel and one.address != own)
+        self._pulsed = {one.pods.network_address: one for one in peers}
+        self._pulse.follow(self._pulsed.keys())
+
+    def _send_pulse(self, target: IPv4Address) -> TcpProbe:
+        assert self._plan.pods is not None
+        return TcpProbe(self._plan.pods.network_address, target)
+
+    def _silence_changed(self, silent: set[IPv4Address], dead: set[IPv4Address]) -> None:
+        def names(addresses: set[IPv4Address]) -> str:
+            return ",".join(sorted(self._pulsed[one].name for one in addresses)[:_NAMES_MAX])
+
+        def ranges(addresses: set[IPv4Address]) -> list[IPv4Network]:
+            peers = [self._pulsed[one] for one in addresses]
+            return [*(peer.pods for peer in peers), *(IPv4Network(peer.address) for peer in peers)]
+
+        assert self._on_silence is not None
+        self._on_silence(ranges(silent), ranges(dead))
+        log.info("event=silent_machines count=%d silent=%s dead=%s", len(silent), names(silent), names(dead))
 
     async def _keep_settings(self) -> None:
         await self._nodes.wait_synced()
@@ -212,6 +247,7 @@ class PodNetwork:
                 # Without a range, a node on this machine has the same address, and its agent keeps the settings.
                 if self._plan.pods is not None:
                     self._setup_problems = await asyncio.to_thread(self._machine.apply, self._plan)
+                    self._follow_pulses()
             except NetworkError as error:
                 self._changed.clear()
                 self._setup_problems = [str(error)]

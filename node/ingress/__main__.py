@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import resource
 import signal
 import sys
@@ -24,6 +25,7 @@ from controlplane.client.replicas import follow_replicas
 from controlplane.transport.tls import Reloader, TlsFiles
 from node.ingress.process import LINGER
 from node.ingress.server import IngressServer
+from node.proxy.silence import SilentMachines
 
 __all__ = ["main"]
 
@@ -31,6 +33,7 @@ __all__ = ["main"]
 _LINGER_S: Final = 30.0
 #: If memory runs out, the kernel ends this process before the agent and the replica.
 _OOM_SCORE_ADJUSTMENT: Final = "500"
+_READ_BYTES: Final = 1 << 16
 
 
 async def _serve(name: str, address: str, endpoints: list[str], files: TlsFiles | None, *, discover: bool) -> None:
@@ -39,7 +42,17 @@ async def _serve(name: str, address: str, endpoints: list[str], files: TlsFiles 
     stop, lingers, orphaned = asyncio.Event(), asyncio.Event(), asyncio.Event()
     on_signals({signal.SIGTERM: stop.set, signal.SIGINT: stop.set}, limit_s=STOP_S)
     signal.signal(LINGER, lambda _number, _frame: lingers.set())  # this runs before the end of the input is noticed
-    loop.add_reader(sys.stdin, orphaned.set)
+    silence, unread = SilentMachines(), bytearray()
+
+    def read_input() -> None:
+        if not (data := os.read(sys.stdin.fileno(), _READ_BYTES)):
+            silence.update(())  # nobody would report the return of a machine
+            orphaned.set()
+        *lines, unread[:] = bytes(unread + data).split(b"\n")
+        if lines:
+            silence.load(lines[-1])
+
+    loop.add_reader(sys.stdin, read_input)
 
     async def end_with_agent() -> None:
         await orphaned.wait()
@@ -55,6 +68,7 @@ async def _serve(name: str, address: str, endpoints: list[str], files: TlsFiles 
             events,
             clock=clock,
             rand=rand,
+            silence=silence,
         )
         renewal = [tls.run()] if tls is not None else []
         replicas = [follow_replicas(client, client.pool, clock=clock, rand=rand)] if discover else []

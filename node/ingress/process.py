@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import signal
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 import psutil
@@ -17,6 +19,7 @@ from controlplane.base.rand import Rand
 from controlplane.client.interface import ApiClient
 from node.config import AgentConfig
 from node.ingress.watch import IngressWatch
+from node.proxy.silence import SilentMachines
 
 __all__ = ["LINGER", "IngressProcess", "server_argv"]
 
@@ -49,15 +52,29 @@ def server_argv(config: AgentConfig) -> list[str]:
 class IngressProcess:
     """Runs ``argv`` while the node with the address ``ip`` has Ingresses, and restarts it if it ends.
 
-    The process ends when its standard input is closed, which also happens if the agent is killed.
+    The process gets the silent machines on its standard input, one line for each change. It ends when that input is
+    closed, which also happens if the agent is killed.
     """
 
-    def __init__(self, client: ApiClient, ip: str, argv: Sequence[str], *, clock: Clock, rand: Rand) -> None:
+    def __init__(
+        self,
+        client: ApiClient,
+        ip: str,
+        argv: Sequence[str],
+        *,
+        clock: Clock,
+        rand: Rand,
+        silence: SilentMachines | None = None,
+    ) -> None:
         self._argv = argv
         self._clock = clock
         self._changed = asyncio.Event()
         self._watch = IngressWatch(client, ip, self._changed.set, clock=clock, rand=rand)
         self._process: subprocess.Popen[bytes] | None = None
+        self._silence = silence or SilentMachines()
+        self._silence.on_change(self._tell_silence)
+        #: The state that the process has got, and the rest of its line if the pipe was full.
+        self._told = self._unsent = b""
 
     @property
     def pid(self) -> int | None:
@@ -102,6 +119,7 @@ class IngressProcess:
                 await self.stop()
             elif self._process is None:
                 self._start()
+            self._tell_silence()
             await self._clock.sleep(_PAUSE_S)
             if self._process is None:
                 await self._changed.wait()
@@ -111,4 +129,17 @@ class IngressProcess:
     def _start(self) -> None:
         # With its own session, the process does not get the Ctrl-C that is meant for the agent.
         self._process = subprocess.Popen(self._argv, stdin=subprocess.PIPE, start_new_session=True)
+        assert self._process.stdin is not None
+        os.set_blocking(self._process.stdin.fileno(), False)
+        self._told = self._unsent = b""
         log.info("event=ingress-process-started pid=%d", self._process.pid)
+
+    def _tell_silence(self) -> None:
+        """Send the silent machines to the process. If it does not read, the next call continues."""
+        pipe = self._process.stdin if self._process is not None else None
+        state = self._silence.encode()
+        with suppress(BlockingIOError, BrokenPipeError):  # a process that has ended is replaced
+            while pipe is not None and not pipe.closed and (self._unsent or self._told != state):
+                if not self._unsent:
+                    self._told = self._unsent = state
+                self._unsent = self._unsent[os.write(pipe.fileno(), self._unsent) :]

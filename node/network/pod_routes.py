@@ -15,7 +15,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ApiClient
-from controlplane.network.follower import PodNetwork
+from controlplane.network.follower import PodNetwork, SilenceListener
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork
 from node.config import AgentConfig
 
@@ -39,7 +39,9 @@ def make_local(cidr: str) -> None:
         raise ConfigError(f"--pod-routes: {' '.join(command)}: {done.stderr.strip()}; it needs root")
 
 
-def pod_network_of(config: AgentConfig, client: ApiClient, *, clock: Clock, rand: Rand) -> PodNetwork | None:
+def pod_network_of(
+    config: AgentConfig, client: ApiClient, *, clock: Clock, rand: Rand, on_silence: SilenceListener | None = None
+) -> PodNetwork | None:
     """Return the pod network of an agent with ``--pod-network``. Raises ConfigError."""
     if not config.pod_network:
         return None
@@ -53,4 +55,5 @@ def pod_network_of(config: AgentConfig, client: ApiClient, *, clock: Clock, rand
         always_tunnel=config.always_tunnel,
         containers=config.runtime == "cri",
         kernel_proxy=config.proxy and config.proxy_mode == "nftables",
+        on_silence=on_silence,
     )

@@ -6,7 +6,8 @@ needs no root. In the mode ``nftables``, the kernel forwards them. An agent crea
 and ``stop()``.
 
 - Both modes: start with ``table``, which computes the frontends. ``follower`` keeps them up to date. ``health_checks``
-  answers load balancers, ``taken_ports`` finds ports in use, and ``metrics`` has the metrics.
+  answers load balancers, ``taken_ports`` finds ports in use, and ``metrics`` has the metrics. ``silence`` says
+  which endpoints are on machines that do not answer.
 - ``userspace`` forwards with ``tcp`` and ``udp``, to the endpoints that ``balancer`` chooses.
-- ``nftables`` loads the rules of ``nft_rules``, and ``conntrack`` removes stale UDP streams.
+- ``nftables`` loads the rules of ``nft_rules``, and ``conntrack`` ends the connections to endpoints that are gone.
 """

@@ -1,43 +1,23 @@
-"""Removes UDP streams to former endpoints from the kernel's connection tracking, over netlink.
+"""Ends the connections that the kernel would keep sending to endpoints that are gone. All functions block.
 
-The kernel sends all datagrams of a stream to the endpoint of its first datagram, as long as they continue. Without this
-module, a client that always uses the same socket, such as a resolver or a metrics sender, would never reach another
-endpoint after its pod has ended. TCP does not need this, because a connection ends with its pod.
+The kernel sends all packets of a connection to the endpoint of its first packet.
 
-The constants and structures are those of ``linux/netfilter/nfnetlink_conntrack.h``.
+- A UDP client that always uses the same socket, such as a resolver, would never reach another endpoint.
+- A TCP connection ends with its pod, unless the pod's machine is silent. Then the client would repeat its packets, or
+  wait for an answer, for many minutes.
 """
 
 from __future__ import annotations
 
 import socket
-import struct
-from collections.abc import Callable, Iterator, Mapping
-from typing import Final
+from collections.abc import Callable, Mapping
 
-__all__ = ["forget_streams", "open_netlink"]
+from controlplane.network.conntrack import Address, Connection, connections, forget, mark, open_netlink
+from controlplane.network.tickle import open_raw, tickle
+from node.proxy.nft_rules import RESET_MARK
+from node.proxy.silence import SilentMachines
 
-Address = tuple[str, int]
-
-_NETLINK_NETFILTER: Final = 12
-_NEW, _GET, _DELETE = 0x100, 0x101, 0x102
-_ERROR, _DONE = 2, 3
-_REQUEST, _DUMP = 0x1, 0x300
-_TUPLE_ORIGINAL, _TUPLE_REPLY = 1, 2
-_IP, _PROTOCOL = 1, 2
-_SOURCE, _DESTINATION = 1, 2
-_NUMBER, _SOURCE_PORT, _DESTINATION_PORT = 1, 2, 3
-_NESTED: Final = 0x8000
-_HEADER: Final = struct.Struct("=IHHII")
-#: The address family, the version and the resource ID.
-_FAMILY: Final = struct.pack("=BBH", socket.AF_INET, 0, 0)
-_BUFFER: Final = 1 << 16
-#: The kernel answers immediately or never.
-_TIMEOUT_S: Final = 5.0
-
-
-def open_netlink() -> socket.socket:
-    """Open a socket to the connection tracking of this network namespace. Raises OSError."""
-    return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
+__all__ = ["end_lost_connections", "forget_streams", "open_netlink"]
 
 
 def forget_streams(frontends: Mapping[Address, frozenset[Address]], connect: Callable[[], socket.socket]) -> int:
@@ -47,57 +27,42 @@ def forget_streams(frontends: Mapping[Address, frozenset[Address]], connect: Cal
         OSError: the kernel has refused the request.
     """
     with connect() as sock:
-        sock.settimeout(_TIMEOUT_S)
-        sock.sendall(_message(_GET, _DUMP, b""))
-        stale = []
-        for attributes in _entries(sock):
-            original, reply = attributes.get(_TUPLE_ORIGINAL, b""), attributes.get(_TUPLE_REPLY, b"")
-            number, _, asked = _tuple(original)
-            _, answers, _ = _tuple(reply)
-            if number == socket.IPPROTO_UDP and asked in frontends and answers not in frontends[asked]:
-                stale.append(original)
-        for original in stale:
-            size = 4 + len(original)
-            sock.sendall(_message(_DELETE, 0, struct.pack("=HH", size, _TUPLE_ORIGINAL | _NESTED) + original))
+        streams = connections(sock, socket.IPPROTO_UDP)
+        stale = [one for one in streams if one.target in frontends and one.endpoint not in frontends[one.target]]
+        for stream in stale:
+            forget(sock, stream)
     return len(stale)
 
 
-def _message(kind: int, flags: int, attributes: bytes) -> bytes:
-    body = _FAMILY + attributes
-    return _HEADER.pack(_HEADER.size + len(body), kind, _REQUEST | flags, 1, 0) + body
+def end_lost_connections(now: SilentMachines, before: SilentMachines, connect: Callable[[], socket.socket]) -> int:
+    """Deal with the TCP connections to silent machines. Return the number of connections that were moved or reset.
 
+    - A connection to a Service that was never answered is forgotten. The client repeats its first packet after a
+      second, and the rules then choose another endpoint.
+    - An open connection to a dead machine's pod is marked, so that the rules reset it at the client's next packet. A
+      tickle provokes that packet.
+    - An open connection to a machine that answers again gets only a tickle, because the machine may have rebooted.
 
-def _entries(sock: socket.socket) -> Iterator[dict[int, bytes]]:
-    while True:
-        data = sock.recv(_BUFFER)
-        while data:
-            size, kind, _, _, _ = _HEADER.unpack_from(data)
-            if kind == _DONE:
-                return
-            if kind == _ERROR:
-                (code,) = struct.unpack_from("=i", data, _HEADER.size)
-                raise OSError(-code, "cannot read the connections from the kernel")
-            if kind == _NEW:
-                yield _attributes(data[_HEADER.size + len(_FAMILY) : size])
-            data = data[(size + 3) & ~3 :]
+    Other connections to a machine's own address are left alone. They belong to programs such as ``ssh``.
 
+    Raises:
+        OSError: the kernel has refused a request.
+    """
 
-def _attributes(data: bytes) -> dict[int, bytes]:
-    found = {}
-    while len(data) >= 4:
-        size, kind = struct.unpack_from("=HH", data)
-        found[kind & ~_NESTED] = data[4:size]
-        data = data[max(4, (size + 3) & ~3) :]
-    return found
+    def is_ours(one: Connection) -> bool:
+        return one.endpoint != one.target or now.is_pod(one.endpoint[0]) or before.is_pod(one.endpoint[0])
 
-
-def _tuple(data: bytes) -> tuple[int, Address, Address]:
-    """Return the protocol, source and destination. The ports are 0 for protocols without ports."""
-    parts = _attributes(data)
-    ips, protocol = _attributes(parts.get(_IP, b"")), _attributes(parts.get(_PROTOCOL, b""))
-
-    def address(ip: int, port: int) -> Address:
-        return socket.inet_ntoa(ips.get(ip, bytes(4))), int.from_bytes(protocol.get(port, b""))
-
-    number = int.from_bytes(protocol.get(_NUMBER, b""))
-    return number, address(_SOURCE, _SOURCE_PORT), address(_DESTINATION, _DESTINATION_PORT)
+    with connect() as sock:
+        found = [one for one in connections(sock, socket.IPPROTO_TCP) if one.is_open or not one.is_answered]
+        silent = [one for one in found if now.is_silent(one.endpoint[0]) and is_ours(one)]
+        unanswered = [one for one in silent if not one.is_answered and one.endpoint != one.target]
+        lost = [one for one in silent if one.is_open and now.is_dead(one.endpoint[0])]
+        for connection in unanswered:
+            forget(sock, connection)
+        for connection in lost:
+            mark(sock, connection, RESET_MARK)
+    back = [one for one in found if before.is_silent(one.endpoint[0]) and not now.is_silent(one.endpoint[0])]
+    if doubtful := [*lost, *(one for one in back if one.is_open and is_ours(one))]:
+        with open_raw() as raw:
+            tickle(raw, ((one.client, one.target) for one in doubtful))
+    return len(unanswered) + len(lost)

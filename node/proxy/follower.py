@@ -22,7 +22,8 @@ from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from node.proxy import metrics
 from node.proxy.health_checks import HealthChecks
-from node.proxy.table import Frontend, ProxyLocation, ServiceTable, endpoints_here, service_key
+from node.proxy.silence import SilentMachines
+from node.proxy.table import Frontend, ProxyLocation, ServiceTable, endpoints_here, is_ipv4, service_key
 
 __all__ = ["Reporter", "ServiceProxy"]
 
@@ -49,13 +50,21 @@ class ServiceProxy(ABC):
         client: the client of the resource API.
         report: is called with (service, reason, message) when an address cannot be served.
         place: the location of this proxy. If its zone is unknown, the proxy uses the zone of the node's own endpoints.
+        silence: the machines whose endpoints the proxy avoids.
     """
 
     #: Whether Services are still served after the end of this process.
     works_alone: ClassVar[bool] = False
 
     def __init__(
-        self, client: ApiClient, *, clock: Clock, rand: Rand, report: Reporter, place: ProxyLocation | None = None
+        self,
+        client: ApiClient,
+        *,
+        clock: Clock,
+        rand: Rand,
+        report: Reporter,
+        place: ProxyLocation | None = None,
+        silence: SilentMachines | None = None,
     ) -> None:
         self._clock = clock
         self._rand = rand
@@ -66,7 +75,10 @@ class ServiceProxy(ABC):
         self._slices.add_index(_BY_ADDRESS, lambda one: {ip for its in one.endpoints for ip in its.addresses})
         self._services.add_index(_BY_ADDRESS, lambda one: {one.spec.clusterIP, *one.spec.clusterIPs})
         self._services.add_index(_BY_NAMESPACE, lambda one: [one.metadata.namespace])
-        self._table = ServiceTable(place)
+        self._table = ServiceTable(place, silence)
+        self._silence = self._table.silence
+        #: The silent machines at their last change.
+        self._noted_silence = self._silence.copy()
         #: The keys of Services that have changed, or whose EndpointSlices have changed.
         self._changed: set[str] = set()
         self._dirty = asyncio.Event()
@@ -78,6 +90,7 @@ class ServiceProxy(ABC):
         """Start to watch the API and to serve Services. The method returns immediately."""
         self._services.on_change(lambda old, new: self._note(queue_key(one) for one in (old, new) if one is not None))
         self._slices.on_change(self._slice_changed)
+        self._silence.on_change(self._silence_changed)
         loop = asyncio.get_running_loop()
         self._tasks = [
             loop.create_task(self._services.run()),
@@ -165,6 +178,12 @@ class ServiceProxy(ABC):
                 self._note(queue_key(one) for one in self._services.list())
                 break
         self._note(service_key(one) for one in (old, new) if one is not None)
+
+    def _silence_changed(self) -> None:
+        before, self._noted_silence = self._noted_silence, self._silence.copy()
+        addresses = filter(is_ipv4, self._slices.index_keys(_BY_ADDRESS))
+        changed = (ip for ip in addresses if before.is_silent(ip) != self._silence.is_silent(ip))
+        self._note(service_key(one) for ip in changed for one in self.slices_with(ip))
 
     async def _run(self) -> None:
         # Wait for both caches. Otherwise a Service whose endpoints are not known yet would refuse connections.

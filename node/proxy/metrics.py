@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prometheus_client import Counter, Gauge, Histogram
 
-__all__ = ["CONNECTIONS", "CONNECT_RETRIES", "FAILED", "FRONTENDS", "SYNC_SECONDS"]
+__all__ = ["CONNECTIONS", "CONNECT_RETRIES", "FAILED", "FRONTENDS", "LOST", "SYNC_SECONDS"]
 
 SYNC_SECONDS = Histogram(
     "kubeproxy_sync_proxy_rules_duration_seconds",
@@ -18,3 +18,7 @@ CONNECT_RETRIES = Counter(
     "Endpoints that refused a connection, so that the next endpoint was tried.",
 )
 FAILED = Counter("quarterdeck_proxy_connections_failed_total", "Connections that no endpoint accepted.", ["reason"])
+LOST = Counter(
+    "quarterdeck_proxy_connections_lost_total",
+    "Connections to silent machines that were sent to another endpoint, or reset.",
+)

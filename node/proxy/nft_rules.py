@@ -14,6 +14,7 @@ connection passes these rules. The kernel remembers the result for the others.
   the interface on which they arrived. Otherwise a pod could not connect to itself, and a network bridge would send
   answers directly to the client. The second rule does not need the pod range, because a container runtime may have its
   own range.
+- A connection with the mark :data:`RESET_MARK` is reset at its client's next packet.
 
 All values from objects are parsed and formatted again, so no text from users is passed to ``nft``.
 """
@@ -28,17 +29,21 @@ from controlplane.network.plan import MASQUERADE_MARK as _MARK
 from controlplane.network.plan import proxy_table as table_name
 from node.proxy.table import Frontend, ServicePort, is_ipv4
 
-__all__ = ["Change", "change", "full_table", "hairpin_rule", "look", "remove_table", "table_name"]
+__all__ = ["RESET_MARK", "Change", "change", "full_table", "hairpin_rule", "look", "remove_table", "table_name"]
 
 #: A frontend, its previous port and its new port; None: it has none.
 Change = tuple[Frontend, ServicePort | None, ServicePort | None]
+
+#: The bit in the mark of a connection that leads to a dead machine.
+RESET_MARK: Final = 0x0800_0000
 
 #: The maximum number of clients that an endpoint keeps with session affinity.
 _CLIENTS_MAX: Final = 65_536
 _KEY: Final = "type ipv4_addr . inet_proto . inet_service"
 #: The mark is cleared, because a tunnel copies it to its own packet, which must keep its source address.
 _MASQUERADE: Final = f"    meta mark and {_MARK} == {_MARK} meta mark set meta mark xor {_MARK} masquerade\n"
-_REFUSE: Final = """\
+_REFUSE: Final = f"""\
+    ct mark and {RESET_MARK:#x} != 0 ct direction original meta l4proto tcp reject with tcp reset
     ip daddr . meta l4proto . th dport @refused meta l4proto tcp reject with tcp reset
     ip daddr . meta l4proto . th dport @refused reject
 """

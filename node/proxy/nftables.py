@@ -30,6 +30,7 @@ from controlplane.client.interface import ApiClient
 from node.proxy import conntrack, metrics, nft_rules
 from node.proxy.balancer import Balancer
 from node.proxy.follower import Reporter, ServiceProxy
+from node.proxy.silence import SilentMachines
 from node.proxy.table import Frontend, ProxyLocation, ServicePort
 from node.proxy.taken_ports import is_taken
 from node.proxy.tcp import TcpFrontend
@@ -73,8 +74,9 @@ class NftablesProxy(ServiceProxy):
         containers: bool = False,
         enter: Sequence[str] = (),
         netlink: Callable[[], socket.socket] = conntrack.open_netlink,
+        silence: SilentMachines | None = None,
     ) -> None:
-        super().__init__(client, clock=clock, rand=rand, report=report, place=place)
+        super().__init__(client, clock=clock, rand=rand, report=report, place=place, silence=silence)
         self.table = nft_rules.table_name(place.node)
         self._pods = pods
         self._containers = containers
@@ -86,10 +88,13 @@ class NftablesProxy(ServiceProxy):
         self._there: dict[Frontend, ServicePort] = {}
         #: The frontends that yield to programs of this machine, and whether a program uses each of them.
         self._yielding: dict[Frontend, bool] = {}
+        #: The silent machines when their connections were last dealt with.
+        self._swept = SilentMachines()
 
     async def sync(self, frontends: set[Frontend]) -> bool:
         """Apply all changes in one transaction."""
         changes: list[nft_rules.Change] = []
+        silence = self._silence.copy()  # a change during this call causes another call
         for frontend in sorted(frontends | self._yielding.keys()):
             old, new = self._there.get(frontend), self._unless_taken(frontend)
             if await self._relay(frontend, new):
@@ -111,6 +116,7 @@ class NftablesProxy(ServiceProxy):
             await self._nft(nft_rules.hairpin_rule(self.table))
             log.info("event=table-made table=%s frontends=%d", self.table, len(self._there))
             changes = [(frontend, None, port) for frontend, port in self._there.items()]
+        await self._end_lost_connections(silence, changes)
         await self._forget_streams(changes)
         for protocol in ("TCP", "UDP", "SCTP"):
             metrics.FRONTENDS.labels(protocol).set(sum(one.protocol == protocol for one in self._there))
@@ -157,6 +163,20 @@ class NftablesProxy(ServiceProxy):
             self._relays[frontend] = running
         running.balancer.update(port.endpoints, port.affinity_s, port.sources)
         return True
+
+    async def _end_lost_connections(self, silence: SilentMachines, changes: Iterable[nft_rules.Change]) -> None:
+        """Move or reset the TCP connections to silent machines. This reads all connections, so it happens only if the
+        silent machines have changed, or a frontend that has used them."""
+        used = (ip for _, old, _ in changes if old is not None for ip, _ in old.endpoints)
+        if silence.ranges == self._swept.ranges and not any(map(silence.is_silent, used)):
+            return
+        try:
+            count = await asyncio.to_thread(conntrack.end_lost_connections, silence, self._swept, self._netlink)
+        except OSError as error:
+            log.warning("event=lost_connections_kept reason=%s", error)
+            return
+        self._swept = silence
+        metrics.LOST.inc(count)
 
     async def _forget_streams(self, changes: Iterable[nft_rules.Change]) -> None:
         """Send the datagrams of existing streams to new endpoints, if their endpoints were removed."""

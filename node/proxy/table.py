@@ -11,6 +11,8 @@ effects as with kube-proxy:
 - If all endpoints have hints, the endpoints for this node are used. If there are none, those for its zone are used, if
   they exist.
 
+Endpoints on silent machines are left out before these rules apply, unless all endpoints are on such machines.
+
 Several agents on one machine share the frontends. If an agent does not serve a frontend, the other agents get its
 connections. So ``Local`` means the machine.
 """
@@ -27,6 +29,7 @@ from controlplane.kube.api_service import NAME, NAMESPACE, api_address
 from controlplane.kube.load_balancers import is_on_nodes
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
+from node.proxy.silence import SilentMachines
 
 __all__ = [
     "ZONE_LABEL",
@@ -113,15 +116,16 @@ class ServiceTable:
     """Maps each frontend to its Service port. It is updated one Service at a time. If several Services claim the same
     frontend, the oldest Service gets it, and among Services of the same age the one with the lowest name."""
 
-    def __init__(self, place: ProxyLocation | None = None) -> None:
+    def __init__(self, place: ProxyLocation | None = None, silence: SilentMachines | None = None) -> None:
         self.place = place or ProxyLocation()
+        self.silence = silence or SilentMachines()
         self._claims: dict[Frontend, dict[str, tuple[_Seniority, ServicePort]]] = {}
         self._frontends: dict[str, frozenset[Frontend]] = {}
 
     def put(self, key: str, service: Service | None, slices: Iterable[EndpointSlice] = ()) -> frozenset[Frontend]:
         """Update a Service (``namespace/name``) and its EndpointSlices; None: the Service was deleted. Return the
         frontends that the Service claims now or has claimed before. The caller must update them."""
-        ports = {} if service is None else _ports_of(service, list(slices), self.place)
+        ports = {} if service is None else _ports_of(service, list(slices), self.place, self.silence)
         before, now = self._frontends.pop(key, frozenset()), frozenset(ports)
         for frontend in before - now:
             claims = self._claims[frontend]
@@ -165,7 +169,9 @@ def service_key(endpoint_slice: EndpointSlice) -> str | None:
     return f"{endpoint_slice.metadata.namespace}/{owner}" if owner else None
 
 
-def _ports_of(service: Service, slices: list[EndpointSlice], place: ProxyLocation) -> dict[Frontend, ServicePort]:
+def _ports_of(
+    service: Service, slices: list[EndpointSlice], place: ProxyLocation, silence: SilentMachines
+) -> dict[Frontend, ServicePort]:
     meta, spec = service.metadata, service.spec
     if spec.clusterIP in {"", "None"} or spec.type == "ExternalName":
         return {}
@@ -181,6 +187,7 @@ def _ports_of(service: Service, slices: list[EndpointSlice], place: ProxyLocatio
         if protocol not in _SUPPORTED:
             continue
         candidates = _candidates(slices, port.name, protocol, all_ready=spec.publishNotReadyAddresses)
+        candidates = [one for one in candidates if not silence.is_silent(one.address[0])] or candidates
         endpoints = {local: _chosen(candidates, place, local=local) for local in {internal, external}}
         ending = frozenset(one.address for one in candidates if one.ending) if protocol == "UDP" else frozenset()
         inside = ServicePort(

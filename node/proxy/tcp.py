@@ -11,6 +11,7 @@ import asyncio
 import logging
 import socket
 import struct
+from collections.abc import Callable
 from typing import cast
 
 from controlplane.base.clock import Clock
@@ -29,6 +30,8 @@ CONNECTIONS_MAX = 4096
 _ACCEPT_RETRY_S = 0.1
 _ACCEPTS_PER_TURN = 64
 _DRAIN_STEP_S = 0.01
+#: With this option, closing a socket sends a reset.
+_NO_LINGER = struct.pack("ii", 1, 0)
 
 
 def bound_socket(kind: socket.SocketKind, ip: str, port: int, *, shared: bool) -> socket.socket:
@@ -51,7 +54,8 @@ def bound_socket(kind: socket.SocketKind, ip: str, port: int, *, shared: bool) -
 
 class TcpFrontend:
     """Forwards TCP connections from one address. Connections to a removed endpoint are not closed, because a pod that
-    stops gracefully still answers them, and connections to an ended pod break anyway."""
+    stops gracefully still answers them, and connections to an ended pod break anyway. For dead machines, see
+    :meth:`reset`."""
 
     def __init__(self, ip: str, port: int, balancer: Balancer, clock: Clock, *, shared: bool = True) -> None:
         self.balancer = balancer
@@ -110,6 +114,12 @@ class TcpFrontend:
             side.abort()
         await asyncio.sleep(0)  # an aborted transport closes its socket in the loop's next turn
 
+    def reset(self, is_dead: Callable[[str], bool]) -> None:
+        """Reset the connections to the endpoints whose address ``is_dead`` accepts."""
+        for side in [one for one in self._sides if one.endpoint_ip and is_dead(one.endpoint_ip)]:
+            metrics.LOST.inc()
+            side.reset()
+
     def _accept(self, listener: socket.socket) -> None:
         # asyncio's own server is not used, because it loses a connection that is accepted while the server closes.
         for _ in range(_ACCEPTS_PER_TURN):
@@ -166,7 +176,7 @@ class TcpFrontend:
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                _, backend = await loop.create_connection(lambda: _Side(self._sides), *on_host(*endpoint))
+                _, backend = await loop.create_connection(lambda: _Side(self._sides, endpoint[0]), *on_host(*endpoint))
         except (OSError, TimeoutError) as error:
             log.debug("event=connect-failed endpoint=%s:%d reason=%s", *endpoint, error)
             return None
@@ -175,14 +185,15 @@ class TcpFrontend:
 
 def _reset(connection: socket.socket) -> None:
     """Refuse a connection with a reset, so that the client notices immediately."""
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
     connection.close()
 
 
 class _Side(asyncio.Protocol):
-    """One end of a relayed connection."""
+    """One end of a relayed connection. ``endpoint_ip`` is empty on the client's side."""
 
-    def __init__(self, sides: set[_Side]) -> None:
+    def __init__(self, sides: set[_Side], endpoint_ip: str = "") -> None:
+        self.endpoint_ip = endpoint_ip
         self._sides = sides
         self._other: _Side | None = None
         self._transport: asyncio.Transport | None = None
@@ -203,6 +214,13 @@ class _Side(asyncio.Protocol):
         """Close this side immediately."""
         if self._transport is not None:
             self._transport.abort()
+
+    def reset(self) -> None:
+        """Reset both sides, so that a partial answer does not look complete."""
+        for side in (self, self._other):
+            if side is not None and side._transport is not None and side in self._sides:
+                side._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+                side.abort()
 
     def pause_reading(self) -> None:
         if self._transport is not None and not self._transport.is_closing():
@@ -242,7 +260,7 @@ class _Side(asyncio.Protocol):
         if other is not None and other._transport is not None:
             # Forward a reset as a reset. After a normal end, send the buffered data first.
             if exc is not None:
-                other._transport.abort()
+                other.reset()
             else:
                 other._transport.close()
 

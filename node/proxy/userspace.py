@@ -2,8 +2,7 @@
 EndpointSlices.
 
 Each agent serves all Service addresses. Agents on one host bind the same addresses with SO_REUSEPORT, and the kernel
-distributes connections over them. When an agent ends, only its own listeners are closed. The EndpointSlice controller
-marks endpoints of Suspect nodes as not ready, so the proxy needs no other mechanism for them.
+distributes connections over them. When an agent ends, only its own listeners are closed.
 
 A listener exists as long as a Service claims the address and this node serves it. Other changes of endpoints do not
 affect the listener. If a port cannot be bound, the Service gets an event, and the proxy tries again every few seconds.
@@ -23,6 +22,7 @@ from controlplane.client.interface import ApiClient
 from node.proxy import metrics
 from node.proxy.balancer import Balancer
 from node.proxy.follower import Reporter, ServiceProxy
+from node.proxy.silence import SilentMachines
 from node.proxy.table import Frontend, ProxyLocation, ServicePort
 from node.proxy.tcp import TcpFrontend
 from node.proxy.udp import UdpFrontend
@@ -47,11 +47,13 @@ class UserspaceProxy(ServiceProxy):
         report: Reporter,
         place: ProxyLocation | None = None,
         drain_s: float | None = None,
+        silence: SilentMachines | None = None,
     ) -> None:
         self._drain_s = DRAIN_S if drain_s is None else drain_s
-        super().__init__(client, clock=clock, rand=rand, report=report, place=place)
+        super().__init__(client, clock=clock, rand=rand, report=report, place=place, silence=silence)
         self._frontends: dict[Frontend, TcpFrontend | UdpFrontend] = {}
         self._refused: dict[Frontend, str] = {}
+        self._silence.on_change(self._reset_dead)
 
     async def sync(self, frontends: set[Frontend]) -> bool:
         """Open and close listeners, and update the endpoints of the others."""
@@ -76,6 +78,11 @@ class UserspaceProxy(ServiceProxy):
         await asyncio.gather(*(self._close(frontend, self._drain_s) for frontend in list(self._frontends)))
 
     # -- inside --------------------------------------------------------------------------------------------------------
+
+    def _reset_dead(self) -> None:
+        for running in self._frontends.values():
+            if isinstance(running, TcpFrontend):
+                running.reset(self._silence.is_dead)
 
     async def _close(self, frontend: Frontend, drain_s: float = 0.0) -> None:
         running = self._frontends.pop(frontend, None)
