@@ -10,18 +10,23 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from ipaddress import IPv4Network
 from pathlib import Path
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import ConfigError
+from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client.events import EventRecorder
 from controlplane.client.interface import ApiClient
+from controlplane.kube.ingresses import HTTPS_PORT
+from controlplane.kube.movable_addresses import SUPPORT_ANNOTATION
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
 from controlplane.network.plan import policy_table, proxy_table
 from controlplane.network.stand_in import ProxyStandIn
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
+from node.address_report import AddressReporter
 from node.config import AgentConfig
 from node.dns.cluster_names import ClusterNames
 from node.dns.dns_server import PORT, DnsServer, address_for
@@ -68,6 +73,7 @@ class AgentNetwork:
         self._proxy: ServiceProxy | None = None
         self._dns: DnsServer | None = None
         self._policies: PolicyEnforcer | None = None
+        self._addresses: AddressReporter | None = None
         self._warned = False
         if not config.proxy:
             return
@@ -79,6 +85,11 @@ class AgentNetwork:
             upstreams=lambda: [(address, PORT) for address in host_resolver().nameservers],
             handover=config.state_dir / "dns.sock",
         )
+        if (machines := self._machines) is not None:
+            own_node = partial(machines.node, config.name)
+            self._addresses = AddressReporter(
+                client, config.state_dir, proxy, self._ingress.watch, own_node, clock=clock, rand=rand
+            )
         if proxy.works_alone:
             self._policies = PolicyEnforcer(
                 client,
@@ -93,9 +104,14 @@ class AgentNetwork:
 
     def _make_proxy(self, client: ApiClient, clock: Clock, rand: Rand) -> ServiceProxy:
         config = self._config
-        place = ProxyLocation(config.host_ip, config.name, config.labels.get(ZONE_LABEL, ""), config.api_listen)
+        # Applications need port 443 even if the replicas are behind a load balancer with that port.
+        api_ports = frozenset(split_address(one)[1] for one in config.endpoints) - {HTTPS_PORT}
+        zone = config.labels.get(ZONE_LABEL, "")
+        place = ProxyLocation(config.host_ip, config.name, zone, config.api_listen, api_ports)
         if config.proxy_mode == "userspace":
-            return UserspaceProxy(client, clock=clock, rand=rand, report=self._report_service, place=place, silence=self._silence)
+            return UserspaceProxy(
+                client, clock=clock, rand=rand, report=self._report_service, place=place, silence=self._silence
+            )
         if (why := nftables.missing()) is not None:
             raise ConfigError(f"--proxy-mode nftables {why}")
         return nftables.NftablesProxy(
@@ -117,7 +133,7 @@ class AgentNetwork:
     @property
     def annotations(self) -> dict[str, str]:
         """The annotations that the Node needs."""
-        return self._machines.annotations if self._machines is not None else {}
+        return {**(self._machines.annotations if self._machines is not None else {}), SUPPORT_ANNOTATION: "true"}
 
     @property
     def problem(self) -> str:
@@ -180,7 +196,7 @@ class AgentNetwork:
 
     async def run(self) -> None:
         """Follow the cluster until cancelled."""
-        parts = (self._machines, self._policies, self._ingress if self._config.proxy else None)
+        parts = (self._machines, self._policies, self._addresses, self._ingress if self._config.proxy else None)
         await run_until_first(self._take_over(), *(part.run() for part in parts if part is not None))
 
     async def call_stand_in(self) -> None:

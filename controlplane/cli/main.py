@@ -30,6 +30,7 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "doctor": ("controlplane.cli.doctor", "doctor", "Check this machine, or collect logs for a bug report"),
     "uninstall": ("controlplane.cli.uninstall", "uninstall", "Remove this machine and all its data"),
     "api-address": ("controlplane.cli.api_address", "api_address", "Give the API an address that survives machines"),
+    "address": ("controlplane.cli.address", "address", "Give applications addresses that survive machines"),
     "get": ("controlplane.cli.get", "get", "Show objects, as a table, YAML or JSON"),
     "describe": ("controlplane.cli.describe", "describe", "Show one object in full, with its events"),
     "apply": ("controlplane.cli.write", "apply", "Create or update objects from manifests"),

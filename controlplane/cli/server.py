@@ -27,7 +27,7 @@ from controlplane.machine.cluster_settings import PROXY_MODES
 from controlplane.machine.founding import choose_settings, found
 from controlplane.machine.requirements import HostFacts, check_machine
 from controlplane.machine.routes import is_loopback
-from controlplane.machine.running import MAKE_ROOM, SIGNALS, MachineProcesses, MachineRemovedError, begin_anew
+from controlplane.machine.running import MAKE_ROOM, SIGNALS, MachineProcesses, MachineRemovedError
 from controlplane.machine.settings import (
     PORT,
     MachineSettings,
@@ -111,7 +111,7 @@ async def run(running: MachineProcesses, machine: MachineSettings, serving: life
     """Run the machine until SIGINT or SIGTERM. At the signal MAKE_ROOM, which `qd upgrade` sends, restart as the
     program that is installed then."""
     try:
-        await until_stopped(life.live(running, machine, serving=serving), anew=partial(begin_anew, running.folder))
+        await until_stopped(life.live(running, machine, serving=serving), anew=running.upgrade)
     except MachineRemovedError as error:
         fail(str(error), EXIT_REMOVED)
 

@@ -25,6 +25,8 @@ __all__ = [
     "HTTP_PORT",
     "INGRESSES",
     "INGRESS_CLASSES",
+    "MOVABLE_ANNOTATION",
+    "NODES_ANNOTATION",
     "OLD_CLASS",
     "PROXY_ANNOTATION",
     "addresses_of",
@@ -47,6 +49,10 @@ EXCLUDED_LABEL: Final = "node.kubernetes.io/exclude-from-external-load-balancers
 #: Annotation of a Node: whether its agent serves Services and Ingresses, ``true`` or ``false``. Kubelets and agents of
 #: earlier releases do not set it.
 PROXY_ANNOTATION: Final = "quarterdeck.dev/proxy"
+#: Annotations that the manager writes into the built-in IngressClasses, because the status of an Ingress has only the
+#: published addresses: the addresses of all nodes that serve Ingresses, separated by commas, and their movable address.
+NODES_ANNOTATION: Final = "quarterdeck.dev/node-addresses"
+MOVABLE_ANNOTATION: Final = "quarterdeck.dev/movable-address"
 
 
 def built_in_classes(classes: Iterable[Unstructured]) -> frozenset[str]:

@@ -7,7 +7,7 @@ what it needs to start (``newcomer``). ``life`` combines these parts, and ``upke
 
 - The first start: ``founding``, ``restored``, ``saved_keys``, ``requirements``, ``cluster_settings``, ``names``.
 - A running machine: ``cluster``, ``discovery``, ``routes``, ``backups``, ``contexts``, ``api_address``,
-  ``address_watch``.
+  ``address_watch``, ``movable``.
 - systemd: ``unit``, ``leftovers``.
 - Upgrades and removal: ``upgrade``, ``upgrade_lock``, ``uninstall``, ``removed``.
 """

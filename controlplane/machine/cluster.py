@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 from urllib.parse import urlsplit
@@ -17,8 +17,10 @@ from controlplane.base.rand import Rand
 from controlplane.client import EtcdClient, GrpcClient, NotFoundError, OperatorClient
 from controlplane.client.members_client import MembersClient
 from controlplane.kube import api_service
+from controlplane.kube.movable_addresses import MovableAddresses
 from controlplane.machine.address_watch import AddressWatch
 from controlplane.machine.api_address import load_address
+from controlplane.machine.movable.stored import load_addresses
 from controlplane.machine.names import claim, release
 from controlplane.machine.tokens import JoinToken, JoinTokens, StoredToken
 from controlplane.pb.etcd import rpc_pb2
@@ -153,14 +155,13 @@ class ClusterClient:
         """Return the address of ``qd api-address``, or an empty string."""
         return await load_address(self._etcd)
 
-    def address_watch(self, name: str) -> AddressWatch:
-        """Return the check of that address for the machine with this name."""
-        return AddressWatch(self._etcd, name)
+    async def movable_addresses(self, api_address: str) -> MovableAddresses:
+        """Return the addresses of ``qd address``, with that of the API if it moves."""
+        return await load_addresses(self._etcd, api_address)
 
-    async def leads(self, name: str) -> bool:
-        """Whether the replica with this name is the leader."""
-        leader = await self._members.leader()
-        return any(one.name == name and leader == one.ID for one in await self._members.members())
+    def address_watch(self, name: str, unheld: Callable[[], Sequence[str]]) -> AddressWatch:
+        """Return the check of the addresses for the machine with this name."""
+        return AddressWatch(self._etcd, name, unheld=unheld)
 
     async def spread_over(self) -> list[str]:
         """Return ``ip:port`` of all replicas that serve the API now, if a non-voting replica is among them. Raises

@@ -13,10 +13,10 @@ from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import StatusError
 from controlplane.base.pki import read_certificate
 from controlplane.base.rand import SystemRand
-from controlplane.machine.api_address import AddressHolder, follow_leader
 from controlplane.machine.cluster import ClusterClient, JoinableCluster
 from controlplane.machine.discovery import answering, find_replicas, forget_moved, load_moved, save_moved
 from controlplane.machine.join_server import JoinServer
+from controlplane.machine.movable.standing import MachineAddresses
 from controlplane.machine.newcomer import JoinError, renew
 from controlplane.machine.restored import finish_recovery
 from controlplane.machine.routes import watch_network
@@ -37,7 +37,8 @@ _AGENT_WAITS_S: Final = 5.0
 
 
 async def live(running: MachineProcesses, machine: MachineSettings, *, serving: Serving) -> None:
-    """Start the machine's processes and watch them, until cancelled.
+    """Start the machine's processes and watch them, until cancelled. Then hand its movable addresses over, while the
+    processes still serve.
 
     Args:
         serving: called once the replica serves. Without a replica it is called at once.
@@ -48,18 +49,22 @@ async def live(running: MachineProcesses, machine: MachineSettings, *, serving: 
     clock = SystemClock()
     if not machine.replica:
         machine = await certify_address(running, machine, clock)
-    running.start(machine, moved=load_moved(running.folder).values())
-    serve = _serve_replica if machine.replica else _serve_node
-    parts = {asyncio.create_task(running.watch()), asyncio.create_task(serve(running, machine, serving, clock))}
-    parts.add(asyncio.create_task(watch_network(running.folder, machine, running.say, clock)))
+    addresses = MachineAddresses(running.folder, machine, clock=clock, rand=SystemRand())
+    running.before_upgrade = partial(addresses.keeper.stop, replaced=True)
     try:
-        ended, _ = await asyncio.wait(parts, return_when=asyncio.FIRST_COMPLETED)
-        for part in ended:
-            part.result()
+        running.forget_ended_agent()
+        await addresses.start()
+        running.start(machine, moved=load_moved(running.folder).values())
+        await run_until_first(
+            running.watch(),
+            _serve_replica(running, machine, addresses, serving, clock)
+            if machine.replica
+            else _serve_node(running, machine, serving, clock),
+            watch_network(running.folder, machine, running.say, clock),
+            addresses.run(),
+        )
     finally:
-        for part in parts:
-            part.cancel()
-        await asyncio.gather(*parts, return_exceptions=True)
+        addresses.keeper.stop()
 
 
 async def _serve_node(running: MachineProcesses, machine: MachineSettings, serving: Serving, clock: Clock) -> None:
@@ -67,11 +72,13 @@ async def _serve_node(running: MachineProcesses, machine: MachineSettings, servi
     await NodeUpkeep(running, machine).run(clock)
 
 
-async def _serve_replica(running: MachineProcesses, machine: MachineSettings, serving: Serving, clock: Clock) -> None:
+async def _serve_replica(
+    running: MachineProcesses, machine: MachineSettings, addresses: MachineAddresses, serving: Serving, clock: Clock
+) -> None:
     folder = running.folder
     cluster = ClusterClient(machine.client, Reloader(pki_of(folder).admin), clock=clock, rand=SystemRand())
     entrance = JoinServer(folder, machine, cluster, clock=clock)
-    holder = AddressHolder(machine, folder)
+    addresses.spread_over = cluster.spread_over
     try:
         await entrance.start()  # before the replica serves, because other machines may be searching for it
         async with answering(machine):
@@ -81,19 +88,12 @@ async def _serve_replica(running: MachineProcesses, machine: MachineSettings, se
             machine.save(folder)
             running.start_agent(machine)
             await finish_recovery(folder, machine.client, running.say, clock)
-            upkeep = ReplicaUpkeep(running, machine, cluster)
+            upkeep = ReplicaUpkeep(running, machine, cluster, addresses)
             upkeep.write_kubeconfig([], "")
-            await run_until_first(
-                upkeep.run(clock),
-                follow_leader(
-                    holder, cluster.api_address, partial(cluster.leads, machine.name), cluster.spread_over, clock
-                ),
-                _and_stay(partial(serving, machine, cluster)),
-            )
+            await run_until_first(upkeep.run(clock), _and_stay(partial(serving, machine, cluster)))
     finally:
         await entrance.stop()
         await cluster.close()
-        holder.release()
 
 
 async def _and_stay(step: Callable[[], Awaitable[None]]) -> None:

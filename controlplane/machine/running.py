@@ -41,6 +41,7 @@ from controlplane.machine.removed import MachineRemovedError, delete_keys, is_re
 from controlplane.machine.routes import call_stand_in, network_flags, route_pods
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.machine.unit import is_shutting_down
+from controlplane.network.serving import report_path
 from controlplane.transport.tls import TlsFiles
 
 __all__ = [
@@ -168,6 +169,8 @@ class MachineProcesses:
         self._removed = False
         #: Whether the replica has loaded its state and tried to reach its peers. :meth:`ready` sets this.
         self.replica_answers = False
+        #: Is called before :meth:`upgrade` replaces this program.
+        self.before_upgrade: Callable[[], None] = lambda: None
 
     def __enter__(self) -> Self:
         try:
@@ -238,6 +241,17 @@ class MachineProcesses:
         """Whether an agent of this command or of an earlier one is running."""
         return self.processes.pid(AGENT) is not None
 
+    def forget_ended_agent(self) -> None:
+        """If no agent runs, remove its last report, so that the movable addresses go to a machine that serves them."""
+        if not self.has_agent():
+            with suppress(OSError):  # there is none, or the disk has become read-only
+                report_path(self.folder / "node").unlink()
+
+    def upgrade(self) -> None:
+        """Call :func:`begin_anew`. Does not return."""
+        self.before_upgrade()
+        begin_anew(self.folder)
+
     def restart_agent(self, machine: MachineSettings) -> None:
         """Replace the agent with one that has these settings, and adopts the pods. Raises like :meth:`start_agent`."""
         self._commands.pop(AGENT, None)
@@ -292,6 +306,7 @@ class MachineProcesses:
             for name, argv in self._commands.items():
                 self._keep_log_short(name)
                 if self.processes.pid(name) is None:
+                    self.forget_ended_agent()
                     self._check_lived(name)
                     if self._age_s(name) < _SOON_S:
                         continue

@@ -15,8 +15,8 @@ import psutil
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
 from controlplane.local.programs import environment
-from controlplane.machine.api_address import AddressHolder
 from controlplane.machine.cluster import JoinedReplica
+from controlplane.machine.movable.standing import remove_addresses
 from controlplane.machine.routes import remove_network
 from controlplane.machine.running import AGENT, COMMAND, REPLICA, MachineProcesses, processes_of
 from controlplane.machine.settings import MachineSettings, flag_value
@@ -73,7 +73,7 @@ def stop_machine(folder: Path, machine: MachineSettings, say: Callable[[str], No
         running.processes.stop([REPLICA])
         _kill_helpers(folder)
         _remove_pods(folder / "node", machine)
-        AddressHolder(machine, folder).release()
+        remove_addresses(folder)
         remove_network(folder, machine)
 
 

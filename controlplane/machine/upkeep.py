@@ -15,6 +15,7 @@ from controlplane.base.errors import QuarterdeckError
 from controlplane.base.options import split_address
 from controlplane.base.pki import read_certificate
 from controlplane.client.backup_objects import read_settings
+from controlplane.kube.movable_addresses import MovableAddresses
 from controlplane.local.kubeconfig import kubeconfig_of, save
 from controlplane.local.pki import ADMIN
 from controlplane.machine import backups
@@ -22,6 +23,8 @@ from controlplane.machine.api_address import host_of
 from controlplane.machine.cluster import ClusterClient, JoinedReplica
 from controlplane.machine.contexts import contexts_of
 from controlplane.machine.discovery import find_replicas, save_moved
+from controlplane.machine.movable.standing import MachineAddresses
+from controlplane.machine.movable.stored import publish_addresses
 from controlplane.machine.newcomer import JoinError, ask_replicas, renew
 from controlplane.machine.running import MachineProcesses, certificate, served_names
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
@@ -32,6 +35,7 @@ log = logging.getLogger("quarterdeck.machine")
 
 _MEMBERS_S: Final = 2.0
 _ADDRESS_S: Final = 4.0
+_PUBLISH_S: Final = 30.0
 _NODE_S: Final = 20.0
 _BACKUPS_S: Final = 15.0
 #: Together they limit how far the archive of a machine without a replica is behind.
@@ -44,20 +48,32 @@ _LEFT_S_MIN: Final = 30 * 86_400.0
 class ReplicaUpkeep:
     """The periodic work of a machine with a replica."""
 
-    def __init__(self, running: MachineProcesses, machine: MachineSettings, cluster: ClusterClient) -> None:
+    def __init__(
+        self,
+        running: MachineProcesses,
+        machine: MachineSettings,
+        cluster: ClusterClient,
+        addresses: MachineAddresses | None = None,
+    ) -> None:
         self._folder = running.folder
         self._machine = machine
         self._cluster = cluster
         self._kubeconfig = ""
         self._api_address = ""
         self._requested_address = ""
+        self._addresses = addresses
+        #: The movable addresses that this machine has published, and when it checks that again.
+        self._published: MovableAddresses | None = None
+        self._publish_s = 0.0
 
     async def run(self, clock: Clock) -> None:
         """Repeat all steps until cancelled."""
+        watch = self._cluster.address_watch(self._machine.name, self._unheld_addresses)
         await run_until_first(
             _repeat(self.follow_members, _MEMBERS_S, "members_unknown", clock),
+            _repeat(partial(self.follow_addresses, clock), _MEMBERS_S, "addresses_unknown", clock),
             _repeat(self.certify_api_address, _MEMBERS_S, "api_address_not_certified", clock),
-            _repeat(self._cluster.address_watch(self._machine.name).check, _ADDRESS_S, "api_address_unknown", clock),
+            _repeat(watch.check, _ADDRESS_S, "api_address_unknown", clock),
             _repeat(self.complete_backups, _BACKUPS_S, "backup_incomplete", clock),
             _repeat(self.limit_backups, _BACKUPS_S, "archive_not_shortened", clock),
             _repeat(self.refresh_outbox, _OUTBOX_S, "backup_not_offered", clock),
@@ -77,6 +93,18 @@ class ReplicaUpkeep:
         self._api_address = await self._cluster.api_address()
         self.write_kubeconfig(others, self._api_address)
         await self._cluster.release_names({one.name for one in replicas})
+
+    async def follow_addresses(self, clock: Clock) -> None:
+        """Pass the movable addresses on to this machine's elections, to the manager and to the agents."""
+        addresses = await self._cluster.movable_addresses(await self._cluster.api_address())
+        if self._addresses is not None:
+            self._addresses.follow(addresses)
+        is_due = addresses != self._published or clock.monotonic() >= self._publish_s
+        if is_due and await publish_addresses(self._cluster.api, addresses):
+            self._published, self._publish_s = addresses, clock.monotonic() + _PUBLISH_S
+
+    def _unheld_addresses(self) -> list[str]:
+        return self._addresses.keeper.unheld() if self._addresses is not None else []
 
     def write_kubeconfig(self, others: list[JoinedReplica], api_address: str) -> None:
         """Write the administrator's kubeconfig if it has changed. Its current context is this machine's replica."""

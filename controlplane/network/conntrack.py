@@ -9,6 +9,7 @@ import socket
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final
 
 __all__ = ["Address", "Connection", "connections", "forget", "mark", "open_netlink"]
@@ -62,8 +63,11 @@ def open_netlink() -> socket.socket:
     return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
 
 
-def connections(sock: socket.socket, protocol: int, target_ip: str = "") -> list[Connection]:
-    """Return the connections of an IP protocol, or only those to one address. Raises OSError."""
+def connections(
+    sock: socket.socket, protocol: int, target_ip: str = "", *, count_max: int | None = None
+) -> list[Connection]:
+    """Return the connections of an IP protocol, or only those to one address. With ``count_max``, the socket cannot be
+    used again. Raises OSError."""
     wanted = _nested(_PROTOCOL, _attribute(_NUMBER, bytes([protocol])))
     if target_ip:
         wanted += _nested(_IP, _attribute(_DESTINATION, socket.inet_aton(target_ip)))
@@ -71,7 +75,7 @@ def connections(sock: socket.socket, protocol: int, target_ip: str = "") -> list
     sock.settimeout(_TIMEOUT_S)
     _send(sock, _GET, _nested(_TUPLE_ORIGINAL, wanted) + _nested(_FILTER, _attribute(_ORIGINAL_FLAGS, flags)), _DUMP)
     found = []
-    for entry in _entries(sock):
+    for entry in islice(_entries(sock), count_max):
         original = entry.get(_TUPLE_ORIGINAL, b"")
         number, client, target = _tuple(original)
         if number != protocol or target_ip not in ("", target[0]):  # kernels before 5.8 ignore the filter

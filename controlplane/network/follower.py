@@ -148,6 +148,10 @@ class PodNetwork:
         """The size of the largest packet of a pod."""
         return self._plan.uplink.pod_mtu
 
+    def node(self, name: str) -> Node | None:
+        """Return the Node with this name, or None if it is not known."""
+        return self._nodes.get(name)
+
     async def prepare(self) -> None:
         """Apply the settings that do not depend on the cluster. :meth:`run` repeats them, and reports a failure."""
         try:

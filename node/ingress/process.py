@@ -69,7 +69,7 @@ class IngressProcess:
         self._argv = argv
         self._clock = clock
         self._changed = asyncio.Event()
-        self._watch = IngressWatch(client, ip, self._changed.set, clock=clock, rand=rand)
+        self.watch = IngressWatch(client, ip, self._changed.set, clock=clock, rand=rand)
         self._process: subprocess.Popen[bytes] | None = None
         self._silence = silence or SilentMachines()
         self._silence.on_change(self._tell_silence)
@@ -85,7 +85,7 @@ class IngressProcess:
         """Follow the Ingresses until cancelled. Call :meth:`stop` afterwards."""
         while True:
             try:
-                await run_until_first(self._watch.run(), self._follow())
+                await run_until_first(self.watch.run(), self._follow())
             except Exception:  # neither an Ingress nor a lack of memory for the process may stop the agent
                 log.exception("event=ingress-process-failed")
             await self._clock.sleep(_CHECK_S)
@@ -115,7 +115,7 @@ class IngressProcess:
             if self._process is not None and psutil.Process(self._process.pid).memory_info().rss > MEMORY_BYTES_MAX:
                 log.warning("event=ingress-process-too-large bytes_max=%d", MEMORY_BYTES_MAX)
                 await self.stop()
-            if not self._watch.served():
+            if not self.watch.served():
                 await self.stop()
             elif self._process is None:
                 self._start()

@@ -7,7 +7,9 @@ import logging
 import re
 import socket
 from collections import Counter
+from collections.abc import Collection
 from functools import partial
+from itertools import product
 from string import punctuation
 from typing import Final
 from urllib.parse import quote
@@ -67,7 +69,8 @@ _ABSOLUTE_TARGET: Final = re.compile(r"https?://([^/?#@]+)(?:/|(?=\?)|$)(.*)", r
 
 
 class IngressServer:
-    """Serves the Ingresses of the node with the address ``ip``. Its ports are open only while there are any.
+    """Serves the Ingresses of the node with the address ``ip``, also at their movable address. Its ports are open only
+    while there are any.
 
     Args:
         read_secret: reads a Secret with a certificate from the API.
@@ -88,7 +91,6 @@ class IngressServer:
         silence: SilentMachines | None = None,
     ) -> None:
         silence = silence or SilentMachines()
-        self._ip = ip
         self._ports = dict(zip(("http", "https"), ports, strict=True))
         self._events = events
         self._clock = clock
@@ -102,7 +104,8 @@ class IngressServer:
         self._routes = IngressRoutes()
         #: The served Ingresses by their UID and resource version.
         self._ingresses: dict[tuple[str, str], Ingress] = {}
-        self._listeners: dict[str, Listener] = {}
+        #: By address and scheme.
+        self._listeners: dict[tuple[str, str], Listener] = {}
         #: The open ports by their scheme.
         self.listening: dict[str, int] = {}
 
@@ -157,12 +160,12 @@ class IngressServer:
         while True:
             self._changed.clear()
             self._update_routes()
-            if not self._ingresses:
-                await self._close_ports()
-            elif missing := sorted(self._ports.keys() - self._listeners.keys()):
+            wanted = set(product(self._watch.addresses() if self._ingresses else (), self._ports))
+            await self._close_ports(keep=wanted)
+            if missing := sorted(wanted - self._listeners.keys()):
                 await wait_event(self._certificates.loaded, self._clock, _RETRY_S)
-                for scheme in missing:
-                    self._open_port(scheme)
+                for ip, scheme in missing:
+                    self._open_port(ip, scheme)
             await self._clock.sleep(_GATHER_S)
             await wait_event(self._changed, self._clock, _RETRY_S)
 
@@ -183,15 +186,15 @@ class IngressServer:
             self._events.event(without_rules, "Warning", "BadIngress", f"the Ingress is not served: {error}")
             return without_rules
 
-    def _open_port(self, scheme: str) -> None:
+    def _open_port(self, ip: str, scheme: str) -> None:
         port = self._ports[scheme]
         try:
-            listening = _listen(self._ip, port)
+            listening = _listen(ip, port)
         except OSError as error:
-            self._tell_all("ListenFailed", f"cannot listen on {self._ip}:{port}: {error.strerror or error}")
+            self._tell_all("ListenFailed", f"cannot listen on {ip}:{port}: {error.strerror or error}")
             return
         context = self._certificates.context if scheme == "https" else None
-        self._listeners[scheme] = Listener(
+        self._listeners[ip, scheme] = Listener(
             f"ingress-{scheme}",
             self._http,
             context,
@@ -199,16 +202,17 @@ class IngressServer:
             handshake_timeout_s=HANDSHAKE_S,
             shutdown_timeout_s=IDLE_S,
         )
-        self._listeners[scheme].start([listening])
+        self._listeners[ip, scheme].start([listening])
         self.listening[scheme] = listening.getsockname()[1]
-        log.info("event=listening address=%s:%d scheme=%s", self._ip, self.listening[scheme], scheme)
-        if (moved := on_host(self._ip, port)[1]) != port:
-            self._tell_all("PortMoved", f"port {port} needs root, so clients connect to {self._ip}:{moved}")
+        log.info("event=listening address=%s:%d scheme=%s", ip, self.listening[scheme], scheme)
+        if (moved := on_host(ip, port)[1]) != port:
+            self._tell_all("PortMoved", f"port {port} needs root, so clients connect to {ip}:{moved}")
 
-    async def _close_ports(self) -> None:
-        self.listening.clear()
-        while self._listeners:
-            await self._listeners.popitem()[1].stop()
+    async def _close_ports(self, keep: Collection[tuple[str, str]] = ()) -> None:
+        if not keep:
+            self.listening.clear()
+        for key in self._listeners.keys() - set(keep):
+            await self._listeners.pop(key).stop()
 
     def _tell_all(self, reason: str, message: str) -> None:
         for ingress in self._ingresses.values():
@@ -217,7 +221,7 @@ class IngressServer:
 
 def _listen(ip: str, port: int) -> socket.socket:
     """Open a port that the servers of other agents of this machine can share. Raises OSError."""
-    listening = bound_socket(socket.SOCK_STREAM, ip, port, shared=True)
+    listening = bound_socket(socket.SOCK_STREAM, ip, port, shared=True, anywhere=True)
     try:
         listening.listen(BACKLOG)
     except OSError:

@@ -9,18 +9,30 @@ from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient
-from controlplane.kube.ingresses import INGRESS_CLASSES, INGRESSES, addresses_of, built_in_classes, class_of
+from controlplane.kube.ingresses import (
+    INGRESS_CLASSES,
+    INGRESSES,
+    MOVABLE_ANNOTATION,
+    NODES_ANNOTATION,
+    addresses_of,
+    built_in_classes,
+    class_of,
+)
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from node.proxy.table import is_ipv4
 
 __all__ = ["IngressWatch"]
 
-_BY_CLASS: Final = "class"
+#: The Ingresses by their class: those with any address, and those with the address of this node.
+_PUBLISHED: Final = "published"
+_HERE: Final = "here"
 #: The longest pause between two attempts. Replicas of earlier releases refuse these watches.
 _RETRY_S_MAX: Final = 10.0
 
 
 class IngressWatch:
-    """The Ingresses that have a built-in class and the address ``ip``. ``changed`` is called when they may differ."""
+    """The Ingresses of the built-in classes that the node with the address ``ip`` serves. ``changed`` is called when
+    they may differ."""
 
     def __init__(self, client: ApiClient, ip: str, changed: Callable[[], None], *, clock: Clock, rand: Rand) -> None:
         self._ingresses: Informer[Unstructured]
@@ -29,7 +41,9 @@ class IngressWatch:
             Informer(client, kind, clock=clock, rand=rand, backoff_cap_s=_RETRY_S_MAX)
             for kind in (INGRESSES, INGRESS_CLASSES)
         )
-        self._ingresses.add_index(_BY_CLASS, lambda one: [class_of(one)] if ip in addresses_of(one) else [])
+        self._ip = ip
+        self._ingresses.add_index(_PUBLISHED, lambda one: [class_of(one)] if addresses_of(one) else [])
+        self._ingresses.add_index(_HERE, lambda one: [class_of(one)] if ip in addresses_of(one) else [])
         for informer in (self._ingresses, self._classes):
             informer.on_change(lambda _old, _new: changed())
 
@@ -44,5 +58,30 @@ class IngressWatch:
 
     def served(self) -> list[Unstructured]:
         """Return the Ingresses that the node serves now."""
-        classes = built_in_classes(self._classes.list()) if self._ingresses.index_keys(_BY_CLASS) else frozenset()
-        return [one for name in classes for one in self._ingresses.by_index(_BY_CLASS, name)]
+        if not self._ingresses.index_keys(_PUBLISHED):
+            return []
+        index = _PUBLISHED if self._is_listed() or self._serves_movable() else _HERE
+        return [one for name in built_in_classes(self._classes.list()) for one in self._ingresses.by_index(index, name)]
+
+    def addresses(self) -> set[str]:
+        """Return the addresses at which the node serves them."""
+        classes = built_in_classes(self._classes.list())
+        is_here = self._is_listed() or not classes.isdisjoint(self._ingresses.index_keys(_HERE))
+        return {*([self._ip] if is_here else []), *([self.movable_address()] if self._serves_movable() else [])}
+
+    def movable_address(self) -> str:
+        """Return the movable address of the Ingresses. Empty if they have none, or if there are none."""
+        is_used = not built_in_classes(self._classes.list()).isdisjoint(self._ingresses.index_keys(_PUBLISHED))
+        return ip if is_used and is_ipv4(ip := self._annotation(MOVABLE_ANNOTATION)) else ""
+
+    def _is_listed(self) -> bool:
+        return self._ip in self._annotation(NODES_ANNOTATION).split(",")
+
+    def _serves_movable(self) -> bool:
+        """A node that is not listed may lack the right to read certificates. But if a Service has the ports of the
+        nodes, none is listed."""
+        return bool(self.movable_address()) and (self._is_listed() or not self._annotation(NODES_ANNOTATION))
+
+    def _annotation(self, key: str) -> str:
+        classes = (self._classes.get(name) for name in sorted(built_in_classes(self._classes.list())))
+        return next((value for one in classes if one and (value := one.metadata.annotations.get(key))), "")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import ClassVar, Final, Protocol
 
@@ -23,7 +23,16 @@ from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from node.proxy import metrics
 from node.proxy.health_checks import HealthChecks
 from node.proxy.silence import SilentMachines
-from node.proxy.table import Frontend, ProxyLocation, ServiceTable, endpoints_here, is_ipv4, service_key
+from node.proxy.table import (
+    Frontend,
+    ProxyLocation,
+    ServicePort,
+    ServiceTable,
+    endpoints_here,
+    is_ipv4,
+    is_port_of_api,
+    service_key,
+)
 
 __all__ = ["Reporter", "ServiceProxy"]
 
@@ -85,6 +94,7 @@ class ServiceProxy(ABC):
         self._serving = asyncio.Event()
         self._health_checks = HealthChecks(self._table.place.ip)
         self._tasks: list[asyncio.Task[None]] = []
+        self._on_sync: list[Callable[[], None]] = []
 
     async def start(self) -> None:
         """Start to watch the API and to serve Services. The method returns immediately."""
@@ -114,6 +124,10 @@ class ServiceProxy(ABC):
     def look_again(self) -> None:
         """Update all Services, because facts of this node have changed."""
         self._dirty.set()
+
+    def on_sync(self, listener: Callable[[], None]) -> None:
+        """Call ``listener`` after each update of the frontends."""
+        self._on_sync.append(listener)
 
     @abstractmethod
     async def sync(self, frontends: set[Frontend]) -> bool:
@@ -159,6 +173,10 @@ class ServiceProxy(ABC):
         """Return the EndpointSlices that contain this address."""
         return self._slices.by_index(_BY_ADDRESS, ip)
 
+    def ports_at(self, ip: str) -> Sequence[ServicePort]:
+        """Return the Service ports that have this address."""
+        return self._table.ports_at(ip)
+
     def has_namespace(self, namespace: str) -> bool:
         """Return whether a namespace has a Service."""
         return bool(self._services.by_index(_BY_NAMESPACE, namespace))
@@ -200,6 +218,8 @@ class ServiceProxy(ABC):
                 log.exception("event=sync-failed")
                 done = False
             self._serving.set()
+            for listener in self._on_sync:
+                listener()
             await wait_event(self._dirty, self._clock, _LOOK_S if done else _RETRY_S)
 
     async def _take_changes(self) -> set[Frontend]:
@@ -213,6 +233,13 @@ class ServiceProxy(ABC):
             service = self._services.get(name, namespace)
             slices = self._slices.by_index(_BY_SERVICE, key)
             frontends |= self._table.put(key, service, slices)
+            if service is not None and (service.spec.externalIPs or service.spec.type == "LoadBalancer"):
+                self._report_ports_of_api(service)
             port = service.spec.healthCheckNodePort if service is not None else 0
             await self._health_checks.update(key, port, endpoints_here(slices, self._table.place.node))
         return frontends
+
+    def _report_ports_of_api(self, service: Service) -> None:
+        for port in (one.port for one in service.spec.ports if is_port_of_api(one, self._table.place)):
+            why = f"port {port} belongs to the API, so it is not served at external addresses: choose another port"
+            self._report(service, "PortInUse", why)

@@ -26,7 +26,8 @@ from typing import Final
 
 from controlplane.base.options import split_address
 from controlplane.kube.api_service import NAME, NAMESPACE, api_address
-from controlplane.kube.load_balancers import is_on_nodes
+from controlplane.kube.load_balancers import is_on_nodes, node_addresses_of
+from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from node.proxy.silence import SilentMachines
@@ -39,6 +40,7 @@ __all__ = [
     "ServiceTable",
     "endpoints_here",
     "is_ipv4",
+    "is_port_of_api",
     "service_key",
 ]
 
@@ -75,6 +77,7 @@ class ServicePort:
         ending: for UDP, the (ip, port) pairs of endpoints that are terminating, but still serving. They keep their
             streams.
         yields: the frontend is a load balancer at this node's address, which leaves the port to a program that uses it.
+        lacks_ready: the policy is Local, and this node has no ready endpoint.
     """
 
     namespace: str
@@ -88,6 +91,7 @@ class ServicePort:
     local: bool = False
     ending: frozenset[tuple[str, int]] = frozenset()
     yields: bool = False
+    lacks_ready: bool = False
 
     @property
     def takes_part(self) -> bool:
@@ -104,12 +108,14 @@ class ProxyLocation:
         node, zone: the names of this machine's node and zone; empty: unknown.
         api: ``host:port``, an additional address for the Service of the API; empty: none. Its host also serves the
             node ports, so that they are on 127.0.0.1 in every local cluster.
+        api_ports: the TCP ports of the replicas. No Service gets them at an address for external clients.
     """
 
     ip: str = ""
     node: str = ""
     zone: str = ""
     api: str = ""
+    api_ports: frozenset[int] = frozenset()
 
 
 class ServiceTable:
@@ -121,6 +127,7 @@ class ServiceTable:
         self.silence = silence or SilentMachines()
         self._claims: dict[Frontend, dict[str, tuple[_Seniority, ServicePort]]] = {}
         self._frontends: dict[str, frozenset[Frontend]] = {}
+        self._by_ip: dict[str, set[Frontend]] = {}
 
     def put(self, key: str, service: Service | None, slices: Iterable[EndpointSlice] = ()) -> frozenset[Frontend]:
         """Update a Service (``namespace/name``) and its EndpointSlices; None: the Service was deleted. Return the
@@ -132,16 +139,24 @@ class ServiceTable:
             del claims[key]
             if not claims:
                 del self._claims[frontend]
+                self._by_ip[frontend.ip].remove(frontend)
+                if not self._by_ip[frontend.ip]:
+                    del self._by_ip[frontend.ip]
         if service is not None and now:
             self._frontends[key] = now
             for frontend, port in ports.items():
                 self._claims.setdefault(frontend, {})[key] = _seniority(service), port
+                self._by_ip.setdefault(frontend.ip, set()).add(frontend)
         return before | now
 
     def get(self, frontend: Frontend) -> ServicePort | None:
         """Return the port of the oldest Service that claims a frontend. None if no Service claims it."""
         claims = self._claims.get(frontend)
         return min(claims.values(), key=lambda claim: claim[0])[1] if claims else None
+
+    def ports_at(self, ip: str) -> list[ServicePort]:
+        """Return the ports of all frontends with this address."""
+        return [port for frontend in self._by_ip.get(ip, ()) if (port := self.get(frontend)) is not None]
 
 
 def endpoints_here(slices: Iterable[EndpointSlice], node: str) -> int:
@@ -163,6 +178,11 @@ def is_ipv4(text: str) -> bool:
     return _IPV4.fullmatch(text) is not None
 
 
+def is_port_of_api(port: core_v1_pb2.ServicePort, place: ProxyLocation) -> bool:
+    """Return whether a Service's port could take the clients of the API, if it were served at an external address."""
+    return port.port in place.api_ports and port.protocol in ("", "TCP")
+
+
 def service_key(endpoint_slice: EndpointSlice) -> str | None:
     """Return the key (``namespace/name``) of the Service that an EndpointSlice belongs to."""
     owner = endpoint_slice.metadata.labels.get(_SERVICE_LABEL)
@@ -180,7 +200,8 @@ def _ports_of(
     external = place.node != "" and spec.externalTrafficPolicy == "Local"
     balancers = [one.ip for one in service.status.loadBalancer.ingress if one.ip and one.ipMode != "Proxy"]
     if on_nodes := is_on_nodes(service):  # only the node with an address knows whether the port is free there
-        balancers = [ip for ip in balancers if ip == place.ip]
+        of_nodes = node_addresses_of(service)
+        balancers = [*(ip for ip in balancers if ip not in of_nodes), *(ip for ip in of_nodes if ip == place.ip)]
     found: dict[Frontend, ServicePort] = {}
     for port in spec.ports:
         protocol = port.protocol or "TCP"
@@ -193,16 +214,20 @@ def _ports_of(
         inside = ServicePort(
             meta.namespace, meta.name, meta.uid, port.name, endpoints[internal], affinity_s, ending=ending
         )
-        outside = replace(inside, endpoints=endpoints[external], external=True, local=external)
+        lacks_ready = external and not any(one.ready and one.node == place.node for one in candidates)
+        outside = replace(inside, endpoints=endpoints[external], external=True, local=external, lacks_ready=lacks_ready)
         if port.nodePort and place.ip:
             found[Frontend(place.ip, port.nodePort, protocol)] = outside
             if place.api:
                 found[Frontend(split_address(place.api)[0], port.nodePort, protocol)] = outside
-        for ip in spec.externalIPs:
+        is_free = not is_port_of_api(port, place)
+        for ip in spec.externalIPs if is_free else ():
             found[Frontend(ip, port.port, protocol)] = outside
-        for ip in balancers if spec.type == "LoadBalancer" else ():
+        for ip in balancers if is_free and spec.type == "LoadBalancer" else ():
             sources = tuple(spec.loadBalancerSourceRanges)
-            found[Frontend(ip, port.port, protocol)] = replace(outside, sources=sources, yields=on_nodes)
+            found[Frontend(ip, port.port, protocol)] = replace(
+                outside, sources=sources, yields=on_nodes and ip == place.ip
+            )
         found[Frontend(spec.clusterIP, port.port, protocol)] = replace(inside, local=internal)
         if place.api and (meta.namespace, meta.name) == (NAMESPACE, NAME) and api_address(service) is not None:
             found[Frontend(*split_address(place.api), protocol)] = inside

@@ -25,6 +25,7 @@ log = logging.getLogger("quarterdeck.proxy")
 
 CONNECT_TIMEOUT_S = 1.0
 BACKLOG = 1024
+IP_FREEBIND = 15
 #: The maximum number of connections of one frontend. Further connections are reset.
 CONNECTIONS_MAX = 4096
 _ACCEPT_RETRY_S = 0.1
@@ -34,8 +35,9 @@ _DRAIN_STEP_S = 0.01
 _NO_LINGER = struct.pack("ii", 1, 0)
 
 
-def bound_socket(kind: socket.SocketKind, ip: str, port: int, *, shared: bool) -> socket.socket:
+def bound_socket(kind: socket.SocketKind, ip: str, port: int, *, shared: bool, anywhere: bool = False) -> socket.socket:
     """Return a socket that is bound to an address. If ``shared``, other agents of this host can bind the same address.
+    If ``anywhere``, the address need not belong to this machine yet, because it may move here.
 
     Raises:
         OSError: the address cannot be bound (PermissionError: the port needs privileges).
@@ -44,6 +46,7 @@ def bound_socket(kind: socket.SocketKind, ip: str, port: int, *, shared: bool) -
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, shared)
+        sock.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, anywhere)
         sock.setblocking(False)
         sock.bind(on_host(ip, port))
     except OSError:
@@ -57,8 +60,11 @@ class TcpFrontend:
     stops gracefully still answers them, and connections to an ended pod break anyway. For dead machines, see
     :meth:`reset`."""
 
-    def __init__(self, ip: str, port: int, balancer: Balancer, clock: Clock, *, shared: bool = True) -> None:
+    def __init__(
+        self, ip: str, port: int, balancer: Balancer, clock: Clock, *, shared: bool = True, anywhere: bool = False
+    ) -> None:
         self.balancer = balancer
+        self._anywhere = anywhere
         self._shared = shared
         self._address = (ip, port)
         self._clock = clock
@@ -76,7 +82,7 @@ class TcpFrontend:
 
     async def start(self) -> None:
         """Bind the address and accept connections. Raises OSError, like :func:`bound_socket`."""
-        listener = bound_socket(socket.SOCK_STREAM, *self._address, shared=self._shared)
+        listener = bound_socket(socket.SOCK_STREAM, *self._address, shared=self._shared, anywhere=self._anywhere)
         try:
             listener.listen(BACKLOG)
         except OSError:

@@ -28,8 +28,11 @@ Address = tuple[str, int]
 class UdpFrontend:
     """Forwards datagrams of one frontend. A session belongs to a client's address and port."""
 
-    def __init__(self, ip: str, port: int, balancer: Balancer, clock: Clock, *, shared: bool = True) -> None:
+    def __init__(
+        self, ip: str, port: int, balancer: Balancer, clock: Clock, *, shared: bool = True, anywhere: bool = False
+    ) -> None:
         self.balancer = balancer
+        self._anywhere = anywhere
         self._shared = shared
         self._address = (ip, port)
         self._clock = clock
@@ -45,7 +48,7 @@ class UdpFrontend:
 
     async def start(self) -> None:
         """Bind the address and accept datagrams. Raises OSError, like ``bound_socket``."""
-        sock = bound_socket(socket.SOCK_DGRAM, *self._address, shared=self._shared)
+        sock = bound_socket(socket.SOCK_DGRAM, *self._address, shared=self._shared, anywhere=self._anywhere)
         loop = asyncio.get_running_loop()
         try:
             self._transport, _ = await loop.create_datagram_endpoint(lambda: _Front(self), sock=sock)

@@ -99,14 +99,12 @@ class UserspaceProxy(ServiceProxy):
         if running is None:
             kind = TcpFrontend if frontend.protocol == "TCP" else UdpFrontend
             balancer = Balancer(self._rand.randint(0, 1_000_000))
-            running = kind(frontend.ip, frontend.port, balancer, self._clock)
+            running = kind(frontend.ip, frontend.port, balancer, self._clock, anywhere=wanted.external)
         running.balancer.update(wanted.endpoints, wanted.affinity_s, wanted.sources, wanted.ending)
         try:
             await running.start()
         except OSError as error:
-            # An external address may belong to another machine.
-            is_elsewhere = wanted.external and error.errno == errno.EADDRNOTAVAIL
-            self._refuse(frontend, wanted, _why_refused(error), tell=not is_elsewhere)
+            self._refuse(frontend, wanted, _why_refused(error))
             return
         self._refused.pop(frontend, None)
         if frontend not in self._frontends:
@@ -125,14 +123,14 @@ class UserspaceProxy(ServiceProxy):
             why = f"port {frontend.port} needs root on the host, so only pods with their own network can use it"
             self._report(service, "PortMoved", f"{why}; other programs connect to {frontend.ip}:{port}")
 
-    def _refuse(self, frontend: Frontend, wanted: ServicePort, why: str, *, tell: bool = True) -> None:
+    def _refuse(self, frontend: Frontend, wanted: ServicePort, why: str) -> None:
         if self._refused.get(frontend) == why:
             return
         self._refused[frontend] = why
         address = f"{frontend.ip}:{frontend.port}/{frontend.protocol}"
         log.warning("event=refused frontend=%s reason=%s", address, why)
         service = self._services.get(wanted.service, wanted.namespace)
-        if service is not None and tell:
+        if service is not None:
             self._report(service, "ListenFailed", f"cannot listen on {address}: {why}")
 
 

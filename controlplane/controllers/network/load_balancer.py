@@ -1,5 +1,5 @@
-"""Write the addresses of nodes into the status of LoadBalancer Services and Ingresses. A node serves the Services and
-Ingresses that have its address.
+"""Write a movable address, or the addresses of nodes, into the status of LoadBalancer Services and Ingresses. A node
+serves a Service or an Ingress only at the addresses that this controller has given it.
 
 Services get addresses only in a cluster without a cloud provider. Addresses that another controller wrote into a
 Service are never changed, so MetalLB or a separate cloud process can take a Service over.
@@ -19,21 +19,26 @@ from controlplane.controllers.network.load_balancer_decide import (
     balancer_address,
     host_ports_of,
     place,
+    publish,
     service_status,
+    supports_movable,
 )
 from controlplane.kube.ingresses import (
     HTTP_PORT,
     HTTPS_PORT,
     INGRESS_CLASSES,
     INGRESSES,
+    MOVABLE_ANNOTATION,
+    NODES_ANNOTATION,
     addresses_of,
     built_in_classes,
     class_of,
     serves_ingresses,
 )
 from controlplane.kube.load_balancers import ON_NODES, is_on_nodes
+from controlplane.kube.movable_addresses import ANNOTATION, NAMESPACE, MovableAddresses
 from controlplane.kube.objects import queue_key, split_key
-from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -43,6 +48,10 @@ __all__ = ["NodeLoadBalancer"]
 #: The key for a decision about all objects. The other keys are ``Service:NAMESPACE/NAME`` and
 #: ``Ingress:NAMESPACE/NAME``. They write one status each, so that a refused write delays no other object.
 _PLAN: Final = "plan"
+#: The key that writes the annotations of the IngressClasses.
+_CLASSES: Final = "classes"
+#: The time for those annotations to reach the nodes, before an Ingress needs them.
+_ANNOTATED_S: Final = 1.0
 #: Delay before a decision, so that changes that arrive together cause only one.
 _GATHER_S: Final = 0.1
 #: Foreign addresses in an Ingress are replaced only after this time, so that two controllers cannot write in a loop.
@@ -52,10 +61,11 @@ _INGRESS_PORTS: Final = frozenset({f"{HTTP_PORT}/TCP", f"{HTTPS_PORT}/TCP"})
 _BY_HOST_PORT: Final = "host-port"
 _BY_CLASS: Final = "class"
 _BALANCED: Final = "balanced"
+_BY_EXTERNAL_IP: Final = "external-ip"
 
 
 class NodeLoadBalancer(Controller):
-    """Give the addresses of nodes to Ingresses and, if ``for_services`` is true, to LoadBalancer Services."""
+    """Give addresses to Ingresses and, if ``for_services`` is true, to LoadBalancer Services."""
 
     name = "node-load-balancer"
 
@@ -68,9 +78,11 @@ class NodeLoadBalancer(Controller):
         self._slices = env.caches.of(EndpointSlice)
         self._ingresses = env.caches.of(INGRESSES)
         self._classes = env.caches.of(INGRESS_CLASSES)
+        self._namespaces = env.caches.of(Namespace)
         self.on_lead()
         self._pods.add_index(_BY_HOST_PORT, host_ports_of)
         self._services.add_index(_BALANCED, lambda one: [_BALANCED] if _is_balanced(one) else [])
+        self._services.add_index(_BY_EXTERNAL_IP, lambda one: set(one.spec.externalIPs))
         self._ingresses.add_index(_BY_CLASS, lambda one: [class_of(one)])
         self._nodes.on_change(self._node_changed)
         self._pods.on_change(self._pod_changed)
@@ -78,6 +90,7 @@ class NodeLoadBalancer(Controller):
         self._slices.on_change(self._slice_changed)
         self._ingresses.on_change(self._ingress_changed)
         self._classes.on_change(lambda _old, _new: self._plan_soon())
+        self._namespaces.on_change(self._namespace_changed)
 
     def keys(self) -> Iterable[str]:
         return [_PLAN]
@@ -104,6 +117,10 @@ class NodeLoadBalancer(Controller):
         if self._placements and _role_of(old) != _role_of(new):
             self._plan_soon()
 
+    def _namespace_changed(self, old: Namespace | None, new: Namespace | None) -> None:
+        if any(one is not None and one.metadata.name == NAMESPACE for one in (old, new)):
+            self._plan_soon()
+
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
         if self._placements and host_ports_of(old) != host_ports_of(new):
             self._plan_soon()
@@ -111,7 +128,7 @@ class NodeLoadBalancer(Controller):
     def _service_changed(self, old: Service | None, new: Service | None) -> None:
         if old is not None and new is None:
             self._problems.pop(old.metadata.uid, None)
-        if any(one is not None and _is_balanced(one) for one in (old, new)):
+        if any(one is not None and (_is_balanced(one) or one.spec.externalIPs) for one in (old, new)):
             self._plan_soon()
 
     def _slice_changed(self, old: EndpointSlice | None, new: EndpointSlice | None) -> None:
@@ -138,6 +155,8 @@ class NodeLoadBalancer(Controller):
                 return await self._write_ingress(object_key)
             if kind == "Service":
                 await self._write_service(object_key)
+            if kind == _CLASSES:
+                await self._write_classes()
         except NotFoundError:
             return None  # the object was deleted, which causes a new decision
         return self._plan() if kind == _PLAN else None
@@ -153,24 +172,41 @@ class NodeLoadBalancer(Controller):
         if ingresses:
             claims.append(self._claim_of_ingresses(ingresses))
         nodes = self._nodes.list() if claims else ()
-        self._placements = place(
+        on_nodes = place(
             claims,
             {node.metadata.name: ip for node in nodes if (ip := balancer_address(node))},
             {port: self._pods.by_index(_BY_HOST_PORT, port) for claim in claims for port in claim.ports},
             self._placements,
         )
+        pool = self._pool()
+        self._placements = publish(claims, on_nodes, self._placements, nodes, pool, self._external_ports(pool))
         served = {queue_key(one) for one in ingresses}
         self._released = (self._released | self._served) - served
         changed, self._changed = self._changed | (served ^ self._served), set()
         self._served = served
         if (now := self._placements.get(_ALL_INGRESSES)) is not None and now != before:
-            self._given.update(now.addresses)
+            self._given.update(now.addresses, now.published)
             changed |= served
+        if any(map(supports_movable, nodes)):
+            self.enqueue(_CLASSES)
         for service in services:
             self.enqueue(f"Service:{queue_key(service)}")
         for key in changed:
             self.enqueue(f"Ingress:{key}")
         return None
+
+    def _pool(self) -> MovableAddresses:
+        namespace = self._namespaces.get(NAMESPACE)
+        return MovableAddresses.decode(namespace.metadata.annotations.get(ANNOTATION, "") if namespace else "")
+
+    def _external_ports(self, pool: MovableAddresses) -> dict[tuple[str, str], str]:
+        """Return the Services that name a movable address in ``externalIPs``, by address and port."""
+        return {
+            (ip, port): f"Service {queue_key(service)}"
+            for ip in pool.ips
+            for service in self._services.by_index(_BY_EXTERNAL_IP, ip)
+            for port in _ports_of(service)
+        }
 
     def _is_ours(self, service: Service) -> bool:
         spec = service.spec
@@ -182,11 +218,14 @@ class NodeLoadBalancer(Controller):
         is_local = service.spec.externalTrafficPolicy == "Local"
         return PortClaim(
             f"Service {queue_key(service)}",
-            frozenset(f"{port.port}/{port.protocol or 'TCP'}" for port in service.spec.ports),
+            _ports_of(service),
             is_served=is_on_nodes(service),
             created_s=service.metadata.creationTimestamp.seconds,
             nodes=frozenset(self._nodes_with_endpoints(service)) if is_local else None,
             lack="has an endpoint of the Service, which externalTrafficPolicy: Local requires",
+            published=frozenset(one.ip for one in service.status.loadBalancer.ingress),
+            requested=service.spec.loadBalancerIP,
+            local_pods=_pods_of(service) if is_local else "",
         )
 
     def _nodes_with_endpoints(self, service: Service) -> Iterator[str]:
@@ -204,6 +243,7 @@ class NodeLoadBalancer(Controller):
             created_s=min(one.metadata.creationTimestamp.seconds for one in ingresses),
             nodes=frozenset(node.metadata.name for node in self._nodes.list() if serves_ingresses(node)),
             lack="has an agent that serves Ingresses",
+            published=frozenset(ip for one in ingresses for ip in addresses_of(one)),
         )
 
     # -- writing -----------------------------------------------------------------------------------------------------
@@ -222,7 +262,7 @@ class NodeLoadBalancer(Controller):
         status = service_status(service, placement, self.env.clock.wall_ms() // 1000)
         if status != service.status:
             await self.env.client.update_status(Service(metadata=service.metadata, spec=service.spec, status=status))
-            if placement is not None and placement.addresses and not is_on_nodes(service):
+            if placement is not None and placement.published and not is_on_nodes(service):
                 self.env.events.event(service, "Normal", "EnsuredLoadBalancer", "Ensured load balancer")
 
     async def _write_ingress(self, key: str) -> float | None:
@@ -233,7 +273,9 @@ class NodeLoadBalancer(Controller):
             self._record(Ingress(metadata=ingress.metadata), "Warning", placement.reason, placement.message)
             if (wait_s := self._wait_s(ingress)) > 0:
                 return wait_s
-            await self._write_addresses(ingress, placement.addresses)
+            if placement.published != placement.addresses and self._outdated_classes(placement):
+                return _ANNOTATED_S  # without the annotations, a node that the status leaves out would stop serving
+            await self._write_addresses(ingress, placement.published)
         elif ingress is not None and key in self._released:
             if self._given.intersection(addresses_of(ingress)):
                 await self._write_addresses(ingress, ())
@@ -244,6 +286,17 @@ class NodeLoadBalancer(Controller):
             self._record(Ingress(metadata=ingress.metadata), "Normal", "NoIngressClass", f"{why}; {hint}")
         self._released.discard(key)
         return None
+
+    async def _write_classes(self) -> None:
+        if (placement := self._placements.get(_ALL_INGRESSES)) is not None:
+            annotations = {key: value or None for key, value in _annotations_for(placement).items()}
+            for name in self._outdated_classes(placement):
+                await self.env.client.patch(INGRESS_CLASSES, name, {"metadata": {"annotations": annotations}})
+
+    def _outdated_classes(self, placement: NodePlacement) -> list[str]:
+        wanted = _annotations_for(placement).items()
+        ours = (one for name in built_in_classes(self._classes.list()) if (one := self._classes.get(name)))
+        return [one.metadata.name for one in ours if any(one.metadata.annotations.get(k, "") != v for k, v in wanted)]
 
     def _wait_s(self, ingress: Unstructured) -> float:
         """Return for how much longer the foreign addresses of an Ingress stay."""
@@ -275,6 +328,21 @@ def _is_balanced(service: Service) -> bool:
     return service.spec.type == "LoadBalancer" or any(one.type == ON_NODES for one in service.status.conditions)
 
 
-def _role_of(node: Node | None) -> tuple[str, bool]:
+def _ports_of(service: Service) -> frozenset[str]:
+    return frozenset(f"{port.port}/{port.protocol or 'TCP'}" for port in service.spec.ports)
+
+
+def _pods_of(service: Service) -> str:
+    """Return a text that is equal for Services with the same pods."""
+    return f"{service.metadata.namespace} {sorted(service.spec.selector.items()) or service.metadata.name}"
+
+
+def _annotations_for(placement: NodePlacement) -> dict[str, str]:
+    return {NODES_ANNOTATION: ",".join(placement.addresses), MOVABLE_ANNOTATION: placement.movable}
+
+
+def _role_of(node: Node | None) -> tuple[object, ...]:
     """The facts about a node that decisions depend on."""
-    return balancer_address(node), node is not None and serves_ingresses(node)
+    if node is None:
+        return ()
+    return balancer_address(node), serves_ingresses(node), supports_movable(node), node.spec.unschedulable

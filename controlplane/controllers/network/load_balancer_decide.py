@@ -1,22 +1,35 @@
 """Decides at which nodes LoadBalancer Services and Ingresses are served. This module does no I/O.
 
 A port of the nodes has one user in the whole cluster. A user keeps the ports that it has, and a free port goes to the
-oldest user that asks for it. All Ingresses together are one user.
+oldest user that asks for it. All Ingresses together are one user. The same holds for the ports of each movable address.
+
+A user with a movable address publishes only that one, because the address of a node dies with its machine. The nodes
+serve the user at their own addresses too.
 """
 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
 from controlplane.kube.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
-from controlplane.kube.load_balancers import ON_NODES, is_on_nodes
+from controlplane.kube.load_balancers import NODE_ADDRESSES, ON_NODES, is_on_nodes
+from controlplane.kube.movable_addresses import SUPPORT_ANNOTATION, MovableAddresses
 from controlplane.kube.objects import node_is_ready, pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service, ServiceStatus
 
-__all__ = ["NodePlacement", "PortClaim", "balancer_address", "host_ports_of", "place", "service_status"]
+__all__ = [
+    "NodePlacement",
+    "PortClaim",
+    "balancer_address",
+    "host_ports_of",
+    "place",
+    "publish",
+    "service_status",
+    "supports_movable",
+]
 
 #: The maximum number of addresses in a status.
 _ADDRESSES_MAX: Final = 500
@@ -32,6 +45,9 @@ class PortClaim:
         is_served: the user has addresses already.
         nodes: the names of the nodes that can serve the user; None: all nodes can.
         lack: what the other nodes lack, as the end of the sentence "no ready node …".
+        published: the addresses in the user's status.
+        requested: the movable address that the user asks for; empty: any.
+        local_pods: names the user's pods if they must be on the holder of its address; otherwise empty.
     """
 
     user: str
@@ -40,17 +56,29 @@ class PortClaim:
     created_s: int
     nodes: frozenset[str] | None = None
     lack: str = ""
+    published: frozenset[str] = frozenset()
+    requested: str = ""
+    local_pods: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class NodePlacement:
     """The addresses for a claim. ``reason`` and ``message`` say why all or some nodes are missing. ``ports``
-    are the ports that the user has."""
+    are the ports of the nodes that the user has.
+
+    Attributes:
+        addresses: those of the nodes that serve the user.
+        published: those for the user's status.
+        movable, movable_ports: the user's movable address, if it has one, and its ports there.
+    """
 
     addresses: tuple[str, ...] = ()
     reason: str = ""
     message: str = ""
     ports: frozenset[str] = frozenset()
+    published: tuple[str, ...] = ()
+    movable: str = ""
+    movable_ports: frozenset[str] = frozenset()
 
 
 def balancer_address(node: Node | None) -> str:
@@ -60,6 +88,12 @@ def balancer_address(node: Node | None) -> str:
     if node.metadata.annotations.get(PROXY_ANNOTATION) == "false":
         return ""
     return next((one.address for one in node.status.addresses if one.type == "InternalIP" and _is_ip(one.address)), "")
+
+
+def supports_movable(node: Node) -> bool:
+    """Whether a node serves movable addresses, and its own one even if no status publishes that. Kubelets and agents of
+    earlier releases do not."""
+    return node.metadata.annotations.get(SUPPORT_ANNOTATION) == "true"
 
 
 def _is_ip(text: str) -> bool:
@@ -126,25 +160,125 @@ def _on_free_nodes(claim: PortClaim, addresses: Mapping[str, str], pods: Mapping
     return NodePlacement(free, "PortInUse", min(taken.values())) if taken else NodePlacement(free)
 
 
+def publish(
+    claims: Sequence[PortClaim],
+    placements: Mapping[str, NodePlacement],
+    before: Mapping[str, NodePlacement],
+    nodes: Collection[Node],
+    pool: MovableAddresses,
+    taken: Mapping[tuple[str, str], str],
+) -> dict[str, NodePlacement]:
+    """Add the movable and the published addresses to the result of :func:`place`.
+
+    Args:
+        taken: the other users of addresses, by address and port.
+    """
+    ready = {ip: node for node in nodes if (ip := balancer_address(node))}
+    unable = {ip for ip, node in ready.items() if not supports_movable(node)}
+    cordoned = {ip for ip, node in ready.items() if node.spec.unschedulable} - unable
+    # During an upgrade, a machine of the earlier release may hold the address, and would not serve it.
+    is_upgrading = any(PROXY_ANNOTATION in ready[ip].metadata.annotations for ip in unable)
+    is_open = not is_upgrading and any(map(supports_movable, nodes))
+    ports = _MovablePorts(pool, taken)
+    current = {one.user: _current_address(one, before.get(one.user), pool) for one in claims}
+
+    def rank(claim: PortClaim) -> tuple[bool, bool, bool, int, str]:
+        has_more_ports = claim.user in before and not claim.ports <= before[claim.user].movable_ports
+        return not current[claim.user], has_more_ports, not claim.requested, claim.created_s, claim.user
+
+    result: dict[str, NodePlacement] = {}
+    for claim in sorted(claims, key=rank):
+        placement = placements[claim.user]
+        movable, why_not = ports.give(claim, current[claim.user]) if is_open or current[claim.user] else ("", "")
+        if movable:
+            published = (movable, *(ip for ip in placement.addresses if ip in unable))[:_ADDRESSES_MAX]
+            placement = replace(placement, movable=movable, movable_ports=claim.ports, reason="", message="")
+        else:
+            published = tuple(ip for ip in placement.addresses if ip not in cordoned) or placement.addresses
+        if why_not:
+            message = "; ".join(filter(None, (placement.message, why_not)))
+            placement = replace(placement, reason=placement.reason or "NoMovableAddress", message=message)
+        result[claim.user] = replace(placement, published=published)
+    return result
+
+
+def _current_address(claim: PortClaim, before: NodePlacement | None, pool: MovableAddresses) -> str:
+    """Return the movable address that a user has, unless it asks for another one."""
+    had = {before.movable} if before is not None else claim.published
+    asks = claim.requested in pool.ips
+    return next((ip for ip in pool.ips if ip in had and (not asks or ip == claim.requested)), "")
+
+
+class _MovablePorts:
+    """The users of the ports of the movable addresses."""
+
+    def __init__(self, pool: MovableAddresses, taken: Mapping[tuple[str, str], str]) -> None:
+        self._ips = pool.ips
+        self._users = {**taken, **{(ip, f"{pool.api_port}/TCP"): "the API" for ip in pool.ips[:1] if pool.api_port}}
+        #: For each address, the user that decides which machines can hold it.
+        self._local: dict[str, PortClaim] = {}
+
+    def give(self, claim: PortClaim, current: str) -> tuple[str, str]:
+        """Give a user an address. Return it, or an empty text, and the reason if it is not what the user wants."""
+        if not self._ips:
+            return "", ""
+        # An address moves with the pods of a user whose policy is Local, which disturbs its other users.
+        shared = {ip for ip, _ in self._users} if claim.local_pods else self._local.keys()
+        in_order = sorted(self._ips, key=lambda ip: (ip != current, ip in shared))
+        choices = [claim.requested] if claim.requested in self._ips else in_order
+        free = next((ip for ip in choices if not self._obstacle(claim, ip)), "")
+        if not free:
+            remedy = "change its loadBalancerIP" if claim.requested in self._ips else "add one with `qd address add`"
+            return "", f"no movable address is free, because {self._obstacle(claim, choices[0])}: {remedy}"
+        self._users.update(dict.fromkeys(((free, port) for port in claim.ports), claim.user))
+        if claim.local_pods:
+            self._local[free] = claim
+        if claim.requested not in ("", free):
+            return free, "its loadBalancerIP is not a movable address: add it with `qd address add`"
+        return free, ""
+
+    def _obstacle(self, claim: PortClaim, ip: str) -> str:
+        for port in sorted(claim.ports):
+            if (user := self._users.get((ip, port), claim.user)) != claim.user:
+                return f"port {port} of {ip} is used by {user}"
+        if claim.local_pods and (other := self._local.get(ip, claim)).local_pods != claim.local_pods:
+            return f"{ip} follows the pods of {other.user}, whose externalTrafficPolicy is Local too"
+        return ""
+
+
 def service_status(service: Service, placement: NodePlacement | None, now_s: int) -> ServiceStatus:
     """Return the status that a Service should have. Without a placement, only what the manager wrote is removed."""
     status = ServiceStatus()
     status.CopyFrom(service.status)
     if is_on_nodes(service):
         del status.loadBalancer.ingress[:]
-    condition = next((one for one in status.conditions if one.type == ON_NODES), None)
     if placement is None:
-        if condition is not None:
-            status.conditions.remove(condition)
+        _remove_condition(status, ON_NODES)
+        _remove_condition(status, NODE_ADDRESSES)
         return status
-    for ip in placement.addresses:
+    for ip in placement.published:
         status.loadBalancer.ingress.add(ip=ip, ipMode="VIP")
-    if condition is None:
-        condition = status.conditions.add(type=ON_NODES)
-    state = "True" if placement.addresses else "False"
+    _set_condition(status, ON_NODES, placement.published, placement.reason, placement.message, now_s)
+    if placement.published == placement.addresses:
+        _remove_condition(status, NODE_ADDRESSES)
+    else:
+        _set_condition(status, NODE_ADDRESSES, placement.addresses, "NoNodes", "", now_s)
+    return status
+
+
+def _set_condition(
+    status: ServiceStatus, kind: str, addresses: Sequence[str], reason: str, message: str, now_s: int
+) -> None:
+    """List addresses in a condition. If there are none, it is false, with ``reason`` and ``message``."""
+    condition = next((one for one in status.conditions if one.type == kind), None) or status.conditions.add(type=kind)
+    state = "True" if addresses else "False"
     if condition.status != state:
         condition.status = state
         condition.lastTransitionTime.seconds = now_s
-    condition.reason = "Served" if placement.addresses else placement.reason
-    condition.message = ",".join(placement.addresses) or placement.message
-    return status
+    condition.reason = "Served" if addresses else reason
+    condition.message = ",".join(addresses) or message
+
+
+def _remove_condition(status: ServiceStatus, kind: str) -> None:
+    for condition in [one for one in status.conditions if one.type == kind]:
+        status.conditions.remove(condition)

@@ -1,0 +1,130 @@
+"""``qd address`` manages the addresses of applications that survive the loss of a machine."""
+
+from __future__ import annotations
+
+import asyncio
+from ipaddress import IPv4Address
+
+import click
+
+from controlplane.base.errors import ConfigError
+from controlplane.base.options import split_address
+from controlplane.cli.address_checks import NOT_TAKEN, check_free, holder_of, is_taken_up
+from controlplane.cli.common import coroutine, err, fail, settings_of
+from controlplane.cli.tables import table
+from controlplane.client import EtcdClient, GrpcClient
+from controlplane.client.interface import ApiClient
+from controlplane.kube.ingresses import INGRESSES, addresses_of
+from controlplane.kube.movable_addresses import ADDRESSES_MAX
+from controlplane.kube.objects import queue_key
+from controlplane.machine.api_address import load_address
+from controlplane.machine.movable.stored import add_address, load_addresses, remove_address
+from controlplane.pb.k8s.core_v1_pb2 import Service
+
+__all__ = ["address"]
+
+
+@click.group()
+def address() -> None:
+    """Manage the addresses that move to another machine when theirs fails.
+
+    LoadBalancer Services and Ingresses get these addresses, and the one of `qd api-address`. Services with different
+    ports share an address, so you need another one only for a second Service with the same port.
+    """
+
+
+@address.command("add")
+@click.argument("ip")
+@click.pass_context
+@coroutine
+async def add(context: click.Context, ip: str) -> None:
+    """Add IP, a free IPv4 address in the machines' network that DHCP does not assign."""
+    ip, settings = _parsed(ip), settings_of(context)
+    endpoints, credentials = settings.resolve_endpoints(), settings.credentials()
+    if credentials is None:
+        raise ConfigError("this cluster has no certificates, so it was not created by `qd server`")
+    port = split_address(endpoints[0])[1]
+    async with EtcdClient(endpoints, credentials=credentials) as client:
+        known = await load_addresses(client, await load_address(client))
+        if ip in known.ips:
+            err.print(f"the cluster has {ip} already")
+            return
+        if len(known.ips) >= ADDRESSES_MAX:
+            raise ConfigError(f"a cluster can have at most {ADDRESSES_MAX} addresses: use an Ingress to share one")
+        await check_free(ip, port, endpoints, credentials)
+        is_taken = False
+        try:
+            await add_address(client, ip)
+            is_taken = await is_taken_up(ip, port)
+        finally:  # also after Ctrl-C
+            if not is_taken:
+                await remove_address(client, ip)
+    if not is_taken:
+        fail(NOT_TAKEN.format(host=ip))
+    err.print(f"added {ip}; `qd address list` shows what uses it")
+
+
+@address.command("remove")
+@click.argument("ip")
+@click.option("--force", is_flag=True, help="Remove the address even if Services or Ingresses use it.")
+@click.pass_context
+@coroutine
+async def remove(context: click.Context, ip: str, force: bool) -> None:
+    """Stop using IP."""
+    ip, settings = _parsed(ip), settings_of(context)
+    endpoints, credentials = settings.resolve_endpoints(), settings.credentials()
+    async with EtcdClient(endpoints, credentials=credentials) as client:
+        known = await load_addresses(client, await load_address(client))
+        if ip not in known.ips:
+            fail(f"the cluster has no address {ip}; see `qd address list`")
+        if known.api_port_of(ip):
+            fail(f"{ip} is the address of the API: remove it with `qd api-address --remove`")
+        async with GrpcClient(endpoints, credentials=credentials) as api:
+            users = (await _users(api)).get(ip, [])
+        if users and not force:
+            fail(f"{ip} is used by {', '.join(users)}. With --force, they get another address, and clients must follow")
+        await remove_address(client, ip)
+    err.print(f"removed {ip}")
+
+
+@address.command("list")
+@click.pass_context
+@coroutine
+async def list_addresses(context: click.Context) -> None:
+    """Show each address, the machine that has it now, and what uses it.
+
+    Only root on a machine of their network can see which machine has an address.
+    """
+    settings = settings_of(context)
+    endpoints, credentials = settings.resolve_endpoints(), settings.credentials()
+    async with EtcdClient(endpoints, credentials=credentials) as client:
+        known = await load_addresses(client, await load_address(client))
+    if not known.ips:
+        err.print("the cluster has no movable address; add one with: qd address add IP")
+        return
+    async with GrpcClient(endpoints, credentials=credentials) as api:
+        users = await _users(api)
+    holders = await asyncio.gather(*(asyncio.to_thread(holder_of, ip) for ip in known.ips))
+    rows = [
+        (ip, holder, ", ".join([*(["the API"] if known.api_port_of(ip) else []), *users.get(ip, [])]) or "<none>")
+        for ip, holder in zip(known.ips, holders, strict=True)
+    ]
+    click.echo(table(("ADDRESS", "MACHINE", "USED BY"), rows))
+
+
+def _parsed(text: str) -> str:
+    try:
+        return str(IPv4Address(text.strip()))
+    except ValueError:
+        raise ConfigError(f"{text!r} is not a single IPv4 address, such as 10.0.0.101") from None
+
+
+async def _users(api: ApiClient) -> dict[str, list[str]]:
+    """Return the Services and Ingresses of each address."""
+    users: dict[str, list[str]] = {}
+    for service in (await api.list(Service)).items:
+        for ip in {*service.spec.externalIPs, *(one.ip for one in service.status.loadBalancer.ingress)}:
+            users.setdefault(ip, []).append(f"Service {queue_key(service)}")
+    for ip in {ip for one in (await api.list(INGRESSES)).items for ip in addresses_of(one)}:
+        users.setdefault(ip, []).append("the Ingresses")
+    return users

@@ -1,0 +1,326 @@
+"""Runs this machine's elections in a thread, because the command's event loop blocks while it replaces a process."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import select
+import threading
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from controlplane.base.clock import Clock
+from controlplane.base.errors import ConfigError
+from controlplane.base.rand import Rand
+from controlplane.kube.movable_addresses import MovableAddresses
+from controlplane.machine.api_address import device_for, own_hardware
+from controlplane.machine.movable.election import Action, Election, Fitness, Kind, Message
+from controlplane.machine.movable.frames import AddressLink, Client, ClientList
+from controlplane.machine.movable.kernel import LIFETIME_S, KernelAddress, remove_earlier_table
+from controlplane.network.serving import ServingReport, report_path
+from controlplane.network.tickle import open_raw, tickle
+
+__all__ = ["AddressKeeper", "Standing"]
+
+log = logging.getLogger("quarterdeck.machine")
+
+_RENEW_S: Final = LIFETIME_S / 3
+#: The lifetime of the addresses when the command restarts for an upgrade.
+_UPGRADE_S: Final = 60
+#: The interval of attempts to take part in an election, for example while the interface is missing.
+_RETRY_S: Final = 2.0
+#: A machine that has failed as the holder leaves the address to the others for this long.
+_FAILED_S: Final = 10.0
+#: The longest wait for a successor when the command stops.
+_LEAVE_S: Final = 3.0
+#: An unchanged list of connections is repeated at this interval.
+_SHARE_S: Final = 5.0
+#: When a new holder tickles the clients of its predecessor. By the second time, all have learnt where the address is.
+_TICKLE_AFTER_S: Final = (0.1, 1.5)
+_HEARD_S: Final = 3.0
+#: These errors end by themselves: the interface is down, or its queue is full.
+_PASSING: Final = frozenset({errno.ENETDOWN, errno.ENOBUFS, errno.EAGAIN})
+
+
+@dataclass(frozen=True, slots=True)
+class Standing:
+    """What the command knows for the elections. The thread reads the agent's report itself.
+
+    Attributes:
+        replicas: ``ip:port`` of the replicas that get the connections to the API.
+        reaches_api: these replicas are known to serve.
+        clients: the connections to each address that this machine holds.
+    """
+
+    addresses: MovableAddresses = field(default_factory=MovableAddresses)
+    replicas: tuple[str, ...] = ()
+    reaches_api: bool = False
+    clients: Mapping[str, tuple[Client, ...]] = field(default_factory=dict)
+
+
+def fitness_of(ip: str, standing: Standing, report: ServingReport | None) -> Fitness:
+    """Return the fitness of a machine that stays. ``report`` is None if no agent serves."""
+    report = report or ServingReport()
+    bits = {
+        Fitness.APPLICATIONS: ip in report.served,
+        Fitness.ENDPOINTS: ip not in report.without_endpoint,
+        Fitness.INGRESS: ip not in report.without_ingress,
+        Fitness.REACHES_API: standing.reaches_api,
+        Fitness.SCHEDULABLE: not report.is_cordoned,
+    }
+    return Fitness.STAYING | sum(bit for bit, is_set in bits.items() if is_set)
+
+
+class AddressKeeper:
+    """Takes part in the elections for all addresses of :attr:`standing`, between :meth:`start` and :meth:`stop`."""
+
+    def __init__(self, folder: Path, name: str, *, clock: Clock, rand: Rand) -> None:
+        self._folder = folder
+        self._name = name
+        self._clock = clock
+        self._rand = rand
+        self._standing = Standing()
+        self._report: ServingReport | None = None
+        self._report_version: tuple[int, int] | None = None
+        #: Only the thread changes this. It replaces the dictionary, so that others can read it without a lock.
+        self._candidacies: Mapping[str, _Candidacy] = {}
+        self._retry_s: dict[str, float] = {}
+        self._problems: dict[str, str] = {}
+        self._leave_by_s: float | None = None
+        self._is_replaced = False
+        self._wake = -1
+        self._thread = threading.Thread(target=self._run, name="addresses", daemon=True)
+
+    @property
+    def standing(self) -> Standing:
+        return self._standing
+
+    def update(self, standing: Standing) -> None:
+        if standing != self._standing:
+            self._standing = standing
+            self._wake_up()
+
+    def held(self) -> list[str]:
+        """Return the addresses that this machine holds."""
+        return [ip for ip, one in self._candidacies.items() if one.election.holds]
+
+    def unheld(self) -> list[str]:
+        """Return the addresses in this machine's networks for which it has not heard of a holder for some seconds."""
+        heard_s = self._clock.monotonic() - _HEARD_S
+        return [ip for ip, one in self._candidacies.items() if not one.election.holds and one.heard_s < heard_s]
+
+    def start(self) -> None:
+        self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._thread.start()
+
+    def stop(self, *, replaced: bool = False) -> None:
+        """Hand the addresses over, or keep them for the command that replaces this one. Blocks for about a second. Safe
+        to repeat."""
+        if self._wake >= 0:
+            self._is_replaced, self._leave_by_s = replaced, self._clock.monotonic() + _LEAVE_S
+            self._wake_up()
+            self._thread.join()
+            os.close(self._wake)
+            self._wake = -1
+
+    def _wake_up(self) -> None:
+        if self._wake >= 0:
+            os.eventfd_write(self._wake, 1)
+
+    # -- the thread ----------------------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        while not self._is_done():
+            try:
+                self._turn()
+                self._wait()
+            except Exception:  # without this thread, the machine would never hold an address again
+                log.exception("event=address_election_failed")
+                threading.Event().wait(_RETRY_S)
+        for ip in list(self._candidacies):
+            self._withdraw(ip)
+
+    def _is_done(self) -> bool:
+        if self._leave_by_s is None:
+            return False
+        is_involved = any(one.election.is_involved for one in self._candidacies.values())
+        return self._is_replaced or not is_involved or self._clock.monotonic() >= self._leave_by_s
+
+    def _turn(self) -> None:
+        standing, is_leaving = self._standing, self._leave_by_s is not None and not self._is_replaced
+        for ip in self._candidacies.keys() - set(standing.addresses.ips):
+            self._withdraw(ip)
+        self._retry_s = {ip: at_s for ip, at_s in self._retry_s.items() if ip in standing.addresses.ips}
+        for ip in standing.addresses.ips:
+            fitness = Fitness.LEAVING if is_leaving else fitness_of(ip, standing, self._read_report())
+            try:
+                if ip not in self._candidacies and self._clock.monotonic() >= self._retry_s.get(ip, 0.0):
+                    self._stand(ip, fitness)
+                if ip in self._candidacies:
+                    self._candidacies[ip].turn(fitness, standing)
+            except (ConfigError, OSError) as error:
+                self._complain(ip, error)
+                self._retry_s[ip] = self._clock.monotonic() + (_FAILED_S if ip in self.held() else _RETRY_S)
+                self._withdraw(ip)
+
+    def _stand(self, ip: str, fitness: Fitness) -> None:
+        if os.geteuid() != 0:
+            raise ConfigError(f"only root can add the address {ip}")
+        made = _Candidacy(ip, self._name, self._folder, fitness, self._clock, self._rand)
+        self._candidacies = {**self._candidacies, ip: made}
+        self._retry_s.pop(ip, None)
+
+    def _withdraw(self, ip: str) -> None:
+        if (candidacy := self._candidacies.get(ip)) is not None:
+            self._candidacies = {other: one for other, one in self._candidacies.items() if other != ip}
+            try:
+                candidacy.close(keep=self._is_replaced)
+            except (ConfigError, OSError) as error:
+                self._complain(ip, error)
+
+    def _complain(self, ip: str, error: Exception) -> None:
+        if self._problems.get(ip) != str(error):
+            self._problems[ip] = str(error)
+            log.warning("event=api_address_not_moved address=%s reason=%r", ip, str(error))
+
+    def _read_report(self) -> ServingReport | None:
+        path = report_path(self._folder / "node")
+        try:
+            found = path.stat()
+        except OSError:
+            return None
+        if (version := (found.st_ino, found.st_mtime_ns)) != self._report_version:
+            self._report, self._report_version = ServingReport.load(path), version
+        return self._report
+
+    def _wait(self) -> None:
+        if self._is_done():
+            return
+        poll = select.poll()
+        poll.register(self._wake, select.POLLIN)
+        for sock in (sock for one in self._candidacies.values() for sock in one.link.sockets):
+            poll.register(sock, select.POLLIN)
+        times = [*(one.election.due_s for one in self._candidacies.values()), *self._retry_s.values()]
+        poll.poll(1000 * max(0.0, min(min(times) - self._clock.monotonic(), _RETRY_S)) if times else None)
+        with suppress(BlockingIOError):
+            os.eventfd_read(self._wake)
+
+
+class _Candidacy:
+    """Carries out the steps of one election. All methods raise ConfigError and OSError."""
+
+    def __init__(self, ip: str, name: str, folder: Path, fitness: Fitness, clock: Clock, rand: Rand) -> None:
+        self._ip = ip
+        self._folder = folder
+        self._clock = clock
+        self._kernel = KernelAddress(ip, device := device_for(ip))
+        holds, now_s = self._kernel.is_here(), clock.monotonic()
+        self._own_hardware = own_hardware()
+        self.link = AddressLink(ip, device, name)
+        self.election = Election(self.link.hardware, fitness, now_s, chance=rand.random(), holds=holds)
+        #: The time of the last advert of another machine.
+        self.heard_s = now_s
+        self._standing = Standing()
+        self._is_paused = False
+        self._renew_s = self._share_s = now_s
+        self._shared: tuple[Client, ...] = ()
+        #: The connections of the holder, by the number of the part of its list, and the times at which to tickle them.
+        self._clients: dict[int, tuple[Client, ...]] = {}
+        self._tickles_s: list[float] = []
+
+    def turn(self, fitness: Fitness, standing: Standing) -> None:
+        """Handle the frames that have arrived, and the passing of time."""
+        self._standing = standing
+        self.election.set_fitness(fitness, self._clock.monotonic())
+        try:
+            self._receive()
+        except OSError as error:
+            if error.errno not in _PASSING:
+                raise
+        self._do(self.election.tick(self._clock.monotonic()))
+        self._set_rules()
+        remove_earlier_table(self._folder)
+        if self.election.holds:
+            self._serve(self._clock.monotonic())
+
+    def close(self, *, keep: bool) -> None:
+        self.link.close()
+        if keep and self.election.holds:
+            self._is_paused = False
+            self._set_rules()
+            self._kernel.add(_UPGRADE_S)
+        else:
+            self._kernel.remove()
+            self._kernel.set_rules()
+
+    def _receive(self) -> None:
+        for frame in self.link.frames():
+            if isinstance(frame, ClientList):
+                kept = {part: clients for part, clients in self._clients.items() if part < frame.parts}
+                self._clients = {**kept, frame.part: frame.clients}
+            elif frame.message.sender not in self._own_hardware:
+                if frame.message.kind is Kind.ADVERT:
+                    self.heard_s = self._clock.monotonic()
+                self._do(self.election.heard(frame.message, self._clock.monotonic()))
+        for claimant in self.link.claimants():
+            if claimant not in self._own_hardware:  # a second interface of this machine answers too
+                steps = self.election.heard_arp(self._clock.monotonic())
+                if Action.DROP in steps:
+                    log.warning("event=address_in_use address=%s host=%s", self._ip, claimant.hex(":"))
+                self._do(steps)
+
+    def _do(self, steps: Iterable[Action | Message]) -> None:
+        for step in steps:
+            match step:
+                case Action.TAKE:
+                    self._take()
+                case Action.DROP:
+                    self._kernel.remove()
+                    log.info("event=address_dropped address=%s", self._ip)
+                case Action.PAUSE | Action.RESUME:
+                    self._is_paused = step is Action.PAUSE
+                    self._set_rules()
+                case _:
+                    self._send(step)
+
+    def _send(self, what: Action | Message | tuple[Client, ...]) -> None:
+        try:
+            if isinstance(what, Message):
+                self.link.send(what)
+            elif isinstance(what, tuple):
+                self.link.send_clients(what)
+            elif what is Action.PROBE:
+                self.link.probe()
+            else:
+                self.link.announce()
+        except OSError as error:
+            if error.errno not in _PASSING:
+                raise
+
+    def _take(self) -> None:
+        self._set_rules()
+        self._kernel.add()
+        now_s = self._clock.monotonic()
+        self._renew_s, self._tickles_s = now_s + _RENEW_S, [now_s + after_s for after_s in _TICKLE_AFTER_S]
+        log.info("event=address_taken address=%s", self._ip)
+
+    def _set_rules(self) -> None:
+        api_port = self._standing.addresses.api_port_of(self._ip) if self.election.is_involved else 0
+        self._kernel.set_rules(api_port, self._standing.replicas, is_paused=self._is_paused)
+
+    def _serve(self, now_s: float) -> None:
+        if now_s >= self._renew_s:
+            self._kernel.add()
+            self._renew_s = now_s + _RENEW_S
+        if self._tickles_s and now_s >= self._tickles_s[0]:
+            del self._tickles_s[0]
+            with open_raw() as raw:
+                tickle(raw, ((client, (self._ip, port)) for part in self._clients.values() for client, port in part))
+        clients = self._standing.clients.get(self._ip, ())
+        if clients != self._shared or now_s >= self._share_s:
+            self._shared, self._share_s = clients, now_s + _SHARE_S
+            self._send(clients)

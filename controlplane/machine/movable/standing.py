@@ -1,0 +1,188 @@
+"""Finds out what the elections must know: the addresses, the replicas that serve, and the holder's connections."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import aiohttp
+
+from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.options import split_address
+from controlplane.base.pki import write_private
+from controlplane.base.rand import Rand
+from controlplane.kube.movable_addresses import MovableAddresses
+from controlplane.machine.api_address import device_for
+from controlplane.machine.movable.frames import CLIENTS_MAX, Client
+from controlplane.machine.movable.keeper import AddressKeeper
+from controlplane.machine.movable.kernel import KernelAddress, remove_earlier_table
+from controlplane.machine.routes import enable_forwarding
+from controlplane.machine.settings import MachineSettings
+from controlplane.network.conntrack import connections, open_netlink
+from controlplane.network.serving import ServingReport, report_path
+
+__all__ = ["MachineAddresses", "remove_addresses"]
+
+log = logging.getLogger("quarterdeck.machine")
+
+#: The file in the machine's folder with the last known addresses, for a start without a majority.
+_FILE: Final = "movable-addresses"
+_LOOK_S: Final = 1.0
+_ANSWER_S: Final = 1.0
+#: The holder reads at most this many connections, and spends at most this share of its time on them.
+_CONNECTIONS_READ_MAX: Final = 20_000
+_READ_SHARE: Final = 0.02
+
+
+class MachineAddresses:
+    """The movable addresses of a running machine.
+
+    Attributes:
+        spread_over: returns the replicas that share the connections to the API, if this machine's replica does not get
+            all of them.
+    """
+
+    def __init__(self, folder: Path, machine: MachineSettings, *, clock: Clock, rand: Rand) -> None:
+        self.keeper = AddressKeeper(folder, machine.name, clock=clock, rand=rand)
+        self.spread_over: Callable[[], Awaitable[list[str]]] | None = None
+        self._folder = folder
+        self._machine = machine
+        self._clock = clock
+        self._saved = _load(folder)
+        self._problem = ""
+
+    async def start(self) -> None:
+        """Begin with the last known addresses. Call this before the replica is started or replaced."""
+        self.keeper.update(replace(self.keeper.standing, addresses=self._saved))
+        if self._saved.ips:
+            async with _session() as session:
+                await self._look(session, has_replica=False, is_needed=True)
+        self.keeper.start()
+
+    def follow(self, addresses: MovableAddresses) -> None:
+        """Use these addresses from now on. Raises ConfigError if they cannot be saved."""
+        self.keeper.update(replace(self.keeper.standing, addresses=addresses))
+        if addresses != self._saved:
+            write_private(self._folder / _FILE, addresses.encode().encode())
+            self._saved = addresses
+
+    async def run(self) -> None:
+        """Keep the standing up to date until cancelled."""
+        await run_until_first(self._keep_looking(), self._keep_listing_clients())
+
+    async def _keep_looking(self) -> None:
+        async with _session() as session:
+            while True:
+                if self.keeper.standing.addresses.ips or not self._machine.replica:
+                    is_needed = self._machine.replica or bool(self.keeper.held())
+                    await self._look(session, has_replica=self._machine.replica, is_needed=is_needed)
+                await self._clock.sleep(_LOOK_S)
+
+    async def _look(self, session: aiohttp.ClientSession, *, has_replica: bool, is_needed: bool) -> None:
+        """Update the standing. Other replicas are asked only if ``is_needed``, so that a thousand nodes do not."""
+        try:
+            if not self._machine.replica and (report := ServingReport.load(report_path(self._folder / "node"))):
+                self.follow(MovableAddresses.decode(report.addresses))
+            if self.keeper.standing.addresses.ips:
+                replicas, serve = await self._find_replicas(session, has_replica=has_replica, is_needed=is_needed)
+                self.keeper.update(replace(self.keeper.standing, replicas=tuple(replicas), reaches_api=serve))
+            self._problem = ""
+        except (QuarterdeckError, OSError) as error:
+            if str(error) != self._problem:
+                self._problem = str(error)
+                log.warning("event=address_standing_unknown reason=%r", self._problem)
+
+    async def _find_replicas(
+        self, session: aiohttp.ClientSession, *, has_replica: bool, is_needed: bool
+    ) -> tuple[Sequence[str], bool]:
+        """Return ``ip:port`` of the replicas for the API, and whether they serve."""
+        own = await _resolved([self._machine.client] if self._machine.replica else [])
+        if has_replica and own and await _serves(session, own[0]):
+            replicas, serve = await self._spread() or own, True
+        else:
+            others = await _resolved((MachineSettings.load(self._folder) or self._machine).endpoints)
+            answers = await asyncio.gather(*(_serves(session, one) for one in others if is_needed))
+            serving = [one for one, serves in zip(others, answers, strict=False) if serves]
+            replicas, serve = serving or own or others, bool(serving)
+        if replicas != own and self.keeper.standing.addresses.api_port and self.keeper.held():
+            enable_forwarding(self._folder)
+        return replicas, serve
+
+    async def _spread(self) -> list[str]:
+        if self.spread_over is None or not self.keeper.held():
+            return []
+        try:
+            async with asyncio.timeout(_ANSWER_S):
+                return await self.spread_over()
+        except (QuarterdeckError, OSError) as error:  # a timeout is an OSError
+            log.info("event=replicas_unknown reason=%r", str(error))
+            return []
+
+    async def _keep_listing_clients(self) -> None:
+        while True:
+            began_s = self._clock.monotonic()
+            clients = {ip: await asyncio.to_thread(_clients_of, ip) for ip in self.keeper.held()}
+            self.keeper.update(replace(self.keeper.standing, clients=clients))
+            await self._clock.sleep(max(_LOOK_S, (self._clock.monotonic() - began_s) / _READ_SHARE))
+
+
+def remove_addresses(folder: Path) -> None:
+    """Remove the addresses and rules that a killed command has left. Safe to repeat. Raises ConfigError."""
+    remove_earlier_table(folder)
+    for ip in _load(folder).ips:
+        try:
+            address = KernelAddress(ip, device_for(ip))
+        except ConfigError:  # this machine is in another network, and has never held the address
+            continue
+        address.remove()
+        address.set_rules()
+
+
+def _load(folder: Path) -> MovableAddresses:
+    try:
+        return MovableAddresses.decode((folder / _FILE).read_text(errors="replace"))
+    except FileNotFoundError:
+        return MovableAddresses()
+
+
+def _session() -> aiohttp.ClientSession:
+    return aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_ANSWER_S))
+
+
+async def _serves(session: aiohttp.ClientSession, replica: str) -> bool:
+    """Whether the replica with this client address is ready. A machine's ports are consecutive."""
+    host, port = split_address(replica)
+    try:
+        async with session.get(f"http://{host}:{port + 1}/readyz") as answer:
+            await answer.read()
+            return answer.status == 200
+    except (aiohttp.ClientError, TimeoutError):
+        return False
+
+
+async def _resolved(addresses: Sequence[str]) -> list[str]:
+    """Return ``ip:port`` for each ``host:port`` whose host has an IPv4 address."""
+    found = []
+    for host, port in map(split_address, addresses):
+        try:
+            is_name = not host.replace(".", "").isdigit()
+            found.append(f"{await asyncio.to_thread(socket.gethostbyname, host) if is_name else host}:{port}")
+        except OSError as error:
+            log.info("event=replica_not_resolved host=%s reason=%s", host, error)
+    return found
+
+
+def _clients_of(ip: str) -> tuple[Client, ...]:
+    try:
+        with open_netlink() as sock:
+            found = connections(sock, socket.IPPROTO_TCP, ip, count_max=_CONNECTIONS_READ_MAX)
+    except OSError as error:
+        log.info("event=clients_unknown address=%s reason=%s", ip, error)
+        return ()
+    return tuple(sorted((one.client, one.target[1]) for one in found if one.is_open)[:CLIENTS_MAX])

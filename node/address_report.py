@@ -1,0 +1,93 @@
+"""Tells the machine's command how well this agent serves each movable address, so that the best machine holds it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from controlplane.base.clock import Clock, run_until_first, wait_event
+from controlplane.base.errors import ConfigError
+from controlplane.base.rand import Rand
+from controlplane.client.informer import Informer
+from controlplane.client.interface import ApiClient
+from controlplane.kube.ingresses import EXCLUDED_LABEL, HTTP_PORT
+from controlplane.kube.movable_addresses import ANNOTATION, NAMESPACE, MovableAddresses
+from controlplane.network.serving import ServingReport, report_path
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node
+from node.ingress.watch import IngressWatch
+from node.proxy.follower import ServiceProxy
+from node.proxy.taken_ports import is_taken
+
+__all__ = ["AddressReporter"]
+
+log = logging.getLogger("quarterdeck.agent")
+
+#: The shortest time between two reports, and the longest one between two checks while there are addresses.
+_GATHER_S: Final = 0.05
+_LOOK_S: Final = 1.0
+
+
+class AddressReporter:
+    """Keeps the file of ``controlplane.network.serving`` up to date. ``node`` returns this agent's Node if known."""
+
+    def __init__(
+        self,
+        client: ApiClient,
+        state_dir: Path,
+        proxy: ServiceProxy,
+        ingresses: IngressWatch,
+        node: Callable[[], Node | None],
+        *,
+        clock: Clock,
+        rand: Rand,
+    ) -> None:
+        self._path = report_path(state_dir)
+        self._proxy = proxy
+        self._ingresses = ingresses
+        self._node = node
+        self._clock = clock
+        self._namespace = Informer(
+            client, Namespace, field_selector=f"metadata.name={NAMESPACE}", clock=clock, rand=rand
+        )
+        self._changed = asyncio.Event()
+        self._namespace.on_change(lambda _old, _new: self._changed.set())
+        proxy.on_sync(self._changed.set)
+
+    async def run(self) -> None:
+        """Report until cancelled. The report of the previous agent stays until this one knows the cluster."""
+        await run_until_first(self._namespace.run(), self._keep_reporting())
+
+    async def _keep_reporting(self) -> None:
+        await self._namespace.wait_synced()
+        await self._proxy.wait_serving()
+        await self._ingresses.wait_synced()
+        saved, problem = ServingReport.load(self._path), ""
+        while True:
+            self._changed.clear()
+            if (report := self._report()) != saved:
+                try:
+                    await asyncio.to_thread(report.save, self._path)
+                    saved, problem = report, ""
+                except ConfigError as error:
+                    if str(error) != problem:
+                        log.warning("event=addresses_not_reported reason=%r", problem := str(error))
+            await self._clock.sleep(_GATHER_S)
+            await (wait_event(self._changed, self._clock, _LOOK_S) if report.addresses else self._changed.wait())
+
+    def _report(self) -> ServingReport:
+        namespace, node = self._namespace.get(NAMESPACE), self._node() or Node()
+        addresses = MovableAddresses.decode(namespace.metadata.annotations.get(ANNOTATION, "") if namespace else "")
+        if not addresses.ips or EXCLUDED_LABEL in node.metadata.labels:
+            return ServingReport(addresses.encode())
+        ports = {ip: self._proxy.ports_at(ip) for ip in addresses.ips}
+        of_ingresses = self._ingresses.movable_address()
+        return ServingReport(
+            addresses.encode(),
+            node.spec.unschedulable,
+            served=tuple(ip for ip in addresses.ips if ports[ip] or ip == of_ingresses),
+            without_endpoint=tuple(ip for ip in addresses.ips if any(one.lacks_ready for one in ports[ip])),
+            without_ingress=(of_ingresses,) if of_ingresses and not is_taken(of_ingresses, HTTP_PORT, "TCP") else (),
+        )
