@@ -24,7 +24,7 @@ from controlplane.machine.movable.keeper import AddressKeeper
 from controlplane.machine.movable.kernel import KernelAddress, remove_earlier_table
 from controlplane.machine.routes import enable_forwarding
 from controlplane.machine.settings import MachineSettings
-from controlplane.network.conntrack import connections, open_netlink
+from controlplane.network.conntrack import Connection, connections, open_netlink
 from controlplane.network.serving import ServingReport, report_path
 
 __all__ = ["MachineAddresses", "remove_addresses"]
@@ -35,9 +35,9 @@ log = logging.getLogger("quarterdeck.machine")
 _FILE: Final = "movable-addresses"
 _LOOK_S: Final = 1.0
 _ANSWER_S: Final = 1.0
-#: The holder reads at most this many connections, and spends at most this share of its time on them.
+#: The holder reads at most this many connections at a time. The rate keeps its work below a few percent of a core.
 _CONNECTIONS_READ_MAX: Final = 20_000
-_READ_SHARE: Final = 0.02
+_CONNECTIONS_READ_PER_S: Final = 2_000
 
 
 class MachineAddresses:
@@ -126,10 +126,10 @@ class MachineAddresses:
 
     async def _keep_listing_clients(self) -> None:
         while True:
-            began_s = self._clock.monotonic()
-            clients = {ip: await asyncio.to_thread(_clients_of, ip) for ip in self.keeper.held()}
+            found = {ip: await asyncio.to_thread(_connections_to, ip) for ip in self.keeper.held()}
+            clients = {ip: _clients_of(some) for ip, some in found.items()}
             self.keeper.update(replace(self.keeper.standing, clients=clients))
-            await self._clock.sleep(max(_LOOK_S, (self._clock.monotonic() - began_s) / _READ_SHARE))
+            await self._clock.sleep(max(_LOOK_S, sum(map(len, found.values())) / _CONNECTIONS_READ_PER_S))
 
 
 def remove_addresses(folder: Path) -> None:
@@ -178,11 +178,14 @@ async def _resolved(addresses: Sequence[str]) -> list[str]:
     return found
 
 
-def _clients_of(ip: str) -> tuple[Client, ...]:
+def _connections_to(ip: str) -> list[Connection]:
     try:
         with open_netlink() as sock:
-            found = connections(sock, socket.IPPROTO_TCP, ip, count_max=_CONNECTIONS_READ_MAX)
+            return connections(sock, socket.IPPROTO_TCP, ip, count_max=_CONNECTIONS_READ_MAX)
     except OSError as error:
         log.info("event=clients_unknown address=%s reason=%s", ip, error)
-        return ()
+        return []
+
+
+def _clients_of(found: list[Connection]) -> tuple[Client, ...]:
     return tuple(sorted((one.client, one.target[1]) for one in found if one.is_open)[:CLIENTS_MAX])

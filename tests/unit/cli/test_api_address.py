@@ -37,7 +37,7 @@ def store(monkeypatch: pytest.MonkeyPatch) -> Store:
     settings = SimpleNamespace(resolve_endpoints=lambda: ["192.0.2.1:7410"], credentials=object)
     monkeypatch.setattr(command, "settings_of", lambda _: settings)
     monkeypatch.setattr(command, "EtcdClient", lambda *_, **__: nullcontext(made))
-    monkeypatch.setattr(command, "_check_free", lambda *_: asyncio.sleep(0))
+    monkeypatch.setattr(command, "check_free", lambda *_: asyncio.sleep(0))
     return made
 
 
@@ -45,10 +45,9 @@ def store(monkeypatch: pytest.MonkeyPatch) -> Store:
     ("wait", "code", "after"), [(served, 0, "192.0.2.100:7410"), (not_served, 1, BEFORE), (interrupted, 130, BEFORE)]
 )
 def test_the_old_address_stays_unless_the_new_one_is_served(store, monkeypatch, wait, code, after) -> None:
-    monkeypatch.setattr(command, "_is_served", wait)
+    monkeypatch.setattr(command, "is_taken_up", wait)
     done = qd("api-address", "192.0.2.100")
     assert (done.exit_code, asyncio.run(load_address(store))) == (code, after)
-    assert "waiting up to 60 s" in done.output
     assert (f"kubelets that use {BEFORE} are cut off" in done.output) is (after != BEFORE)
 
 

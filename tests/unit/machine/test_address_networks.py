@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from controlplane.base.errors import ConfigError
-from controlplane.cli import api_address as command
+from controlplane.cli import address_checks
 from controlplane.client.etcd_client import Acknowledged
 from controlplane.diagnosis.published import READ_ALL, published_in
 from controlplane.machine.address_watch import AddressWatch
@@ -51,9 +51,9 @@ async def test_the_command_refuses_an_address_that_a_member_cannot_hold(monkeypa
 
         async def close(self) -> None: ...
 
-    monkeypatch.setattr(command, "MembersClient", Members)
+    monkeypatch.setattr(address_checks, "MembersClient", Members)
     with pytest.raises(ConfigError, match=r"replica at 203\.0\.113\.2 is outside the network of 192\.0\.2\.100"):
-        await command._check_free("192.0.2.100", 7410, ["192.0.2.1:7410"], None)
+        await address_checks.check_free("192.0.2.100", 7410, ["192.0.2.1:7410"], None)
 
 
 class AddressStore:

@@ -280,7 +280,7 @@ async def test_who_is_told_to_stop_does_not_begin_anew(tmp_path: Path, monkeypat
 
     begun: list[Path] = []
     monkeypatch.setattr(life, "live", live)
-    monkeypatch.setattr("controlplane.cli.server.begin_anew", begun.append)
+    monkeypatch.setattr("controlplane.machine.running.begin_anew", begun.append)
     await run(MachineProcesses(tmp_path, say=print), FOUNDER, greet)
     signal.raise_signal(MAKE_ROOM)
     await asyncio.sleep(0.1)

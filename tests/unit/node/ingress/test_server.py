@@ -126,7 +126,9 @@ async def test_connect_does_not_reach_the_backend(site: Site) -> None:
 async def test_a_slow_client_gets_the_end_of_an_https_answer(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """One second after the server had closed its side, it dropped the data that the client had not read yet."""
     loop, body = asyncio.get_running_loop(), b"x" * 30_000
-    site.server._listeners["https"]._sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+    next(one for key, one in site.server._listeners.items() if "https" in key)._sockets[0].setsockopt(
+        socket.SOL_SOCKET, socket.SO_SNDBUF, 4096
+    )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with context.wrap_socket(socket.socket()) as client, client.makefile("rb") as answer:

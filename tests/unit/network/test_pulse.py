@@ -1,0 +1,131 @@
+"""A node finds silent machines by itself, with a bounded number of probes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from ipaddress import IPv4Address
+
+from controlplane.base.clock import ManualClock
+from controlplane.base.rand import SeededRand
+from controlplane.network.pulse import PROBES_MAX, ROUND_S, Pulse, TcpProbe
+
+FIRST = IPv4Address("240.42.1.0")
+
+
+@dataclass(eq=False)
+class FakeProbe:
+    others: Others
+    answered_s: float
+
+    def is_answered(self) -> bool:
+        return self.others.clock.monotonic() >= self.answered_s
+
+    def close(self) -> None:
+        self.others.open.remove(self)
+
+
+class Others:
+    """The other machines, as one node sees them."""
+
+    def __init__(self, count: int = 2, delay_s: float = 0.0) -> None:
+        self.clock, self.delay_s = ManualClock(), delay_s
+        self.addresses = [FIRST + 256 * number for number in range(count)]
+        self.off: set[IPv4Address] = set()
+        self.open: set[FakeProbe] = set()
+        self.silent: set[IPv4Address] = set()
+        self.dead: set[IPv4Address] = set()
+        self.sent = 0
+        self.can_send = True
+        self.pulse = Pulse(self._send, self._report, clock=self.clock, rand=SeededRand(1))
+        self.pulse.follow(self.addresses)
+
+    def _send(self, address: IPv4Address) -> FakeProbe:
+        if not self.can_send:
+            raise OSError("too many open files")
+        self.sent += 1
+        probe = FakeProbe(self, float("inf") if address in self.off else self.clock.monotonic() + self.delay_s)
+        self.open.add(probe)
+        return probe
+
+    def _report(self, silent: set[IPv4Address], dead: set[IPv4Address]) -> None:
+        self.silent, self.dead = silent, dead
+
+    def run(self, seconds: float) -> None:
+        for _ in range(round(seconds / ROUND_S)):
+            self.clock.advance(ROUND_S)
+            self.pulse.step()
+
+
+def test_a_machine_is_silent_before_a_client_tries_again_and_dead_within_nine_seconds() -> None:
+    others = Others()
+    others.run(1.0)
+    others.off = {FIRST}
+    others.run(0.6)
+    assert (others.silent, others.dead) == ({FIRST}, set())
+    others.run(6.4)
+    assert others.dead == set()
+    others.run(1.5)
+    assert others.dead == {FIRST}
+    others.off = set()
+    others.run(0.3)
+    assert (others.silent, others.dead) == ({FIRST}, set())
+    others.run(0.9)
+    assert others.silent == set()
+
+
+def test_a_machine_that_has_never_answered_is_not_silent() -> None:
+    others = Others()
+    others.off = {FIRST}
+    others.run(20.0)
+    assert others.silent == set()
+
+
+def test_a_distant_machine_is_not_silent() -> None:
+    others = Others(delay_s=0.4)
+    others.run(10.0)
+    assert others.silent == set()
+
+
+def test_a_pause_or_a_failure_of_this_process_makes_no_machine_silent() -> None:
+    others = Others()
+    others.run(1.0)
+    others.off = {FIRST}
+    others.run(ROUND_S)
+    others.off = set()
+    others.clock.advance(60.0)
+    others.run(1.0)
+    others.can_send = False
+    others.run(20.0)
+    assert others.silent == set()
+
+
+def test_a_machine_that_has_left_the_cluster_is_forgotten() -> None:
+    others = Others()
+    others.run(1.0)
+    others.off = {FIRST}
+    others.run(1.0)
+    others.pulse.follow(others.addresses[1:])
+    others.run(1.0)
+    assert (others.silent, len(others.open)) == (set(), 1)
+
+
+def test_a_thousand_machines_cost_a_bounded_number_of_probes_and_a_doubted_one_is_judged_at_once() -> None:
+    others = Others(1000)
+    others.run(20.0)
+    others.off = {FIRST}
+    others.pulse.doubt(FIRST)
+    others.run(0.6)
+    assert others.silent == {FIRST}
+    others.off, others.sent = set(others.addresses), 0
+    others.run(1000 * ROUND_S)
+    assert others.sent <= 1000 * 2 * PROBES_MAX
+    assert len(others.open) <= len(others.addresses) * 3
+    assert others.silent == others.off
+
+
+def test_a_refused_connection_is_an_answer() -> None:
+    probe = TcpProbe(IPv4Address("127.0.0.1"), IPv4Address("127.254.0.9"))
+    try:
+        assert probe.is_answered()
+    finally:
+        probe.close()
