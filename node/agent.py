@@ -44,6 +44,7 @@ from node.images.peers import PeersOfCluster
 from node.images.store import ImageStore
 from node.kubelet.api_variables import ApiVariables
 from node.kubelet.container_config import ContainerConfigs
+from node.kubelet.endpoint_removal import EndpointRemoval
 from node.kubelet.eviction import Evictions
 from node.kubelet.pod_scope import WorkerDeps
 from node.kubelet.pods import NodePods
@@ -147,6 +148,9 @@ class Agent:
             events=self._events,
             host_ip=host_ip,
             ignored_fields=configs.ignored_fields,
+            leave_endpoints=EndpointRemoval(
+                self._client, self._network.known_services, lambda: self.session.silent_s, clock=clock, rand=rand
+            ).wait,
         )
         self.pods = NodePods(
             self._layout,

@@ -2,7 +2,8 @@
 
 A pod worker has one ``container_worker`` for each container. ``container_config`` prepares a run, ``supervision``
 watches it with ``probes`` and ``hooks``, and ``container_end`` stops it. ``pod_status`` reports the result.
-``admission`` decides whether a pod may start, and ``eviction`` whether it may stay.
+``admission`` decides whether a pod may start, and ``eviction`` whether it may stay. ``endpoint_removal`` delays the
+stop signal until the pod gets no more new connections.
 
 ``pod_scope`` has the state that the containers of a pod share. ``api_variables`` and ``service_links`` provide
 environment variables, ``usage`` measures containers, and ``ignored_fields`` finds fields that have no effect here.

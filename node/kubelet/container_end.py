@@ -1,11 +1,12 @@
 """Stops a container: runs its preStop hook, sends SIGTERM, waits for the grace period, and sends SIGKILL.
 
 The time of the hook is part of the grace period. But after SIGTERM, the program always has at least two seconds, even
-if the hook was too slow.
+if the hook was too slow. The pod leaves the endpoints of its Services while the hook runs, and SIGTERM waits for both.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from typing import Final
 
@@ -26,9 +27,12 @@ _KILLED: Final = 137
 _AFTER_HOOK_S_MIN: Final = 2.0
 
 
-async def end_container(scope: PodScope, container: Container, info: ContainerInfo, grace_s: float) -> None:
+async def end_container(
+    scope: PodScope, container: Container, info: ContainerInfo, grace_s: float, unrouted: asyncio.Event | None = None
+) -> None:
     """Stop a container within ``grace_s`` seconds, or two seconds later if its hook was too slow. If ``grace_s`` is 0,
-    kill the container at once, without its hook."""
+    kill the container at once, without its hook. The signal waits for ``unrouted``, which must be set within the grace
+    period."""
     clock, runtime = scope.deps.clock, scope.deps.runtime
     remaining_s, hook = grace_s, ""
     began_s = clock.monotonic()
@@ -38,6 +42,10 @@ async def end_container(scope: PodScope, container: Container, info: ContainerIn
         hook_s = clock.monotonic() - began_s
         remaining_s = max(_AFTER_HOOK_S_MIN, grace_s - hook_s)
         hook = f"; before that, its preStop hook took {hook_s:.1f} s"
+    if unrouted is not None and not unrouted.is_set():
+        waits_since_s = clock.monotonic()
+        await run_until_first(unrouted.wait(), _ended(scope, info))
+        remaining_s = max(min(remaining_s, grace_s / 2), remaining_s - (clock.monotonic() - waits_since_s))
     asked_s = clock.monotonic()
     await scope.call("stop_container", runtime.stop_container(info.id, remaining_s))
     if 0 < remaining_s <= clock.monotonic() - asked_s and _was_killed(scope, info):

@@ -44,7 +44,8 @@ class HookProber(Prober, HttpGetter, Protocol):
 @dataclass(frozen=True, slots=True)
 class WorkerDeps:
     """The services that all workers of a node share. ``ignored_fields`` returns the fields of a pod that have no effect
-    on this node; the pod must have its sandbox."""
+    on this node; the pod must have its sandbox. ``leave_endpoints`` is ``EndpointRemoval.wait``, or None if the node
+    serves no traffic."""
 
     runtime: Runtime
     configs: ContainerConfigs
@@ -54,6 +55,7 @@ class WorkerDeps:
     host_ip: str
     ignored_fields: Callable[[Pod], Sequence[str]] = lambda _pod: ()
     log_watcher: LogWatcher = field(default_factory=LogWatcher)
+    leave_endpoints: Callable[[Pod, float], Awaitable[None]] | None = None
 
 
 @dataclass(slots=True)

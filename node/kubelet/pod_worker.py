@@ -6,7 +6,7 @@ pod's object (:meth:`update`), and the stop (:meth:`stop`). It calls ``on_change
 
 The worker creates the sandbox, runs the init containers one after the other, and then runs all containers at once. Each
 container is restarted independently. At the stop, each container gets its preStop hook, SIGTERM, the grace period and
-SIGKILL, all containers at once.
+SIGKILL, all containers at once. If the pod was ready, SIGTERM waits until its Services send it no more new connections.
 
 For an init container that is a sidecar, the worker only waits until it has started. Sidecars end after the other
 containers, in reverse order. Containers that already run when the worker begins are adopted, so that nothing is started
@@ -25,6 +25,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodStatus
 from node import metrics
 from node.dns.pod_names import hostname_of, why_hostname_invalid
@@ -84,6 +85,9 @@ class PodWorker:
         self._deadline: asyncio.Task[None] | None = None
         self._stop = asyncio.Event()
         self._grace_s = 0.0
+        #: Cleared while the stopping pod may still get new connections.
+        self._unrouted = asyncio.Event()
+        self._unrouted.set()
         self._hurry: asyncio.Task[None] | None = None
         self._stopped = asyncio.Event()
         self._failed: tuple[str, str] = ("", "")
@@ -149,7 +153,13 @@ class PodWorker:
                 worker.define(container)
 
     def stop(
-        self, grace_s: float, *, failed_reason: str = "", failed_message: str = "", disrupted: bool = False
+        self,
+        grace_s: float,
+        *,
+        failed_reason: str = "",
+        failed_message: str = "",
+        disrupted: bool = False,
+        is_urgent: bool = False,
     ) -> None:
         """End the pod within ``grace_s`` seconds. A later call can shorten this time.
 
@@ -157,6 +167,7 @@ class PodWorker:
             failed_reason: the node ends the pod, not its owner. The pod's phase becomes Failed with this reason when it
                 has ended.
             disrupted: the pod did not cause its end.
+            is_urgent: the stop signal does not wait until the pod has left the endpoints of its Services.
         """
         if self._stop.is_set():
             if grace_s < self._grace_s and not self._stopped.is_set():
@@ -165,6 +176,8 @@ class PodWorker:
                 self._hurry = asyncio.get_running_loop().create_task(self._stop_all(grace_s))
             return
         self._grace_s = grace_s
+        if grace_s and not is_urgent and self._deps.leave_endpoints and pod_is_ready(Pod(status=self.status())):
+            self._unrouted.clear()
         if self.phase not in ("Succeeded", "Failed"):
             self._failed, self._disrupted = (failed_reason, failed_message), disrupted
         self._stop.set()
@@ -212,6 +225,8 @@ class PodWorker:
 
     def status(self) -> PodStatus:
         """Return the current status of the pod."""
+        # Its deletion removes a pod from the endpoints. It stays ready, so that it serves if no other pod does.
+        still_serves = not self._unrouted.is_set() and self.pod.metadata.HasField("deletionTimestamp")
         view = PodState(
             init={name: worker.view for name, worker in self._init.items()},
             main={name: worker.view for name, worker in self._main.items()},
@@ -220,7 +235,7 @@ class PodWorker:
             host_ip=self._deps.host_ip,
             accepted_at_ms=self._accepted_at_ms,
             has_sandbox=self._has_sandbox,
-            stopping=self._stop.is_set(),
+            stopping=self._stop.is_set() and not still_serves,
             stopped=self._stopped.is_set(),
             failed_reason=self._failed[0],
             failed_message=self._failed[1],
@@ -409,10 +424,14 @@ class PodWorker:
     async def _take_down(self) -> None:
         clock, sidecars = self._deps.clock, [worker.container.name for worker in self._sidecars]
         deadline_s = clock.monotonic() + self._grace_s
-        async with asyncio.TaskGroup() as group:
-            for info in self._alive():
-                if info.name not in sidecars:
-                    group.create_task(self._end(info, self._grace_s))
+        async with asyncio.TaskGroup() as beside:
+            leaving = beside.create_task(self._leave_endpoints())
+            async with asyncio.TaskGroup() as group:
+                for info in self._alive():
+                    if info.name not in sidecars:
+                        group.create_task(self._end(info, self._grace_s))
+            leaving.cancel()
+        self._unrouted.set()
         for worker in reversed(self._sidecars):
             remaining_s = max(deadline_s - clock.monotonic(), min(self._grace_s, _SIDECAR_GRACE_S_MIN))
             await self._end_sidecar(worker, remaining_s)
@@ -420,6 +439,12 @@ class PodWorker:
             await self._hurry
         for worker in (*self._workers(), *self._ephemeral.values()):
             self._show_ended(worker)
+
+    async def _leave_endpoints(self) -> None:
+        if not self._unrouted.is_set() and self._deps.leave_endpoints is not None:
+            await self._deps.leave_endpoints(self.pod, self._grace_s)
+            self._unrouted.set()
+            self._changed()
 
     async def _end_sidecars(self) -> None:
         """End the sidecars, after the other containers have ended for good."""
@@ -456,7 +481,7 @@ class PodWorker:
         container = worker.container if worker is not None else Container(name=info.name)
         self._scope.event("Normal", "Killing", f"Stopping container {container.name}")
         async with watching_the_end(self._scope, container, worker.view if worker else ContainerView(), info):
-            await end_container(self._scope, container, info, grace_s)
+            await end_container(self._scope, container, info, grace_s, self._unrouted)
 
     def _show_ended(self, worker: ContainerWorker) -> None:
         """Update the state of a container that has ended for good."""

@@ -163,7 +163,8 @@ class NodePods:
                         self._update(pod)
                     case Stop(uid, grace_s, removed):
                         log.info("stopping pod pod=%s grace_s=%g removed=%s", uid, grace_s, removed)
-                        self.workers[uid].stop(grace_s)
+                        worker = self.workers[uid]
+                        worker.stop(grace_s, is_urgent=removed and not is_static(worker.pod))
                     case Forget(uid):
                         self._forget(uid)
         self._allocate()
@@ -258,8 +259,13 @@ class NodePods:
         if worker.observed.stopping or worker.phase in _OVER:
             return False
         self._deps.events.event(worker.pod, "Warning", "Evicted", message)
-        grace_s = max(grace_s, _EVICTION_GRACE_S)
-        worker.stop(grace_s, failed_reason="Evicted", failed_message=message, disrupted=disrupted)
+        worker.stop(
+            max(grace_s, _EVICTION_GRACE_S),
+            failed_reason="Evicted",
+            failed_message=message,
+            disrupted=disrupted,
+            is_urgent=not grace_s,
+        )
         return True
 
     async def refresh_volumes(self) -> None:

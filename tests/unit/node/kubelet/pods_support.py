@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.base.rand import SeededRand
+from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, PodStatusReport
 from node.kubelet.container_config import ContainerConfigs
+from node.kubelet.endpoint_removal import EndpointRemoval
 from node.kubelet.pod_scope import WorkerDeps
 from node.kubelet.pods import NodePods
 from node.layout import Layout
 from node.network.podips import PodIPs
+from tests.fakes.api import FakeApi
 from tests.unit.node.fake_runtime import FakeRuntime
 from tests.unit.node.support import AlwaysHealthy, NoSources, RecordedEvents
 from tests.unit.node.virtual import VirtualClock
@@ -23,6 +26,9 @@ class Machine:
         self.layout = layout
         self.clock = VirtualClock()
         self.runtime = FakeRuntime(self.clock)
+        self.api = FakeApi(self.clock)
+        #: The time since the last message from a replica.
+        self.silent_s = 0.0
         self.reports: dict[str, PodStatusReport] = {}
         self.pods: NodePods = self._agent()
 
@@ -38,6 +44,9 @@ class Machine:
             clock=self.clock,
             events=RecordedEvents(),
             host_ip="127.0.0.1",
+            leave_endpoints=EndpointRemoval(
+                self.api, lambda: self.api.all(Service), lambda: self.silent_s, clock=self.clock, rand=SeededRand(1)
+            ).wait,
         )
         return NodePods(
             self.layout, deps, ips, report=self._report, drop=lambda _uid: None, allocatable=lambda: ALLOCATABLE
