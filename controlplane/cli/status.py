@@ -25,20 +25,21 @@ from controlplane.diagnosis import backups, workload
 from controlplane.diagnosis.cluster import LocalFacts, diagnose
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.ingresses import read_ingress_findings
-from controlplane.diagnosis.replicas import ReplicaAnswer, busiest_callers
-from controlplane.kube.objects import pod_is_ready, queue_key
+from controlplane.diagnosis.replicas import ReplicaAnswer, busiest_callers, is_noisy
+from controlplane.kube.objects import node_is_silent, pod_is_finished, pod_is_ready, queue_key
 from controlplane.local import etcdctl
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.facts import facts_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import operator_pb2
+from controlplane.rebalance.plan import concentrated
 from controlplane.transport.channel import Credentials
 
 __all__ = ["ClusterStatus", "NodeRow", "ReplicaRow", "gather", "render", "status"]
 
 _ASK_TIMEOUT_MS = 1_500
-#: The table output shows this many problems, and this many of the busiest callers.
-_PROBLEMS_MAX, _CALLERS_MAX = 30, 3
+#: The table output shows this many problems, risks, and busy callers.
+_PROBLEMS_MAX, _RISKS_MAX, _CALLERS_MAX = 30, 5, 3
 #: Callers with a smaller share of a processor are not worth a line.
 _LOAD_MIN = 0.1
 
@@ -112,7 +113,8 @@ class ClusterStatus:
     replicas: list[ReplicaRow]
     nodes: list[NodeRow]
     store: list[StoreRow]
-    #: Number of pods by phase. Pods that need attention count under their status, such as CrashLoopBackOff.
+    #: Number of pods by phase. Pods that need attention count under their status, such as CrashLoopBackOff. Pods
+    #: of dead nodes count as Unknown, and so do all unfinished pods while there is no leader.
     pods: dict[str, int]
     pods_ready: int
     #: One or two sentences for each problem, with its solution.
@@ -124,6 +126,8 @@ class ClusterStatus:
     callers: list[CallerRow] = field(default_factory=list)
     #: Facts about `qd backup`, by heading. Empty if it is off, and None if that is unknown.
     backups: dict[str, str] | None = None
+    #: What would make the next failure worse, with its solution. A risk is no problem.
+    risks: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +137,7 @@ class _Workload:
     ready: int = 0
     findings: list[ClusterFinding] = field(default_factory=list)
     backups: dict[str, str] | None = None
+    risks: list[str] = field(default_factory=list)
 
 
 async def gather(settings: CliSettings) -> ClusterStatus:
@@ -174,7 +179,7 @@ async def gather(settings: CliSettings) -> ClusterStatus:
     callers = [CallerRow(c.caller, c.operation, c.started, c.refused, c.load) for c in busiest_callers(heard)]
     return ClusterStatus(
         leader, term, replicas, objects.nodes, store, objects.pods, objects.ready, [*map(str, findings)], lag_s,
-        findings, callers, objects.backups,
+        findings, callers, objects.backups, objects.risks,
     )  # fmt: skip
 
 
@@ -246,23 +251,34 @@ async def _workload(
         return _Workload(findings=[ClusterFinding("workload_unknown", what, "Try again, as a user who may list them")])
     finally:
         await client.close()
-    on_node = Counter(pod.spec.nodeName for pod in pods.items)
+    found = _summary(nodes.items, pods.items, local, is_current=has_leader)
+    return replace(found, findings=[*found.findings, *of_ingresses], backups=backed_up)
+
+
+def _summary(nodes: Sequence[Node], pods: Sequence[Pod], local: LocalCluster | None, *, is_current: bool) -> _Workload:
+    """Count nodes and pods. Without a leader, no agent can report, so the stored states prove nothing."""
+    on_node = Counter(pod.spec.nodeName for pod in pods)
     rows = [
         NodeRow(
             node.metadata.name,
-            _condition(node, "Ready") == "True" and _condition(node, "Suspect") != "True",
-            node_status(node),
+            is_current and _condition(node, "Ready") == "True" and _condition(node, "Suspect") != "True",
+            node_status(node) if is_current else "Unknown",
             local.processes.pid(node.metadata.name) if local else None,
             on_node[node.metadata.name],
         )
-        for node in sorted(nodes.items, key=lambda n: workload.natural(n.metadata.name))
+        for node in sorted(nodes, key=lambda n: workload.natural(n.metadata.name))
     ]
-    now_ms = SystemClock().wall_ms()
-    findings = [*workload.of_nodes(nodes.items), *workload.of_pods(pods.items, now_ms)]
-    findings += of_ingresses
+    silent = {node.metadata.name for node in nodes if node_is_silent(node)}
+    known = [pod for pod in pods if pod_is_finished(pod) or (is_current and pod.spec.nodeName not in silent)]
+    findings = [*workload.of_nodes(nodes), *workload.of_pods(pods, SystemClock().wall_ms())] if is_current else []
     troubles = {pod: finding.status for finding in findings for pod in finding.pods}
-    states = Counter(troubles.get(queue_key(pod)) or pod.status.phase or "Pending" for pod in pods.items)
-    return _Workload(rows, dict(sorted(states.items())), sum(map(pod_is_ready, pods.items)), findings, backed_up)
+    states = Counter(troubles.get(queue_key(pod)) or pod.status.phase or "Pending" for pod in known)
+    states += Counter(Unknown=len(pods) - len(known))
+    risks = [
+        f"all {count} ready pods of Deployment {key} run on {node}, and would fail together. Run `qd rebalance`"
+        for key, node, count in concentrated(nodes, known)
+    ]
+    return _Workload(rows, dict(sorted(states.items())), sum(map(pod_is_ready, known)), findings, risks=risks)
 
 
 def _condition(node: Node, kind: str) -> str:
@@ -309,7 +325,7 @@ def render(found: ClusterStatus, console: Console) -> None:
         _print(console, f"version: {'; '.join(parts)}")
     if managers := _managers(found.replicas):
         _print(console, managers)
-    for one in [one for one in found.callers if one.refused or one.load >= _LOAD_MIN][:_CALLERS_MAX]:
+    for one in [one for one in found.callers if is_noisy(one.refused) or one.load >= _LOAD_MIN][:_CALLERS_MAX]:
         rates = f"{one.started:.0f} requests a second, {one.refused:.0f} refused, {one.load:.0%} of a processor"
         _print(console, printable(f"busy caller: {one.caller} ({one.operation}): {rates}"))
     if found.archive_lag_seconds is not None:
@@ -335,7 +351,12 @@ def render(found: ClusterStatus, console: Console) -> None:
     _print(console, table(["NODE", "STATUS", "PODS", "PID"], rows))
     console.print()
     phases = ", ".join(f"{count} {phase}" for phase, count in found.pods.items()) or "none"
-    _print(console, f"pods: {phases}; {found.pods_ready} ready")
+    ready = f"{found.pods_ready} ready" if found.leader else "no node can report without a leader"
+    _print(console, f"pods: {phases}; {ready}")
+    for risk in found.risks[:_RISKS_MAX]:
+        _print(console, f"risk: {risk}")
+    if len(found.risks) > _RISKS_MAX:
+        _print(console, f"risk: and {len(found.risks) - _RISKS_MAX} more: qd status -o yaml")
     if found.problems:
         console.print()
     for problem in found.problems[:_PROBLEMS_MAX]:

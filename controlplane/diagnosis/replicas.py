@@ -10,7 +10,7 @@ from typing import Final
 from controlplane.diagnosis.finding import ClusterFinding, listed
 from controlplane.pb.quarterdeck.v1.operator_pb2 import CallerLoad, StatusResponse
 
-__all__ = ["ReplicaAnswer", "busiest_callers", "of_one_replica", "of_replicas"]
+__all__ = ["ReplicaAnswer", "busiest_callers", "is_noisy", "of_one_replica", "of_replicas"]
 
 #: Smaller clock differences do no harm. Besides, a busy machine answers late, which looks like a difference.
 _CLOCK_S: Final = 2.0
@@ -18,6 +18,9 @@ _CLOCK_S: Final = 2.0
 _BEHIND_ENTRIES: Final = 200
 _ARCHIVE_LAG_S: Final = 60.0
 _NOISY_MAX: Final = 3
+#: A caller is noisy above this many refusals a second. A replica that stalls for a quarter of a request's timeout also
+#: refuses the request of a quiet caller, which then repeats it.
+_REFUSALS_PER_S: Final = 0.5
 #: Words in error messages about TLS.
 _CERTIFICATES: Final = ("handshake", "certificate", "ssl")
 _RESTART: Final = "Start it again with its data directory (`qd server`, or `systemctl start quarterdeck`)"
@@ -100,7 +103,8 @@ def _leaderless(replicas: Sequence[ReplicaAnswer], heard: _Heard) -> Iterator[Cl
     else:
         yield ClusterFinding(
             "no_majority",
-            f"no majority: {len(voters) - len(absent)} of {len(voters)} members answer, but writes need {needed}",
+            f"no majority: {len(voters) - len(absent)} of {len(voters)} members answer, but writes need {needed}; "
+            "running pods continue, but a machine that restarts runs no pods until the majority is back",
             f"Start {listed(absent)} again, with their data directories. If they run at new addresses, see "
             "`qd join --help`. Only if a majority is lost for good: stop the other replicas; `qd recover --data-dir "
             "DIR` then shows what can be recovered",
@@ -277,9 +281,14 @@ def busiest_callers(statuses: Iterable[StatusResponse]) -> list[CallerLoad]:
     return sorted(sums.values(), key=lambda one: (-one.refused, -one.load, one.caller))
 
 
+def is_noisy(refused_per_s: float) -> bool:
+    """Whether a caller is refused more often than a brief stall of a replica explains."""
+    return refused_per_s > _REFUSALS_PER_S
+
+
 def _noisy(statuses: Iterable[StatusResponse]) -> Iterator[ClusterFinding]:
     for one in busiest_callers(statuses)[:_NOISY_MAX]:
-        if one.refused:
+        if is_noisy(one.refused):
             yield ClusterFinding(
                 "requests_refused",
                 f"{one.caller!r} sends too many requests ({one.operation!r}); FlowSchema {one.flow_schema} refuses "

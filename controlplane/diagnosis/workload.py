@@ -9,7 +9,14 @@ from typing import Final
 from controlplane.api.columns import node_status, pod_status
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.kube.node_kinds import has_kubelet
-from controlplane.kube.objects import node_serves, pod_is_finished, pod_is_ready, queue_key
+from controlplane.kube.objects import (
+    OUT_OF_SERVICE,
+    node_is_out_of_service,
+    node_serves,
+    pod_is_finished,
+    pod_is_ready,
+    queue_key,
+)
 from controlplane.kube.pod_states import unready_containers
 from controlplane.pb.k8s.core_v1_pb2 import ContainerStatus, Node, NodeCondition, Pod
 
@@ -50,6 +57,10 @@ def of_nodes(nodes: Iterable[Node]) -> Iterator[ClusterFinding]:
         if not node_serves(node):
             yield _not_serving(node, conditions)
             continue  # its other conditions may be outdated
+        if node_is_out_of_service(node):
+            name = node.metadata.name
+            what, remedy = "it is back, but gets no pods", f"Run `kubectl taint node {name} {OUT_OF_SERVICE}-`"
+            yield ClusterFinding("node_out_of_service", what, remedy, f"Node {name}", "out of service")
         for kind, (cause, remedy) in _CONDITIONS.items():
             if kind in conditions and conditions[kind].status == "True":
                 yield _of_condition(cause, node, kind, conditions[kind], remedy)
@@ -65,6 +76,9 @@ def _not_serving(node: Node, conditions: Mapping[str, NodeCondition]) -> Cluster
             f"Start its {program} again, or check the network between it and the replicas. If the machine is gone, run "
             f"`qd delete node {node.metadata.name}`"
         )
+        if not node_is_out_of_service(node):
+            taint = f"kubectl taint node {node.metadata.name} {OUT_OF_SERVICE}=nodeshutdown:NoExecute"
+            remedy += f". If it is off for a while, `{taint}` frees its pods"
     condition = suspect if suspect is not None and suspect.status == "True" else ready
     return _of_condition("node_not_ready", node, node_status(node), condition, remedy)
 

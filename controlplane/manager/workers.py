@@ -32,6 +32,7 @@ from controlplane.controllers.workloads.podautoscaler import PodAutoscaler, Usag
 from controlplane.controllers.workloads.podautoscaler_metrics import ReadExtension
 from controlplane.manager.leases import CONTROLLERS, SCHEDULER, work_while_held
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.rebalance.controller import Rebalancer
 from controlplane.scheduler.scheduler import Scheduler
 
 __all__ = ["Workers"]
@@ -81,6 +82,11 @@ class Workers:
         clock: Clock,
         rand: Rand,
     ) -> None:
+        scheduling = client.with_field_manager(managers.SCHEDULER)
+        self.scheduler = (
+            Scheduler(scheduling, caches, events=events, clock=clock, rand=rand, marks=marks) if schedules else None
+        )
+        scheduler = self.scheduler
         balances = not cloud[0] and (choice or ControllerChoice()).includes("service-lb")
         factories = (
             *all_controllers(),
@@ -89,16 +95,13 @@ class Workers:
             lambda env: PodAutoscaler(env, usage, read_extension),
             lambda env: VolumeController(env, agents, cluster_id),
             lambda env: BackupController(env, agents, cluster_id),
+            *([partial(Rebalancer, snapshot=scheduler.snapshot)] if scheduler is not None else []),
         )
         self._client = client
         self._name = name
         self._clock = clock
         self.controllers = ControllerManager(
             client, caches, factories, events=events, clock=clock, rand=rand, kinds=kinds, marks=marks, choice=choice
-        )
-        scheduling = client.with_field_manager(managers.SCHEDULER)
-        self.scheduler = (
-            Scheduler(scheduling, caches, events=events, clock=clock, rand=rand, marks=marks) if schedules else None
         )
         self._cloud: CloudOfLeader | None = None
         if cloud[0]:

@@ -18,6 +18,7 @@ from typing import Any, Final
 from controlplane.base.rand import Rand
 from controlplane.base.work_marks import WorkMarks
 from controlplane.kube.objects import queue_key
+from controlplane.kube.pod_moves import MOVES_TO
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.scheduler.nodesets import draw
 from controlplane.scheduler.plugins import PLUGINS
@@ -76,7 +77,7 @@ class Candidate:
 
 def _class_key(pod: Pod, facts: PodFacts, claims: ClaimNeeds) -> tuple[Hashable, ...]:
     spec = pod.spec
-    pending = PendingPod(spec, facts, claims, as_key(spec.tolerations))
+    pending = PendingPod(spec, facts, claims, as_key(spec.tolerations), pod.metadata.annotations.get(MOVES_TO, ""))
     return tuple([plugin.pod_key(pending) for plugin in PLUGINS])
 
 
@@ -307,12 +308,24 @@ class PodClass:
         """Why the pod fits no node. Each node counts under the first rule that excludes it."""
         if self._reasons is not None and self._reasons[0] == self._seen:
             return self._reasons[1]
-        counts: dict[str, int] = {}
-        left = _count(self._static_failing, self._snapshot.present, counts, all_reasons=False)
-        for rule in (*self._node_filters, *self._related()):
-            left = _count(rule.filter(left), left, counts, all_reasons=rule.counts_all_reasons)
+        _, counts = self.check(self._snapshot.present)
         self._reasons = (self._seen, counts)
         return counts
+
+    def check(self, nodes: int) -> tuple[int, Mapping[str, int]]:
+        """The nodes among ``nodes`` that fit the pod, and the number of the others for each reason."""
+        counts: dict[str, int] = {}
+        left = _count(self._static_failing, nodes, counts, all_reasons=False)
+        for rule in (*self._node_filters, *self._related()):
+            left = _count(rule.filter(left), left, counts, all_reasons=rule.counts_all_reasons)
+        return left, counts
+
+    def preferences(self) -> Tiers:
+        """All nodes by their scores from affinities, soft spread constraints and soft taints. Load does not count."""
+        tiers = self._static_tiers
+        for rule in self._related():
+            tiers = rule.add_scores(tiers)
+        return tiers
 
 
 def _count(exclusions: Iterable[Exclusion], nodes: int, counts: dict[str, int], *, all_reasons: bool) -> int:

@@ -25,6 +25,7 @@ from controlplane.client.fenced import FencedClient, NotLeadingError
 from controlplane.client.interface import ApiClient, ApiError, ConflictError, FencedError, NotFoundError
 from controlplane.kube.objects import pod_is_finished, queue_key
 from controlplane.kube.pod_amounts import may_be_resized
+from controlplane.kube.pod_moves import MOVES_TO
 from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -33,6 +34,7 @@ from controlplane.scheduler.plan import Candidate, Failure, Placement, Strategy,
 from controlplane.scheduler.preemptor import Preemptor
 from controlplane.scheduler.queue import QueuedPod, SchedulingQueue
 from controlplane.scheduler.resources import pod_requests
+from controlplane.scheduler.snapshot import Snapshot
 from controlplane.scheduler.table import NodeChange, NodeTable
 from controlplane.scheduler.volumes import PodClaims
 
@@ -110,6 +112,10 @@ class Scheduler:
         caches.of(Namespace).on_change(self._namespace_changed)
         caches.of(Node).on_change(self._node_changed)
         caches.of(Pod).on_change(self._pod_changed)
+
+    def snapshot(self) -> Snapshot:
+        """The nodes with their pods, including the pods that are being bound."""
+        return self._table.snapshot()
 
     # -- terms -------------------------------------------------------------------------------------------------------
 
@@ -211,7 +217,7 @@ class Scheduler:
         else:
             self._gated.discard(uid)
             known = self._queue.candidate(uid)
-            if known is not None and old is not None and old.spec == new.spec and _counts_alike(old, new):
+            if known is not None and old is not None and _needs_the_same(old, new) and _counts_alike(old, new):
                 candidate = dataclasses.replace(known, pod=new)
             else:
                 candidate = Candidate.of(new)
@@ -293,7 +299,8 @@ class Scheduler:
                 if isinstance(result, BaseException):
                     raise result
             for failure in decided.failures:
-                self._preemptor.want(failure.candidate)
+                if MOVES_TO not in failure.candidate.pod.metadata.annotations:  # no pod is evicted for a move
+                    self._preemptor.want(failure.candidate)
         except (FencedError, NotLeadingError) as error:
             log.info("scheduling stopped reason=%s", error)  # the term is about to end
         finally:
@@ -422,6 +429,11 @@ def _binding(placement: Placement) -> api_pb2.Binding:
         node_name=placement.node_name,
         resource_version=meta.resourceVersion,
     )
+
+
+def _needs_the_same(old: Pod, new: Pod) -> bool:
+    """Whether two states of a pending pod allow the same nodes."""
+    return old.spec == new.spec and old.metadata.annotations.get(MOVES_TO) == new.metadata.annotations.get(MOVES_TO)
 
 
 def _counts_alike(old: Pod, new: Pod) -> bool:

@@ -25,6 +25,7 @@ from controlplane.controllers.workloads.rollout_decide import (
     step_old,
 )
 from controlplane.kube.encoding.presence import same
+from controlplane.kube.pod_moves import REBALANCE, RECORD
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import PodTemplateSpec
 
@@ -55,7 +56,9 @@ TEMPLATE_HASH_LABEL = "pod-template-hash"
 LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 
 #: Annotations of a Deployment that its ReplicaSets do not inherit.
-_OWN_ANNOTATIONS = frozenset({LAST_APPLIED, REVISION, REVISION_HISTORY, DESIRED_REPLICAS, MAX_REPLICAS})
+_OWN_ANNOTATIONS = frozenset(
+    {LAST_APPLIED, REVISION, REVISION_HISTORY, DESIRED_REPLICAS, MAX_REPLICAS, REBALANCE, RECORD}
+)
 
 HISTORY_LIMIT_DEFAULT = 10
 #: A name has at most 253 characters, and the hash needs 11 of them.

@@ -21,6 +21,7 @@ from controlplane.controllers.workloads.replicaset_decide import (
     decide_status,
     is_active,
     new_pod,
+    pod_name,
 )
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.kinds import info_of
@@ -32,9 +33,6 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 __all__ = ["ReplicaSetController"]
 
 log = logging.getLogger("quarterdeck.replicaset")
-
-#: A pod name must be a DNS label of at most 63 characters, and the suffix needs 6 of them.
-_BASE_NAME_MAX = 57
 
 
 class ReplicaSetController(Controller):
@@ -181,4 +179,4 @@ class ReplicaSetController(Controller):
             log.debug("ReplicaSet was deleted before its status was written key=%s", queue_key(rs))
 
     def _new_name(self, rs: Replicated) -> str:
-        return f"{rs.metadata.name[:_BASE_NAME_MAX]}-{random_suffix(self.env.rand.token(5))}"
+        return pod_name(rs, random_suffix(self.env.rand.token(5)))

@@ -3,8 +3,9 @@
 This module decides which pods belong to the set, how many to create, which to delete first, and the status. The caller
 measures how long pods have been ready, with its own clock.
 
-The visible behaviour is that of the Kubernetes ReplicaSet controller, with one addition. Among pods of equal phase,
-those on nodes that do not serve (Suspect or NotReady) are deleted first, because deleting them costs least.
+The visible behaviour is that of the Kubernetes ReplicaSet controller, with two additions. Among pods of equal phase,
+those on nodes that do not serve (Suspect or NotReady) are deleted first, because deleting them costs least. And one
+surplus pod is tolerated while it is the new pod of a move (``kube.pod_moves``) and not available yet.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from controlplane.base.cooperative import Parts
 from controlplane.controllers.ownership import controller_of, controller_reference, selector_of
 from controlplane.kube.labels import compile_selector
 from controlplane.kube.objects import pod_is_finished, pod_is_ready
+from controlplane.kube.pod_moves import REPLACES
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet, ReplicaSetStatus
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodTemplateSpec, ReplicationController, ReplicationControllerStatus
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
@@ -31,9 +33,11 @@ __all__ = [
     "claim_pods",
     "decide_scale",
     "decide_status",
+    "deletion_cost",
     "deletion_order",
     "is_active",
     "new_pod",
+    "pod_name",
     "pod_of",
     "slow_start_batches",
 ]
@@ -47,6 +51,8 @@ DELETION_COST = "controller.kubernetes.io/pod-deletion-cost"
 #: Kinds that keep a number of identical pods. They differ only in the form of their selector.
 Replicated = ReplicaSet | ReplicationController
 
+#: A pod name must be a DNS label of at most 63 characters, and the suffix needs 6 of them.
+_BASE_NAME_MAX = 57
 _PHASE_RANK = {"Pending": 0, "Unknown": 1}
 
 
@@ -124,7 +130,13 @@ def decide_scale(
     if missing >= 0:
         return PodCountChange(create=min(missing, BURST_REPLICAS))
     surplus = min(-missing, BURST_REPLICAS)
-    order = yield from deletion_order(active, node_serves, ready_for_s)
+    replaced = ""
+    if surplus == 1 and (new := next((p for p in active if REPLACES in p.metadata.annotations), None)) is not None:
+        replaced = new.metadata.annotations[REPLACES]
+        is_available = pod_is_ready(new) and ready_for_s(new) >= rs.spec.minReadySeconds
+        if not is_available and any(p.metadata.name == replaced for p in active):
+            return PodCountChange()
+    order = yield from deletion_order(active, node_serves, ready_for_s, replaced)
     return PodCountChange(delete=tuple(order[:surplus]))
 
 
@@ -132,12 +144,13 @@ def deletion_order(
     pods: Sequence[Pod],
     node_serves: Callable[[str], bool],
     ready_for_s: Callable[[Pod], float] = lambda pod: 0.0,
+    replaced: str = "",
 ) -> Parts[list[Pod]]:
     """Sort pods so that the first ones are the cheapest to delete. Yields for each pod, so that other tasks can run.
 
-    The criteria are, in this order: not assigned to a node, pending, on a node that does not serve, not ready, lower
-    deletion cost, more ready pods on the same node, ready for a shorter time, more restarts, and newer. The name
-    decides between equal pods.
+    The criteria are, in this order: not assigned to a node, pending, on a node that does not serve, not ready, named
+    ``replaced``, lower deletion cost, more ready pods on the same node, ready for a shorter time, more restarts, and
+    newer. The name decides between equal pods.
     """
     ready = [p for p in pods if pod_is_ready(p)]
     per_node = Counter(p.spec.nodeName for p in ready if p.spec.nodeName)
@@ -149,7 +162,8 @@ def deletion_order(
             _PHASE_RANK.get(pod.status.phase, 2),
             not pod.spec.nodeName or node_serves(pod.spec.nodeName),
             pod_is_ready(pod),
-            _deletion_cost(pod.metadata.annotations),
+            pod.metadata.name != replaced,
+            deletion_cost(pod.metadata.annotations),
             -per_node[pod.spec.nodeName],
             ready_for_s(pod),
             -restarts,
@@ -164,7 +178,8 @@ def deletion_order(
     return [pods[i] for i in sorted(range(len(pods)), key=ranks.__getitem__)]
 
 
-def _deletion_cost(annotations: Mapping[str, str]) -> int:
+def deletion_cost(annotations: Mapping[str, str]) -> int:
+    """The deletion cost in a pod's annotations."""
     try:
         return int(annotations.get(DELETION_COST, "0"))
     except ValueError:
@@ -244,6 +259,11 @@ def decide_status(
         status.conditions.add(type="ReplicaFailure", status="True", reason=reason, message=failure)
         status.conditions[-1].lastTransitionTime.seconds = now_s
     return ReplicaSetStatusPlan(status, recheck_s)
+
+
+def pod_name(rs: Replicated, suffix: str) -> str:
+    """The name of a new pod of the set. The suffix has five characters."""
+    return f"{rs.metadata.name[:_BASE_NAME_MAX]}-{suffix}"
 
 
 def new_pod(rs: Replicated, name: str) -> Pod:

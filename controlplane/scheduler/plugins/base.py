@@ -79,6 +79,8 @@ class PendingPod(NamedTuple):
     claims: ClaimNeeds
     #: ``as_key(spec.tolerations)``, which several plugins need.
     tolerations: tuple[bytes, ...]
+    #: The node that the rebalancer has chosen for the pod, or an empty string.
+    moves_to: str = ""
 
 
 @dataclass(frozen=True, slots=True)

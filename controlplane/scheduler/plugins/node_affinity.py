@@ -22,11 +22,11 @@ _NO_LABEL = LabelIndex()
 
 
 class NodeName(Plugin[str]):
-    """Exclude all nodes but the one in the pod's ``nodeName``."""
+    """Exclude all nodes but the one in the pod's ``nodeName``, or the one to which the pod moves."""
 
     @staticmethod
     def pod_key(pod: PendingPod) -> str | None:
-        return pod.spec.nodeName or None
+        return pod.spec.nodeName or pod.moves_to or None
 
     def filter(self, nodes: int) -> Iterator[Exclusion]:
         row = self.snapshot.rows.get(self.key)

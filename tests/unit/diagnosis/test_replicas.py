@@ -39,6 +39,12 @@ def test_the_refusals_of_all_replicas_are_added_up_and_do_not_block_an_upgrade()
     assert not found.blocks_upgrade
 
 
+def test_a_quiet_caller_is_not_blamed_for_a_request_that_a_stalled_replica_has_refused() -> None:
+    """Regression: a node of a new cluster "sends too many requests" with 0 requests a second."""
+    load = CallerLoad(caller="system:node:m2", operation="list services", started=0.1, refused=1 / 30)
+    assert cluster.diagnose([up("r1", callers=[load]), up("r2")], "r1") == []
+
+
 def test_on_an_etcd_cluster_a_silent_member_of_etcd_is_named() -> None:
     for reachable, critical in (((True, True, False), False), ((True, False, False), True)):
         members = [{"endpoint": f"e{n}:1", "reachable": one} for n, one in enumerate(reachable)]

@@ -1,0 +1,22 @@
+"""The annotations by which ``qd rebalance``, the rebalancer, ReplicaSets and the scheduler move a pod.
+
+A move is one additional pod of a ReplicaSet. It names the pod that it replaces, and the node on which it must run.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+__all__ = ["ENABLED", "MOVES_TO", "REBALANCE", "RECORD", "REPLACES", "SETTINGS_NAMESPACE", "WITH_EMPTY_DIRS"]
+
+#: On the new pod, during its move: the name of the old pod, and the name of the new node.
+REPLACES: Final = "quarterdeck.dev/replaces"
+MOVES_TO: Final = "quarterdeck.dev/moves-to"
+#: On a ReplicaSet: a request to spread its pods once. On ``SETTINGS_NAMESPACE``: the automatic mode of the cluster.
+REBALANCE: Final = "quarterdeck.dev/rebalance"
+SETTINGS_NAMESPACE: Final = "kube-system"
+#: The values of ``REBALANCE``. The second also allows to move pods with ``emptyDir`` volumes.
+ENABLED: Final = "on"
+WITH_EMPTY_DIRS: Final = "delete-emptydir-data"
+#: On a ReplicaSet: its recent moves and failures, as JSON.
+RECORD: Final = "quarterdeck.dev/rebalance-record"
