@@ -25,7 +25,7 @@ from controlplane.controllers.access.root_certificates import RootCertificates
 from controlplane.controllers.backups.controller import BackupController
 from controlplane.controllers.bundle import all_controllers
 from controlplane.controllers.cluster.state_metrics import ObjectMetrics
-from controlplane.controllers.manager import ControllerManager
+from controlplane.controllers.manager import ControllerFactory, ControllerManager
 from controlplane.controllers.network.load_balancer import NodeLoadBalancer
 from controlplane.controllers.storage.volumes import NodeCalls, VolumeController
 from controlplane.controllers.workloads.podautoscaler import PodAutoscaler, Usage
@@ -88,7 +88,7 @@ class Workers:
         )
         scheduler = self.scheduler
         balances = not cloud[0] and (choice or ControllerChoice()).includes("service-lb")
-        factories = (
+        factories: tuple[ControllerFactory, ...] = (
             *all_controllers(),
             lambda env: NodeLoadBalancer(env, for_services=balances),
             lambda env: RootCertificates(env, authorities),

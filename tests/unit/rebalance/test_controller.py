@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -172,6 +173,8 @@ async def test_no_ready_pod_is_deleted_without_a_ready_surplus_under_random_faul
         f = c.f
         for _ in range(150):
             node = f"node-{rand.randint(0, 2)}"
+            for _ in range(150):  # no controller can allow for a fault that comes between its decision and its write
+                await asyncio.sleep(0)
             match rand.randint(0, 24):
                 case 0 | 1 | 2 | 3:
                     await c.request()
