@@ -38,7 +38,7 @@ from controlplane.kube.pod_moves import (
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
-from controlplane.rebalance.plan import Move, Obstacle, Workload, plan_moves, snapshot_of
+from controlplane.rebalance.plan import Blocked, Move, Workload, plan_moves, snapshot_of
 from controlplane.rebalance.record import MoveRecord
 
 __all__ = ["rebalance"]
@@ -159,7 +159,7 @@ async def _plan(client: Client, scope: _Scope) -> list[_Plan]:
         own_budgets = [one for one in budgets if one.metadata.namespace == deployment.metadata.namespace]
         workload = Workload(deployment, largest, others, owned[largest.metadata.uid], own_budgets)
         steps = list(plan_moves(workload, snapshot, deletes_empty_dirs=scope.deletes_empty_dirs))
-        obstacle = next((step.reason for step in steps if isinstance(step, Obstacle)), "")
+        obstacle = next((step.reason for step in steps if isinstance(step, Blocked)), "")
         plans.append(_Plan(workload, [step for step in steps if isinstance(step, Move)], obstacle))
     return plans
 

@@ -9,14 +9,14 @@ from typing import Final
 
 __all__ = ["ENABLED", "MOVES_TO", "REBALANCE", "RECORD", "REPLACES", "SETTINGS_NAMESPACE", "WITH_EMPTY_DIRS"]
 
-#: On the new pod, during its move: the name of the old pod, and the name of the new node.
+#: The new pod has these annotations during its move. They name the old pod and the new node.
 REPLACES: Final = "quarterdeck.dev/replaces"
 MOVES_TO: Final = "quarterdeck.dev/moves-to"
-#: On a ReplicaSet: a request to spread its pods once. On ``SETTINGS_NAMESPACE``: the automatic mode of the cluster.
+#: Asks to spread the pods of a ReplicaSet once. On ``SETTINGS_NAMESPACE``, it turns the automatic mode on.
 REBALANCE: Final = "quarterdeck.dev/rebalance"
 SETTINGS_NAMESPACE: Final = "kube-system"
 #: The values of ``REBALANCE``. The second also allows to move pods with ``emptyDir`` volumes.
 ENABLED: Final = "on"
 WITH_EMPTY_DIRS: Final = "delete-emptydir-data"
-#: On a ReplicaSet: its recent moves and failures, as JSON.
+#: The recent moves and failures of a ReplicaSet, as JSON.
 RECORD: Final = "quarterdeck.dev/rebalance-record"

@@ -31,7 +31,7 @@ from controlplane.scheduler.scheduler import DEFAULT_SCHEDULER
 from controlplane.scheduler.snapshot import PodFacts, Snapshot
 from controlplane.scheduler.table import NodeTable
 
-__all__ = ["Move", "Obstacle", "Workload", "concentrated", "plan_moves", "snapshot_of"]
+__all__ = ["Blocked", "Move", "Workload", "concentrated", "plan_moves", "snapshot_of"]
 
 #: The annotation by which a pod tells the cluster autoscaler, and this module, to leave it alone.
 _SAFE_TO_EVICT: Final = "cluster-autoscaler.kubernetes.io/safe-to-evict"
@@ -74,7 +74,7 @@ class Move:
 
 
 @dataclass(frozen=True, slots=True)
-class Obstacle:
+class Blocked:
     """The pods are not spread evenly, but none of them can move."""
 
     reason: str
@@ -94,7 +94,7 @@ def snapshot_of(nodes: Iterable[Node], pods: Iterable[Pod], namespaces: Iterable
 
 def plan_moves(
     workload: Workload, snapshot: Snapshot, *, deletes_empty_dirs: bool = False, avoided: Collection[str] = ()
-) -> Iterator[Move | Obstacle]:
+) -> Iterator[Move | Blocked]:
     """Yield the moves that spread the pods, in their order, and an obstacle if they stay uneven. The snapshot shows a
     move when the next one is requested. No pod moves to the ``avoided`` nodes."""
     active = [pod for pod in workload.pods if is_active(pod)]
@@ -109,7 +109,7 @@ def plan_moves(
         why_not = f"it wants {wanted} pods, and {counts.total()} of its {len(active)} pods are ready"
     while sources := _crowded(counts, open_nodes, snapshot):
         if why_not:
-            yield Obstacle(why_not)
+            yield Blocked(why_not)
             return
         reasons: list[str] = []
         for source, emptier in sources:
@@ -125,7 +125,7 @@ def plan_moves(
                 break
             reasons.append(str(target))
         else:
-            yield Obstacle(reasons[0])
+            yield Blocked(reasons[0])
             return
 
 

@@ -12,7 +12,7 @@ from controlplane.kube.pod_moves import RECORD
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
-from controlplane.rebalance.plan import Move, Obstacle, Workload, concentrated, plan_moves, snapshot_of
+from controlplane.rebalance.plan import Blocked, Move, Workload, concentrated, plan_moves, snapshot_of
 from controlplane.rebalance.record import MoveRecord
 from tests.unit.rebalance.support import nodes, workload
 
@@ -25,7 +25,7 @@ def outcome(web: Workload, cluster: Sequence[Node], **options: Any) -> tuple[lis
     """The number of pods on each node after all moves, and the obstacle."""
     counts, reason = Counter(pod.spec.nodeName for pod in web.pods), ""
     for step in plan_moves(web, snapshot_of(cluster, web.pods), **options):
-        if isinstance(step, Obstacle):
+        if isinstance(step, Blocked):
             reason = step.reason
         else:
             counts.update({step.pod.spec.nodeName: -1, step.node: 1})
