@@ -20,6 +20,7 @@ class Movable(Balanced):
     async def support(self, *names: str) -> None:
         for name in names:
             await self.change(Node, name, {"metadata": {"annotations": {SUPPORT_ANNOTATION: "true"}}})
+        await self.live(21.0)
 
     async def set_pool(self, *more: str) -> None:
         text = MovableAddresses((API, *more), 7410).encode()
