@@ -6,7 +6,7 @@
 * ``runtime``, ``images``: containers and their images
 * ``storage``, ``backup``: volumes and their backups
 * ``network``, ``dns``, ``proxy``, ``policy``, ``ingress``: addresses, names, Services, NetworkPolicies and Ingresses.
-  ``agent_network`` connects them.
+  ``agent_network`` connects them, and ``address_report`` says how well they serve the movable addresses.
 * ``serving``: the agent's own port, for logs, commands and metrics
 
 ``config`` has the agent's settings, ``layout`` its files, and ``metrics`` its metrics. ``runtime_start`` waits for the

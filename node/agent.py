@@ -21,6 +21,8 @@ import socket
 from collections.abc import Coroutine, Mapping, Sequence
 from typing import Any, Final
 
+from aiohttp import web
+
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import ConfigError
 from controlplane.base.http import ObservabilityServer
@@ -201,7 +203,9 @@ class Agent:
             replicas=config.endpoints,
             volume_jobs=self._volume_jobs,
         )
-        self._http = ObservabilityServer(config.metrics_listen, {"session": self._session_check})
+        self._http = ObservabilityServer(
+            config.metrics_listen, {"session": self._session_check}, routes=[web.get("/traffic", self._traffic_check)]
+        )
         #: The server that replicas reach at the node's address, for the subresource nodes/proxy.
         self._node_http = self._http
         if config.metrics_on_node_address:
@@ -448,6 +452,11 @@ class Agent:
         if self.session.connected:
             return None
         return f"no session with any replica for {self.session.silent_s:.0f} s; the pods keep running"
+
+    async def _traffic_check(self, _request: web.Request) -> web.Response:
+        """Answer the health check of a load balancer. Unlike ``/readyz``, it does not depend on the control plane."""
+        why = "the agent is stopping" if self._stop.is_set() and not self._replaced else self._network.why_no_traffic()
+        return web.Response(status=503 if why else 200, text=f"{why or 'ok'}\n")
 
     def _pod_changed(self, report: PodStatusReport) -> None:
         worker = self.pods.workers.get(report.uid)

@@ -140,6 +140,13 @@ class AgentNetwork:
         """Why pods cannot reach each other, and what to do. Empty if they can."""
         return self._machines.problem if self._machines is not None else ""
 
+    def why_no_traffic(self) -> str:
+        """Return why a load balancer should avoid this node. Empty if it need not."""
+        if self._proxy is None or not self._proxy.is_serving:
+            return "the node serves no Services"
+        node = self._machines.node(self._config.name) if self._machines is not None else None
+        return "the node is cordoned" if node is not None and node.spec.unschedulable else ""
+
     def resolver(self) -> str:
         """Return the address at which pods can use the node's DNS server. Empty if there is none."""
         return self._dns.address if self._dns is not None else ""

@@ -13,7 +13,7 @@ from controlplane.cli.common import err
 from controlplane.client.members_client import MembersClient
 from controlplane.machine.api_address import cannot_hold, device_for
 from controlplane.machine.cluster import JoinedReplica
-from controlplane.machine.movable.election import Kind
+from controlplane.machine.movable.election import MessageKind
 from controlplane.machine.movable.frames import AddressLink, NamedMessage
 from controlplane.transport.tls import Reloader
 
@@ -71,7 +71,7 @@ def holder_of(host: str) -> str:
             while (left_s := deadline_s - clock.monotonic()) > 0:
                 select.select(link.sockets[:1], [], [], left_s)
                 for frame in link.frames():
-                    if isinstance(frame, NamedMessage) and frame.message.kind is Kind.ADVERT:
+                    if isinstance(frame, NamedMessage) and frame.message.kind is MessageKind.ADVERT:
                         return frame.name
     except (ConfigError, OSError):
         return "<unknown>"

@@ -8,7 +8,7 @@ Start with ``kinds`` for the names of the kinds, and ``objects`` for keys and fo
 - Pods and nodes: ``pod_amounts``, ``pod_states``, ``pod_mobility``, ``tolerations``, ``node_kinds``,
   ``node_selection``, ``agent_support``, ``pod_moves``.
 - Other kinds: ``volumes``, ``ingresses``, ``ingress_annotations``, ``network_policies``, ``load_balancers``,
-  ``api_service``, ``quota_usage``.
+  ``movable_addresses``, ``api_service``, ``quota_usage``.
 - Backups: ``backups``, ``backup_health``, ``volume_groups``, ``volume_history``.
 - The state of the pod network: ``network_condition``.
 - Calls of the API and their errors: ``calls``, ``errors``, ``field_errors``, ``admission_plugins``.

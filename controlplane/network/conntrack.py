@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-__all__ = ["Address", "Connection", "connections", "forget", "mark", "open_netlink"]
+__all__ = ["Address", "TrackedConnection", "connections", "forget", "mark", "open_netlink"]
 
 Address = tuple[str, int]
 
@@ -39,7 +39,7 @@ _TIMEOUT_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class Connection:
+class TrackedConnection:
     """A TCP connection or a UDP stream.
 
     Attributes:
@@ -65,7 +65,7 @@ def open_netlink() -> socket.socket:
 
 def connections(
     sock: socket.socket, protocol: int, target_ip: str = "", *, count_max: int | None = None
-) -> list[Connection]:
+) -> list[TrackedConnection]:
     """Return the connections of an IP protocol, or only those to one address. With ``count_max``, the socket cannot be
     used again. Raises OSError."""
     wanted = _nested(_PROTOCOL, _attribute(_NUMBER, bytes([protocol])))
@@ -84,16 +84,16 @@ def connections(
         is_open = int.from_bytes(tcp.get(_TCP_STATE, b"")) in _OPEN_STATES
         is_answered = bool(int.from_bytes(entry.get(_STATUS, b"")) & _SEEN_REPLY)
         endpoint = _tuple(entry.get(_TUPLE_REPLY, b""))[1]
-        found.append(Connection(client, target, endpoint, is_answered, is_open, original))
+        found.append(TrackedConnection(client, target, endpoint, is_answered, is_open, original))
     return found
 
 
-def forget(sock: socket.socket, connection: Connection) -> None:
+def forget(sock: socket.socket, connection: TrackedConnection) -> None:
     """Remove a connection if it still exists. Its next packet passes the rules again. Raises OSError."""
     _send(sock, _DELETE, _nested(_TUPLE_ORIGINAL, connection.key))
 
 
-def mark(sock: socket.socket, connection: Connection, bits: int) -> None:
+def mark(sock: socket.socket, connection: TrackedConnection, bits: int) -> None:
     """Set bits in the mark of a connection if it still exists. Raises OSError."""
     value = bits.to_bytes(4)
     changes = _attribute(_MARK, value) + _attribute(_MARK_MASK, value)

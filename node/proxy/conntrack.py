@@ -12,7 +12,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Mapping
 
-from controlplane.network.conntrack import Address, Connection, connections, forget, mark, open_netlink
+from controlplane.network.conntrack import Address, TrackedConnection, connections, forget, mark, open_netlink
 from controlplane.network.tickle import open_raw, tickle
 from node.proxy.nft_rules import RESET_MARK
 from node.proxy.silence import SilentMachines
@@ -49,7 +49,7 @@ def end_lost_connections(now: SilentMachines, before: SilentMachines, connect: C
         OSError: the kernel has refused a request.
     """
 
-    def is_ours(one: Connection) -> bool:
+    def is_ours(one: TrackedConnection) -> bool:
         return one.endpoint != one.target or now.is_pod(one.endpoint[0]) or before.is_pod(one.endpoint[0])
 
     with connect() as sock:

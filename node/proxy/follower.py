@@ -151,6 +151,11 @@ class ServiceProxy(ABC):
         await self._serving.wait()
 
     @property
+    def is_serving(self) -> bool:
+        """Whether the first attempt to serve all Services is over."""
+        return self._serving.is_set()
+
+    @property
     def is_known(self) -> bool:
         """Whether the Services have been listed. Until then, :meth:`all` returns an empty list even if there are
         Services."""

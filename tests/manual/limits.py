@@ -13,8 +13,9 @@ from controlplane.base import http, limits, paced_port
 from controlplane.cli import manifests
 from controlplane.console import server as console
 from controlplane.etcd import history_limit, kv
-from controlplane.kube import ingress_annotations
+from controlplane.kube import ingress_annotations, movable_addresses
 from controlplane.kube.encoding import documents, structural
+from controlplane.machine.movable import frames as address_frames
 from controlplane.rest import aggregator, flow, relay
 from controlplane.rest import exec as rest_exec
 from controlplane.rest import forward as rest_forward
@@ -130,6 +131,8 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "waiting DNS queries": dns_server._QUERIES_MAX,
         "waiting DNS queries of one address": dns_server._CLIENT_QUERIES_MAX,
         "DNS queries that are forwarded at a time": dns_server._FORWARDS_MAX,
+        "movable addresses": movable_addresses.ADDRESSES_MAX,
+        "waiting clients that the new holder of an address resets": address_frames.CLIENTS_MAX,
         "connections to Ingresses": ingress.CONNECTIONS_MAX,
         "connections of one client to Ingresses": ingress.CONNECTIONS_OF_CLIENT_MAX,
         "headers of a request to an Ingress": ingress.HEADERS_MAX,

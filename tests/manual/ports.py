@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from controlplane.local.spec import plan
+from controlplane.machine.movable.frames import ETHERTYPE
 from controlplane.machine.settings import MachineSettings
 from controlplane.network.plan import TUNNEL_PORT
 from tests.manual.markdown import table
@@ -38,7 +39,10 @@ def page() -> Iterator[str]:
             (f"UDP {_ports([machine.client])}", "broadcasts that find replicas at new addresses", "all machines"),
         ),
     )
-    yield "Nodes also open the node ports and host ports of your workloads, and 80 and 443 while an Ingress exists."
+    yield (
+        "Nodes also open the node ports and host ports of your workloads, and 80 and 443 while an Ingress exists. "
+        f"[Movable addresses](../operating/addresses.md) need no port, but Ethernet frames of type 0x{ETHERTYPE:X}."
+    )
     yield "## Local clusters"
     cluster = plan(replicas=3, nodes=3, port_base=7400, store="etcd")
     yield (

@@ -17,7 +17,7 @@ import enum
 from dataclasses import dataclass
 from typing import Final
 
-__all__ = ["Action", "Election", "Fitness", "Kind", "Message"]
+__all__ = ["AddressAction", "AddressElection", "Fitness", "Message", "MessageKind"]
 
 
 class Fitness(enum.IntFlag):
@@ -35,7 +35,7 @@ class Fitness(enum.IntFlag):
     STAYING = 32
 
 
-class Kind(enum.IntEnum):
+class MessageKind(enum.IntEnum):
     """The kinds of messages. The numbers are part of the frames."""
 
     ADVERT = 1
@@ -52,14 +52,14 @@ class Message:
         peer: the holder in a bid, and the successor in a release; otherwise empty.
     """
 
-    kind: Kind
+    kind: MessageKind
     sender: bytes
     fitness: int
     term: int
     peer: bytes = b""
 
 
-class Action(enum.Enum):
+class AddressAction(enum.Enum):
     """What the machine must do, beside sending messages."""
 
     PROBE = "ask with ARP who has the address"
@@ -70,7 +70,7 @@ class Action(enum.Enum):
     RESUME = "stop ignoring new connections"
 
 
-Step = Action | Message
+Step = AddressAction | Message
 
 _ADVERT_S: Final = 0.2
 #: After this time without an advert, the fittest machines begin to probe.
@@ -108,7 +108,7 @@ _NEVER: Final = float("inf")
 _TERM_MAX: Final = 2**32 - 1
 
 
-class Election:
+class AddressElection:
     """One machine's part in the election for one address. Each method returns the steps to carry out, in order.
 
     Args:
@@ -156,7 +156,7 @@ class Election:
         steps: list[Step] = self._resume() if now_s >= self._resume_s else []
         if now_s >= self._release_s:
             successor = self._bid.sender if self._bid is not None else b""
-            steps += [*self._drop(now_s), self._message(Kind.RELEASE, successor)]
+            steps += [*self._drop(now_s), self._message(MessageKind.RELEASE, successor)]
         elif now_s >= self._next_s and self.holds:
             steps += self._advertise(now_s)
         elif now_s >= self._next_s and self._fitness != Fitness.LEAVING:
@@ -166,16 +166,18 @@ class Election:
     def heard(self, message: Message, now_s: float) -> list[Step]:
         """Handle a message of another machine."""
         is_able = self._fitness != Fitness.LEAVING
-        if message.kind is Kind.ADVERT:
+        if message.kind is MessageKind.ADVERT:
             self._advert_s, self._suspected_s = now_s, -_NEVER
             if self.holds:
                 return self._meet_rival(message, now_s)
             self._term = message.term
             self._listen(now_s)
-            return [self._message(Kind.BID, message.sender)] if is_able and self._fitness > message.fitness else []
+            return (
+                [self._message(MessageKind.BID, message.sender)] if is_able and self._fitness > message.fitness else []
+            )
         if message.peer != self._me:
             return []
-        if message.kind is Kind.BID:
+        if message.kind is MessageKind.BID:
             return self._weigh(message, now_s) if self.holds else []
         return self._take(now_s) if is_able and not self.holds else []
 
@@ -204,18 +206,18 @@ class Election:
         if self._probes == _PROBES:
             return self._take(now_s)
         self._probes, self._next_s = self._probes + 1, now_s + _PROBE_S
-        return [Action.PROBE]
+        return [AddressAction.PROBE]
 
     def _take(self, now_s: float) -> list[Step]:
         self.holds, self._term = True, min(self._term + 1, _TERM_MAX)
         self._next_s, self._loud_until_s = now_s + _ADVERT_S, now_s + _LOUD_S
         self._bid, self._suspected_s = None, -_NEVER
         # The advert comes first, because adding the address takes time in which another machine could take it too.
-        return [self._message(Kind.ADVERT), *self._resume(), Action.TAKE, Action.ANNOUNCE]
+        return [self._message(MessageKind.ADVERT), *self._resume(), AddressAction.TAKE, AddressAction.ANNOUNCE]
 
     def _resume(self) -> list[Step]:
         was_paused, self._resume_s = self._resume_s != _NEVER, _NEVER
-        return [Action.RESUME] if was_paused else []
+        return [AddressAction.RESUME] if was_paused else []
 
     # -- with the address ----------------------------------------------------------------------------------------------
 
@@ -223,13 +225,13 @@ class Election:
         self._next_s = now_s + _ADVERT_S
         if self._fitness == Fitness.LEAVING and self._release_s == _NEVER and now_s - self._bid_s > _BID_VALID_S:
             return self._drop(now_s)  # no other machine runs
-        steps: list[Step] = [self._message(Kind.ADVERT)]
+        steps: list[Step] = [self._message(MessageKind.ADVERT)]
         if now_s >= self._announce_s or now_s < self._loud_until_s:
             self._announce_s = now_s + _ANNOUNCE_S
-            steps.append(Action.ANNOUNCE)
+            steps.append(AddressAction.ANNOUNCE)
         if now_s >= self._conflict_probe_s:
             self._conflict_probe_s = now_s + _CONFLICT_PROBE_S
-            steps.append(Action.PROBE)
+            steps.append(AddressAction.PROBE)
         return steps
 
     def _meet_rival(self, rival: Message, now_s: float) -> list[Step]:
@@ -237,7 +239,7 @@ class Election:
         if (rival.fitness, -rival.term, rival.sender) > (self._fitness, -self._term, self._me):
             return self._drop(now_s)
         self._loud_until_s = now_s + _LOUD_S  # some neighbours have learnt the rival's hardware address
-        return [Action.ANNOUNCE]
+        return [AddressAction.ANNOUNCE]
 
     def _weigh(self, bid: Message, now_s: float) -> list[Step]:
         if bid.fitness <= self._fitness or self._release_s != _NEVER:
@@ -252,14 +254,14 @@ class Election:
         if now_s - self._outbid_since_s < (_OUTBID_SLOWLY_S if deciding in _SLOW_BITS else _OUTBID_S):
             return []
         self._release_s = now_s + _PAUSE_S
-        return [Action.PAUSE]
+        return [AddressAction.PAUSE]
 
     def _drop(self, now_s: float) -> list[Step]:
         if self._release_s != _NEVER:  # the rules of Services would still accept connections here
             self._release_s, self._resume_s = _NEVER, now_s + _SUCCESSOR_S
         self.holds = False
         self._listen(now_s)
-        return [Action.DROP]
+        return [AddressAction.DROP]
 
-    def _message(self, kind: Kind, peer: bytes = b"") -> Message:
+    def _message(self, kind: MessageKind, peer: bytes = b"") -> Message:
         return Message(kind, self._me, self._fitness, self._term, peer)

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Self
 
-from controlplane.machine.movable.election import Kind, Message
+from controlplane.machine.movable.election import Message, MessageKind
 from controlplane.network.conntrack import Address
 
 __all__ = ["CLIENTS_MAX", "ETHERTYPE", "AddressLink", "Client", "ClientList", "NamedMessage"]
@@ -105,7 +105,7 @@ class AddressLink:
 
     def send(self, message: Message) -> None:
         body = _MESSAGE.pack(message.fitness, message.term, message.peer, self._name)
-        self._send_own(message.kind, body, message.peer if message.kind is Kind.BID else _EVERYBODY)
+        self._send_own(message.kind, body, message.peer if message.kind is MessageKind.BID else _EVERYBODY)
 
     def send_clients(self, clients: Sequence[Client]) -> None:
         """Broadcast the connections, so that a successor can end them."""
@@ -158,7 +158,7 @@ def _decode(data: bytes, sender: bytes) -> NamedMessage | ClientList | None:
             return None
         if kind != _CLIENTS_KIND:
             fitness, term, peer, name = _MESSAGE.unpack_from(data, _HEADER.size)
-            message = Message(Kind(kind), sender, fitness, term, peer if any(peer) else b"")
+            message = Message(MessageKind(kind), sender, fitness, term, peer if any(peer) else b"")
             return NamedMessage(message, "".join(filter(str.isprintable, name.decode(errors="replace"))))
         part, parts, count = _PART.unpack_from(data, _HEADER.size)
         entries = _CLIENT.iter_unpack(data[_HEADER.size + _PART.size :][: count * _CLIENT.size])

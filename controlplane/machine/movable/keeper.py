@@ -18,7 +18,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.kube.movable_addresses import MovableAddresses
 from controlplane.machine.api_address import device_for, own_hardware
-from controlplane.machine.movable.election import Action, Election, Fitness, Kind, Message
+from controlplane.machine.movable.election import AddressAction, AddressElection, Fitness, Message, MessageKind
 from controlplane.machine.movable.frames import AddressLink, Client, ClientList
 from controlplane.machine.movable.kernel import LIFETIME_S, KernelAddress, remove_earlier_table
 from controlplane.network.serving import ServingReport, report_path
@@ -221,7 +221,7 @@ class _Candidacy:
         holds, now_s = self._kernel.is_here(), clock.monotonic()
         self._own_hardware = own_hardware()
         self.link = AddressLink(ip, device, name)
-        self.election = Election(self.link.hardware, fitness, now_s, chance=rand.random(), holds=holds)
+        self.election = AddressElection(self.link.hardware, fitness, now_s, chance=rand.random(), holds=holds)
         #: The time of the last advert of another machine.
         self.heard_s = now_s
         self._standing = Standing()
@@ -263,37 +263,37 @@ class _Candidacy:
                 kept = {part: clients for part, clients in self._clients.items() if part < frame.parts}
                 self._clients = {**kept, frame.part: frame.clients}
             elif frame.message.sender not in self._own_hardware:
-                if frame.message.kind is Kind.ADVERT:
+                if frame.message.kind is MessageKind.ADVERT:
                     self.heard_s = self._clock.monotonic()
                 self._do(self.election.heard(frame.message, self._clock.monotonic()))
         for claimant in self.link.claimants():
             if claimant not in self._own_hardware:  # a second interface of this machine answers too
                 steps = self.election.heard_arp(self._clock.monotonic())
-                if Action.DROP in steps:
+                if AddressAction.DROP in steps:
                     log.warning("event=address_in_use address=%s host=%s", self._ip, claimant.hex(":"))
                 self._do(steps)
 
-    def _do(self, steps: Iterable[Action | Message]) -> None:
+    def _do(self, steps: Iterable[AddressAction | Message]) -> None:
         for step in steps:
             match step:
-                case Action.TAKE:
+                case AddressAction.TAKE:
                     self._take()
-                case Action.DROP:
+                case AddressAction.DROP:
                     self._kernel.remove()
                     log.info("event=address_dropped address=%s", self._ip)
-                case Action.PAUSE | Action.RESUME:
-                    self._is_paused = step is Action.PAUSE
+                case AddressAction.PAUSE | AddressAction.RESUME:
+                    self._is_paused = step is AddressAction.PAUSE
                     self._set_rules()
                 case _:
                     self._send(step)
 
-    def _send(self, what: Action | Message | tuple[Client, ...]) -> None:
+    def _send(self, what: AddressAction | Message | tuple[Client, ...]) -> None:
         try:
             if isinstance(what, Message):
                 self.link.send(what)
             elif isinstance(what, tuple):
                 self.link.send_clients(what)
-            elif what is Action.PROBE:
+            elif what is AddressAction.PROBE:
                 self.link.probe()
             else:
                 self.link.announce()

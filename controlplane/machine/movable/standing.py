@@ -24,7 +24,7 @@ from controlplane.machine.movable.keeper import AddressKeeper
 from controlplane.machine.movable.kernel import KernelAddress, remove_earlier_table
 from controlplane.machine.routes import enable_forwarding
 from controlplane.machine.settings import MachineSettings
-from controlplane.network.conntrack import Connection, connections, open_netlink
+from controlplane.network.conntrack import TrackedConnection, connections, open_netlink
 from controlplane.network.serving import ServingReport, report_path
 
 __all__ = ["MachineAddresses", "remove_addresses"]
@@ -178,7 +178,7 @@ async def _resolved(addresses: Sequence[str]) -> list[str]:
     return found
 
 
-def _connections_to(ip: str) -> list[Connection]:
+def _connections_to(ip: str) -> list[TrackedConnection]:
     try:
         with open_netlink() as sock:
             return connections(sock, socket.IPPROTO_TCP, ip, count_max=_CONNECTIONS_READ_MAX)
@@ -187,5 +187,5 @@ def _connections_to(ip: str) -> list[Connection]:
         return []
 
 
-def _clients_of(found: list[Connection]) -> tuple[Client, ...]:
+def _clients_of(found: list[TrackedConnection]) -> tuple[Client, ...]:
     return tuple(sorted((one.client, one.target[1]) for one in found if one.is_open)[:CLIENTS_MAX])

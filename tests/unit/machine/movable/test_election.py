@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from controlplane.machine.movable.election import Action, Election, Fitness, Kind, Message
+from controlplane.machine.movable.election import AddressAction, AddressElection, Fitness, MessageKind, Message
 
 FIT = Fitness(63)
 STEP_S = 0.01
@@ -17,7 +17,7 @@ STEP_S = 0.01
 class Host:
     """A machine, or without an election a foreign host. ``side`` is its part of a partitioned network."""
 
-    election: Election | None
+    election: AddressElection | None
     has_address: bool = False
     is_paused: bool = False
     side: int = 0
@@ -34,7 +34,7 @@ class Network:
         self.run(5.0)
 
     def boot(self, name: str, fitness: int = FIT, *, holds: bool = False) -> None:
-        election = Election(name.encode(), fitness, self.now_s, chance=self.random.random(), holds=holds)
+        election = AddressElection(name.encode(), fitness, self.now_s, chance=self.random.random(), holds=holds)
         self.hosts[name] = Host(election, has_address=holds)
 
     def set_fitness(self, name: str, fitness: int) -> None:
@@ -66,16 +66,16 @@ class Network:
         if host.election is not None and self.now_s >= host.election.due_s:
             self._do(name, host.election.tick(self.now_s))
 
-    def _do(self, name: str, steps: list[Action | Message]) -> None:
+    def _do(self, name: str, steps: list[AddressAction | Message]) -> None:
         host = self.hosts[name]
         for step in steps:
-            if step in (Action.TAKE, Action.DROP):
-                host.has_address = step is Action.TAKE
+            if step in (AddressAction.TAKE, AddressAction.DROP):
+                host.has_address = step is AddressAction.TAKE
                 self.moves += host.has_address
-            elif step in (Action.PAUSE, Action.RESUME):
-                host.is_paused = step is Action.PAUSE
+            elif step in (AddressAction.PAUSE, AddressAction.RESUME):
+                host.is_paused = step is AddressAction.PAUSE
             else:
-                self._send(name, {Action.PROBE: "probe", Action.ANNOUNCE: "arp"}.get(step, step))
+                self._send(name, {AddressAction.PROBE: "probe", AddressAction.ANNOUNCE: "arp"}.get(step, step))
 
     def _send(self, name: str, frame: Message | str) -> None:
         for other, host in self.hosts.items():
@@ -179,8 +179,8 @@ def test_no_machine_keeps_or_takes_the_address_of_a_foreign_host() -> None:
 
 
 def test_a_release_for_another_machine_is_ignored() -> None:
-    election = Election(b"a", FIT, 0.0, chance=0.0)
-    assert election.heard(Message(Kind.RELEASE, b"b", FIT, 1, b"c"), 0.1) == []
+    election = AddressElection(b"a", FIT, 0.0, chance=0.0)
+    assert election.heard(Message(MessageKind.RELEASE, b"b", FIT, 1, b"c"), 0.1) == []
 
 
 @pytest.mark.parametrize("seed", range(30))
