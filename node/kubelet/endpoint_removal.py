@@ -77,28 +77,23 @@ class EndpointRemoval:
         deadline_s = began_s + min(_WAIT_S_MAX, grace_s / 2)
         async with AsyncExitStack() as stack:
             watches = [await stack.enter_async_context(self._watching(key)) for key in keys]
-            uid = pod.metadata.uid
-            if not await self._until(watches, lambda slices: not slices.by_index(_READY, uid), deadline_s):
-                log.info("event=endpoint_removal_not_seen pod=%s services=%s", queue_key(pod), ",".join(keys))
-                return
-            margin_s = max(_MARGIN_S, clock.monotonic() - began_s)
-            if _awaits_replacement(pod):
-                await self._until(watches, lambda slices: bool(slices.by_index(_READY, _ANY)), deadline_s)
-        await clock.sleep(max(0.0, min(margin_s, deadline_s - clock.monotonic())))
+            while any(not slices.synced.is_set() or slices.by_index(_READY, pod.metadata.uid) for slices in watches):
+                if self._silent_s() >= _SILENT_S or not await self._pause(deadline_s):
+                    log.info("event=endpoint_removal_not_seen pod=%s services=%s", queue_key(pod), ",".join(keys))
+                    return
+            unused_s = clock.monotonic()
+            margin_s = max(_MARGIN_S, unused_s - began_s)
+            while await self._pause(min(deadline_s, unused_s + margin_s)):
+                # The other endpoints may be evicted a moment later. The nodes then return to this one.
+                if _awaits_replacement(pod) and not all(slices.by_index(_READY, _ANY) for slices in watches):
+                    unused_s = clock.monotonic()
 
-    async def _until(
-        self,
-        watches: Sequence[Informer[EndpointSlice]],
-        holds: Callable[[Informer[EndpointSlice]], bool],
-        deadline_s: float,
-    ) -> bool:
-        """Wait until a condition holds for the slices of all Services. Return False if it does not in time."""
-        while not all(slices.synced.is_set() and holds(slices) for slices in watches):
-            left_s = deadline_s - self._clock.monotonic()
-            if left_s <= 0 or self._silent_s() >= _SILENT_S:
-                return False
+    async def _pause(self, until_s: float) -> bool:
+        """Sleep until the next look at the slices. Return False at once if the time is over."""
+        left_s = until_s - self._clock.monotonic()
+        if left_s > 0:
             await self._clock.sleep(min(_LOOK_S, left_s))
-        return True
+        return left_s > 0
 
     @asynccontextmanager
     async def _watching(self, key: str) -> AsyncIterator[Informer[EndpointSlice]]:

@@ -118,7 +118,9 @@ async def test_a_forced_deletion_ends_the_wait(machine: Machine) -> None:
 async def test_an_evicted_last_endpoint_serves_until_its_replacement_is_ready(machine: Machine) -> None:
     pod = await serving(machine)
     await delete(machine, pod, evicts=True)
-    set_ready(machine)
+    set_ready(machine, "other")
+    await machine.clock.run_for(0.2)
+    set_ready(machine)  # a drain evicts the pods one after the other
     await machine.clock.run_for(2.5)
     assert (is_ready(machine, pod), machine.runtime.stopped) == (True, [])
     set_ready(machine, "replacement")
