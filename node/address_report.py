@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +14,7 @@ from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient
 from controlplane.kube.ingresses import EXCLUDED_LABEL, HTTP_PORT
 from controlplane.kube.movable_addresses import ANNOTATION, NAMESPACE, MovableAddresses
+from controlplane.network.follower import PodNetwork
 from controlplane.network.serving import ServingReport, report_path
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node
 from node.ingress.watch import IngressWatch
@@ -31,7 +31,7 @@ _LOOK_S: Final = 1.0
 
 
 class AddressReporter:
-    """Keeps the file of ``controlplane.network.serving`` up to date. ``node`` returns this agent's Node if known."""
+    """Keeps the file of ``controlplane.network.serving`` up to date for the agent of the node ``name``."""
 
     def __init__(
         self,
@@ -39,7 +39,8 @@ class AddressReporter:
         state_dir: Path,
         proxy: ServiceProxy,
         ingresses: IngressWatch,
-        node: Callable[[], Node | None],
+        network: PodNetwork,
+        name: str,
         *,
         clock: Clock,
         rand: Rand,
@@ -47,7 +48,8 @@ class AddressReporter:
         self._path = report_path(state_dir)
         self._proxy = proxy
         self._ingresses = ingresses
-        self._node = node
+        self._network = network
+        self._name = name
         self._clock = clock
         self._namespace = Informer(
             client, Namespace, field_selector=f"metadata.name={NAMESPACE}", clock=clock, rand=rand
@@ -78,7 +80,7 @@ class AddressReporter:
             await (wait_event(self._changed, self._clock, _LOOK_S) if report.addresses else self._changed.wait())
 
     def _report(self) -> ServingReport:
-        namespace, node = self._namespace.get(NAMESPACE), self._node() or Node()
+        namespace, node = self._namespace.get(NAMESPACE), self._network.node(self._name) or Node()
         addresses = MovableAddresses.decode(namespace.metadata.annotations.get(ANNOTATION, "") if namespace else "")
         if not addresses.ips or EXCLUDED_LABEL in node.metadata.labels:
             return ServingReport(addresses.encode())
@@ -86,7 +88,8 @@ class AddressReporter:
         of_ingresses = self._ingresses.movable_address()
         return ServingReport(
             addresses.encode(),
-            node.spec.unschedulable,
+            is_cordoned=node.spec.unschedulable,
+            is_isolated=self._network.is_isolated,
             served=tuple(ip for ip in addresses.ips if ports[ip] or ip == of_ingresses),
             without_endpoint=tuple(ip for ip in addresses.ips if any(one.lacks_ready for one in ports[ip])),
             without_ingress=(of_ingresses,) if of_ingresses and not is_taken(of_ingresses, HTTP_PORT, "TCP") else (),

@@ -10,7 +10,6 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from ipaddress import IPv4Network
 from pathlib import Path
 
@@ -85,10 +84,16 @@ class AgentNetwork:
             upstreams=lambda: [(address, PORT) for address in host_resolver().nameservers],
             handover=config.state_dir / "dns.sock",
         )
-        if (machines := self._machines) is not None:
-            own_node = partial(machines.node, config.name)
+        if self._machines is not None:
             self._addresses = AddressReporter(
-                client, config.state_dir, proxy, self._ingress.watch, own_node, clock=clock, rand=rand
+                client,
+                config.state_dir,
+                proxy,
+                self._ingress.watch,
+                self._machines,
+                config.name,
+                clock=clock,
+                rand=rand,
             )
         if proxy.works_alone:
             self._policies = PolicyEnforcer(

@@ -50,10 +50,10 @@ async def live(running: MachineProcesses, machine: MachineSettings, *, serving: 
     if not machine.replica:
         machine = await certify_address(running, machine, clock)
     addresses = MachineAddresses(running.folder, machine, clock=clock, rand=SystemRand())
-    running.before_upgrade = partial(addresses.keeper.stop, replaced=True)
     try:
         running.forget_ended_agent()
         await addresses.start()
+        running.around_upgrade = addresses.keeper.left_to_next_command
         running.start(machine, moved=load_moved(running.folder).values())
         await run_until_first(
             running.watch(),

@@ -20,7 +20,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Final, Self
 
@@ -169,8 +169,8 @@ class MachineProcesses:
         self._removed = False
         #: Whether the replica has loaded its state and tried to reach its peers. :meth:`ready` sets this.
         self.replica_answers = False
-        #: Is called before :meth:`upgrade` replaces this program.
-        self.before_upgrade: Callable[[], None] = lambda: None
+        #: Returns the context in which :meth:`upgrade` replaces this program.
+        self.around_upgrade: Callable[[], AbstractContextManager[None]] = nullcontext
 
     def __enter__(self) -> Self:
         try:
@@ -249,8 +249,8 @@ class MachineProcesses:
 
     def upgrade(self) -> None:
         """Call :func:`begin_anew`. Does not return."""
-        self.before_upgrade()
-        begin_anew(self.folder)
+        with self.around_upgrade():
+            begin_anew(self.folder)
 
     def restart_agent(self, machine: MachineSettings) -> None:
         """Replace the agent with one that has these settings, and adopts the pods. Raises like :meth:`start_agent`."""

@@ -121,12 +121,14 @@ class Pulse:
         """Set the machines to probe."""
         if self._machines.keys() == set(addresses):
             return
-        gone = [self._forget(address) for address in self._machines.keys() - set(addresses)]
+        had_silent = any(one.is_silent for one in self._machines.values())
+        for address in self._machines.keys() - set(addresses):
+            self._forget(address)
         for address in addresses:
             self._machines.setdefault(address, _Machine())
         # Each node has its own order, so that a machine does not get the probes of all nodes at once.
         self._turns = deque(sorted(addresses, key=lambda _: self._rand.randint(0, 1 << 30)))
-        if any(one.is_silent for one in gone):
+        if had_silent:
             self._tell()
 
     def doubt(self, address: IPv4Address) -> None:
@@ -187,11 +189,10 @@ class Pulse:
             self._doubtful[address] = None
         return before != (machine.is_silent, machine.is_dead)
 
-    def _forget(self, address: IPv4Address) -> _Machine:
+    def _forget(self, address: IPv4Address) -> None:
         self._doubtful.pop(address, None)
         self._waiting.discard(address)
-        _close(machine := self._machines.pop(address))
-        return machine
+        _close(self._machines.pop(address))
 
     def _tell(self) -> None:
         silent = {address for address, one in self._machines.items() if one.is_silent}

@@ -29,6 +29,7 @@ class ServingReport:
 
     Attributes:
         addresses: all of them, as ``MovableAddresses.encode`` returns them.
+        is_isolated: all other nodes are silent.
         served: those at which the agent serves a Service or the Ingresses.
         without_endpoint: those with a Service whose policy is Local, and that has no ready endpoint on this node.
         without_ingress: those of the Ingresses, while this node does not listen there.
@@ -36,6 +37,7 @@ class ServingReport:
 
     addresses: str = ""
     is_cordoned: bool = False
+    is_isolated: bool = False
     served: tuple[str, ...] = ()
     without_endpoint: tuple[str, ...] = ()
     without_ingress: tuple[str, ...] = ()
@@ -50,6 +52,6 @@ class ServingReport:
         try:
             raw = json.loads(path.read_bytes())
             lists = (tuple(raw[name]) for name in ("served", "without_endpoint", "without_ingress"))
-            return cls(str(raw["addresses"]), bool(raw["is_cordoned"]), *lists)
+            return cls(str(raw["addresses"]), bool(raw["is_cordoned"]), bool(raw["is_isolated"]), *lists)
         except (OSError, ValueError, KeyError, TypeError):
             return None

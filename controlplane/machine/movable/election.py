@@ -26,13 +26,15 @@ class Fitness(enum.IntFlag):
     LEAVING = 0
     SCHEDULABLE = 1
     REACHES_API = 2
+    #: Another node answers this machine, or the cluster has no other node.
+    CONNECTED = 4
     #: The machine listens for the Ingresses, or they have another address.
-    INGRESS = 4
+    INGRESS = 8
     #: The machine has a ready endpoint of each Service with the policy Local.
-    ENDPOINTS = 8
+    ENDPOINTS = 16
     #: The address has applications, and the machine's agent serves them.
-    APPLICATIONS = 16
-    STAYING = 32
+    APPLICATIONS = 32
+    STAYING = 64
 
 
 class MessageKind(enum.IntEnum):
@@ -95,11 +97,10 @@ _LOUD_S: Final = 1.0
 _CONFLICT_PROBE_S: Final = 2.0
 #: A second host with the address is foreign if it sends no advert within this time.
 _SUSPECT_S: Final = 0.5
-#: How long a bidder must stay fitter. Elections and the start of an Ingress server affect all machines, but not at the
-#: same instant.
+#: How long a bidder must stay fitter. Some bits change on all machines, but not at the same instant: at the start of
+#: the Ingress servers, after an outage of the switch, and during an election of the replicas.
 _OUTBID_S: Final = 0.2
-_OUTBID_SLOWLY_S: Final = 3.0
-_SLOW_BITS: Final = (Fitness.INGRESS, Fitness.REACHES_API)
+_OUTBID_BY_BIT_S: Final = {Fitness.INGRESS: 3.0, Fitness.CONNECTED: 0.4, Fitness.REACHES_API: 3.0}
 _BID_VALID_S: Final = 0.5
 #: Current requests get this time. A client that was ignored at its beginning must find the successor a second later.
 _PAUSE_S: Final = 0.4
@@ -250,8 +251,8 @@ class AddressElection:
         elif bid.sender != best.sender and bid.fitness <= best.fitness:
             return []
         self._bid, self._bid_s = bid, now_s
-        deciding = 1 << ((bid.fitness ^ self._fitness).bit_length() - 1)
-        if now_s - self._outbid_since_s < (_OUTBID_SLOWLY_S if deciding in _SLOW_BITS else _OUTBID_S):
+        deciding = Fitness(1 << ((bid.fitness ^ self._fitness).bit_length() - 1))
+        if now_s - self._outbid_since_s < _OUTBID_BY_BIT_S.get(deciding, _OUTBID_S):
             return []
         self._release_s = now_s + _PAUSE_S
         return [AddressAction.PAUSE]

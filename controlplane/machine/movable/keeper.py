@@ -7,8 +7,8 @@ import logging
 import os
 import select
 import threading
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -69,6 +69,7 @@ def fitness_of(ip: str, standing: Standing, report: ServingReport | None) -> Fit
         Fitness.APPLICATIONS: ip in report.served,
         Fitness.ENDPOINTS: ip not in report.without_endpoint,
         Fitness.INGRESS: ip not in report.without_ingress,
+        Fitness.CONNECTED: not report.is_isolated,
         Fitness.REACHES_API: standing.reaches_api,
         Fitness.SCHEDULABLE: not report.is_cordoned,
     }
@@ -93,7 +94,7 @@ class AddressKeeper:
         self._leave_by_s: float | None = None
         self._is_replaced = False
         self._wake = -1
-        self._thread = threading.Thread(target=self._run, name="addresses", daemon=True)
+        self._thread: threading.Thread | None = None
 
     @property
     def standing(self) -> Standing:
@@ -115,17 +116,31 @@ class AddressKeeper:
 
     def start(self) -> None:
         self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._is_replaced, self._leave_by_s = False, None
+        self._thread = threading.Thread(target=self._run, name="addresses", daemon=True)
         self._thread.start()
 
-    def stop(self, *, replaced: bool = False) -> None:
-        """Hand the addresses over, or keep them for the command that replaces this one. Blocks for about a second. Safe
-        to repeat."""
-        if self._wake >= 0:
+    def stop(self) -> None:
+        """Hand the addresses over. Blocks for about a second. Safe to repeat."""
+        self._end(replaced=False)
+
+    @contextmanager
+    def left_to_next_command(self) -> Iterator[None]:
+        """Keep the addresses in the kernel for the command that replaces this one. If the block ends, the replacement
+        has failed, and the elections continue."""
+        self._end(replaced=True)
+        try:
+            yield
+        finally:
+            self.start()
+
+    def _end(self, *, replaced: bool) -> None:
+        if self._thread is not None:
             self._is_replaced, self._leave_by_s = replaced, self._clock.monotonic() + _LEAVE_S
             self._wake_up()
             self._thread.join()
             os.close(self._wake)
-            self._wake = -1
+            self._thread, self._wake = None, -1
 
     def _wake_up(self) -> None:
         if self._wake >= 0:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
@@ -22,7 +23,7 @@ from controlplane.machine.api_address import device_for
 from controlplane.machine.movable.frames import CLIENTS_MAX, Client
 from controlplane.machine.movable.keeper import AddressKeeper
 from controlplane.machine.movable.kernel import KernelAddress, remove_earlier_table
-from controlplane.machine.routes import enable_forwarding
+from controlplane.machine.routes import enable_forwarding, may_configure_network
 from controlplane.machine.settings import MachineSettings
 from controlplane.network.conntrack import TrackedConnection, connections, open_netlink
 from controlplane.network.serving import ServingReport, report_path
@@ -134,11 +135,14 @@ class MachineAddresses:
 
 def remove_addresses(folder: Path) -> None:
     """Remove the addresses and rules that a killed command has left. Safe to repeat. Raises ConfigError."""
+    if not may_configure_network() or shutil.which("nft") is None:  # such a machine has never held an address
+        return
     remove_earlier_table(folder)
     for ip in _load(folder).ips:
         try:
             address = KernelAddress(ip, device_for(ip))
-        except ConfigError:  # this machine is in another network, and has never held the address
+            address.is_here()
+        except ConfigError:  # the machine is in another network, or has this address for another purpose
             continue
         address.remove()
         address.set_rules()

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from controlplane.machine.movable.election import AddressAction, AddressElection, Fitness, MessageKind, Message
+from controlplane.machine.movable.election import AddressAction, AddressElection, Fitness, Message, MessageKind
 
-FIT = Fitness(63)
+FIT = Fitness(127)
 STEP_S = 0.01
 
 
@@ -193,7 +193,7 @@ def test_one_machine_holds_the_address_two_seconds_after_random_faults(seed: int
             case 0:
                 network.hosts[name].side = chance.randrange(3)
             case 1:
-                network.set_fitness(name, Fitness.STAYING | chance.randrange(32))
+                network.set_fitness(name, Fitness.STAYING | chance.randrange(64))
             case 2:
                 network.boot(name)
         network.run(chance.uniform(0.0, 1.5))
