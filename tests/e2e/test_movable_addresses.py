@@ -75,11 +75,11 @@ def published(machines: Machines, kind: str, name: str) -> list[str]:
     return [one["ip"] for one in status.get("loadBalancer", {}).get("ingress", [])]
 
 
-def get(ip: str, port: int = 8000) -> str:
+def get(ip: str, port: int = 8000, path: str = "/") -> str:
     """Return the body of an answer, or what went wrong."""
     try:
         with socket.create_connection((ip, port), 3.0) as connection:
-            connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            connection.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
             return connection.makefile("rb").read().decode().partition("\r\n\r\n")[2]
     except OSError as error:
         return repr(error)
@@ -140,6 +140,10 @@ def test_a_second_address_follows_the_pod_of_a_local_service(machines: Machines)
         machines.qd("m1", "delete", "pod", "shop-m4")
         wait_until(lambda: hosts.holders(second) == ["m2"], PATIENCE_S)
         time.sleep(2)
+
+    assert get(hosts.address("m4"), 7414, "/traffic") == "ok\n"
+    machines.qd("m1", "cordon", "m4")
+    wait_until(lambda: get(hosts.address("m4"), 7414, "/traffic") == "the node is cordoned\n", PATIENCE_S)
 
     machines.run("printer", "ip", "address", "add", f"{second}/24", "dev", "eth0")
     wait_until(lambda: hosts.holders(second) == ["printer"], PATIENCE_S)

@@ -114,6 +114,7 @@ async def test_an_agent_whose_replicas_are_all_gone_keeps_its_pods_and_says_so(
         pid = container_pid(state_dir, "uid-a")
         async with aiohttp.ClientSession(f"http://127.0.0.1:{port}") as http:
             assert (await _get(http, "/readyz"))[0] == 200
+            assert await _get(http, "/traffic") == (503, "the node serves no Services\n")
             metrics = (await _get(http, "/metrics"))[1]
             assert 'kubelet_node_name{node="node-1"} 1.0' in metrics
             await replica.stop()
