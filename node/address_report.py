@@ -4,24 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first, wait_event
-from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient
 from controlplane.kube.ingresses import EXCLUDED_LABEL, HTTP_PORT
-from controlplane.kube.movable_addresses import ANNOTATION, NAMESPACE, MovableAddresses
+from controlplane.kube.movable_addresses import NAMESPACE, NETWORKS_MAX, MovableAddresses
 from controlplane.network.follower import PodNetwork
+from controlplane.network.interfaces import networks_of_machine
+from controlplane.network.plan import BRIDGE, POD_LINKS
 from controlplane.network.serving import ServingReport, report_path
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node
 from node.ingress.watch import IngressWatch
 from node.proxy.follower import ServiceProxy
 from node.proxy.taken_ports import is_taken
+from node.proxy.tcp import bound_socket
 
-__all__ = ["AddressReporter"]
+__all__ = ["AddressReporter", "own_networks"]
 
 log = logging.getLogger("quarterdeck.agent")
 
@@ -62,6 +66,11 @@ class AddressReporter:
         """Report until cancelled. The report of the previous agent stays until this one knows the cluster."""
         await run_until_first(self._namespace.run(), self._keep_reporting())
 
+    def withdraw(self) -> None:
+        """Remove the report, because nothing will be served."""
+        with suppress(OSError):  # there is none, or the disk has become read-only
+            self._path.unlink()
+
     async def _keep_reporting(self) -> None:
         await self._namespace.wait_synced()
         await self._proxy.wait_serving()
@@ -73,24 +82,43 @@ class AddressReporter:
                 try:
                     await asyncio.to_thread(report.save, self._path)
                     saved, problem = report, ""
-                except ConfigError as error:
+                except OSError as error:
+                    saved = None
                     if str(error) != problem:
                         log.warning("event=addresses_not_reported reason=%r", problem := str(error))
             await self._clock.sleep(_GATHER_S)
             await (wait_event(self._changed, self._clock, _LOOK_S) if report.addresses else self._changed.wait())
 
     def _report(self) -> ServingReport:
-        namespace, node = self._namespace.get(NAMESPACE), self._network.node(self._name) or Node()
-        addresses = MovableAddresses.decode(namespace.metadata.annotations.get(ANNOTATION, "") if namespace else "")
+        addresses = MovableAddresses.of(self._namespace.get(NAMESPACE))
+        node = self._network.node(self._name) or Node()
         if not addresses.ips or EXCLUDED_LABEL in node.metadata.labels:
             return ServingReport(addresses.encode())
         ports = {ip: self._proxy.ports_at(ip) for ip in addresses.ips}
         of_ingresses = self._ingresses.movable_address()
+        served = tuple(ip for ip in addresses.ips if ports[ip] or ip == of_ingresses)
+        lacking = (ip for ip in served if self._proxy.has_failed_at(ip) or any(one.lacks_ready for one in ports[ip]))
         return ServingReport(
             addresses.encode(),
             is_cordoned=node.spec.unschedulable,
             is_isolated=self._network.is_isolated,
-            served=tuple(ip for ip in addresses.ips if ports[ip] or ip == of_ingresses),
-            without_endpoint=tuple(ip for ip in addresses.ips if any(one.lacks_ready for one in ports[ip])),
-            without_ingress=(of_ingresses,) if of_ingresses and not is_taken(of_ingresses, HTTP_PORT, "TCP") else (),
+            served=served,
+            served_by_kernel=tuple(ip for ip in served if self._proxy.works_alone and ip != of_ingresses),
+            without_endpoint=tuple(lacking),
+            without_ingress=(of_ingresses,) if of_ingresses and not _ingress_listens(of_ingresses) else (),
         )
+
+
+def own_networks() -> list[str]:
+    """Return the networks of this machine in which an address can be free."""
+    found = (network for device, network in networks_of_machine() if not device.startswith((BRIDGE, POD_LINKS)))
+    return sorted({str(one) for one in found if not one.is_loopback and one.num_addresses > 2})[:NETWORKS_MAX]
+
+
+def _ingress_listens(ip: str) -> bool:
+    """Whether a program listens at the port and shares it, as the Ingress server does and other programs do not."""
+    try:
+        bound_socket(socket.SOCK_STREAM, ip, HTTP_PORT, shared=True, anywhere=True).close()
+    except OSError:
+        return False
+    return is_taken(ip, HTTP_PORT, "TCP")

@@ -15,17 +15,15 @@ from pathlib import Path
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client.events import EventRecorder
 from controlplane.client.interface import ApiClient
-from controlplane.kube.ingresses import HTTPS_PORT
 from controlplane.kube.movable_addresses import SUPPORT_ANNOTATION
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
 from controlplane.network.plan import policy_table, proxy_table
 from controlplane.network.stand_in import ProxyStandIn
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
-from node.address_report import AddressReporter
+from node.address_report import AddressReporter, own_networks
 from node.config import AgentConfig
 from node.dns.cluster_names import ClusterNames
 from node.dns.dns_server import PORT, DnsServer, address_for
@@ -38,7 +36,7 @@ from node.policy.enforcer import PolicyEnforcer, limitation
 from node.proxy import nftables
 from node.proxy.follower import ServiceProxy
 from node.proxy.silence import SilentMachines
-from node.proxy.table import ZONE_LABEL, ProxyLocation
+from node.proxy.table import ZONE_LABEL, ProxyLocation, ports_of_api
 from node.proxy.userspace import UserspaceProxy
 from node.rules.static_pods import is_static
 from node.runtime.routed_networks import Routing
@@ -109,10 +107,8 @@ class AgentNetwork:
 
     def _make_proxy(self, client: ApiClient, clock: Clock, rand: Rand) -> ServiceProxy:
         config = self._config
-        # Applications need port 443 even if the replicas are behind a load balancer with that port.
-        api_ports = frozenset(split_address(one)[1] for one in config.endpoints) - {HTTPS_PORT}
         zone = config.labels.get(ZONE_LABEL, "")
-        place = ProxyLocation(config.host_ip, config.name, zone, config.api_listen, api_ports)
+        place = ProxyLocation(config.host_ip, config.name, zone, config.api_listen, ports_of_api(config.endpoints))
         if config.proxy_mode == "userspace":
             return UserspaceProxy(
                 client, clock=clock, rand=rand, report=self._report_service, place=place, silence=self._silence
@@ -138,7 +134,9 @@ class AgentNetwork:
     @property
     def annotations(self) -> dict[str, str]:
         """The annotations that the Node needs."""
-        return {**(self._machines.annotations if self._machines is not None else {}), SUPPORT_ANNOTATION: "true"}
+        of_network = self._machines.annotations if self._machines is not None else {}
+        networks = own_networks() if self._addresses is not None and self._has_nftables else []
+        return {**of_network, SUPPORT_ANNOTATION: ",".join(networks) or "none"}
 
     @property
     def problem(self) -> str:
@@ -228,6 +226,8 @@ class AgentNetwork:
         # A release from before the pod network would never update our tables, and they would hide its own proxy.
         keep_tables = _is_installed("policy/enforcer.py")
         takes_dns = _is_installed("agent_network.py") or (keep_tables and self._policies is not None)
+        if self._addresses is not None and not leave_pods and self._proxy is not None and self._proxy.is_serving:
+            self._addresses.withdraw()
         await self._ingress.stop(leave=replaced)
         if self._dns is not None:
             await self._dns.stop(hand_over=replaced and takes_dns)

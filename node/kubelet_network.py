@@ -18,7 +18,7 @@ import re
 import signal
 import sys
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import IPv4Network
 from pathlib import Path
@@ -49,7 +49,7 @@ from node.dns.pod_names import host_resolver
 from node.policy.enforcer import PolicyEnforcer, limitation
 from node.proxy import nftables
 from node.proxy.silence import SilentMachines
-from node.proxy.table import ProxyLocation
+from node.proxy.table import ProxyLocation, ports_of_api
 
 __all__ = ["KubeletNetwork", "KubeletNetworkSettings", "main"]
 
@@ -74,6 +74,7 @@ class KubeletNetworkSettings:
     cluster: IPv4Network
     services: IPv4Network
     always_tunnel: bool = False
+    api_ports: frozenset[int] = frozenset()
 
 
 class KubeletNetwork:
@@ -99,7 +100,9 @@ class KubeletNetwork:
             clock=clock,
             rand=rand,
             report=lambda service, reason, message: self._events.event(service, "Warning", reason, message),
-            place=ProxyLocation(str(machine.uplink(settings.address).address.ip), settings.name),
+            place=ProxyLocation(
+                str(machine.uplink(settings.address).address.ip), settings.name, api_ports=settings.api_ports
+            ),
             pods=lambda: self._pods,
             containers=True,
             silence=silence,
@@ -176,7 +179,9 @@ async def _serve(
     machine.enable_forwarding()  # kubeadm checks this before the Node exists
     manager = f"node/{settings.name}"
     async with GrpcClient(endpoints, field_manager=manager, credentials=tls, clock=clock, rand=rand) as client:
-        network = KubeletNetwork(settings, client, machine, clock=clock, rand=rand)
+        network = KubeletNetwork(
+            replace(settings, api_ports=ports_of_api(endpoints)), client, machine, clock=clock, rand=rand
+        )
         server = ObservabilityServer(http, {"services": network.why_not_ready})
         await server.start()
         log.info(

@@ -9,17 +9,13 @@ import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
-from controlplane.cli.address_checks import NOT_TAKEN, check_free, holder_of, is_taken_up
+from controlplane.cli.address_checks import NOT_TAKEN, check_free, holder_of, is_taken_up, users_of_addresses
 from controlplane.cli.common import coroutine, err, fail, settings_of
 from controlplane.cli.tables import table
 from controlplane.client import EtcdClient, GrpcClient
-from controlplane.client.interface import ApiClient
-from controlplane.kube.ingresses import INGRESSES, addresses_of
 from controlplane.kube.movable_addresses import ADDRESSES_MAX
-from controlplane.kube.objects import queue_key
 from controlplane.machine.api_address import load_address
 from controlplane.machine.movable.stored import add_address, load_addresses, remove_address
-from controlplane.pb.k8s.core_v1_pb2 import Service
 
 __all__ = ["address"]
 
@@ -52,14 +48,14 @@ async def add(context: click.Context, ip: str) -> None:
         if len(known.ips) >= ADDRESSES_MAX:
             raise ConfigError(f"a cluster can have at most {ADDRESSES_MAX} addresses: use an Ingress to share one")
         await check_free(ip, port, endpoints, credentials)
-        is_taken = False
+        is_held = False
         try:
             await add_address(client, ip)
-            is_taken = await is_taken_up(ip, port)
+            is_held = await is_taken_up(ip, port)
         finally:  # also after Ctrl-C
-            if not is_taken:
+            if not is_held:
                 await remove_address(client, ip)
-    if not is_taken:
+    if not is_held:
         fail(NOT_TAKEN.format(host=ip))
     err.print(f"added {ip}; `qd address list` shows what uses it")
 
@@ -80,7 +76,7 @@ async def remove(context: click.Context, ip: str, force: bool) -> None:
         if known.api_port_of(ip):
             fail(f"{ip} is the address of the API: remove it with `qd api-address --remove`")
         async with GrpcClient(endpoints, credentials=credentials) as api:
-            users = (await _users(api)).get(ip, [])
+            users = (await users_of_addresses(api)).get(ip, [])
         if users and not force:
             fail(f"{ip} is used by {', '.join(users)}. With --force, they get another address, and clients must follow")
         await remove_address(client, ip)
@@ -103,7 +99,7 @@ async def list_addresses(context: click.Context) -> None:
         err.print("the cluster has no movable address; add one with: qd address add IP")
         return
     async with GrpcClient(endpoints, credentials=credentials) as api:
-        users = await _users(api)
+        users = await users_of_addresses(api)
     holders = await asyncio.gather(*(asyncio.to_thread(holder_of, ip) for ip in known.ips))
     rows = [
         (ip, holder, ", ".join([*(["the API"] if known.api_port_of(ip) else []), *users.get(ip, [])]) or "<none>")
@@ -117,14 +113,3 @@ def _parsed(text: str) -> str:
         return str(IPv4Address(text.strip()))
     except ValueError:
         raise ConfigError(f"{text!r} is not a single IPv4 address, such as 10.0.0.101") from None
-
-
-async def _users(api: ApiClient) -> dict[str, list[str]]:
-    """Return the Services and Ingresses of each address."""
-    users: dict[str, list[str]] = {}
-    for service in (await api.list(Service)).items:
-        for ip in {*service.spec.externalIPs, *(one.ip for one in service.status.loadBalancer.ingress)}:
-            users.setdefault(ip, []).append(f"Service {queue_key(service)}")
-    for ip in {ip for one in (await api.list(INGRESSES)).items for ip in addresses_of(one)}:
-        users.setdefault(ip, []).append("the Ingresses")
-    return users

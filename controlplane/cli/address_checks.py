@@ -10,14 +10,18 @@ from typing import Final
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import err
+from controlplane.client.interface import ApiClient
 from controlplane.client.members_client import MembersClient
+from controlplane.kube.ingresses import INGRESSES, addresses_of
+from controlplane.kube.objects import queue_key
 from controlplane.machine.api_address import cannot_hold, device_for
 from controlplane.machine.cluster import JoinedReplica
 from controlplane.machine.movable.election import MessageKind
 from controlplane.machine.movable.frames import AddressLink, NamedMessage
+from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.transport.tls import Reloader
 
-__all__ = ["NOT_TAKEN", "check_free", "holder_of", "is_taken_up"]
+__all__ = ["NOT_TAKEN", "check_free", "holder_of", "is_taken_up", "users_of_addresses"]
 
 NOT_TAKEN: Final = (
     "no machine took {host}, so nothing was changed. The machines must run `qd server` or `qd join` as root, with nft, "
@@ -76,6 +80,17 @@ def holder_of(host: str) -> str:
     except (ConfigError, OSError):
         return "<unknown>"
     return f"<the host {claimant}>" if (claimant := _claimant(host)) else "<none>"
+
+
+async def users_of_addresses(api: ApiClient) -> dict[str, list[str]]:
+    """Return the Services and Ingresses of each address."""
+    users: dict[str, list[str]] = {}
+    for service in (await api.list(Service)).items:
+        for ip in {*service.spec.externalIPs, *(one.ip for one in service.status.loadBalancer.ingress)}:
+            users.setdefault(ip, []).append(f"Service {queue_key(service)}")
+    for ip in {ip for one in (await api.list(INGRESSES)).items for ip in addresses_of(one)}:
+        users.setdefault(ip, []).append("the Ingresses")
+    return users
 
 
 def _claimant(host: str) -> str:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
-from controlplane.cli.address_checks import NOT_TAKEN, check_free, is_taken_up
+from controlplane.cli.address_checks import NOT_TAKEN, check_free, is_taken_up, users_of_addresses
 from controlplane.cli.common import coroutine, err, fail, settings_of
-from controlplane.client import EtcdClient
+from controlplane.client import EtcdClient, GrpcClient
 from controlplane.machine.api_address import is_movable, load_address, store_address
-from controlplane.machine.movable.stored import load_addresses
+from controlplane.machine.movable.stored import add_address, load_addresses, remove_address
 from controlplane.machine.settings import MachineSettings
+from controlplane.transport.tls import Reloader
 
 __all__ = ["api_address"]
 
@@ -36,11 +39,12 @@ async def api_address(context: click.Context, host: str | None, remove: bool) ->
     async with EtcdClient(endpoints, credentials=credentials) as client:
         before = await load_address(client)
         if remove:
+            users = await _keep_for_applications(client, before, endpoints, credentials)
             await store_address(client, "")
             err.print(
                 f"removed; replace the kubeconfigs that use {before}" if before else "the cluster has no API address"
             )
-            _warn_of_kubelets(before)
+            _tell_of_old_address(before, users)
             return
         if host is None:
             if not before:
@@ -54,6 +58,8 @@ async def api_address(context: click.Context, host: str | None, remove: bool) ->
         chosen.validate()
         if is_movable(chosen.client) and host not in (await load_addresses(client, before)).ips:
             await check_free(host, port, endpoints, credentials)
+        is_other = chosen.client.rpartition(":")[0] != before.rpartition(":")[0]
+        users = await _keep_for_applications(client, before, endpoints, credentials) if is_other else []
         await store_address(client, chosen.client)
         if is_movable(chosen.client):
             served = False
@@ -62,13 +68,31 @@ async def api_address(context: click.Context, host: str | None, remove: bool) ->
             finally:  # also after Ctrl-C
                 if not served:
                     await store_address(client, before)
+                    if users:
+                        await remove_address(client, split_address(before)[0])
             if not served:
                 fail(NOT_TAKEN.format(host=host))
     err.print(f"new kubeconfigs use {chosen.client}: qd certs issue user NAME --kubeconfig FILE")
     if before != chosen.client:
-        _warn_of_kubelets(before)
+        _tell_of_old_address(before, users)
 
 
-def _warn_of_kubelets(before: str) -> None:
+async def _keep_for_applications(
+    client: EtcdClient, address: str, endpoints: Sequence[str], credentials: Reloader | None
+) -> list[str]:
+    """If Services or Ingresses use the address of the API, keep it for them, and return them."""
+    if not is_movable(address):
+        return []
+    async with GrpcClient(endpoints, credentials=credentials) as api:
+        users = (await users_of_addresses(api)).get(ip := split_address(address)[0], [])
+    if users:
+        await add_address(client, ip)
+    return users
+
+
+def _tell_of_old_address(before: str, users: Sequence[str]) -> None:
+    if users:
+        ip = split_address(before)[0]
+        err.print(f"{ip} still serves {', '.join(users)}; to stop that: qd address remove {ip} --force")
     if before:
         err.print(f"kubelets that use {before} are cut off: change `server` in their /etc/kubernetes/kubelet.conf")

@@ -15,17 +15,16 @@ import json
 import logging
 import socket
 import ssl
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from ipaddress import IPv4Address, IPv4Network, ip_address
 from typing import Any, Final, Protocol
-
-import psutil
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.client.etcd_client import Outcome
 from controlplane.machine.tokens import done
+from controlplane.network.interfaces import networks_of_machine
 from controlplane.pb.etcd import rpc_pb2
 
 __all__ = [
@@ -35,7 +34,6 @@ __all__ = [
     "host_of",
     "is_movable",
     "load_address",
-    "own_hardware",
     "store_address",
     "uncertified",
 ]
@@ -135,26 +133,13 @@ def cannot_hold(host: str, replicas: Iterable[str]) -> list[str]:
             raise ConfigError(f"the replica at {name} has no IPv4 address: {error.strerror}") from error
     networks = [_link_for(host)[1]]
     if not any(ip in networks[0] for ip in addresses.values()):
-        networks = [network for _, network in _links()]
+        networks = [network for _, network in networks_of_machine()]
     return [name for name, ip in addresses.items() if not any(ip in network for network in networks)]
-
-
-def _links() -> Iterator[tuple[str, IPv4Network]]:
-    for device, addresses in psutil.net_if_addrs().items():
-        for one in addresses:
-            if one.family == socket.AF_INET and one.netmask:
-                yield device, IPv4Network(f"{one.address}/{one.netmask}", strict=False)
 
 
 def _link_for(host: str) -> tuple[str, IPv4Network]:
     wanted = IPv4Address(host)
-    for device, network in _links():
+    for device, network in networks_of_machine():
         if network.network_address < wanted < network.broadcast_address and not wanted.is_loopback:
             return device, network
     raise ConfigError(f"{host} is not in a network of this machine: choose a free address in the replicas' network")
-
-
-def own_hardware() -> frozenset[bytes]:
-    """Return the hardware addresses of this machine's interfaces."""
-    found = (one for addresses in psutil.net_if_addrs().values() for one in addresses if one.family == psutil.AF_LINK)
-    return frozenset(bytes.fromhex(one.address.replace(":", "")) for one in found)

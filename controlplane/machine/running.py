@@ -41,7 +41,7 @@ from controlplane.machine.removed import MachineRemovedError, delete_keys, is_re
 from controlplane.machine.routes import call_stand_in, network_flags, route_pods
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.machine.unit import is_shutting_down
-from controlplane.network.serving import report_path
+from controlplane.network.serving import ServingReport, report_path
 from controlplane.transport.tls import TlsFiles
 
 __all__ = [
@@ -242,10 +242,17 @@ class MachineProcesses:
         return self.processes.pid(AGENT) is not None
 
     def forget_ended_agent(self) -> None:
-        """If no agent runs, remove its last report, so that the movable addresses go to a machine that serves them."""
+        """If no agent runs, remove its last report about the movable addresses. Call this before :meth:`start`."""
         if not self.has_agent():
             with suppress(OSError):  # there is none, or the disk has become read-only
                 report_path(self.folder / "node").unlink()
+
+    def _orphan_report(self) -> None:
+        """Let the movable addresses that need the crashed agent go to another machine."""
+        path = report_path(self.folder / "node")
+        if (report := ServingReport.load(path)) is not None and not report.is_orphaned:
+            with suppress(OSError):  # the report is gone then, which moves all addresses
+                report.orphaned().save(path)
 
     def upgrade(self) -> None:
         """Call :func:`begin_anew`. Does not return."""
@@ -306,7 +313,8 @@ class MachineProcesses:
             for name, argv in self._commands.items():
                 self._keep_log_short(name)
                 if self.processes.pid(name) is None:
-                    self.forget_ended_agent()
+                    if name == AGENT:
+                        self._orphan_report()
                     self._check_lived(name)
                     if self._age_s(name) < _SOON_S:
                         continue

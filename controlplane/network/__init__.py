@@ -5,5 +5,6 @@ to date. ``firewall`` lets the packets of pods pass the rules of other programs,
 ``nft``. ``stand_in`` serves Services while an agent is replaced.
 
 ``pulse`` finds silent machines. ``conntrack`` reads and changes the kernel's connections, and ``tickle`` makes clients
-notice that theirs are lost. ``serving`` is the file in which an agent reports on the movable addresses.
+notice that theirs are lost. ``serving`` is the file in which an agent reports on the movable addresses, and
+``interfaces`` lists the networks in which a machine can hold them.
 """

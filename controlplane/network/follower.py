@@ -83,7 +83,7 @@ class PodNetwork:
         is_node: the machine runs pods. Then nothing changes before :meth:`assign` is called.
         always_tunnel: also use the tunnel within the subnet, because the network drops packets with addresses of pods.
         containers, kernel_proxy, kubelet: see :class:`NetworkPlan`.
-        on_silence: is called when other nodes stop or begin to answer. Without it, their pulse is not taken.
+        on_silence: is called when other nodes stop or begin to answer. Without it, they are not probed.
     """
 
     def __init__(

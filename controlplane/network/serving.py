@@ -1,17 +1,15 @@
 """The file in which an agent tells its machine's command how well it serves the movable addresses.
 
-The file stays while one agent replaces another, as the rules in the kernel do. The command removes it if the agent ends
-for another reason.
+The file stays while one agent replaces another, as the rules in the kernel do. If the agent crashes, the
+command marks it as orphaned.
 """
 
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final, Self
-
-from controlplane.base.pki import write_private
 
 __all__ = ["ServingReport", "report_path"]
 
@@ -31,27 +29,47 @@ class ServingReport:
         addresses: all of them, as ``MovableAddresses.encode`` returns them.
         is_isolated: all other nodes are silent.
         served: those at which the agent serves a Service or the Ingresses.
-        without_endpoint: those with a Service whose policy is Local, and that has no ready endpoint on this node.
+        served_by_kernel: those of them that stay served if the agent ends.
+        without_endpoint: those with a port that the agent could not open, or with a Service whose policy is Local and
+            that has no ready endpoint on this node.
         without_ingress: those of the Ingresses, while this node does not listen there.
+        is_orphaned: the agent has crashed.
     """
 
     addresses: str = ""
     is_cordoned: bool = False
     is_isolated: bool = False
     served: tuple[str, ...] = ()
+    served_by_kernel: tuple[str, ...] = ()
     without_endpoint: tuple[str, ...] = ()
     without_ingress: tuple[str, ...] = ()
+    is_orphaned: bool = False
+
+    def orphaned(self) -> Self:
+        """Return what is still true after a crash of the agent."""
+        return replace(self, served=self.served_by_kernel, is_orphaned=True)
 
     def save(self, path: Path) -> None:
-        """Replace the file in one step. Blocks. Raises ConfigError."""
-        write_private(path, json.dumps(asdict(self)).encode())
+        """Replace the file. Raises OSError, and then leaves no outdated report."""
+        data, new = json.dumps(asdict(self)).encode(), path.with_suffix(".new")
+        try:
+            new.write_bytes(data)
+            new.replace(path)
+        except OSError:  # on a full disk, the existing file still has its block
+            try:
+                with path.open("r+b") as file:
+                    file.write(data)
+                    file.truncate()
+            except OSError:
+                path.unlink(missing_ok=True)
+                raise
 
     @classmethod
     def load(cls, path: Path) -> Self | None:
-        """Return the report, or None if there is no readable one."""
+        """Return the report, or None if there is no readable one. Fields of other releases are ignored."""
         try:
             raw = json.loads(path.read_bytes())
-            lists = (tuple(raw[name]) for name in ("served", "without_endpoint", "without_ingress"))
-            return cls(str(raw["addresses"]), bool(raw["is_cordoned"]), bool(raw["is_isolated"]), *lists)
-        except (OSError, ValueError, KeyError, TypeError):
+            defaults = asdict(cls()).items()
+            return cls(**{name: type(default)(raw.get(name, default)) for name, default in defaults})
+        except (OSError, ValueError, TypeError, AttributeError):
             return None

@@ -182,6 +182,10 @@ class ServiceProxy(ABC):
         """Return the Service ports that have this address."""
         return self._table.ports_at(ip)
 
+    def has_failed_at(self, ip: str) -> bool:
+        """Whether a port of this address could not be opened."""
+        return False
+
     def has_namespace(self, namespace: str) -> bool:
         """Return whether a namespace has a Service."""
         return bool(self._services.by_index(_BY_NAMESPACE, namespace))

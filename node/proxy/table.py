@@ -26,6 +26,7 @@ from typing import Final
 
 from controlplane.base.options import split_address
 from controlplane.kube.api_service import NAME, NAMESPACE, api_address
+from controlplane.kube.ingresses import HTTPS_PORT
 from controlplane.kube.load_balancers import is_on_nodes, node_addresses_of
 from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.k8s.core_v1_pb2 import Service
@@ -41,6 +42,7 @@ __all__ = [
     "endpoints_here",
     "is_ipv4",
     "is_port_of_api",
+    "ports_of_api",
     "service_key",
 ]
 
@@ -176,6 +178,12 @@ def is_ipv4(text: str) -> bool:
     """Return whether a text is an IPv4 address that a proxy can use. Statuses and EndpointSlices may contain other
     texts."""
     return _IPV4.fullmatch(text) is not None
+
+
+def ports_of_api(endpoints: Iterable[str]) -> frozenset[int]:
+    """Return the value of ``ProxyLocation.api_ports`` for the replicas at these addresses. Applications need port 443
+    even if the replicas are behind a load balancer with that port."""
+    return frozenset(split_address(one)[1] for one in endpoints) - {HTTPS_PORT}
 
 
 def is_port_of_api(port: core_v1_pb2.ServicePort, place: ProxyLocation) -> bool:

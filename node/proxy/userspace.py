@@ -77,6 +77,9 @@ class UserspaceProxy(ServiceProxy):
         """Close all listeners. Close each connection when it has ended, or after the time to drain."""
         await asyncio.gather(*(self._close(frontend, self._drain_s) for frontend in list(self._frontends)))
 
+    def has_failed_at(self, ip: str) -> bool:
+        return any(frontend.ip == ip for frontend in self._refused)
+
     # -- inside --------------------------------------------------------------------------------------------------------
 
     def _reset_dead(self) -> None:

@@ -36,7 +36,7 @@ from controlplane.kube.ingresses import (
     serves_ingresses,
 )
 from controlplane.kube.load_balancers import ON_NODES, is_on_nodes
-from controlplane.kube.movable_addresses import ANNOTATION, NAMESPACE, MovableAddresses
+from controlplane.kube.movable_addresses import NAMESPACE, SUPPORT_ANNOTATION, MovableAddresses
 from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -186,7 +186,8 @@ class NodeLoadBalancer(Controller):
             {port: self._pods.by_index(_BY_HOST_PORT, port) for claim in claims for port in claim.ports},
             self._placements,
         )
-        pool, wait_s = self._pool(), self._upgraded_s - self.env.clock.monotonic()
+        pool = MovableAddresses.of(self._namespaces.get(NAMESPACE))
+        wait_s = self._upgraded_s - self.env.clock.monotonic()
         taken = self._external_ports(pool)
         self._placements = publish(claims, on_nodes, self._placements, nodes, pool, taken, just_upgraded=wait_s > 0)
         served = {queue_key(one) for one in ingresses}
@@ -203,10 +204,6 @@ class NodeLoadBalancer(Controller):
         for key in changed:
             self.enqueue(f"Ingress:{key}")
         return wait_s if wait_s > 0 else None
-
-    def _pool(self) -> MovableAddresses:
-        namespace = self._namespaces.get(NAMESPACE)
-        return MovableAddresses.decode(namespace.metadata.annotations.get(ANNOTATION, "") if namespace else "")
 
     def _external_ports(self, pool: MovableAddresses) -> dict[tuple[str, str], str]:
         """Return the Services that name a movable address in ``externalIPs``, by address and port."""
@@ -354,4 +351,5 @@ def _role_of(node: Node | None) -> tuple[object, ...]:
     """The facts about a node that decisions depend on."""
     if node is None:
         return ()
-    return balancer_address(node), serves_ingresses(node), supports_movable(node), node.spec.unschedulable
+    networks = node.metadata.annotations.get(SUPPORT_ANNOTATION)
+    return balancer_address(node), serves_ingresses(node), networks, node.spec.unschedulable

@@ -14,9 +14,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from controlplane.kube.ingresses import EXCLUDED_LABEL, PROXY_ANNOTATION
+from controlplane.kube.ingresses import EXCLUDED_LABEL, HTTPS_PORT, PROXY_ANNOTATION
 from controlplane.kube.load_balancers import NODE_ADDRESSES, ON_NODES, is_on_nodes
-from controlplane.kube.movable_addresses import SUPPORT_ANNOTATION, MovableAddresses
+from controlplane.kube.movable_addresses import SUPPORT_ANNOTATION, MovableAddresses, can_hold
 from controlplane.kube.objects import node_is_ready, pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service, ServiceStatus
 
@@ -93,7 +93,7 @@ def balancer_address(node: Node | None) -> str:
 def supports_movable(node: Node) -> bool:
     """Whether a node serves movable addresses, and its own one even if no status publishes that. Kubelets and agents of
     earlier releases do not."""
-    return node.metadata.annotations.get(SUPPORT_ANNOTATION) == "true"
+    return SUPPORT_ANNOTATION in node.metadata.annotations
 
 
 def _is_ip(text: str) -> bool:
@@ -182,7 +182,7 @@ def publish(
     # During an upgrade, a machine of the earlier release may hold the address, and would not serve it.
     is_upgrading = just_upgraded or any(PROXY_ANNOTATION in ready[ip].metadata.annotations for ip in unable)
     is_open = not is_upgrading and any(map(supports_movable, nodes))
-    ports = _MovablePorts(pool, taken)
+    ports = _MovablePorts(pool, taken, nodes)
     current = {one.user: _current_address(one, before.get(one.user), pool) for one in claims}
 
     def rank(claim: PortClaim) -> tuple[bool, bool, bool, int, str]:
@@ -215,9 +215,13 @@ def _current_address(claim: PortClaim, before: NodePlacement | None, pool: Movab
 class _MovablePorts:
     """The users of the ports of the movable addresses."""
 
-    def __init__(self, pool: MovableAddresses, taken: Mapping[tuple[str, str], str]) -> None:
+    def __init__(self, pool: MovableAddresses, taken: Mapping[tuple[str, str], str], nodes: Collection[Node]) -> None:
         self._ips = pool.ips
-        self._users = {**taken, **{(ip, f"{pool.api_port}/TCP"): "the API" for ip in pool.ips[:1] if pool.api_port}}
+        self._api_port = f"{pool.api_port}/TCP"
+        self._users = {**taken, **{(ip, self._api_port): "the API" for ip in pool.ips[:1] if pool.api_port}}
+        able = [node for node in nodes if EXCLUDED_LABEL not in node.metadata.labels]
+        #: The names of the nodes that can hold each address.
+        self._holders = {ip: {node.metadata.name for node in able if can_hold(node, ip)} for ip in pool.ips}
         #: For each address, the user that decides which machines can hold it.
         self._local: dict[str, PortClaim] = {}
 
@@ -225,6 +229,8 @@ class _MovablePorts:
         """Give a user an address. Return it, or an empty text, and the reason if it is not what the user wants."""
         if not self._ips:
             return "", ""
+        if self._api_port in claim.ports - {f"{HTTPS_PORT}/TCP"}:  # agents refuse it at every address
+            return "", f"port {self._api_port} belongs to the API: choose another port"
         # An address moves with the pods of a user whose policy is Local, which disturbs its other users.
         shared = {ip for ip, _ in self._users} if claim.local_pods else self._local.keys()
         in_order = sorted(self._ips, key=lambda ip: (ip != current, ip in shared))
@@ -241,6 +247,8 @@ class _MovablePorts:
         return free, ""
 
     def _obstacle(self, claim: PortClaim, ip: str) -> str:
+        if not self._holders[ip] or (claim.nodes and claim.nodes.isdisjoint(self._holders[ip])):
+            return f"no node that can serve it runs as root in the network of {ip}"
         for port in sorted(claim.ports):
             if (user := self._users.get((ip, port), claim.user)) != claim.user:
                 return f"port {port} of {ip} is used by {user}"

@@ -24,8 +24,8 @@ class Fitness(enum.IntFlag):
     """How well a machine serves an address. A larger number is better, so each bit outweighs all lower ones."""
 
     LEAVING = 0
-    SCHEDULABLE = 1
-    REACHES_API = 2
+    REACHES_API = 1
+    SCHEDULABLE = 2
     #: Another node answers this machine, or the cluster has no other node.
     CONNECTED = 4
     #: The machine listens for the Ingresses, or they have another address.
@@ -81,8 +81,8 @@ _PROBES: Final = 3
 _PROBE_S: Final = 0.1
 #: How much longer a machine waits for each bit that it lacks, so that the fittest one comes first.
 _HANDICAP_S: Final = {
-    Fitness.APPLICATIONS: 0.15,
-    Fitness.ENDPOINTS: 0.25,
+    Fitness.APPLICATIONS: 0.45,
+    Fitness.ENDPOINTS: 0.3,
     Fitness.INGRESS: 0.1,
     Fitness.REACHES_API: 0.1,
     Fitness.SCHEDULABLE: 0.1,
@@ -124,6 +124,8 @@ class AddressElection:
         self._fitness = fitness
         self._jitter_s = chance * _JITTER_S
         self._term = 0
+        #: Whether the last holder served applications. An address of only the API need not wait for an agent.
+        self._has_applications = False
         #: The last advert of another machine.
         self._advert_s = now_s - _SUSPECT_S
         #: The next probe or, for a holder, the next advert.
@@ -171,7 +173,7 @@ class AddressElection:
             self._advert_s, self._suspected_s = now_s, -_NEVER
             if self.holds:
                 return self._meet_rival(message, now_s)
-            self._term = message.term
+            self._term, self._has_applications = message.term, bool(message.fitness & Fitness.APPLICATIONS)
             self._listen(now_s)
             return (
                 [self._message(MessageKind.BID, message.sender)] if is_able and self._fitness > message.fitness else []
@@ -196,9 +198,8 @@ class AddressElection:
     # -- without the address -------------------------------------------------------------------------------------------
 
     def _wait_s(self) -> float:
-        return (
-            _MISSED_S + self._jitter_s + sum(late_s for bit, late_s in _HANDICAP_S.items() if not self._fitness & bit)
-        )
+        fitness = self._fitness if self._has_applications else self._fitness | Fitness.APPLICATIONS
+        return _MISSED_S + self._jitter_s + sum(late_s for bit, late_s in _HANDICAP_S.items() if not fitness & bit)
 
     def _listen(self, now_s: float, longer_s: float = 0.0) -> None:
         self._probes, self._next_s = 0, now_s + self._wait_s() + longer_s

@@ -17,10 +17,11 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.kube.movable_addresses import MovableAddresses
-from controlplane.machine.api_address import device_for, own_hardware
+from controlplane.machine.api_address import device_for
 from controlplane.machine.movable.election import AddressAction, AddressElection, Fitness, Message, MessageKind
 from controlplane.machine.movable.frames import AddressLink, Client, ClientList
 from controlplane.machine.movable.kernel import LIFETIME_S, KernelAddress, remove_earlier_table
+from controlplane.network.interfaces import own_hardware
 from controlplane.network.serving import ServingReport, report_path
 from controlplane.network.tickle import open_raw, tickle
 
@@ -41,6 +42,8 @@ _LEAVE_S: Final = 3.0
 _SHARE_S: Final = 5.0
 #: When a new holder tickles the clients of its predecessor. By the second time, all have learnt where the address is.
 _TICKLE_AFTER_S: Final = (0.1, 1.5)
+#: How long the rules of a crashed agent count as up to date.
+_ORPHANED_S: Final = 10.0
 _HEARD_S: Final = 3.0
 #: These errors end by themselves: the interface is down, or its queue is full.
 _PASSING: Final = frozenset({errno.ENETDOWN, errno.ENOBUFS, errno.EAGAIN})
@@ -87,6 +90,7 @@ class AddressKeeper:
         self._standing = Standing()
         self._report: ServingReport | None = None
         self._report_version: tuple[int, int] | None = None
+        self._report_s = 0.0
         #: Only the thread changes this. It replaces the dictionary, so that others can read it without a lock.
         self._candidacies: Mapping[str, _Candidacy] = {}
         self._retry_s: dict[str, float] = {}
@@ -177,6 +181,7 @@ class AddressKeeper:
                     self._stand(ip, fitness)
                 if ip in self._candidacies:
                     self._candidacies[ip].turn(fitness, standing)
+                    self._problems.pop(ip, None)
             except (ConfigError, OSError) as error:
                 self._complain(ip, error)
                 self._retry_s[ip] = self._clock.monotonic() + (_FAILED_S if ip in self.held() else _RETRY_S)
@@ -208,9 +213,12 @@ class AddressKeeper:
             found = path.stat()
         except OSError:
             return None
-        if (version := (found.st_ino, found.st_mtime_ns)) != self._report_version:
-            self._report, self._report_version = ServingReport.load(path), version
-        return self._report
+        if (version := (found.st_ino, found.st_mtime_ns)) != self._report_version and (
+            report := ServingReport.load(path)
+        ):
+            self._report, self._report_version, self._report_s = report, version, self._clock.monotonic()
+        is_orphaned = self._report is not None and self._report.is_orphaned
+        return None if is_orphaned and self._clock.monotonic() - self._report_s > _ORPHANED_S else self._report
 
     def _wait(self) -> None:
         if self._is_done():
@@ -329,13 +337,29 @@ class _Candidacy:
 
     def _serve(self, now_s: float) -> None:
         if now_s >= self._renew_s:
-            self._kernel.add()
-            self._renew_s = now_s + _RENEW_S
+            self._renew(now_s)
         if self._tickles_s and now_s >= self._tickles_s[0]:
             del self._tickles_s[0]
-            with open_raw() as raw:
-                tickle(raw, ((client, (self._ip, port)) for part in self._clients.values() for client, port in part))
+            self._tickle()
         clients = self._standing.clients.get(self._ip, ())
         if clients != self._shared or now_s >= self._share_s:
             self._shared, self._share_s = clients, now_s + _SHARE_S
             self._send(clients)
+
+    def _renew(self, now_s: float) -> None:
+        """A failure is raised only when the address is about to expire. Until then, each turn tries again."""
+        try:
+            self._kernel.add()
+        except ConfigError as error:
+            if now_s >= self._renew_s + _RENEW_S:
+                raise
+            log.info("event=address_not_renewed address=%s reason=%r", self._ip, str(error))
+        else:
+            self._renew_s = now_s + _RENEW_S
+
+    def _tickle(self) -> None:
+        try:
+            with open_raw() as raw:
+                tickle(raw, ((client, (self._ip, port)) for part in self._clients.values() for client, port in part))
+        except OSError as error:
+            log.warning("event=clients_not_reset address=%s reason=%s", self._ip, error)

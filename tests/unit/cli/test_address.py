@@ -51,7 +51,7 @@ def store(monkeypatch: pytest.MonkeyPatch) -> AddressKeyStore:
     monkeypatch.setattr(command, "check_free", lambda *_: asyncio.sleep(0))
     monkeypatch.setattr(command, "is_taken_up", lambda *_: asyncio.sleep(0, made.is_taken))
     monkeypatch.setattr(command, "holder_of", lambda _: "m2")
-    monkeypatch.setattr(command, "_users", lambda _: asyncio.sleep(0, {SECOND: ["Service default/web"]}))
+    monkeypatch.setattr(command, "users_of_addresses", lambda _: asyncio.sleep(0, {SECOND: ["Service default/web"]}))
     return made
 
 

@@ -55,3 +55,13 @@ def test_removing_the_address_says_what_happens_to_kubeconfigs(store: Store) -> 
     assert f"kubeconfigs that use {BEFORE}" in qd("api-address", "--remove").output
     assert asyncio.run(load_address(store)) == ""
     assert "has no API address" in qd("api-address", "--remove").output
+
+
+def test_applications_keep_the_address_that_the_api_gives_up(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    kept: list[str] = []
+    asyncio.run(store_address(store, "192.0.2.100:7410"))
+    monkeypatch.setattr(command, "GrpcClient", lambda *_, **__: nullcontext())
+    monkeypatch.setattr(command, "users_of_addresses", lambda _: asyncio.sleep(0, {"192.0.2.100": ["the Ingresses"]}))
+    monkeypatch.setattr(command, "add_address", lambda _, ip: asyncio.sleep(0, kept.append(ip)))
+    assert "192.0.2.100 still serves the Ingresses" in qd("api-address", "--remove").output
+    assert (kept, asyncio.run(load_address(store))) == (["192.0.2.100"], "")

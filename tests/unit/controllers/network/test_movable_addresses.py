@@ -17,9 +17,9 @@ API, SECOND = "10.0.0.100", "10.0.0.101"
 
 
 class Movable(Balanced):
-    async def support(self, *names: str) -> None:
+    async def support(self, *names: str, networks: str = "10.0.0.0/24") -> None:
         for name in names:
-            await self.change(Node, name, {"metadata": {"annotations": {SUPPORT_ANNOTATION: "true"}}})
+            await self.change(Node, name, {"metadata": {"annotations": {SUPPORT_ANNOTATION: networks}}})
         await self.live(21.0)
 
     async def set_pool(self, *more: str) -> None:
@@ -84,10 +84,19 @@ async def test_a_service_does_not_get_the_port_of_the_api_or_of_an_external_ip(r
     await r.support("n2")
     await r.set_pool()
     await r.add_service("earlier", 8080, type="ClusterIP", externalIPs=[API])
-    for name, port, user in (("api", 7410, "the API"), ("web", 8080, "Service default/earlier")):
+    for name, port, why in (("api", 7410, "belongs to the API"), ("web", 8080, "is used by Service default/earlier")):
         await r.add_service(name, port)
         assert await r.of_service(name) == BOTH
-        assert f"port {port}/TCP of {API} is used by {user}" in r.said("NoMovableAddress")[-1]
+        assert why in r.said("NoMovableAddress")[-1]
+
+
+async def test_an_address_that_no_node_can_hold_is_not_published(r: Movable) -> None:
+    await r.support("n1", networks="10.9.0.0/24")
+    await r.support("n2", networks="none")
+    await r.set_pool()
+    await r.add_service("web", 8080)
+    assert await r.of_service("web") == BOTH
+    assert f"in the network of {API}" in r.said("NoMovableAddress")[0]
 
 
 async def test_a_service_gets_the_address_that_it_asks_for(r: Movable) -> None:

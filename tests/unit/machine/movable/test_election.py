@@ -205,3 +205,20 @@ def test_one_machine_holds_the_address_two_seconds_after_random_faults(seed: int
         assert len(network.holders) <= 1
         assert network.run(2 * STEP_S) < 2 * STEP_S
     assert not any(host.is_paused for host in network.hosts.values())
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_cordoned_worker_comes_before_a_machine_without_a_node(seed: int) -> None:
+    worker = FIT & ~Fitness.REACHES_API
+    network = Network(FIT, FIT & ~Fitness.APPLICATIONS, worker & ~Fitness.SCHEDULABLE, seed=seed)
+    moves = network.moves
+    del network.hosts["a"]
+    network.run(3.0)
+    assert (network.holders, network.moves) == (["c"], moves + 1)
+
+
+def test_a_cordoned_holder_hands_over_to_a_machine_without_a_replica() -> None:
+    network = Network(FIT, FIT & ~Fitness.REACHES_API)
+    network.set_fitness("a", FIT & ~Fitness.SCHEDULABLE)
+    network.run(2.0)
+    assert network.holders == ["b"]

@@ -79,6 +79,7 @@ def test_an_address_outlasts_an_upgrade_follows_the_agents_report_and_leaves_not
     keepers.start("a")
     keepers.start("b")
 
+    (keepers.folder / "b" / "node").mkdir(parents=True)
     ServingReport(served=(keepers.address,)).save(report_path(keepers.folder / "b" / "node"))
     keepers.wait_held_by("b")
     keepers.end("b")
