@@ -24,7 +24,7 @@ __all__ = ["Destination", "Destinations", "ready_endpoints", "unavailable"]
 #: The annotation of a Node with the port of its agent's ``/metrics`` and health checks.
 _AGENT_HTTP_PORT: Final = "quarterdeck.dev/http-port"
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
-#: Maximum number of endpoints whose pods are read for one request.
+#: Maximum number of endpoints that are considered for one request.
 _CANDIDATES_MAX: Final = 16
 
 
@@ -104,13 +104,13 @@ class Destinations:
                 return Destination(scheme, _allowed(endpoint.addresses[0]), number)
         raise unavailable(f'no endpoints available for service "{target}"')
 
-    async def of_extension_server(self, namespace: str, name: str, port: int) -> Destination:
-        """Choose a ready endpoint of the Service that an APIService names. The endpoint need not be a pod."""
+    async def of_extension_server(self, namespace: str, name: str, port: int) -> list[Destination]:
+        """Choose some ready endpoints of the Service that an APIService names. They need not be pods."""
         service: Service = (await self._get("services", namespace, name, local=True)).service
         if service.spec.type == "ExternalName":
-            return Destination("https", service.spec.externalName, port)
-        for endpoint, number in await self._endpoints(service, _port_name(service, port)):
-            return Destination("https", _allowed(endpoint.addresses[0]), number)
+            return [Destination("https", service.spec.externalName, port)]
+        if found := (await self._endpoints(service, _port_name(service, port)))[:_CANDIDATES_MAX]:
+            return [Destination("https", _allowed(endpoint.addresses[0]), number) for endpoint, number in found]
         raise unavailable(f'no endpoints available for service "{name}"')
 
     async def _get(self, resource: str, namespace: str, name: str, *, local: bool = False) -> api_pb2.Object:

@@ -114,6 +114,11 @@ class Conversion:
         """The URL of a call, which tells the webhook its timeout."""
         return f"{self.url}?timeout={self.timeout_s:g}s"
 
+    @property
+    def has_side_effects(self) -> bool:
+        """A conversion changes nothing, so it may be repeated."""
+        return False
+
 
 @dataclass(frozen=True)  # without slots, which cached properties cannot use
 class Kind:

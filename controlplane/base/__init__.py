@@ -6,7 +6,7 @@ Start with ``errors``, ``clock``, ``rand`` and ``limits``, which nearly every mo
 - Sharing the event loop: ``cooperative``, ``loop_share``, ``gaps``, ``pacing``, ``rate``; finding slow steps:
   ``long_steps``, ``work_marks``.
 - Ports and HTTP: ``listener``, ``paced_port``, ``paced_transport``, ``low_ports``, ``http``, ``https``,
-  ``http_forwarding``.
+  ``http_forwarding``, ``peer_watch``.
 - Metrics: ``exposition``, ``plain_metrics``.
 - Certificates: ``pki``, ``identity``.
 - Data: ``encoding``, ``compression``, ``text``, ``markup``, ``regex``, ``yaml_limits``, ``byte_limited_cache``.

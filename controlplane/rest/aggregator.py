@@ -146,12 +146,12 @@ class Aggregator:
         self, server: ExtensionServer, method: str, path: str, headers: CIMultiDict[str], body: bytes | None = None
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         try:
-            destination = await self._destinations.of_extension_server(server.namespace, server.service, server.port)
+            first, *others = await self._destinations.of_extension_server(server.namespace, server.service, server.port)
         except ApiError as error:  # clients would take a 404 for the absence of their object
             raise unavailable(f"error trying to reach service: {error.message}") from error
         headers["Host"] = f"{server.host}:{server.port}"
         tls = await self._context(server)
-        return self._relay.send(Outgoing(destination, method, path, headers, body, tls, server.host))
+        return self._relay.send(Outgoing(first, method, path, headers, body, tls, server.host, tuple(others)))
 
     async def _context(self, server: ExtensionServer) -> ssl.SSLContext:
         key = (server.ca_bundle, server.is_insecure, await self._front_proxy.certificate())

@@ -1,7 +1,8 @@
 """Forwards HTTP requests to other servers and streams their answers back, also after a connection upgrade.
 
 Each request has its own connection. The relay follows no redirects, keeps no cookies and adds no headers except
-``X-Forwarded-For``. It never passes on the credentials of its client.
+``X-Forwarded-For``. It never passes on the credentials of its client. A request ends when the machine of its server is
+dead.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import logging
 import ssl
 from collections import Counter
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -32,6 +33,7 @@ from controlplane.base.http_forwarding import (
 )
 from controlplane.base.https import connection_problem
 from controlplane.base.low_ports import on_host
+from controlplane.base.peer_watch import SENDS_MAX, PeerLostError, PeerWatch
 from controlplane.kube.errors import ApiError
 from controlplane.rest.audit import RECORD
 from controlplane.rest.parameters import REQUEST
@@ -49,8 +51,9 @@ __all__ = [
 
 _log = logging.getLogger("quarterdeck.rest")
 
-#: Time limit for a connection, including its TLS handshake.
+#: Time limit for a connection, including its TLS handshake, and the limit while other destinations remain.
 _CONNECT_S: Final = 10.0
+_NEXT_DESTINATION_S = 1.0
 #: Maximum number of open requests of one relay, and of those to one server.
 _REQUESTS_MAX: Final = 2_000
 _REQUESTS_TO_ONE_MAX: Final = 500
@@ -69,6 +72,8 @@ class Outgoing:
         body: bytes, or a stream of bytes.
         tls: the context for HTTPS. None accepts every certificate.
         server_name: the name that the server's certificate must contain.
+        alternatives: other endpoints of the same server. They get the request if it has not been sent, or if it is safe
+            to repeat and has no answer.
     """
 
     destination: Destination
@@ -78,6 +83,12 @@ class Outgoing:
     body: Any = None
     tls: ssl.SSLContext | None = None
     server_name: str | None = None
+    alternatives: tuple[Destination, ...] = ()
+
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether the request changes nothing. A GET with an upgrade may start a command."""
+        return self.method in ("GET", "HEAD", "OPTIONS") and self.body is None and "Upgrade" not in self.headers
 
 
 class HttpRelay:
@@ -88,7 +99,6 @@ class HttpRelay:
         self._http = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, force_close=True),
             cookie_jar=aiohttp.DummyCookieJar(),
-            timeout=aiohttp.ClientTimeout(total=None, connect=_CONNECT_S),
             auto_decompress=False,
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
             read_bufsize=READ_BYTES,
@@ -122,30 +132,49 @@ class HttpRelay:
         Raises:
             ApiError: ServiceUnavailable, because the server cannot be reached or its answer is invalid.
         """
-        if self._http.closed:
-            raise unavailable("the replica is shutting down: try another replica")
-        to = outgoing.destination
-        to = replace(to, port=on_host(to.host, to.port)[1])
+        to, watch, answer = await self._first_answer(outgoing)
         try:
-            answer = await self._http.request(
-                outgoing.method,
-                URL(f"{to.scheme}://{to.address}{outgoing.path}", encoded=True),
-                headers=outgoing.headers,
-                data=outgoing.body,
-                allow_redirects=False,
-                ssl=outgoing.tls or False,
-                server_hostname=outgoing.server_name,
-            )
-        except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise _unreachable(to, error) from error
-        try:
-            fail_body_on_close(answer)
-            _keep_unread_data(answer)
-            yield answer
+            with watch:
+                fail_body_on_close(answer)
+                _keep_unread_data(answer)
+                yield answer
         except aiohttp.ClientError as error:
             raise _unreachable(to, error) from error
         finally:
             answer.close()
+
+    async def _first_answer(self, outgoing: Outgoing) -> tuple[Destination, PeerWatch, aiohttp.ClientResponse]:
+        """Try the destinations in turn. The caller must close the watch and the answer."""
+        # The first destination gets a second, patient attempt, because it may only have been slow.
+        left = [outgoing.destination, *outgoing.alternatives] + [outgoing.destination] * bool(outgoing.alternatives)
+        repeats = SENDS_MAX - 1 if outgoing.is_repeatable else 0
+        while True:
+            if self._http.closed:
+                raise unavailable("the replica is shutting down: try another replica")
+            to = left.pop(0)
+            to = replace(to, port=on_host(to.host, to.port)[1])
+            try:
+                with ExitStack() as unless_answered:
+                    watch = unless_answered.enter_context(PeerWatch(is_impatient=bool(left and repeats)))
+                    answer = await self._http.request(
+                        outgoing.method,
+                        URL(f"{to.scheme}://{to.address}{outgoing.path}", encoded=True),
+                        headers=outgoing.headers,
+                        data=outgoing.body,
+                        allow_redirects=False,
+                        ssl=outgoing.tls or False,
+                        server_hostname=outgoing.server_name,
+                        timeout=aiohttp.ClientTimeout(total=None, connect=_NEXT_DESTINATION_S if left else _CONNECT_S),
+                        middlewares=(watch,),
+                    )
+                    unless_answered.pop_all()
+                    return to, watch, answer
+            except (aiohttp.ClientError, OSError, ValueError) as error:
+                is_unsent = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
+                if not (left and (is_unsent or (repeats and isinstance(error, PeerLostError)))):
+                    raise _unreachable(to, error) from error
+                repeats -= not is_unsent
+                _log.debug("event=relay_failed destination=%s reason=%r", to.address, error)
 
 
 def _keep_unread_data(answer: aiohttp.ClientResponse) -> None:

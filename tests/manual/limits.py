@@ -76,8 +76,8 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
     },
     "Webhooks and aggregated servers": {
         "the response of a webhook": _size(webhook_calls.ANSWER_BYTES_MAX),
-        "connections of a replica to all webhooks": webhook_calls._CONNECTIONS_MAX,
-        "connections of a replica to one webhook": webhook_calls._CONNECTIONS_TO_ONE_MAX,
+        "reused connections of a replica to all webhooks, and as many for single calls": webhook_calls._CONNECTIONS_MAX,
+        "such connections to one webhook": webhook_calls._CONNECTIONS_TO_ONE_MAX,
         "concurrent admission calls of a replica": reviews.CALLS_MAX,
         "the objects of those calls": _size(reviews.CALLS_BYTES_MAX),
         "the objects in one call of a conversion webhook": _size(conversion.BATCH_BYTES),

@@ -4,12 +4,16 @@ A replica imports this module only after it has joined the others, because impor
 
 A webhook behind a Service is called by the name ``NAME.NAMESPACE.svc``, which its certificate must contain. The
 connection goes to a ready endpoint of the Service. The client does not follow redirects, use proxies or keep cookies.
+
+If an endpoint does not answer a connection, the next one is tried beside it. A call without side effects is repeated on
+a new connection if its connection breaks, or if the endpoint's machine turns silent.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ssl
+from contextlib import suppress
 from typing import Any, Final
 
 import aiohttp
@@ -20,6 +24,7 @@ from controlplane.api.extensions.webhook_client import WebhookEndpoint, WebhookE
 from controlplane.base.https import bundle_context, connection_problem
 from controlplane.base.limits import MIB
 from controlplane.base.low_ports import on_host
+from controlplane.base.peer_watch import DEAD_S, SENDS_MAX, PeerLostError, PeerWatch
 from controlplane.base.rand import Rand
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, NotFoundError
@@ -30,12 +35,14 @@ __all__ = ["ANSWER_BYTES_MAX", "WebhookCalls"]
 
 #: Maximum size of an answer. A patch can replace the largest possible object, encoded in base64.
 ANSWER_BYTES_MAX: Final = 3 * MIB
-#: Maximum number of connections to all webhooks, and to one webhook. Further calls wait, and the wait counts towards
-#: their timeout.
+#: Maximum number of connections to all webhooks, and to one webhook. Reused connections and those for one call are
+#: counted separately. Further calls wait, and the wait counts towards their timeout.
 _CONNECTIONS_MAX: Final = 256
 _CONNECTIONS_TO_ONE_MAX: Final = 32
 #: Maximum number of cached certificate bundles.
 _BUNDLES_MAX: Final = 64
+#: The time after which an unanswered connection gets a competitor at the next endpoint.
+_NEXT_ENDPOINT_S: Final = 0.25
 _SERVICE_SUFFIX: Final = ".svc"
 
 
@@ -43,39 +50,27 @@ class WebhookCalls:
     """A client for webhooks. Its method :meth:`call` is a ``webhook_client.Call``."""
 
     def __init__(self, api: ResourceCalls, rand: Rand) -> None:
-        connector = aiohttp.TCPConnector(
-            limit=_CONNECTIONS_MAX,
-            limit_per_host=_CONNECTIONS_TO_ONE_MAX,
-            resolver=_Resolver(api, rand),
-            use_dns_cache=False,
-        )
+        resolver = _Resolver(api, rand)
+        self._pooled = _session(resolver, reuses=True)
+        # An idle connection may be closed or lead to a dead machine. Calls that cannot be repeated get a new one.
+        self._fresh = _session(resolver, reuses=False)
         #: ``caBundle`` -> TLS context. aiohttp reuses a connection only with the identical context object.
         self._trusted: dict[str, ssl.SSLContext] = {}
-        self._http = aiohttp.ClientSession(
-            connector=connector,
-            cookie_jar=aiohttp.DummyCookieJar(),
-            timeout=aiohttp.ClientTimeout(total=None),  # the caller sets the timeout
-            auto_decompress=False,
-            headers={"Accept": "application/json", "Accept-Encoding": "identity", "User-Agent": "quarterdeck"},
-        )
 
     async def close(self) -> None:
         """Close all connections."""
-        await self._http.close()
+        await self._pooled.close()
+        await self._fresh.close()
 
     async def call(self, webhook: WebhookEndpoint, body: bytes) -> bytes:
         """Send a message to a webhook and return its answer. Raises WebhookError."""
-        if self._http.closed:
-            raise WebhookError(f'Post "{webhook.address}": this replica is shutting down')
         trusted = self._trusted.get(webhook.ca) or await self._trust(webhook.ca)
         try:
-            try:
-                return await self._post(webhook, body, trusted)
-            except aiohttp.ClientConnectorError:
-                raise
-            except (aiohttp.ServerDisconnectedError, ConnectionResetError, aiohttp.ClientOSError):
-                # The webhook may have closed an idle connection just when this request was sent, so try once more.
-                return await self._post(webhook, body, trusted)
+            for attempt in range(0 if webhook.has_side_effects else SENDS_MAX - 1):
+                with suppress(PeerLostError), PeerWatch(is_impatient=True) as watch:
+                    return await _post(self._fresh if attempt else self._pooled, watch, webhook, body, trusted)
+            with PeerWatch(is_impatient=False) as watch:
+                return await _post(self._fresh, watch, webhook, body, trusted)
         except (aiohttp.ClientError, OSError) as error:
             raise WebhookError(f'Post "{webhook.address}": {connection_problem(error)}') from error
 
@@ -88,23 +83,43 @@ class WebhookCalls:
             self._trusted.clear()
         return self._trusted.setdefault(ca, made)
 
-    async def _post(self, webhook: WebhookEndpoint, body: bytes, trusted: ssl.SSLContext) -> bytes:
-        async with self._http.post(
-            webhook.address,
-            data=body,
-            headers={"Content-Type": "application/json"},
-            ssl=trusted,
-            allow_redirects=False,
-        ) as response:
-            if response.status != 200:
-                raise WebhookError(f'Post "{webhook.address}": it answered {response.status} {response.reason}')
-            parts, length = [], 0
-            async for part in response.content.iter_any():
-                parts.append(part)
-                length += len(part)
-                if length > ANSWER_BYTES_MAX:
-                    raise WebhookError(f'Post "{webhook.address}": the answer has more than {ANSWER_BYTES_MAX} bytes')
-            return b"".join(parts)
+
+def _session(resolver: _Resolver, *, reuses: bool) -> aiohttp.ClientSession:
+    connector = aiohttp.TCPConnector(
+        limit=_CONNECTIONS_MAX,
+        limit_per_host=_CONNECTIONS_TO_ONE_MAX,
+        resolver=resolver,
+        use_dns_cache=False,
+        force_close=not reuses,
+        happy_eyeballs_delay=_NEXT_ENDPOINT_S,
+    )
+    return aiohttp.ClientSession(
+        connector=connector,
+        cookie_jar=aiohttp.DummyCookieJar(),
+        timeout=aiohttp.ClientTimeout(total=None, sock_connect=DEAD_S),  # the caller limits the whole call
+        auto_decompress=False,
+        headers={"Accept": "application/json", "Accept-Encoding": "identity", "User-Agent": "quarterdeck"},
+    )
+
+
+async def _post(
+    http: aiohttp.ClientSession, watch: PeerWatch, webhook: WebhookEndpoint, body: bytes, trusted: ssl.SSLContext
+) -> bytes:
+    if http.closed:
+        raise WebhookError(f'Post "{webhook.address}": this replica is shutting down')
+    headers = {"Content-Type": "application/json"}
+    async with http.post(
+        webhook.address, data=body, headers=headers, ssl=trusted, allow_redirects=False, middlewares=(watch,)
+    ) as response:
+        if response.status != 200:
+            raise WebhookError(f'Post "{webhook.address}": it answered {response.status} {response.reason}')
+        parts, length = [], 0
+        async for part in response.content.iter_any():
+            parts.append(part)
+            length += len(part)
+            if length > ANSWER_BYTES_MAX:
+                raise WebhookError(f'Post "{webhook.address}": the answer has more than {ANSWER_BYTES_MAX} bytes')
+        return b"".join(parts)
 
 
 class _Resolver(AbstractResolver):

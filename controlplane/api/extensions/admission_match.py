@@ -96,6 +96,7 @@ class Webhook:
     of_namespaces: Selector | None
     of_objects: Selector | None
     conditions: tuple[str, ...]
+    has_side_effects: bool = False
 
     @property
     def address(self) -> str:
@@ -134,6 +135,7 @@ def webhook_of(said: Mapping[str, Any], *, mutates: bool) -> Webhook:
         of_namespaces=selector_of(said.get("namespaceSelector")),
         of_objects=selector_of(said.get("objectSelector")),
         conditions=tuple(one["expression"] for one in said.get("matchConditions") or ()),
+        has_side_effects=said.get("sideEffects") != "None",
     )
 
 

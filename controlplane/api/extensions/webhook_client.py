@@ -31,6 +31,11 @@ class WebhookEndpoint(Protocol):
         """The trusted certificates, as PEM text in base64. If empty, the machine's certificates are trusted."""
         ...
 
+    @property
+    def has_side_effects(self) -> bool:
+        """Whether a call may change something, and so must not be repeated."""
+        ...
+
 
 #: Sends a message to a webhook and returns the answer. Raises WebhookError.
 Call = Callable[[WebhookEndpoint, bytes], Awaitable[bytes]]
