@@ -208,7 +208,9 @@ async def _projected(
             account = pod.spec.serviceAccountName or "default"
             raise _MissingError(f'serviceaccount "{account}" not found')
         path = _inside(source.serviceAccountToken.path, "serviceAccountToken.path")
-        return {path: _File(token.encode(), _for_its_readers(pod, default_mode))}
+        # A container that starts as root may drop to any user. The pod's directory keeps the host's users out.
+        mode = default_mode if os.geteuid() == 0 else _for_its_readers(pod, default_mode)
+        return {path: _File(token.encode(), mode)}
     if source.HasField("downwardAPI"):
         return dict(_fields(pod, source.downwardAPI, default_mode, facts))
     if source.HasField("secret"):

@@ -141,6 +141,18 @@ async def test_a_projected_volume_holds_all_its_sources(volumes: Volumes) -> Non
     }
 
 
+@pytest.mark.parametrize(("agent_uid", "mode"), [(0, 0o644), (1000, 0o600)])
+async def test_a_host_program_can_read_its_token_after_it_drops_root(
+    volumes: Volumes, monkeypatch: pytest.MonkeyPatch, agent_uid: int, mode: int
+) -> None:
+    """Regression: only root could read the token, so Patroni could not reach the API."""
+    monkeypatch.setattr(os, "geteuid", lambda: agent_uid)
+    volumes.pod.spec.containers[0].image = "host"
+    volumes.pod.spec.volumes.add(name="v").volumeSource.projected.sources.add().serviceAccountToken.path = "token"
+    await volumes.make()
+    assert volumes.held("v") == {"token": ("t1", mode)}
+
+
 async def test_what_is_missing_is_named_unless_it_is_optional(volumes: Volumes) -> None:
     source = volumes.pod.spec.volumes.add(name="v").volumeSource.secret
     source.secretName = "s"
