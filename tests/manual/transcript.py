@@ -1,8 +1,9 @@
 """Reads the commands of a tutorial with their output, and compares that output with the output of a run.
 
-In a ``console`` block, a line that starts with ``$`` is a command, and the lines after it are its output. The page may
-leave lines out, which it shows as ``…``. Names, addresses and times differ in each run. So a word with a digit matches
-any other such word, unless it is a count, such as ``6/6`` or a number that is alone on its line.
+In a ``console`` block, a line that starts with ``$`` is a command, and the lines after it are its output. A command for
+one of several machines starts with a prompt such as ``m1#``. The page may leave lines out, which it shows as ``…``.
+Names, addresses and times differ in each run. So a word with a digit matches any other such word, unless it is a count,
+such as ``6/6`` or a number that is alone on its line.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import re
 from dataclasses import dataclass, field
 
 _BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+_COMMAND = re.compile(r"(?:\$|(m\d)#) (.*)")
 _OMISSION = "…"
 
 
@@ -18,6 +20,8 @@ _OMISSION = "…"
 class Step:
     command: str
     shown: list[str] = field(default_factory=list)
+    #: Empty for the reader's own computer.
+    machine: str = ""
 
     def missing_in(self, output: str) -> list[str]:
         """Return the lines that the page shows and the output lacks."""
@@ -28,8 +32,8 @@ class Step:
 def steps_of(page: str) -> list[Step]:
     steps: list[Step] = []
     for line in (line for block in _BLOCK.findall(page) for line in block.splitlines()):
-        if line.startswith("$ "):
-            steps.append(Step(line.removeprefix("$ ")))
+        if typed := _COMMAND.fullmatch(line):
+            steps.append(Step(typed[2], machine=typed[1] or ""))
         elif line.strip() not in ("", _OMISSION):
             steps[-1].shown.append(line)
     return steps
