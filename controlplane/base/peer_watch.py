@@ -77,7 +77,8 @@ class PeerWatch:
         self._timer = asyncio.get_running_loop().call_later(pause_s, self._check, request)
 
     def _check(self, request: aiohttp.ClientRequest) -> None:
-        connection = request.response.connection if request.response is not None else None
+        answer: aiohttp.ClientResponse | None = getattr(request, "response", None)  # None until the request is sent
+        connection = answer.connection if answer is not None else None
         transport = connection.transport if connection is not None else None
         if transport is not None and not transport.is_closing() and self._is_lost(transport.get_extra_info("socket")):
             self._has_given_up = True

@@ -29,7 +29,7 @@ class Reader:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        #: What the last command has printed.
+        #: The output of the last command.
         self.output = ""
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("QD_FOLDER", "QD_END"))}
         self._environment = kept | {"PATH": f"{QD.parent}{os.pathsep}{kept['PATH']}", "COLUMNS": "120"}

@@ -34,7 +34,7 @@ class Servers:
         self.ports = [unplugged_port]
         self.sockets: list[Any] = []
         self.transports: list[Any] = []
-        #: What happens to the next requests: ``silent``, ``closed``, ``stream`` or ``slow``. Others are answered.
+        #: The faults of the next requests: ``silent``, ``closed``, ``stream`` or ``slow``. Others are answered.
         self.faults: list[str] = []
         self.webhooks = WebhookCalls(front.cluster.api, SimpleNamespace(randint=lambda *_: 0))
         self.relay = HttpRelay()
