@@ -67,7 +67,7 @@ class _MachineLogs(Processes):
 
 
 class MachineCluster(LocalCluster):
-    """A cluster of ``count`` machines. It exists from :meth:`up` until :meth:`remove`. The caller must hold
+    """A cluster of ``count`` machines. They exist from :meth:`build` until :meth:`remove`. The caller must hold
     the folder's lock (``undo.only_one``) meanwhile. The methods block.
 
     Args:
@@ -93,8 +93,8 @@ class MachineCluster(LocalCluster):
         #: The machines that a fault has taken away, and that have not been in the steady state since.
         self.away: set[str] = set()
 
-    def up(self) -> None:
-        """Create the machines, form the cluster and give it its address.
+    def build(self) -> None:
+        """Create the machines. Nothing runs on them yet.
 
         Raises:
             ConfigError: the release is not available.
@@ -109,8 +109,6 @@ class MachineCluster(LocalCluster):
             machines.add_disk(name, _DISK_MIB)
             if self.installed:
                 machines.install(name, releases.source_of(self.installed, machines.folder / "release"))
-        machines.form_cluster(self.names)
-        machines.qd(self.names[0], "api-address", self.address)
 
     def remove(self) -> None:
         """Remove the machines. Safe to repeat."""

@@ -138,11 +138,19 @@ class Machines:
 
     def form_cluster(self, names: Sequence[str]) -> None:
         """Found a cluster with the defaults on the first machine, and join the others as replicas."""
-        self.type(names[0], "server")
-        as_replica, _ = self.join_commands(names[0])
+        self.found(names[0])
         for name in names[1:]:
-            self.type(name, *as_replica)
-            self.wait_said(name, "the replica votes")
+            self.join(name, names[0])
+
+    def found(self, name: str) -> None:
+        """Found a cluster with the defaults, and wait until other machines can join."""
+        self.type(name, "server")
+        self.join_commands(name)
+
+    def join(self, name: str, founder: str) -> None:
+        """Join a machine with the command that the founder has printed, and wait until its replica votes."""
+        self.type(name, *self.join_commands(founder)[0])
+        self.wait_said(name, "the replica votes")
 
     def wait_ended(self, name: str) -> tuple[int, str]:
         """Wait until a machine's command ends by itself. Return its exit code and its output."""
@@ -164,7 +172,7 @@ class Machines:
         try:
             done = subprocess.run(
                 [*self._enter(name), *words], cwd=self.folder, env=self._environment(name), capture_output=True,
-                text=True, timeout=_COMMAND_S, check=False,
+                text=True, timeout=_COMMAND_S, check=False, start_new_session=True,
             )  # fmt: skip
         except subprocess.TimeoutExpired as error:
             raise FaultError(f"{name}# {' '.join(words)}: no end within {_COMMAND_S:g} s") from error

@@ -28,6 +28,8 @@ def eased(experiment: Experiment, slack: float) -> Experiment:
     """
     budgets = with_slack(experiment.settings.budgets, slack)
     told = f"Used --slack {slack:g}: budgets and client timeouts were multiplied by this number."
+    if budgets.get("service_failed"):  # this number grows with the time that a node needs to notice a silent machine
+        budgets["service_failed"] = math.ceil(slack * budgets["service_failed"])
     if any(activity.func in _SIZES for activity in experiment.method):
         budgets |= {"elections": None, "sessions_lost": None, "api_failed": None}
         told += " Floods were divided by it. Elections, lost sessions and failures of bystanders were not judged."

@@ -66,7 +66,7 @@ async def _heal(trial: Trial, fault: str = "") -> JSON:
 async def _recover(trial: Trial, fault: str = "") -> JSON:
     """Undo faults and wait for the steady state, so that the next fault meets a whole cluster."""
     await _heal(trial, fault)
-    await SteadyState(trial.cluster, trial.wanted).wait()
+    await SteadyState(trial.cluster, trial.wanted).prepare()
     return True
 
 

@@ -37,9 +37,17 @@ async def temporary_machines(
             say("removed the machines that a killed run had left")
         cluster = MachineCluster(root, count, release)
         try:
-            say(f"setting up {count} machines with `qd server` and `qd join`{f' of {release}' if release else ''}")
-            await run_in_thread(cluster.up)
-            say(f"the cluster has the address {cluster.address}; starting the application")
+            machines, (first, *others) = cluster.machines, cluster.names
+            say(f"setting up {count} machines{f' with release {release}' if release else ''}")
+            await run_in_thread(cluster.build)
+            say(f"{first}: qd server")
+            await run_in_thread(machines.found, first)
+            for name in others:
+                say(f"{name}: qd join")
+                await run_in_thread(machines.join, name, first)
+            say(f"{first}: qd api-address {cluster.address}")
+            await run_in_thread(machines.qd, first, "api-address", cluster.address)
+            say("starting the application")
             await run_in_thread(cluster.apply, application(count))
             yield cluster
         finally:

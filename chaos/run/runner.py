@@ -232,7 +232,7 @@ class _Runner:
         async with TestCluster.open(self._local, say=self._say, clock=self._clock) as cluster:
             address = await self._workload(cluster)
             steady_state = SteadyState(cluster, cluster.seen.wanted)
-            await steady_state.wait()
+            await steady_state.prepare()
             failure = await fetch(*address, timeout_s=2.0)
             if failure is not None:
                 raise QuarterdeckError(f"the Service at {address[0]}:{address[1]} does not answer: {failure}")
@@ -329,6 +329,8 @@ class _Runner:
         """Play all trials. Return the reason why they ended early, or an empty string."""
         for n in range(1, self._repeat + 1):
             for experiment in self._experiments:
+                if self._trials and isinstance(self._local, MachineCluster):
+                    await steady_state.prepare()
                 self._current = (experiment.name, n)
                 self._say(f"experiment: {experiment.name}" + (f", {n} of {self._repeat}" if self._repeat > 1 else ""))
                 trial = Trial(

@@ -45,8 +45,8 @@ class SteadyState:
     async def wait(self) -> None:
         """Wait until every replica serves, every node is Ready, and exactly the wanted number of pods exists, all
         Ready, none being deleted, and each with a running process. The processes are checked because the API still
-        reports pods as Ready for a moment after their node has died. On test machines, also spread the pods evenly, and
-        wait until every path to them answers.
+        reports pods as Ready for a moment after their node has died. On test machines, also wait until every path to
+        the pods answers.
 
         Raises:
             NotSteadyError: the state was not reached in time.
@@ -60,23 +60,24 @@ class SteadyState:
                 f"after {_REPLICAS_TIMEOUT_S:g} s, not every replica serves (serving: {serving}); see: qd status"
             )
         await asyncio.gather(*(self._until_node_ready(node.name) for node in local.spec.nodes))
-        await self._until_pods_settled()
-        if isinstance(local, MachineCluster):
-            await self._spread_pods()
-            await self._until_paths_answer(local)
-            local.away.clear()
-
-    async def _until_pods_settled(self) -> None:
-        if await self.cluster.pods.until(self._pods_settled, _PODS_TIMEOUT_S) is None:
+        if await cluster.pods.until(self._pods_settled, _PODS_TIMEOUT_S) is None:
             raise NotSteadyError(
                 f"after {_PODS_TIMEOUT_S:g} s, fewer than {self.wanted} pods are Ready; see: qd get pods"
             )
+        if isinstance(local, MachineCluster):
+            await self._until_paths_answer(local)
+            local.away.clear()
 
-    async def _spread_pods(self) -> None:
+    async def prepare(self) -> None:
+        """Wait for the steady state before a fault. On test machines, also spread the pods evenly. That deletes pods,
+        so it is no part of the recovery from a fault. Raises like :meth:`wait`."""
+        await self.wait()
+        if not isinstance(self.cluster.local, MachineCluster):
+            return
         for _ in range(_MOVES_MAX):
             if not await self.cluster.patiently(lambda: move_crowded_pod(self.cluster)):
                 return
-            await self._until_pods_settled()
+            await self.wait()
         raise NotSteadyError(f"the pods are not spread evenly, although {_MOVES_MAX} of them were replaced")
 
     async def _until_paths_answer(self, local: MachineCluster) -> None:

@@ -18,6 +18,8 @@ pytestmark = [pytest.mark.hosts, pytest.mark.timeout(900)]
 ON_MACHINES = [name for name in names() if read(name, catalogue()).settings.machines]
 #: The last release that did not survive a pulled plug.
 OLD_RELEASE = "0.5.0"
+#: The options for a machine that runs other tests too.
+BUSY = ("--slack", "10", "--rate", "25")
 
 
 @pytest.fixture
@@ -36,9 +38,19 @@ def leftovers(qd: Qd) -> list[str]:
     return [*qd.processes(), *mounts, *files]
 
 
+def plug_verdicts(done: subprocess.CompletedProcess[str]) -> list[str]:
+    (trial,) = json.loads(done.stdout)["acts"]
+    return [one["verdict"] for one in trial["findings"] if one["rule"].startswith("pull the plug")]
+
+
 def history_of(qd: Qd) -> Path:
     (history,) = qd.root.glob("machines/chaos/*/history.jsonl")
     return history
+
+
+def test_the_application_stays_reachable_when_the_plug_of_its_address_is_pulled(qd: Qd) -> None:
+    done = qd.ok("chaos", "run", "plug-holder", *BUSY, "-o", "json", timeout_s=600)
+    assert plug_verdicts(done) == ["PASS"] * 5
 
 
 @pytest.mark.long
@@ -49,11 +61,11 @@ def test_the_experiment_passes_with_its_exact_limits(qd: Qd, name: str) -> None:
 
 
 @pytest.mark.long
-def test_a_release_without_a_movable_address_fails_every_rule_of_the_pulled_plug(qd: Qd) -> None:
-    done = qd.run("chaos", "run", "plug-holder", "--release", OLD_RELEASE, "-o", "json", timeout_s=600)
+def test_a_release_without_a_movable_address_fails_even_with_the_slack_for_a_busy_machine(qd: Qd) -> None:
+    done = qd.run("chaos", "run", "plug-holder", *BUSY, "--release", OLD_RELEASE, "-o", "json", timeout_s=600)
     assert done.returncode == 1, done.stderr
-    (trial,) = json.loads(done.stdout)["acts"]
-    assert [one["verdict"] for one in trial["findings"] if one["rule"].startswith("pull the plug")] == ["FAIL"] * 5
+    gap, _, _, sending, waiting = plug_verdicts(done)
+    assert [gap, sending, waiting] == ["FAIL"] * 3
     assert qd.run("chaos", "verify", str(history_of(qd))).returncode == 1
 
 

@@ -80,7 +80,7 @@ async def address(context: BenchContext) -> None:
         theirs = {name: (local.machines.hosts.free_address(number), _PORT) for name, (number, _) in _INSTANCES.items()}
         for _ in range(context.settings.rounds):
             context.step("gap at the address after a pulled plug: quarterdeck and keepalived")
-            await SteadyState(cluster, _MACHINES).wait()
+            await SteadyState(cluster, _MACHINES).prepare()
             ours = next(path.address for path in await find_paths(local) if path.part == PUBLISHED)
             (victim,) = await run_in_thread(local.holders)
             if ours[0] != local.address:
