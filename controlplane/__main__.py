@@ -20,6 +20,7 @@ from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging, uncollected, version
 from controlplane.config import DEFAULTS, AuditConfig, ReplicaConfig, parse_dial, parse_initial_cluster
 from controlplane.external.config import LEASE_TTL_S, PASSWORD_VARIABLE, StoreConfig, read_password
+from controlplane.raft.reserve import RESERVE_BYTES
 from controlplane.recovery.config import INTERVAL_MS, KEEP, SNAPSHOT_EVERY, BackupConfig, KeepRules, parse_age_s
 from controlplane.transport.server import FRONTS, Front
 from controlplane.transport.tls import TlsFiles
@@ -60,6 +61,12 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
 @_setting("--node-heartbeat-ms", help="Interval of the agents' heartbeats.")
 @_setting("--shutdown-delay-ms", help="Serve this long after SIGTERM, until proxies use the other replicas.")
 @_setting("--snapshot-entries", help="Log entries between two snapshots of a small state.")
+@click.option(
+    "--disk-reserve-bytes",
+    default=RESERVE_BYTES,
+    show_default=True,
+    help="Disk space reserved for the log, so that writes continue on a full disk; 0 is none.",
+)
 @_setting("--quota-backend-bytes", help="Largest size of the state in bytes; -1 is no limit.")
 @_setting("--max-request-bytes", help="Largest write in bytes, up to 3 MiB.")
 @_setting("--auto-compaction-mode", type=click.Choice(["periodic", "revision"]))
@@ -148,6 +155,7 @@ def main(
     node_heartbeat_ms: int,
     shutdown_delay_ms: int,
     snapshot_entries: int,
+    disk_reserve_bytes: int,
     quota_backend_bytes: int,
     max_request_bytes: int,
     auto_compaction_mode: str,
@@ -224,6 +232,7 @@ def main(
             node_heartbeat_ms=node_heartbeat_ms,
             shutdown_delay_ms=shutdown_delay_ms,
             snapshot_entries=snapshot_entries,
+            disk_reserve_bytes=disk_reserve_bytes,
             quota_backend_bytes=quota_backend_bytes,
             max_request_bytes=max_request_bytes,
             auto_compaction_mode=auto_compaction_mode,

@@ -88,6 +88,8 @@ class ReplicaConfig:
             reference.
         snapshot_entries: number of log entries between two snapshots of a small state. A higher number means longer
             restarts, and a lower number means more disk writes.
+        disk_reserve_bytes: disk space that is allocated in advance for the log. Only the flag has a default above
+            0, because replicas inside a test need no reserve.
         log_level: debug, info, warning or error.
         quota_backend_bytes: size of the state at which writes that increase it are refused. As in etcd, 0 means 2 GiB
             and a negative number means no limit.
@@ -159,6 +161,7 @@ class ReplicaConfig:
     scheduler: bool = True
     non_voting: bool = False
     disable_admission_plugins: str = ""
+    disk_reserve_bytes: int = 0
 
     @property
     def me(self) -> MemberConfig:
@@ -243,6 +246,8 @@ class ReplicaConfig:
             self.audit.validate()
         ControllerChoice.parse(self.controllers)
         parse_plugins(self.disable_admission_plugins)
+        if self.disk_reserve_bytes < 0:
+            raise ConfigError(f"--disk-reserve-bytes {self.disk_reserve_bytes}: want 0 or more")
         if self.snapshot_entries < 100:
             raise ConfigError(f"snapshot entries {self.snapshot_entries}: want at least 100")
 

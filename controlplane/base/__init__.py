@@ -10,7 +10,7 @@ Start with ``errors``, ``clock``, ``rand`` and ``limits``, which nearly every mo
 - Metrics: ``exposition``, ``plain_metrics``.
 - Certificates: ``pki``, ``identity``.
 - Data: ``encoding``, ``compression``, ``text``, ``markup``, ``regex``, ``yaml_limits``, ``byte_limited_cache``.
-- Files and other programs: ``directories``, ``private_files``, ``programs``, ``tether``, ``restic``.
+- Files and other programs: ``directories``, ``private_files``, ``preallocation``, ``programs``, ``tether``, ``restic``.
 - Users without root: ``user_namespaces``, ``subordinate_ids``.
 
 Modules whose names end in "_helper" are small programs that run in their own process.

@@ -29,8 +29,10 @@ _LAG: Final = "quarterdeck_loop_lag_seconds_bucket"
 _DROPPED: Final = "quarterdeck_raft_inbox_dropped_total"
 _DIFFERENCES: Final = "quarterdeck_integrity_differences_total"
 _BRAKE: Final = "quarterdeck_node_eviction_brake"
+_DISK_FULL: Final = "quarterdeck_disk_full"
+_RESERVE: Final = "quarterdeck_disk_reserve_bytes"
 #: The metrics that a reading contains.
-METRICS: Final = (_SIZE, _QUOTA, _EXPIRY, _RELOADS, _LAG, _DROPPED, _DIFFERENCES, _BRAKE)
+METRICS: Final = (_SIZE, _QUOTA, _EXPIRY, _RELOADS, _LAG, _DROPPED, _DIFFERENCES, _BRAKE, _DISK_FULL, _RESERVE)
 
 _FULL_SHARE: Final = 0.8
 _EXPIRY_DAYS: Final = 14
@@ -68,6 +70,11 @@ def of_readings(name: str, readings: Sequence[Reading], now_s: float) -> Iterato
         what = f"the store has more than {_FULL_SHARE:.0%} of its quota; a full store refuses writes"
         remedy = "Delete keys and compact, or start the replicas with a larger --quota-backend-bytes"
         yield ClusterFinding("store_nearly_full", what, remedy)
+    if now.get((_DISK_FULL, "")):
+        left_mib = now.get((_RESERVE, ""), 0.0) / 2**20
+        what = f"the disk of {name} is full; the replica closes when it has used its reserve ({left_mib:.0f} MiB left)"
+        remedy = "Delete the pods or claims that fill the disk, or free space on that machine"
+        yield ClusterFinding("disk_full", what, remedy, critical=True)
     if len(readings) > _RECENT and is_late(recent) and is_late(readings[-2]):
         what = f"{name} is short of processor time: its timers are often more than {_LATE_S} s late"
         yield ClusterFinding("replica_slow", what, "Stop other programs on its machine, or give it more processor time")

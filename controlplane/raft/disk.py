@@ -343,8 +343,7 @@ class RealDisk:
             ) from error
         # The pid only helps people who find the directory locked. The lock itself ends with the process.
         try:
-            os.ftruncate(fd, 0)
-            os.write(fd, str(os.getpid()).encode("ascii"))
+            os.ftruncate(fd, os.write(fd, str(os.getpid()).encode("ascii")))  # in this order, it works on a full disk
         except OSError as error:
             os.close(fd)
             raise _storage_error("write", str(path), error) from error

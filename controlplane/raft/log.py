@@ -45,6 +45,7 @@ from controlplane.base.errors import ConfigError, CorruptStateError, StorageErro
 from controlplane.base.limits import MIB
 from controlplane.raft.disk import Disk, DiskFile, read_all
 from controlplane.raft.metrics import WAL_FSYNC_SECONDS, WAL_TORN_TAILS
+from controlplane.raft.reserve import LogReserve
 
 FORMAT_VERSION = 1
 
@@ -593,6 +594,7 @@ class Wal:
         hard_state: HardState,
         clock: Clock | None,
         segment_bytes: int,
+        reserve: LogReserve | None = None,
     ) -> None:
         """Use :meth:`create` or :meth:`open` instead."""
         self._disk = disk
@@ -605,6 +607,7 @@ class Wal:
         self.hard_state = hard_state
         self._clock = clock or SystemClock()
         self._segment_bytes = segment_bytes
+        self._reserve = reserve
         #: Records that wait for a flush.
         self.pending: list[bytes] = []
         self._flushed_next_index = next_index
@@ -632,6 +635,7 @@ class Wal:
         hard_state: HardState = HardState(),
         clock: Clock | None = None,
         segment_bytes: int = SEGMENT_BYTES,
+        reserve: LogReserve | None = None,
     ) -> Wal:
         """Create a new log, which is durable when this method returns. After a crash during the call, the log exists
         completely or not at all.
@@ -647,7 +651,7 @@ class Wal:
         segment = Segment(1, first_index)
         records = [_header(identity, segment), encode_hard_state(hard_state)]
         records += [encode_entry(*entry) for entry in entries]
-        file = _publish(disk, segment, encode_frame(segment.sequence, 1, records), "wal.open")
+        file = _publish(disk, segment, encode_frame(segment.sequence, 1, records), "wal.open", reserve)
         return cls(
             disk,
             identity,
@@ -658,11 +662,18 @@ class Wal:
             hard_state=hard_state,
             clock=clock,
             segment_bytes=segment_bytes,
+            reserve=reserve,
         )
 
     @classmethod
     def open(
-        cls, disk: Disk, identity: LogOwner, *, clock: Clock | None = None, segment_bytes: int = SEGMENT_BYTES
+        cls,
+        disk: Disk,
+        identity: LogOwner,
+        *,
+        clock: Clock | None = None,
+        segment_bytes: int = SEGMENT_BYTES,
+        reserve: LogReserve | None = None,
     ) -> tuple[Wal, Recovered]:
         """Read the whole log, cut off a torn tail, and open the log for appending. Opening the log again changes
         nothing more.
@@ -689,7 +700,7 @@ class Wal:
         # never written to disk. This happens if only the process died and not the machine, or if a sync failed, after
         # which the kernel marks the dropped pages as clean. So the last segment, the only one that may not be durable,
         # is written again without its torn tail, and its directory entry is synced.
-        file = _publish(disk, image.segments[-1], image.tail, "wal.open")
+        file = _publish(disk, image.segments[-1], image.tail, "wal.open", reserve)
         wal = cls(
             disk,
             identity,
@@ -700,6 +711,7 @@ class Wal:
             hard_state=recovered.hard_state,
             clock=clock,
             segment_bytes=segment_bytes,
+            reserve=reserve,
         )
         return wal, recovered
 
@@ -709,6 +721,11 @@ class Wal:
     def failure(self) -> str | None:
         """Why this log refuses further operations, or None."""
         return self._failure
+
+    @property
+    def segment_size(self) -> int:
+        """The size of the current segment in bytes."""
+        return self._file.size
 
     def append_entry(self, command: bytes, index: int, term: int) -> None:
         """Record one entry. Its index must follow the index of the last entry."""
@@ -754,7 +771,7 @@ class Wal:
         records = self.pending
         self.pending = []
         segment, new_segment = self._segments[-1], None
-        if self._file.size >= self._segment_bytes:
+        if self._wants_new_segment(records):
             # The new segment begins with the state of the last flush, because the records after it may hold several
             # newer states.
             segment = new_segment = Segment(segment.sequence + 1, self._flushed_next_index)
@@ -762,6 +779,13 @@ class Wal:
         data = encode_frame(segment.sequence, self._next_frame, records)
         self._in_flight = True
         return Flush(data, new_segment, self._next_index, self.hard_state)
+
+    def _wants_new_segment(self, records: list[bytes]) -> bool:
+        size = self._file.size
+        is_due = size >= self._segment_bytes
+        if self._reserve is None:
+            return is_due
+        return self._reserve.wants_new_segment(size, FRAME_OVERHEAD_BYTES + sum(map(len, records)), is_due=is_due)
 
     def save(self, flush: Flush, thread: Executor) -> asyncio.Future[None]:
         """Start to write and sync, as :meth:`write_and_sync` does, without blocking the event loop."""
@@ -809,7 +833,9 @@ class Wal:
             else:
                 if self._votes(flush):
                     failpoints.hit("term.vote.before")
-                file = _publish(self._disk, flush.new_segment, flush.data, "wal.roll")
+                if self._reserve is not None and self._reserve.segment_bytes > self._file.size:
+                    self._file.truncate(self._file.size)  # frees the reserved blocks after the end
+                file = _publish(self._disk, flush.new_segment, flush.data, "wal.roll", self._reserve)
                 self._file.close()
                 self._file = file
                 self._segments.append(flush.new_segment)
@@ -882,7 +908,7 @@ def _header(identity: LogOwner, segment: Segment) -> bytes:
     return encode_segment_header(header)
 
 
-def _publish(disk: Disk, segment: Segment, data: bytes, step: str) -> DiskFile:
+def _publish(disk: Disk, segment: Segment, data: bytes, step: str, reserve: LogReserve | None) -> DiskFile:
     """Create a segment, or replace it with the same content: write a temporary file, sync it, rename it, and sync the
     directory.
 
@@ -892,6 +918,8 @@ def _publish(disk: Disk, segment: Segment, data: bytes, step: str) -> DiskFile:
     temporary = segment.name + _TEMP_SUFFIX
     if disk.exists(temporary):
         disk.remove(temporary)
+    if reserve is not None:
+        reserve.hand_over(temporary)
     file = disk.open_append(temporary)
     try:
         file.append(data)

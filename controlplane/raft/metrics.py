@@ -24,6 +24,8 @@ DISK_FAILURES = Counter(
     "quarterdeck_disk_failures_total", "Times that this replica was closed because of a disk error."
 )
 DISK_FAILED = Gauge("quarterdeck_disk_failed", "1 while this replica is closed because of a disk error.")
+DISK_FULL = Gauge("quarterdeck_disk_full", "1 while the replica's disk has less than 16 MiB or no inode free.")
+DISK_RESERVE_BYTES = Gauge("quarterdeck_disk_reserve_bytes", "Bytes that the log can still write to a full disk.")
 LOG_BYTES = PlainGauge("quarterdeck_raft_log_bytes", "Bytes of log entries held in memory.")
 SNAPSHOT_SAVE_SECONDS = Histogram(
     "etcd_snap_db_save_total_duration_seconds", "Seconds to create and save one snapshot.", buckets=_DISK_BUCKETS_S

@@ -49,6 +49,7 @@ from controlplane.raft.disk import OpenDisk, RealDisk
 from controlplane.raft.engine import Engine
 from controlplane.raft.log import Flush, LogOwner
 from controlplane.raft.membership import Founding, Membership, membership_of, read_founding, write_founding
+from controlplane.raft.reserve import REFILL_S, LogReserve
 from controlplane.raft.snapshot_transfer import SnapshotTransfer
 from controlplane.raft.storage import Storage, create_storage, has_run_before, open_storage
 from controlplane.raft.types import (
@@ -121,6 +122,7 @@ class Replica:
         open_disk: opens and locks the data directory. The default uses the machine's file system.
         dial, listen, listener: see PeerLinks.
         address: the address at which peers reach this replica. None means the address in the list of members.
+        reserve_bytes: the disk space that is reserved for the log: see LogReserve.
     """
 
     def __init__(
@@ -144,6 +146,7 @@ class Replica:
         listen: str | None = None,
         listener: Callable[..., Listener] = Listener,
         address: str | None = None,
+        reserve_bytes: int = 0,
     ) -> None:
         config.validate()
         self._config = config
@@ -173,6 +176,8 @@ class Replica:
         self._handlers: dict[str, PeerHandler] = {}
         self._open_disk = open_disk or (lambda: RealDisk(self._data_dir, create=self._create_data_dir))
         self._disk: OpenDisk | None = None
+        self._reserve = LogReserve(data_dir, reserve_bytes) if reserve_bytes else None
+        self._refilling: asyncio.Task[None] | None = None
         self._storage: Storage | None = None
         self._core: Core | None = None
         self._links: PeerLinks | None = None
@@ -228,9 +233,15 @@ class Replica:
                 founding = Founding(self._cluster_id, self._me.id, Membership(self._first_members))
                 write_founding(self._disk, founding)
             opening = open_storage if ran_before else create_storage
+            if self._reserve is not None:
+                self._reserve.open()
+            segment_bytes = self._config.wal_segment_bytes
             self._storage = opening(
-                self._disk, identity, clock=self._clock, segment_bytes=self._config.wal_segment_bytes
+                self._disk, identity, clock=self._clock, segment_bytes=segment_bytes, reserve=self._reserve
             )
+            if self._reserve is not None:
+                self._reserve.refill()
+                self._refilling = asyncio.create_task(self._refill(self._reserve, self._storage), name="log-reserve")
             self.has_data = True
             ref = self._storage.snapshot_ref
             self._core = Core(
@@ -309,6 +320,11 @@ class Replica:
         with uncollected():
             await self._recover(self._loop)
         self._say("replica started")
+
+    async def _refill(self, reserve: LogReserve, storage: Storage) -> None:
+        while True:
+            await self._clock.sleep(REFILL_S)
+            await asyncio.to_thread(reserve.refill, storage.wal.segment_size)
 
     async def _recover(self, loop: ReadyLoop) -> None:
         """Read the state back while the steps run: first the snapshot, then the log entries after it."""
@@ -409,6 +425,10 @@ class Replica:
         return await asyncio.get_running_loop().run_in_executor(self._snapshot_thread, operation)
 
     def _close_files(self) -> None:
+        if self._refilling is not None:
+            self._refilling.cancel()
+        if self._reserve is not None:
+            self._reserve.close()
         self._sync_thread.shutdown()
         self._snapshot_thread.shutdown()
         if self._storage is not None:

@@ -33,6 +33,7 @@ from controlplane.base.errors import ConfigError, CorruptStateError
 from controlplane.raft.disk import Disk, read_all
 from controlplane.raft.log import SEGMENT_BYTES, Entry, Flush, HardState, LogOwner, Recovered, RecoveryReport, Wal
 from controlplane.raft.metrics import LOG_BYTES, WAL_TRUNCATED_ENTRIES
+from controlplane.raft.reserve import LogReserve
 from controlplane.raft.snapshots import SNAPSHOT_DIR, SnapshotInfo, SnapshotRef, SnapshotStore
 
 _journal_log = logging.getLogger("quarterdeck.journal")
@@ -365,7 +366,12 @@ def superseded(disk: Disk) -> str | None:
 
 
 def create_storage(
-    disk: Disk, identity: LogOwner, *, clock: Clock | None = None, segment_bytes: int = SEGMENT_BYTES
+    disk: Disk,
+    identity: LogOwner,
+    *,
+    clock: Clock | None = None,
+    segment_bytes: int = SEGMENT_BYTES,
+    reserve: LogReserve | None = None,
 ) -> Storage:
     """Create the state of a new member, with an empty log.
 
@@ -378,12 +384,17 @@ def create_storage(
             f"{disk.locate(SNAPSHOT_DIR)} holds snapshots but there is no log: an unfinished restore, or a lost log. "
             "Empty the directory and restore again, or replace this member"
         )
-    wal = Wal.create(disk, identity, clock=clock, segment_bytes=segment_bytes)
+    wal = Wal.create(disk, identity, clock=clock, segment_bytes=segment_bytes, reserve=reserve)
     return Storage(disk, wal, RaftJournal(wal), SnapshotStore(disk), None, None)
 
 
 def open_storage(
-    disk: Disk, identity: LogOwner, *, clock: Clock | None = None, segment_bytes: int = SEGMENT_BYTES
+    disk: Disk,
+    identity: LogOwner,
+    *,
+    clock: Clock | None = None,
+    segment_bytes: int = SEGMENT_BYTES,
+    reserve: LogReserve | None = None,
 ) -> Storage:
     """Recover the state of a member that has run before. Repeated calls give the same result.
 
@@ -398,7 +409,7 @@ def open_storage(
         raise ConfigError(
             f"{disk.locate('')} is superseded: {why}. Empty it, and add this machine to the cluster as a new member"
         )
-    wal, recovered = Wal.open(disk, identity, clock=clock, segment_bytes=segment_bytes)
+    wal, recovered = Wal.open(disk, identity, clock=clock, segment_bytes=segment_bytes, reserve=reserve)
     snapshots = SnapshotStore(disk)
     snapshot, damaged = newest_valid(snapshots, identity)
     base = LogBase(snapshot.header.index, snapshot.header.term) if snapshot else None

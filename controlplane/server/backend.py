@@ -230,6 +230,7 @@ class EmbeddedBackend:
             dial=dict(config.dial),
             listen=config.listen_peer or None,
             address=config.me.peer if self._knows_its_address else None,
+            reserve_bytes=config.disk_reserve_bytes,
         )
         self.group = self.raft
         self.kv = LocalKV(

@@ -50,7 +50,7 @@ class Process:
             self.process = subprocess.Popen(
                 [
                     sys.executable, "-m", "controlplane", "--name", name, "--data-dir", str(folder / name),
-                    "--initial-cluster", cluster, "--snapshot-entries", "100",
+                    "--initial-cluster", cluster, "--snapshot-entries", "100", "--disk-reserve-bytes", "400000",
                 ],
                 cwd=REPOSITORY, env={**os.environ, FILE_VARIABLE: str(self._failpoints)}, stdout=log, stderr=log,
             )  # fmt: skip
@@ -149,7 +149,7 @@ async def test_a_replica_whose_disk_refuses_comes_back_when_it_does_not(tmp_path
                 await r3.until(ready=True)
             assert r3.metric("quarterdeck_disk_failures_total") == 1
             await writes.all_at(r3.client)
-            # The disk is full until the test deletes a file.
+            # The disk is full until the test deletes a file. The replica closes when it has used its reserve.
             hog = tmp_path / "r1" / "hog"
             before = len(writes.done)
             async with writes.going_on():

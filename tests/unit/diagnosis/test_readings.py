@@ -18,6 +18,7 @@ RELOADS = "quarterdeck_certificate_reloads_total"
         ({SIZE: 70, QUOTA: 100, (LAG, "0.25"): 95, (LAG, "+Inf"): 100, (EXPIRY, "leaf"): NOW_S + 20 * DAY_S}, []),
         ({SIZE: 90, QUOTA: 0}, []),
         ({SIZE: 90, QUOTA: 100}, ["store_nearly_full"]),
+        ({("quarterdeck_disk_full", ""): 1}, ["disk_full"]),
         ({(LAG, "0.25"): 50, (LAG, "+Inf"): 100}, ["replica_slow"]),
         ({(EXPIRY, "ca"): NOW_S + 3 * DAY_S}, ["certificate_expires"]),
         ({(RELOADS, "refused"): 1}, ["certificate_refused"]),
