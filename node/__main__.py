@@ -21,7 +21,8 @@ from controlplane.network.kernel import CNI_FOLDER
 from controlplane.transport.tls import TlsFiles
 from node.agent import Agent
 from node.config import PROXY_MODES, RUNTIMES, AgentConfig, parse_capacity, parse_labels, parse_taint
-from node.rules.pressure import parse_soft_thresholds, parse_thresholds
+from node.rules.pressure import SIGNALS, parse_soft_thresholds, parse_thresholds
+from node.rules.reserves import RESERVED, parse_reserved
 from node.rules.shutdown import parse_periods
 from node.runtime import procs
 
@@ -147,6 +148,13 @@ async def _serve(config: AgentConfig) -> None:
     help="At shutdown, end pods by priority, with these grace periods.",
 )
 @click.option(
+    "--reserve",
+    default=",".join(RESERVED),
+    show_default=True,
+    metavar="RESOURCE,...",
+    help="Resources that pods cannot take from the replica and the agent, or none.",
+)
+@click.option(
     "--eviction-hard",
     default="",
     metavar="SIGNAL<QUANTITY,...",
@@ -225,6 +233,7 @@ def main(
     discover: bool,
     shutdown_grace_s: float,
     shutdown_grace_by_priority: str,
+    reserve: str,
     eviction_hard: str,
     eviction_soft: str,
     eviction_soft_grace_period: str,
@@ -277,6 +286,8 @@ def main(
                 *parse_thresholds(eviction_hard),
                 *parse_soft_thresholds(eviction_soft, eviction_soft_grace_period),
             ),
+            reserved=parse_reserved(reserve),
+            own_signals=frozenset(name for name in SIGNALS if name in f"{eviction_hard},{eviction_soft}"),
             eviction_pod_grace_s_max=eviction_pod_grace_s_max,
             eviction_transition_s=eviction_transition_s,
             log_bytes_max=log_bytes_max,

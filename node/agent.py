@@ -57,6 +57,7 @@ from node.link.node_object import node_object, resources_of, why_not_ready
 from node.link.session import AgentSession
 from node.network.host_ports import HostPorts
 from node.network.podips import PodIPs, RuntimeIPs
+from node.rules.reserves import rules_for
 from node.rules.static_pods import StaticPods, mirror_of
 from node.runtime.base import Runtime
 from node.runtime.cri.runtime import CriRuntime
@@ -115,7 +116,13 @@ class Agent:
             runtime = CriRuntime(config.cri_socket, self._layout, clock=clock, pod_logs=config.pod_logs)
         images = self._image_store(rand) if runtime is None else None
         self.runtime: Runtime = runtime or ProcessRuntime(
-            self._layout, clock=clock, rand=rand, mounts=config.mounts, images=images, routing=self._network.routing
+            self._layout,
+            clock=clock,
+            rand=rand,
+            mounts=config.mounts,
+            images=images,
+            routing=self._network.routing,
+            reserved=config.reserved,
         )
         self._image_server: ImageServer | None = None
         if images is not None:
@@ -141,6 +148,7 @@ class Agent:
             names=self._names,
             images=self._images,
             in_memory=self._images or (config.mounts and can_mount_memory()),
+            keeps_memory="memory" in config.reserved,
         )
         deps = WorkerDeps(
             runtime=self.runtime,
@@ -181,6 +189,9 @@ class Agent:
             thresholds=config.eviction,
             transition_s=config.eviction_transition_s,
             pod_grace_s_max=config.eviction_pod_grace_s_max,
+            reserves=rules_for(config.reserved, config.own_signals | {one.signal for one in config.eviction}),
+            runtime=self.runtime,
+            events=self._events,
         )
         self._volumes = PersistentVolumes(self._layout, clock)
         self._volume_jobs = VolumeJobs(

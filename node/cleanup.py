@@ -15,6 +15,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from node.layout import Layout
+from node.rules.reserves import RESERVED
 from node.runtime.base import ContainerRuntimeError, Runtime
 from node.runtime.cri.runtime import CriRuntime
 from node.runtime.process import ProcessRuntime
@@ -57,7 +58,7 @@ def main(state_dir: Path, runtime: str, cri_socket: str) -> None:
         if runtime == "cri":
             await remove_pods(CriRuntime(cri_socket, layout, clock=clock), layout)
         else:
-            await remove_pods(ProcessRuntime(layout, clock=clock, rand=SystemRand()), layout)
+            await remove_pods(ProcessRuntime(layout, clock=clock, rand=SystemRand(), reserved=RESERVED), layout)
 
     try:
         asyncio.run(remove())

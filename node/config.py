@@ -15,6 +15,7 @@ from controlplane.kube.quantity import to_nano
 from controlplane.network.kernel import CNI_FOLDER
 from controlplane.transport.tls import TlsFiles
 from node.rules.pressure import Threshold
+from node.rules.reserves import RESERVED
 from node.runtime.cri.client import has_socket_form
 
 __all__ = ["PROXY_MODES", "RUNTIMES", "AgentConfig", "TaintConfig", "parse_capacity", "parse_labels", "parse_taint"]
@@ -77,6 +78,8 @@ class AgentConfig:
         manifests: a directory of manifests of static pods; None: there are none.
         eviction: pods are evicted when the machine's available resources are below these thresholds. There are none by
             default; see ``node.kubelet.eviction``.
+        reserved: the resources that pods must leave for the machine's other processes; see ``node.rules.reserves``.
+        own_signals: signals for which the user has given a threshold, even one of 0. They have no default reserve.
         eviction_pod_grace_s_max: the longest grace period of a pod that is evicted for a soft threshold; below 0: the
             pod's own grace period.
         eviction_transition_s: the node's condition stays true for this long after its threshold was last met.
@@ -122,6 +125,8 @@ class AgentConfig:
     log_files_max: int = 5
     log_level: str = "info"
     tls: TlsFiles | None = None
+    reserved: tuple[str, ...] = RESERVED
+    own_signals: frozenset[str] = frozenset()
 
     @property
     def host_ip(self) -> str:

@@ -24,6 +24,7 @@
       images/DIGEST/                    an image from an archive: image.json, and the shared files in root/
       pulled/                           images from registries, not unpacked; see ``node.images.pulled``
       images.sock                       the socket through which ``qd images`` connects to the agent
+      reserve/                          blocks and inodes that the agent frees for its own files on a full disk
       seccomp/                          seccomp profiles for pods, provided by the node's administrator
       volumes/HANDLE/                   the files of a persistent volume, which outlives pods and agents
 
@@ -57,7 +58,7 @@ _PASSABLE: Final = 0o711
 _OWN_NAMES: Final = frozenset(
     {
         "dns.sock", "format.json", "image-volumes", "images", "images.sock", "lock", "network", "podips.json", "pods",
-        "pulled", "seccomp", "volumes",
+        "pulled", "reserve", "seccomp", "volumes",
     }
 )  # fmt: skip
 _SAFE: Final = re.compile(r"[A-Za-z0-9][-A-Za-z0-9._]{0,252}")
@@ -83,6 +84,7 @@ class Layout:
         self.seccomp = self.root / "seccomp"
         self.images = self.root / "images"
         self.pulled = self.root / "pulled"
+        self.reserve = self.root / "reserve"
         self._format = self.root / "format.json"
 
     def prepare(self) -> None:

@@ -20,7 +20,16 @@ from pathlib import Path, PurePath
 
 from controlplane.base import subordinate_ids
 
-__all__ = ["disk_bytes", "files_below", "is_mounted", "make_directory", "put_link", "remove_tree", "unmount_below"]
+__all__ = [
+    "disk_bytes",
+    "files_below",
+    "is_mounted",
+    "make_directory",
+    "mounted_devices",
+    "put_link",
+    "remove_tree",
+    "unmount_below",
+]
 
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _ESCAPED = re.compile(rb"\\([0-7]{3})")
@@ -187,9 +196,19 @@ def is_mounted(directory: Path) -> bool:
     return place in _mounted(directory.parent)
 
 
+def mounted_devices() -> dict[str, str]:
+    """Return the device of each mount point, as MAJOR:MINOR. No file system is accessed."""
+    lines = (line.split(b" ") for line in Path("/proc/self/mountinfo").read_bytes().splitlines())
+    return {os.fsdecode(_unescaped(fields[4])): fields[2].decode() for fields in lines}
+
+
+def _unescaped(place: bytes) -> bytes:
+    return _ESCAPED.sub(lambda code: bytes([int(code[1], 8)]), place)
+
+
 def _mounted(directory: Path) -> list[bytes]:
     """Return the mount points on or below a directory, in the order in which they were mounted."""
     top = os.fsencode(os.path.realpath(directory))
     lines = Path("/proc/self/mountinfo").read_bytes().splitlines()
-    places = [_ESCAPED.sub(lambda code: bytes([int(code[1], 8)]), line.split(b" ")[4]) for line in lines]
+    places = [_unescaped(line.split(b" ")[4]) for line in lines]
     return [place for place in places if place == top or place.startswith(top + b"/")]

@@ -1,8 +1,8 @@
 """Creates the runtime's configuration of a container from its pod: the environment, volumes, user and limits.
 
 The ``process`` runtime treats limits as follows. A memory limit applies to the memory in use. A CPU limit applies only
-on machines with control groups. A container without a CPU request runs at a lower priority (nice) than containers with
-a request. The pod's annotation ``quarterdeck.dev/open-files-max`` sets RLIMIT_NOFILE.
+on machines with control groups. CPU requests weigh containers against each other (``node.runtime.run_limits``).
+The pod's annotation ``quarterdeck.dev/open-files-max`` sets RLIMIT_NOFILE.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ class ContainerConfigs:
         names: PodNames | None = None,
         images: bool = False,
         in_memory: bool = False,
+        keeps_memory: bool = False,
     ) -> None:
         """
         Args:
@@ -57,6 +58,7 @@ class ContainerConfigs:
             names: creates the files by which pods resolve names; None: pods do not get these files.
             images: all containers use the files and users of their images, not those of this machine.
             in_memory: volumes with the medium ``Memory`` are in memory. Otherwise they are on the disk.
+            keeps_memory: such volumes must leave memory for the machine.
         """
         self._allocatable = allocatable
         self._api = api
@@ -64,7 +66,7 @@ class ContainerConfigs:
         self._names = names
         self._layout = layout
         self._sources = sources
-        self._volumes = PodVolumes(layout, sources, clock, in_memory=in_memory)
+        self._volumes = PodVolumes(layout, sources, clock, in_memory=in_memory, keeps_memory=keeps_memory)
         self._images = images
         self._in_memory = in_memory
         self._node_name = node_name

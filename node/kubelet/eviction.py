@@ -1,10 +1,9 @@
 """Evicts pods. While the node is low on memory, disk space or process IDs, it evicts one pod after the other. It also
 evicts pods that use more disk space than their limits allow.
 
-``pressure`` decides which resources are low, and which pod is evicted. Resources are checked only if there are
-thresholds, and by default there are none. On a machine with other uses, pods are usually not the cause of a full disk
-or of low memory, so an eviction would not help. The files of an evicted pod are removed at once. Otherwise the next pod
-would be evicted because of them.
+By default, ``reserves`` evicts only pods that have caused a shortage, because the machine may have other uses. For the
+user's own thresholds, ``pressure`` decides as a kubelet does. The files of an evicted pod are removed at once.
+Otherwise the next pod would be evicted because of them. **The data of claims and hostPath volumes are never removed.**
 """
 
 from __future__ import annotations
@@ -21,9 +20,13 @@ from typing import Final
 import psutil
 
 from controlplane.base.clock import Clock, run_until_first
-from controlplane.base.directories import disk_bytes, remove_tree
+from controlplane.base.directories import disk_bytes, files_below, remove_tree
+from controlplane.base.limits import MIB
+from node.kubelet.consumption import Consumption, has_ended
+from node.kubelet.pod_scope import Events
 from node.kubelet.pod_worker import PodWorker
 from node.kubelet.pods import NodePods
+from node.kubelet.reserves import ReserveGuard
 from node.kubelet.usage import UsageMeter
 from node.layout import Layout
 from node.rules.pressure import (
@@ -40,6 +43,8 @@ from node.rules.pressure import (
     why_evicted,
 )
 from node.rules.reconcile import grace_s_of
+from node.rules.reserves import ReserveRule
+from node.runtime.base import ContainerRuntimeError, Runtime
 from node.storage.memory_volumes import release_memory
 
 __all__ = ["Evictions", "observe"]
@@ -54,6 +59,8 @@ _END_S_MAX: Final = 30.0
 #: twentieth of the time.
 _WALK_S: Final = 10.0
 _WALK_SHARE: Final = 20
+#: A pod that has filled the disk keeps its logs if they are not larger than this.
+_LOG_BYTES_KEPT: Final = 8 * MIB
 
 
 class Evictions:
@@ -64,6 +71,9 @@ class Evictions:
         pod_grace_s_max: the longest grace period of a pod that is evicted for a soft threshold; below 0: the pod's own
             grace period.
         look: measures the available resources; None: :func:`observe`.
+        reserves: the resources that pods must not use up. They need ``runtime``.
+        events: records an Event if the files of a pod that has already ended are removed.
+        consumption: measures for ``reserves``; None: measure the machine.
     """
 
     def __init__(
@@ -77,7 +87,20 @@ class Evictions:
         transition_s: float,
         pod_grace_s_max: float = 0.0,
         look: Callable[[Path], Mapping[str, Observation]] | None = None,
+        reserves: Sequence[ReserveRule] = (),
+        runtime: Runtime | None = None,
+        events: Events | None = None,
+        consumption: Consumption | None = None,
     ) -> None:
+        self._runtime = runtime
+        self._events = events
+        self._guards: list[ReserveGuard] = []
+        if runtime is not None:
+            meter = consumption or Consumption(layout, runtime)
+            self._guards = [
+                ReserveGuard(rule, pods, layout, meter, clock, note=self._note, relieve=self._end_culprit)
+                for rule in reserves
+            ]
         self._look = look or observe
         self._pods = pods
         self._layout = layout
@@ -95,7 +118,38 @@ class Evictions:
 
     async def run(self) -> None:
         """Check resources and evict pods until this call is cancelled."""
-        await run_until_first(self._keep_limits(), *([self._keep_thresholds()] if self._thresholds else []))
+        guards = [guard.run() for guard in self._guards]
+        await run_until_first(self._keep_limits(), *guards, *([self._keep_thresholds()] if self._thresholds else []))
+
+    def _note(self, found: list[MetThreshold]) -> None:
+        self._pressures.note(found, self._clock.monotonic())
+        self._pods.pressures = self._pressures.types
+
+    # -- reserves ----------------------------------------------------------------------------------------------------
+
+    async def _end_culprit(self, worker: PodWorker, message: str) -> None:
+        """Kill a pod, even one that is already stopping. Remove its own files, also if it had ended before."""
+        if not has_ended(worker):
+            self._pods.evict(worker, message)
+            worker.stop(0)
+            await run_until_first(worker.wait_stopped(), self._clock.sleep(_END_S_MAX))
+        elif self._events is not None:
+            self._events.event(worker.pod, "Warning", "EphemeralFilesRemoved", message)
+        if has_ended(worker):
+            await self._free(worker)
+
+    async def _free(self, worker: PodWorker) -> None:
+        """Remove the files of a pod that has ended."""
+        await asyncio.to_thread(_remove_written, self._layout, worker)
+        if self._runtime is None or "DiskPressure" not in self.pressures:
+            return
+        await asyncio.to_thread(_cut_logs, self._layout.logs(worker.uid))
+        for info in self._runtime.list_containers():
+            if info.pod_uid == worker.uid and info.log_is_cri:  # only its removal frees a container's writable layer
+                try:
+                    await self._runtime.remove_container(info.id)
+                except ContainerRuntimeError as error:
+                    log.warning("not removed pod=%s container=%s why=%s", worker.uid, info.name, error)
 
     # -- pressure ----------------------------------------------------------------------------------------------------
 
@@ -109,10 +163,8 @@ class Evictions:
         """Measure the available resources. Return the thresholds for which a pod must be evicted, hard thresholds
         first."""
         found = met(self._thresholds, await asyncio.to_thread(self._look, self._layout.root))
-        now_s = self._clock.monotonic()
-        self._pressures.note(found, now_s)
-        self._pods.pressures = self._pressures.types
-        return self._grace_periods.over(found, now_s)
+        self._note(found)
+        return self._grace_periods.over(found, self._clock.monotonic())
 
     async def _relieve(self, found: MetThreshold) -> None:
         """Evict the first pod in the order of eviction, and wait for its end."""
@@ -209,8 +261,12 @@ def _written(layout: Layout, worker: PodWorker) -> tuple[dict[str, int], int]:
 def _remove_written(layout: Layout, worker: PodWorker) -> None:
     """Remove all files of an evicted pod except its logs, which show what has happened."""
     uid = worker.uid
-    release_memory(layout, worker.pod)
-    own = [layout.container_dir(uid, container.name) for container in worker.pod.spec.containers]
+    try:
+        release_memory(layout, worker.pod)
+    except OSError as error:
+        log.warning("event=memory-not-released pod=%s why=%s", uid, error)
+    spec = worker.pod.spec
+    own = [layout.container_dir(uid, container.name) for container in (*spec.initContainers, *spec.containers)]
     for directory in (*own, layout.volumes(uid), layout.tmp(uid)):
         try:
             remove_tree(directory)
@@ -218,3 +274,14 @@ def _remove_written(layout: Layout, worker: PodWorker) -> None:
             continue
         except OSError as error:
             log.warning("not removed pod=%s directory=%s why=%s", uid, directory, error)
+
+
+def _cut_logs(directory: Path) -> None:
+    """Empty the log files of an ended pod, if they are so large that they may be what has filled the disk."""
+    if disk_bytes(directory) > _LOG_BYTES_KEPT:
+        for entry in files_below(directory):
+            try:
+                if entry.is_file(follow_symlinks=False):
+                    os.truncate(entry.path, 0)
+            except OSError as error:
+                log.warning("log not emptied path=%s why=%s", entry.path, error)

@@ -34,6 +34,7 @@ __all__ = [
     "parse_soft_thresholds",
     "parse_thresholds",
     "ranked",
+    "requested",
     "why_evicted",
     "why_refused",
 ]  # fmt: skip
@@ -212,7 +213,7 @@ def ranked(uses: Iterable[ContainerUsage], resource: str) -> list[ContainerUsage
     """
 
     def order(use: ContainerUsage) -> tuple[bool, int, int]:
-        over = sum(use.used.values()) - _asked(use.pod, resource) if resource else 0
+        over = sum(use.used.values()) - requested(use.pod, resource) if resource else 0
         return over <= 0, use.pod.spec.priority, -over
 
     return sorted((use for use in uses if not is_critical(use.pod)), key=order)
@@ -253,7 +254,8 @@ def over_storage_limit(pod: Pod, of_containers: Mapping[str, int], of_pod: int) 
     return ""
 
 
-def _asked(pod: Pod, resource: str) -> int:
+def requested(pod: Pod, resource: str) -> int:
+    """Return the sum of the requests of a pod's containers."""
     return sum(_amount(container, "requests", resource) for container in pod.spec.containers)
 
 

@@ -3,19 +3,30 @@
 The agent can use control groups if it may create its own. This is the case if no other program manages them, as in a
 container, or if systemd has delegated the agent's group: a scope with ``Delegate=yes``, or a service that also has
 ``DelegateSubgroup=agent``. Otherwise the agent measures memory itself (``memory``), and processor time is not limited.
+
+The groups of an agent's containers are inside one group for all its pods. That group has a low weight and a memory
+limit, which leave processor time and memory for the rest of the machine.
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
+import hashlib
 import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-__all__ = ["ControlGroups", "join", "leave", "was_out_of_memory"]
+__all__ = ["PODS_SHARES", "ControlGroups", "join", "leave", "own_groups", "pods_group_of", "was_out_of_memory"]
 
 #: The period of the CPU quota, and the smallest quota that the kernel accepts.
 _CPU_PERIOD_US, _CPU_QUOTA_US_MIN = 100_000, 1_000
+
+#: The weight of all pods of an agent together. A session, a service and a thread each have 1024.
+PODS_SHARES = 512
+_PODS = "quarterdeck-pods-"
+#: The range of weights in version 1, and in version 2, where 100 corresponds to 1024.
+_SHARES_MIN, _SHARES_MAX, _WEIGHT_MAX = 2, 262_144, 10_000
 
 #: The group for the processes that were in the parent, with version 2. Docker in Docker and k3s use the same name.
 _LEAF = "init"
@@ -29,6 +40,7 @@ class ControlGroups:
     def __init__(self, parent: Path, *, unified: bool) -> None:
         self._parent = parent
         self._unified = unified
+        self._lock = -1
 
     @classmethod
     def find(cls, proc: Path = Path("/proc/self"), controller: str = "memory") -> ControlGroups | None:
@@ -50,6 +62,59 @@ class ControlGroups:
         except OSError:
             pass  # the machine has no control groups, or this process may not use them
         return None
+
+    def for_pods(self, state_dir: Path, controller: str) -> ControlGroups:
+        """Create the group for all pods of the agent with this state directory, and return it as the new parent. The
+        caller must :meth:`close` it. Call this in a thread. Raises OSError.
+
+        A lock on the group shows that its agent runs. The empty groups of agents that were killed are removed.
+        """
+        pods = ControlGroups(self.pods_group(state_dir), unified=self._unified)
+        turn = os.open(self._parent, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            fcntl.flock(turn, fcntl.LOCK_EX)  # otherwise another agent could remove the group before it is locked
+            pods._parent.mkdir(exist_ok=True)
+            pods._lock = os.open(pods._parent, os.O_RDONLY | os.O_CLOEXEC)
+            fcntl.flock(pods._lock, fcntl.LOCK_SH)
+            if self._unified:
+                (pods._parent / "cgroup.subtree_control").write_text(f"+{controller}")
+            for other in self._parent.glob(f"{_PODS}*"):
+                _remove_abandoned(other)
+        except OSError:
+            pods.close()
+            raise
+        finally:
+            os.close(turn)
+        return pods
+
+    def pods_group(self, state_dir: Path) -> Path:
+        """Return the path of the group of :meth:`for_pods`."""
+        return self._parent / f"{_PODS}{hashlib.sha256(os.fsencode(state_dir)).hexdigest()[:12]}"
+
+    def close(self) -> None:
+        """Release the group of :meth:`for_pods`, and remove it if no container is left."""
+        if self._lock >= 0:
+            os.close(self._lock)
+            self._lock = -1
+            leave(self._parent)
+
+    def beside(self, group: str, other_controller: str) -> ControlGroups:
+        """Return the parent of a container that has this group, or this group of the other controller. An earlier agent
+        may have chosen another parent. Empty: the container has no such group."""
+        known = group or (other_controller if self._unified else "")
+        return ControlGroups(Path(known).parent, unified=self._unified) if known else self
+
+    def limit_all(self, bytes_max: int) -> None:
+        """Limit the memory of all containers together. Raises OSError."""
+        (self._parent / ("memory.max" if self._unified else "memory.limit_in_bytes")).write_text(str(bytes_max))
+
+    def weigh(self, shares: int, group: Path | None = None) -> None:
+        """Set the weight of a container's group, or of all containers together. Raises OSError."""
+        if self._unified:
+            name, weight = "cpu.weight", min(max(round(shares * 100 / 1024), 1), _WEIGHT_MAX)
+        else:
+            name, weight = "cpu.shares", min(max(shares, _SHARES_MIN), _SHARES_MAX)
+        ((group or self._parent) / name).write_text(str(weight))
 
     def hold(self, container_id: str, pid: int, bytes_max: int) -> Path:
         """Set or change the memory limit of a process and its descendants. 0 removes the limit. Return their group.
@@ -103,6 +168,33 @@ class ControlGroups:
 
     def _no_limit(self) -> str:
         return "max" if self._unified else "-1"
+
+
+def own_groups(controller: str, proc: Path = Path("/proc/self")) -> list[Path]:
+    """Return the group of this process and the visible groups above it. Empty if there are none."""
+    with contextlib.suppress(OSError):
+        for unified, mount, root in _mounts((proc / "mountinfo").read_text(), controller):
+            if (own := _own_path((proc / "cgroup").read_text(), controller, unified=unified)) is not None:
+                inside = Path(os.path.relpath(own, root))
+                return [mount / one for one in (inside, *inside.parents)]
+    return []
+
+
+def pods_group_of(state_dir: Path) -> list[Path]:
+    """Return the memory group of all pods of an agent, if it has one."""
+    places = (ControlGroups(group, unified=False).pods_group(state_dir) for group in own_groups("memory"))
+    return [place for place in places if place.exists()]
+
+
+def _remove_abandoned(pods: Path) -> None:
+    with contextlib.suppress(OSError):  # its agent runs, or another agent has removed it
+        descriptor = os.open(pods, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            for group in (*pods.glob("quarterdeck-*"), pods):
+                leave(group)
+        finally:
+            os.close(descriptor)
 
 
 def leave(group: Path) -> None:

@@ -9,6 +9,7 @@ group are killed, too.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
 import logging
 import os
@@ -129,6 +130,9 @@ class ProcessCommand:
                 os.close(descriptor)
         self._pidfd = kernel.pidfd_open(self.pid)
         asyncio.get_running_loop().add_reader(self._pidfd, self._on_exit)
+        if beside and not place.supervised:  # the helper does this itself
+            with contextlib.suppress(OSError):  # the container has ended
+                procs.raise_oom_score(self.pid, int(Path(f"/proc/{beside}/oom_score_adj").read_text()))
         for group in place.groups:
             try:
                 control_groups.join(Path(group), self.pid)

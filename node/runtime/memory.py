@@ -13,10 +13,13 @@ import contextlib
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import TypeVar
 
 from node.runtime.base import ContainerRuntimeError
 
-__all__ = ["check_limit", "used_bytes", "used_shares"]
+__all__ = ["check_limit", "families", "used_bytes", "used_shares"]
+
+K = TypeVar("K")
 
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
@@ -28,12 +31,9 @@ def used_shares(limits: Mapping[int, int], beside: Mapping[int, Iterable[int]] |
 
     The function reads ``/proc``, so call it in a thread.
     """
-    children = _children()
     shares = {}
-    for pid, bytes_max in limits.items():
-        family = [pid, *(beside or {}).get(pid, ())]
-        for member in family:
-            family += children.get(member, ())
+    for pid, family in families({pid: [pid, *(beside or {}).get(pid, ())] for pid in limits}).items():
+        bytes_max = limits[pid]
         # Resident memory is quick to read, and never smaller than the exact value. So the exact value is needed only if
         # the resident memory exceeds the limit.
         used = sum(map(_resident_bytes, family))
@@ -55,6 +55,16 @@ async def check_limit(pid: int, bytes_max: int) -> None:
     if pid and bytes_max and (share := (await asyncio.to_thread(used_shares, {pid: bytes_max}))[pid]) > 1:
         why = f"the memory limit of {bytes_max} bytes is below the current usage of {int(share * bytes_max)} bytes"
         raise ContainerRuntimeError("ResizeError", why)
+
+
+def families(first: Mapping[K, Sequence[int]]) -> dict[K, list[int]]:
+    """Return each list of processes together with their descendants. Call this in a thread."""
+    children = _children() if any(first.values()) else {}
+    found = {key: list(pids) for key, pids in first.items()}
+    for family in found.values():
+        for member in family:
+            family += children.get(member, ())
+    return found
 
 
 def _children() -> Mapping[int, Sequence[int]]:

@@ -11,7 +11,7 @@ Then the runtime kills the whole process group *before* it reaps the leader, bec
 until then. After that it kills all processes with the container's marker, which finds daemons that have left the group.
 Only then does it report the end of the run.
 
-A pod without a CPU request runs with a lower priority. ``run_limits`` limits memory and processor time.
+``run_limits`` limits memory and processor time, and weighs containers by their requests.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import logging
 import os
 import signal
 import stat
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -96,6 +96,7 @@ class ProcessRuntime:
         images: ImageStore | None = None,
         find_namespaces: Callable[[], Awaitable[MountNamespaces | None]] = MountNamespaces.find,
         routing: Callable[[], Routing | None] = lambda: None,
+        reserved: Collection[str] = (),
     ) -> None:
         """Create the runtime.
 
@@ -104,6 +105,7 @@ class ProcessRuntime:
             images: the images of this node; None: containers can only use the host's files.
             find_namespaces: finds the supported kind of mount namespaces. It is called once, by :meth:`start`.
             routing: returns the settings of routed pod networks; None: new pods get no such network.
+            reserved: the resources that containers must leave for the machine, as in ``--reserve``.
         """
         self._images = images
         self._images_watch: asyncio.Task[None] | None = None
@@ -119,11 +121,14 @@ class ProcessRuntime:
         self._starts = HelperStarts(layout, self._record_start, self._save, self._reap_soon)
         self._wants_mounts = mounts
         self._tasks: set[asyncio.Task[None]] = set()
-        self._limits = RunLimits()
+        self._limits = RunLimits(reserved)
+        self._priority_watch: asyncio.Task[None] | None = None
         self._memory_watch: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         self._limits.find_groups()
+        await asyncio.to_thread(self._limits.reserve, self._layout.root)
+        self._priority_watch = asyncio.create_task(self._limits.watch_priorities(self._runs.values(), self._clock))
         self._memory_watch = asyncio.create_task(self._limits.watch_memory(self._runs.values(), self._clock))
         self._namespaces = asyncio.ensure_future(self._find_namespaces())
         lost: list[ContainerRun] = []
@@ -172,7 +177,7 @@ class ProcessRuntime:
 
     async def close(self) -> None:
         loop = asyncio.get_running_loop()
-        for watch in (self._memory_watch, self._images_watch):
+        for watch in (self._memory_watch, self._priority_watch, self._images_watch):
             if watch is not None:
                 watch.cancel()
                 await asyncio.gather(watch, return_exceptions=True)
@@ -188,6 +193,7 @@ class ProcessRuntime:
         await asyncio.gather(*self._tasks, *([self._namespaces] if self._namespaces is not None else []))
         await self._networks.close()
         self._routed.close()
+        self._limits.close()
 
     def check_image(self, image: str) -> None:
         if image == HOST_IMAGE:
@@ -410,7 +416,7 @@ class ProcessRuntime:
             tty=config.tty,
             started_at_ms=self._clock.wall_ms(),
         )
-        self._limits.apply(run, config.memory_bytes_max, config.cpu_millis_max)
+        self._limits.start(run, config)
         self._watch(run)
         try:
             self._save(run)
@@ -443,7 +449,7 @@ class ProcessRuntime:
         if run.pidfd < 0:
             return  # the run has ended, so its PID may belong to another process
         try:
-            self._limits.apply(run, bytes_max, millis_max)
+            self._limits.apply(run, bytes_max, millis_max, size)
             self._save(run)
         except OSError as error:
             raise ContainerRuntimeError("ResizeError", str(error)) from error
@@ -642,7 +648,9 @@ class ProcessRuntime:
         group = run.record.memory_group
         if (group and control_groups.was_out_of_memory(Path(group))) or run.out_of_memory:
             reason = "OOMKilled"
-            message = f"it used more memory than its limit of {run.record.memory_bytes_max} bytes"
+            message = "its node ran out of memory; give it a memory request and a limit"
+            if run.record.memory_bytes_max:
+                message = f"it used more memory than its limit of {run.record.memory_bytes_max} bytes"
         if run.record.cpu_group:
             control_groups.leave(Path(run.record.cpu_group))
         run.record = dataclasses.replace(

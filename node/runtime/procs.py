@@ -35,6 +35,7 @@ __all__ = [
     "limit",
     "open_files_limit",
     "outcome_of_adopted",
+    "raise_oom_score",
     "reap",
     "restore_child_signals",
     "spawn",
@@ -220,6 +221,14 @@ def limit(pid: int, *, open_files_max: int, nice: int) -> None:
             os.setpriority(which, pid, os.getpriority(os.PRIO_PROCESS, 0) + nice)
     except ProcessLookupError:
         pass  # the process has ended already, and its end is reported as usual
+
+
+def raise_oom_score(pid: int, score: int) -> None:
+    """Make the kernel kill a process earlier when memory runs out. A score that is not higher changes nothing."""
+    path = Path(f"/proc/{pid}/oom_score_adj")
+    with contextlib.suppress(OSError):  # the process has ended, or has become another user's
+        if score > int(path.read_text()):
+            path.write_text(str(score))
 
 
 def kill_group(pgid: int, signum: int) -> bool:

@@ -61,6 +61,8 @@ class ContainerRecord:
     memory_group: str = ""
     #: The control group with the CPU limit; empty: there is no limit.
     cpu_group: str = ""
+    #: The CPU request in thousandths of a processor.
+    cpu_millis: int = 0
     tty: bool = False
     #: The PID of the helper that holds the other end of the terminal, or of a standard input that can end; 0: the
     #: container has no helper.

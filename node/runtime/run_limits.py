@@ -1,4 +1,5 @@
-"""Limits the memory and processor time of runs: with control groups if possible, and else by measuring memory."""
+"""Limits the memory and processor time of runs: with control groups if possible, and else by measuring memory and
+by nice values. Also keeps processor time and memory for the rest of the machine."""
 
 from __future__ import annotations
 
@@ -6,11 +7,21 @@ import asyncio
 import itertools
 import logging
 import signal
-from collections.abc import Iterable
+import time
+from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path
+
+import psutil
 
 from controlplane.base.clock import Clock
-from node.runtime import memory
-from node.runtime.control_groups import ControlGroups
+from controlplane.base.limits import MIB
+from node.rules.resize import ContainerSize
+from node.runtime import memory, priorities, procs
+from node.runtime.available_memory import available_memory
+from node.runtime.base import ContainerConfig
+from node.runtime.control_groups import PODS_SHARES, ControlGroups
+from node.runtime.cri.messages import group_settings, resources_of
+from node.runtime.record import ContainerRecord
 from node.runtime.runs import ContainerRun
 
 __all__ = ["RunLimits"]
@@ -21,12 +32,18 @@ log = logging.getLogger("quarterdeck.runtime")
 _MEMORY_INTERVAL_S = 0.25
 #: Containers that use less than half of their limit are included only in every fourth memory check.
 _FAR_LOOKS = 4
+#: All pods together get the machine's memory without this fraction of it, or without this amount if that is less.
+_KEPT_SHARE, _KEPT_BYTES_MAX = 4, 512 * MIB
+#: The interval at which nice values are checked, the pause after a change that the kernel has refused for now, and the
+#: fraction of the time that the checks take at most.
+_PRIORITY_INTERVAL_S, _PRIORITY_RETRY_S, _PRIORITY_SHARE = 0.5, 0.1, 20
 
 
 class RunLimits:
-    """The limits of all runs of a node."""
+    """The limits of all runs of a node. ``reserved`` has the words of ``--reserve``."""
 
-    def __init__(self) -> None:
+    def __init__(self, reserved: Collection[str] = ()) -> None:
+        self._keeps_cpu, self._keeps_memory = "cpu" in reserved, "memory" in reserved
         self._memory_groups: ControlGroups | None = None
         self._cpu_groups: ControlGroups | None = None
 
@@ -35,40 +52,94 @@ class RunLimits:
         self._memory_groups = ControlGroups.find()
         self._cpu_groups = ControlGroups.find(controller="cpu")
 
-    def apply(self, run: ContainerRun, bytes_max: int, millis_max: int) -> None:
-        """Set the limits of a running container, and note them in its record. 0 means no limit.
+    def reserve(self, state_dir: Path) -> None:
+        """Create the control groups for all pods, after :meth:`find_groups`. Call this in a thread."""
+        if not (self._keeps_cpu or self._keeps_memory):
+            return
+        # With version 2, a container has one group for both controllers, so both need the same parent.
+        try:
+            if self._cpu_groups is not None:
+                self._cpu_groups = self._cpu_groups.for_pods(state_dir, "cpu")
+                self._cpu_groups.weigh(PODS_SHARES if self._keeps_cpu else 1024)
+        except OSError as error:
+            log.warning("event=no_group_for_pods controller=cpu why=%s", error)
+            self._cpu_groups = None
+        try:
+            if self._memory_groups is not None:
+                capacity = available_memory().capacity
+                kept = min(capacity // _KEPT_SHARE, _KEPT_BYTES_MAX) if self._keeps_memory else 0
+                self._memory_groups = self._memory_groups.for_pods(state_dir, "memory")
+                self._memory_groups.limit_all(capacity - kept)
+        except OSError as error:
+            log.warning("event=no_group_for_pods controller=memory why=%s", error)
+            self._memory_groups = None
+
+    def close(self) -> None:
+        """Release the control groups for all pods."""
+        for groups in filter(None, (self._cpu_groups, self._memory_groups)):
+            groups.close()
+
+    def start(self, run: ContainerRun, config: ContainerConfig) -> None:
+        """Set the limits and the priorities of a container whose first process has just started. Raises OSError."""
+        self.apply(run, config.memory_bytes_max, config.cpu_millis_max, ContainerSize.of(config.pod, config.container))
+        if self._keeps_cpu and not run.record.cpu_group:
+            priorities.start_low(run.record.pid, run.record.cpu_millis)
+        if self._keeps_memory and run.root is None:  # the helper does this for a container with an image
+            score = resources_of(config.pod, config.container, psutil.virtual_memory().total).oom_score_adj
+            procs.raise_oom_score(run.record.pid, score)
+
+    def apply(self, run: ContainerRun, bytes_max: int, millis_max: int, size: ContainerSize | None = None) -> None:
+        """Set the limits of a running container, and note them in its record. 0 means no limit. ``size`` has the
+        request that weighs the container against others.
 
         Raises:
             OSError: an existing control group refuses its new limit.
         """
         record = run.record
         if self._memory_groups is not None and record.memory_group:
-            self._memory_groups.hold(record.id, record.pid, bytes_max)
+            self._memory_groups.beside(record.memory_group, "").hold(record.id, record.pid, bytes_max)
         if self._cpu_groups is not None and record.cpu_group:
-            self._cpu_groups.slow_down(record.id, record.pid, millis_max)
+            self._cpu_groups.beside(record.cpu_group, "").slow_down(record.id, record.pid, millis_max)
+        run.update(cpu_group=record.cpu_group or self._cpu_group(record, millis_max))
         run.update(
-            memory_bytes_max=bytes_max,
-            memory_group=record.memory_group or self._memory_group(record.id, record.pid, bytes_max),
-            cpu_group=record.cpu_group or self._cpu_group(record.id, record.pid, millis_max),
+            memory_bytes_max=bytes_max, memory_group=record.memory_group or self._memory_group(run.record, bytes_max)
         )
+        if size is not None and self._keeps_cpu:
+            shares = group_settings(size).cpu_shares
+            run.update(cpu_millis=shares * 1000 // 1024)
+            if self._cpu_groups is not None and run.record.cpu_group:
+                self._cpu_groups.weigh(shares, Path(run.record.cpu_group))
 
-    def _memory_group(self, container_id: str, pid: int, bytes_max: int) -> str:
-        if self._memory_groups is None or not bytes_max:
+    def _memory_group(self, record: ContainerRecord, bytes_max: int) -> str:
+        if self._memory_groups is None or not (bytes_max or self._keeps_memory):
             return ""
         try:
-            return str(self._memory_groups.hold(container_id, pid, bytes_max))
+            return str(self._memory_groups.beside("", record.cpu_group).hold(record.id, record.pid, bytes_max))
         except OSError as error:
-            log.warning("no control group, memory is measured container=%s why=%s", container_id, error)
+            log.warning("no control group, memory is measured container=%s why=%s", record.id, error)
             return ""
 
-    def _cpu_group(self, container_id: str, pid: int, millis_max: int) -> str:
-        if self._cpu_groups is None or not millis_max:
+    def _cpu_group(self, record: ContainerRecord, millis_max: int) -> str:
+        if self._cpu_groups is None or not (millis_max or self._keeps_cpu):
             return ""
         try:
-            return str(self._cpu_groups.slow_down(container_id, pid, millis_max))
+            return str(self._cpu_groups.beside("", record.memory_group).slow_down(record.id, record.pid, millis_max))
         except OSError as error:
-            log.warning("no limit on processor time container=%s why=%s", container_id, error)
+            log.warning("no limit on processor time container=%s why=%s", record.id, error)
             return ""
+
+    async def watch_priorities(self, runs: Iterable[ContainerRun], clock: Clock) -> None:
+        """Adjust the nice values of the runs without a control group while the processors are busy, until this call is
+        cancelled. ``runs`` is a live view."""
+        pause_s = _PRIORITY_INTERVAL_S
+        while self._keeps_cpu:
+            await clock.sleep(pause_s)
+            pause_s = _PRIORITY_INTERVAL_S
+            loose = {run.record.pid: run for run in runs if not run.record.cpu_group and run.pidfd >= 0}
+            if loose and priorities.is_busy():
+                requests = {pid: run.record.cpu_millis for pid, run in loose.items()}
+                is_done, took_s = await asyncio.to_thread(_timed_rebalance, requests, _commands_of(loose))
+                pause_s = max(pause_s, took_s * _PRIORITY_SHARE) if is_done else _PRIORITY_RETRY_S
 
     async def watch_memory(self, runs: Iterable[ContainerRun], clock: Clock) -> None:
         """Kill the runs without a control group that exceed their memory limit, until this call is cancelled.
@@ -85,11 +156,16 @@ class RunLimits:
             if not limited:
                 continue
             limits = {pid: run.record.memory_bytes_max for pid, run in limited.items()}
-            beside = {
-                pid: [command.pid for command in run.commands if not command.ended.is_set()]
-                for pid, run in limited.items()
-            }
-            shares = await asyncio.to_thread(memory.used_shares, limits, beside)
+            shares = await asyncio.to_thread(memory.used_shares, limits, _commands_of(limited))
             far = (far - shares.keys()) | {pid for pid, share in shares.items() if share < 0.5}
             for run in (limited[pid] for pid, share in shares.items() if share > 1):
                 run.out_of_memory = run.send_signal(signal.SIGKILL)
+
+
+def _commands_of(runs: Mapping[int, ContainerRun]) -> dict[int, list[int]]:
+    return {pid: [command.pid for command in run.commands if not command.ended.is_set()] for pid, run in runs.items()}
+
+
+def _timed_rebalance(requests: Mapping[int, int], commands: Mapping[int, list[int]]) -> tuple[bool, float]:
+    began_s = time.thread_time()
+    return priorities.rebalance(requests, commands), time.thread_time() - began_s

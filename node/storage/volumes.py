@@ -83,7 +83,10 @@ class PodVolumes:
     """Creates the volumes of this node's pods. ``in_memory``: volumes with the medium ``Memory`` are in memory.
     Otherwise they are on the disk."""
 
-    def __init__(self, layout: Layout, sources: PodSources, clock: Clock, *, in_memory: bool = False) -> None:
+    def __init__(
+        self, layout: Layout, sources: PodSources, clock: Clock, *, in_memory: bool = False, keeps_memory: bool = False
+    ) -> None:
+        self._keeps_memory = keeps_memory
         self._in_memory = in_memory
         self._layout = layout
         self._sources = sources
@@ -116,7 +119,7 @@ class PodVolumes:
                 directory.mkdir(parents=True)
                 directory.chmod(0o777)  # as in Kubernetes, containers of any user can write to it
             if self._in_memory and is_in_memory(volume):
-                make_in_memory(directory, pod, volume)
+                make_in_memory(directory, pod, volume, keeps_reserve=self._keeps_memory)
             if (gid := _group_of(pod)) is not None and not any(directory.iterdir()):
                 give_to_group(directory, gid)
         elif source.HasField("hostPath"):
