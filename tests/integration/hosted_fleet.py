@@ -54,6 +54,7 @@ class Replica:
                     *self._hosts.enter(self.name), sys.executable, "-m", "controlplane", "--name", self.name,
                     "--data-dir", str(self.data_dir), "--initial-cluster", cluster,
                     "--snapshot-entries", str(_SNAPSHOT_ENTRIES),
+                    "--disk-reserve-bytes", "0",  # a full disk must close the replica at once
                 ],
                 cwd=REPOSITORY, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
             )  # fmt: skip
