@@ -50,6 +50,8 @@ class World:
         self.volumes, self.troubles, self.damaging, self.snapshots = {}, {}, "", []
         self.log, self.counts, self.writes = [], Counter(), 0
         self.lag_s, self.lost_answers = self.random.choice((0.01, 0.5, 2)), self.random.choice((0, 0, 0.03))
+        #: How long pods stay on a silent node: the default, or an own toleration.
+        self.toleration_s = 300 if IS_CURRENT and seed % 4 == 0 else 0
         self.is_serving, self.serving_since_s, self.calm_since_ms = True, 0.0, 0
         self.manager, self._manager_at_s = None, 0.0
         self._ended = self.clock.create_future()
@@ -223,5 +225,8 @@ class World:
                 pod = self.store.edit("Pod", app)
                 pod.spec.nodeName = self.random.choice(fitting)
                 self.store.put(pod)
-        elif nodes[pod.spec.nodeName].status.conditions[0].status == "Unknown" and not is_ending:
-            self.store.end_pod(app)
+        else:
+            ready = nodes[pod.spec.nodeName].status.conditions[0]
+            is_due = self.clock.wall_ms() // 1000 - ready.lastTransitionTime.seconds >= self.toleration_s
+            if ready.status == "Unknown" and is_due and not is_ending:
+                self.store.end_pod(app)
