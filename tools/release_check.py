@@ -30,6 +30,7 @@ _CONDA_PACKAGES: Final = ("kubernetes-server=1.34.3", "kubernetes-node=1.34.3", 
 _DEBIAN_PACKAGES: Final = {
     "cpio": "cpio",
     "keepalived": "keepalived",
+    "patroni": "patroni",
     "psql": "postgresql",
     "qemu-system-x86_64": "qemu-system-x86",
 }

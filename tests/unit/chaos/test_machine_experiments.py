@@ -65,6 +65,11 @@ def test_with_slack_the_machine_stays_off_for_longer_than_the_limit_of_resets() 
     assert experiment.method[-1].arguments["within_s"] > experiment.settings.budgets["reset_s"] == 30
 
 
+def test_slack_allows_more_failed_connections_but_no_failed_get() -> None:
+    budgets = eased(read("plug-holder", KNOWN), 3).settings.budgets
+    assert (budgets["service_failed"], budgets["ingress_failed"]) == (6, 0)
+
+
 @pytest.mark.parametrize(
     ("settings", "message"),
     [({"workload": ["paths"]}, "needs test machines"), ({"machines": 3, "workload": ["http"]}, "have only kv")],
