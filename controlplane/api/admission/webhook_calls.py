@@ -24,7 +24,7 @@ from controlplane.api.extensions.webhook_client import WebhookEndpoint, WebhookE
 from controlplane.base.https import bundle_context, connection_problem
 from controlplane.base.limits import MIB
 from controlplane.base.low_ports import on_host
-from controlplane.base.peer_watch import DEAD_S, SENDS_MAX, PeerLostError, PeerWatch
+from controlplane.base.peer_watch import SENDS_MAX, PeerLostError, PeerWatch
 from controlplane.base.rand import Rand
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, NotFoundError
@@ -96,7 +96,7 @@ def _session(resolver: _Resolver, *, reuses: bool) -> aiohttp.ClientSession:
     return aiohttp.ClientSession(
         connector=connector,
         cookie_jar=aiohttp.DummyCookieJar(),
-        timeout=aiohttp.ClientTimeout(total=None, sock_connect=DEAD_S),  # the caller limits the whole call
+        timeout=aiohttp.ClientTimeout(total=None),  # the caller limits the whole call, also a slow handshake
         auto_decompress=False,
         headers={"Accept": "application/json", "Accept-Encoding": "identity", "User-Agent": "quarterdeck"},
     )

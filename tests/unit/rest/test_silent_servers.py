@@ -135,3 +135,15 @@ async def test_other_calls_and_streams_fail_when_the_machine_is_dead(servers: Se
 async def test_a_server_that_reads_slowly_is_not_dead(servers: Servers) -> None:
     servers.faults = ["slow"]
     assert await servers.call(b" " * 1_000_000, has_side_effects=True) == b"ok"
+
+
+@pytest.mark.long
+async def test_a_busy_webhook_may_take_its_whole_timeout_for_the_handshake(servers: Servers) -> None:
+    """Regression: a server with one thread was cut off after 7 s, although its machine had accepted the connection."""
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        await servers.front.add_service("busy", busy.getsockname()[1])
+        webhook = SimpleNamespace(address="https://busy.default.svc/", ca="", has_side_effects=False)
+        call = asyncio.create_task(servers.webhooks.call(webhook, b"{}"))
+        await asyncio.wait([call], timeout=8.5)
+        assert call.cancel()
+        await asyncio.wait([call])
