@@ -211,8 +211,10 @@ async def _projected(
             account = pod.spec.serviceAccountName or "default"
             raise _MissingError(f'serviceaccount "{account}" not found')
         path = _inside(source.serviceAccountToken.path, "serviceAccountToken.path")
-        # A container that starts as root may drop to any user. The pod's directory keeps the host's users out.
-        mode = default_mode if os.geteuid() == 0 else _for_its_readers(pod, default_mode)
+        # A container that starts as root may drop to any user, unless fsGroup names its group. The pod's directory
+        # keeps the host's users out.
+        is_for_all = os.geteuid() == 0 and _group_of(pod) is None
+        mode = default_mode if is_for_all else _for_its_readers(pod, default_mode)
         return {path: _File(token.encode(), mode)}
     if source.HasField("downwardAPI"):
         return dict(_fields(pod, source.downwardAPI, default_mode, facts))

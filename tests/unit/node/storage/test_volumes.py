@@ -153,6 +153,15 @@ async def test_a_host_program_can_read_its_token_after_it_drops_root(
     assert volumes.held("v") == {"token": ("t1", mode)}
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to a group")
+async def test_with_fs_group_only_that_group_can_read_the_token_of_a_host_program(volumes: Volumes) -> None:
+    volumes.pod.spec.containers[0].image = "host"
+    volumes.pod.spec.securityContext.fsGroup = 77
+    volumes.pod.spec.volumes.add(name="v").volumeSource.projected.sources.add().serviceAccountToken.path = "token"
+    await volumes.make()
+    assert volumes.held("v") == {"token": ("t1", 0o640)}
+
+
 async def test_what_is_missing_is_named_unless_it_is_optional(volumes: Volumes) -> None:
     source = volumes.pod.spec.volumes.add(name="v").volumeSource.secret
     source.secretName = "s"
