@@ -15,13 +15,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from multidict import CIMultiDict
+from multidict import CIMultiDict, MultiMapping
 
 from controlplane.base.http_forwarding import READ_BYTES, options_of
 from controlplane.base.low_ports import on_host
 from node.proxy.balancer import Endpoint
 
-__all__ = ["AnswerHead", "BackendConnection", "BadAnswerError", "ConnectionPool", "reset_on_close"]
+__all__ = ["AnswerHead", "BackendConnection", "BadAnswerError", "ConnectionPool", "has_clear_framing", "reset_on_close"]
 
 #: The maximum size of all headers of an answer, and of its trailers.
 HEAD_BYTES_MAX: Final = 128 * 1024
@@ -49,7 +49,7 @@ class AnswerHead:
 
     Attributes:
         length: the value of Content-Length. None: the body is chunked, or ends with the connection.
-        keeps_alive: the endpoint accepts another request on this connection.
+        keeps_alive: the endpoint accepts another request on this connection, and the end of the body is not ambiguous.
     """
 
     status: int
@@ -111,13 +111,12 @@ class BackendConnection:
         if line is None:
             raise BadAnswerError("the answer does not begin with a status line of HTTP/1")
         headers = await self._read_headers()
-        codings = options_of(headers, "Transfer-Encoding")
-        lengths = set() if codings else set(headers.getall("Content-Length", ()))
-        if codings - {"chunked"} or len(lengths) > 1 or not all(map(_LENGTH.fullmatch, lengths)):
+        if not has_clear_framing(headers):
             raise BadAnswerError("the answer has an invalid Content-Length or Transfer-Encoding")
-        length = int(lengths.pop()) if lengths else None
-        keeps_alive = line[1] == "1" and "close" not in options_of(headers, "Connection")
-        return AnswerHead(int(line[2]), line[3] or "", headers, length, bool(codings), keeps_alive)
+        is_chunked, has_length = "Transfer-Encoding" in headers, "Content-Length" in headers
+        length = int(headers["Content-Length"]) if has_length and not is_chunked else None
+        closes = line[1] == "0" or "close" in options_of(headers, "Connection") or (is_chunked and has_length)
+        return AnswerHead(int(line[2]), line[3] or "", headers, length, is_chunked, not closes)
 
     async def read_body(self, head: AnswerHead) -> AsyncIterator[bytes]:
         """Yield the body of an answer as it arrives, and then set :attr:`trailers`."""
@@ -219,6 +218,14 @@ class ConnectionPool:
         self._count -= 1
         if not idle:
             del self._idle[connection.endpoint]
+
+
+def has_clear_framing(headers: MultiMapping[str]) -> bool:
+    """Return whether the body is chunked and has no other coding, or has at most one length, which is valid."""
+    if codings := headers.getall("Transfer-Encoding", ()):
+        return all(one.isascii() and one.lower() == "chunked" for one in codings)
+    lengths = set(headers.getall("Content-Length", ()))
+    return len(lengths) <= 1 and all(map(_LENGTH.fullmatch, lengths))
 
 
 def reset_on_close(connection: socket.socket) -> None:

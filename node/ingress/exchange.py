@@ -89,7 +89,7 @@ class Exchange:
     async def run(self, pool: ConnectionPool, *, connect_s: float, may_reuse: bool) -> SentResponse:
         """Send the request and pass its answer on. Raises OSError, which is a TimeoutError at a time limit."""
         # A backend may close an idle connection at any time. Requests that cannot be repeated get a new one.
-        is_pooled = is_repeatable(self.request)
+        is_pooled = is_repeatable(self.request) and "Upgrade" not in self._headers
         reused = pool.take(self.endpoint) if is_pooled and may_reuse else None
         self.is_reused = reused is not None
         connection = self._connection = reused or BackendConnection(self.endpoint)
@@ -204,7 +204,7 @@ class Exchange:
         if is_chunked:
             await request.writer.write(encoded("0", connection.trailers))
         await request.writer.drain()
-        return SentResponse(keep_alive=keep_alive), head.keeps_alive and (head.is_chunked or not is_open_ended)
+        return SentResponse(keep_alive=keep_alive), head.keeps_alive and _has_ended(head, request.method)
 
     async def _switch(self, connection: BackendConnection, head: AnswerHead) -> SentResponse:
         request, chosen = self.request, options_of(head.headers, "Upgrade")
@@ -228,6 +228,16 @@ class Exchange:
 
         await run_until_first(to_backend(), to_client())
         return SentResponse(keep_alive=False)
+
+
+def _has_ended(head: AnswerHead, method: str) -> bool:
+    """Return whether no more bytes can follow an answer that has been passed on. Some backends send a body although
+    HTTP forbids one, and the next client would get it as its answer."""
+    if head.status in (204, 304):
+        return not (head.length or head.is_chunked)
+    if method == "HEAD":
+        return head.length == 0
+    return head.length is not None or head.is_chunked
 
 
 async def _try_send(connection: BackendConnection, data: bytes) -> bool:

@@ -15,6 +15,7 @@ from typing import Final
 from urllib.parse import quote
 
 from aiohttp import web
+from aiohttp.http_exceptions import BadHttpMessage
 from aiohttp.http_parser import HttpRequestParserPy, RawRequestMessage
 from aiohttp.web_protocol import MAX_MSG_QUEUE_SIZE
 from multidict import CIMultiDict, CIMultiDictProxy
@@ -31,6 +32,7 @@ from controlplane.pb.k8s.networking_v1_pb2 import Ingress
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from node.ingress.backends import IngressBackends, NoBackendError
 from node.ingress.certificates import IngressCertificates, ReadSecret
+from node.ingress.connections import has_clear_framing
 from node.ingress.forward import IDLE_S, IngressForwarder
 from node.ingress.headers import headers_for_backend, is_https, path_of
 from node.ingress.policies import IngressPolicies, IngressPolicy
@@ -98,7 +100,7 @@ class IngressServer:
         self._watch = IngressWatch(client, ip, self._changed.set, clock=clock, rand=rand)
         self._backends = IngressBackends(client, silence, clock=clock, rand=rand)
         self._certificates = IngressCertificates(read_secret, events, clock)
-        self._policies = IngressPolicies(client, events, clock=clock, rand=rand)
+        self._policies = IngressPolicies(events)
         self._forwarder = IngressForwarder(clock, silence)
         self._http = _LimitedServer(self)
         self._routes = IngressRoutes()
@@ -112,8 +114,7 @@ class IngressServer:
     async def run(self) -> None:
         """Serve until cancelled. Then current requests get a moment to end."""
         try:
-            parts = self._watch, self._backends, self._certificates, self._policies
-            await run_until_first(*(part.run() for part in parts), self._follow())
+            await run_until_first(self._watch.run(), self._backends.run(), self._certificates.run(), self._follow())
         finally:
             await self._close_ports()
             self._http.pre_shutdown()
@@ -127,7 +128,7 @@ class IngressServer:
         route = self._routes.find(request.headers.get("Host", ""), path_of(request))
         if route is None:
             raise web.HTTPNotFound(text="no Ingress has a rule for this host and path\n")
-        policy = await self._policies.of(route.ingress)
+        policy = self._policies.of(route.ingress)
         if policy.restriction is not None and policy.restriction.is_refused:
             raise web.HTTPForbidden(text="this server cannot enforce the access rules of the Ingress\n")
         headers = headers_for_backend(request, policy.trusted_proxies)
@@ -176,7 +177,7 @@ class IngressServer:
             self._ingresses = {key: known[key] if key in known else self._read(one) for key, one in served.items()}
             self._routes = IngressRoutes(self._ingresses.values())
             self._certificates.follow(self._routes)
-            self._policies.follow(self._ingresses.values())
+        self._policies.follow(self._ingresses.values(), self._watch.classes())
 
     def _read(self, obj: Unstructured) -> Ingress:
         try:
@@ -235,6 +236,10 @@ class _RequestParser(HttpRequestParserPy):
 
     def parse_message(self, lines: list[bytes]) -> RawRequestMessage:
         message = super().parse_message(lines)
+        if message.version.major != 1:
+            raise BadHttpMessage("this server speaks only HTTP/1.0 and HTTP/1.1")
+        if not has_clear_framing(message.headers) or (message.chunked and message.version < (1, 1)):
+            raise BadHttpMessage("the request has an invalid Content-Length or Transfer-Encoding")
         if (absolute := _ABSOLUTE_TARGET.fullmatch(message.path)) is None:
             return message
         headers = CIMultiDict(message.headers)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
@@ -62,6 +62,10 @@ class IngressWatch:
             return []
         index = _PUBLISHED if self._is_listed() or self._serves_movable() else _HERE
         return [one for name in built_in_classes(self._classes.list()) for one in self._ingresses.by_index(index, name)]
+
+    def classes(self) -> Sequence[Unstructured]:
+        """Return all IngressClasses."""
+        return self._classes.list()
 
     def addresses(self) -> set[str]:
         """Return the addresses at which the node serves them."""

@@ -51,11 +51,12 @@ async def test_an_answer_passes_without_added_or_changed_headers(
         OK + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\nok",
         OK + b"Content-Length: -1\r\n\r\n",
         OK + b"Transfer-Encoding: gzip\r\n\r\n",
-        OK + b"A: 1234567890\r\n" * 11_000 + b"\r\n",
+        OK + b"Transfer-Encoding: chunked, chunked\r\n\r\n0\r\n\r\n",
+        OK + b"A: %b\r\n" % (b"a" * 30_000) * 5 + b"\r\n",
         b"HTTP/1.1 100 Continue\r\n\r\n" * 101 + OK + b"\r\n",
         b"HTTP/1.1 101 Go\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n",
     ],
-    ids=range(9),
+    ids=range(10),
 )
 async def test_an_invalid_answer_becomes_502(site: Site, pods: Pods, answer: bytes) -> None:
     got, _ = await asyncio.gather(site.raw(b"GET /" + REST + b"\r\n"), pods[0].answer(answer))
@@ -76,6 +77,72 @@ async def test_a_request_passes_byte_for_byte(site: Site, pods: Pods, line: byte
     _, head = await asyncio.gather(site.raw(line + REST + ODD_HEADERS + b"\r\n"), pods[0].answer())
     own = re.sub(rb"(X-|Connection).*\n", b"", head)
     assert own == (passed or line) + b" HTTP/1.1\r\nHost: pods\r\n" + ODD_HEADERS + b"\r\n"
+
+
+async def test_an_absolute_target_cannot_claim_https(site: Site, pods: Pods) -> None:
+    _, head = await asyncio.gather(site.raw(b"GET https://pods/" + REST + b"\r\n"), pods[0].answer())
+    assert b"X-Forwarded-Proto: http\r\n" in head
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        b"1.1\r\nContent-Length: 5\r\n" + CHUNKED,
+        b"1.1\r\nContent-Length: 5\r\nContent-Length: 0\r\n",
+        b"1.1\r\nContent-Length: +5\r\n",
+        b"1.1\r\nContent-Length: " + b"9" * 5_000 + b"\r\n",
+        b"1.1\r\nTransfer-Encoding: gzip, chunked\r\n",
+        b"1.1\r\nTransfer-Encoding: chunked, chunked\r\n",
+        b"1.1\r\n" + CHUNKED * 2,
+        b"1.0\r\n" + CHUNKED,
+        b"2.0\r\n" + CHUNKED,
+    ],
+    ids=range(9),
+)
+async def test_a_request_whose_end_is_unclear_gets_400(site: Site, rest: bytes) -> None:
+    got = await site.raw(b"POST / HTTP/" + rest + b"Host: shop.example\r\n" + CLOSE + b"0\r\n\r\n")
+    assert got[9:12] == b"400"
+
+
+@pytest.mark.parametrize(
+    ("line", "answer", "is_reused"),
+    [
+        (b"GET /" + REST, OK + b"Content-Length: 2\r\n\r\nok", True),
+        (b"GET /" + REST, OK + CHUNKED + b"\r\n0\r\n\r\n", True),
+        (b"GET /" + REST, b"HTTP/1.1 304 Not Modified\r\n\r\n", True),
+        (b"GET /" + REST, OK + b"Content-Length: 2\r\n\r\nok, and more", False),
+        (b"GET /" + REST, OK + b"Content-Length: 9\r\n" + CHUNKED + b"\r\n0\r\n\r\n", False),
+        (b"GET /" + REST, b"HTTP/1.1 204 No Content\r\nContent-Length: 2\r\n\r\n", False),
+        (b"GET /" + REST, b"HTTP/1.1 304 Not Modified\r\n" + CHUNKED + b"\r\n", False),
+        (b"HEAD /" + REST, OK + b"Content-Length: 2\r\n\r\n", False),
+        (b"GET /" + REST + b"Connection: Upgrade\r\nUpgrade: websocket\r\n", OK + b"Content-Length: 0\r\n\r\n", False),
+    ],
+    ids=range(9),
+)
+async def test_a_connection_is_reused_only_if_no_more_bytes_can_follow_its_answer(
+    site: Site, pods: Pods, line: bytes, answer: bytes, is_reused: bool
+) -> None:
+    """Regression: a body that a backend sent late, in answer to HEAD, became the answer to another client."""
+    first = asyncio.create_task(site.raw(line + b"\r\n"))
+    connection, _ = await pods[0].accept()
+    connection.send(answer)
+    await first
+    second = asyncio.create_task(site.raw(b"GET /" + REST + b"\r\n"))
+    assert bool(await read_head(connection)) == is_reused
+    connection.close()
+    await asyncio.gather(second, pods[0].answer())
+
+
+async def test_a_client_that_leaves_in_the_middle_of_an_answer_ends_the_backends_connection(
+    site: Site, pods: Pods
+) -> None:
+    reader, writer = await asyncio.open_connection(IP, site.server.listening["http"])
+    writer.write(b"GET /" + REST + b"\r\n")
+    connection, _ = await pods[0].accept()
+    connection.send(OK + b"Content-Length: 9\r\n\r\npart")
+    await reader.readuntil(b"part")
+    writer.close()
+    assert await read_head(connection) == b""
 
 
 async def test_any_protocol_can_follow_an_upgrade(site: Site, pods: Pods) -> None:
