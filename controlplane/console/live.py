@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.errors import StatusError
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient
 from controlplane.console.history import WINDOW_S, ConsoleHistory
@@ -23,6 +24,8 @@ from controlplane.console.workload import EVERYTHING, KINDS, Selection, workload
 from controlplane.console.writer import PERIOD_S, SteadyWriter
 from controlplane.diagnosis import backups
 from controlplane.diagnosis.cluster import LocalFacts
+from controlplane.diagnosis.finding import ClusterFinding
+from controlplane.diagnosis.ingresses import read_ingress_findings
 from controlplane.diagnosis.workload import CrashOnsets
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
@@ -35,6 +38,8 @@ _STEP_S: Final = 0.5
 _SHARE: Final = 20
 _LOOK_S: Final = 0.25
 _BACKUPS_S: Final = 5.0
+#: The interval at which all Ingresses are read and examined.
+_INGRESSES_S: Final = 30.0
 #: After this time without a sign that the cluster has a majority, the cached objects may be outdated. An election takes
 #: less time.
 _CURRENT_S: Final = 2.0
@@ -84,6 +89,7 @@ class LiveSections:
         self._clock = clock
         #: The facts about backups, by heading. None until the first read, and empty if it has failed.
         self._backups: dict[str, str] | None = None
+        self._ingress_findings: list[ClusterFinding] = []
         self._history = history
         self._machine = machine
         self._replicas = replicas
@@ -126,6 +132,7 @@ class LiveSections:
                 self._writer.run(),
                 self._look_at_machine(),
                 self._look_at_backups(),
+                self._look_at_ingresses(),
                 self._until_nobody_looks(),
             )
 
@@ -153,6 +160,12 @@ class LiveSections:
             self._backups = {} if found is None else found or {"off": backups.NONE}
             await self._clock.sleep(_BACKUPS_S)
 
+    async def _look_at_ingresses(self) -> None:
+        while True:
+            with suppress(StatusError):  # the last findings stay, and other findings say why the API does not answer
+                self._ingress_findings = await read_ingress_findings(self._client)
+            await self._clock.sleep(_INGRESSES_S)
+
     async def _until_nobody_looks(self) -> None:
         left_s = _LINGER_S
         while left_s > 0:
@@ -165,10 +178,11 @@ class LiveSections:
         workload, machine = self._workload(selection), self._processes
         local = None if machine is None else LocalFacts(machine["processes"], machine["broken"])
         answers, leader = self._replicas.latest, self._replicas.view.get("leader")
+        problems = replace(workload.problems, findings=[*workload.problems.findings, *self._ingress_findings])
         return {
             **workload.sections,
             # Until the replicas have been asked, a stopped replica would look like any other process.
-            "problems": problems_view(answers, leader, workload.problems, local if answers else None),
+            "problems": problems_view(answers, leader, problems, local if answers else None),
             "access": self._access(),
             "serving": self._serving(),
             "replicas": self._replicas.view,

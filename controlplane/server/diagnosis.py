@@ -18,7 +18,9 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.client.shared import SharedInformers
 from controlplane.diagnosis import published, readings, workload
 from controlplane.diagnosis.finding import ClusterFinding, encodable
+from controlplane.diagnosis.ingresses import of_ingresses
 from controlplane.diagnosis.replicas import of_one_replica
+from controlplane.kube.ingresses import INGRESS_CLASSES, INGRESSES
 from controlplane.pb.etcd.rpc_pb2 import RangeResponse
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
@@ -66,6 +68,7 @@ class ReplicaDiagnosis:
     ) -> None:
         self._backend = backend
         self._nodes, self._pods = informers.of(Node), informers.of(Pod)
+        self._ingresses, self._ingress_classes = informers.of(INGRESSES), informers.of(INGRESS_CLASSES)
         self._callers = callers
         self._registry = registry
         self._heartbeat_s = heartbeat_s
@@ -140,7 +143,7 @@ class ReplicaDiagnosis:
         self._round_trips_s = kept
 
     async def _examine_workload(self) -> None:
-        """Count the problems of nodes and pods. Only the leader does so, because only its caches are current."""
+        """Count the problems of nodes, pods and Ingresses. Only the leader does so, because its caches are current."""
         if self._backend.group.status().role != "leader":
             self._workload, self._periods_to_rest = Counter(), 0
             return
@@ -149,12 +152,15 @@ class ReplicaDiagnosis:
             return
         counts: Counter[tuple[str, str]] = Counter()
         nodes, pods, now_ms = self._nodes.list(), self._pods.list(), self._api_clock.wall_ms()
-        self._periods_to_rest = (len(nodes) + len(pods)) // _OBJECTS_PER_PERIOD
+        ingresses, classes = self._ingresses.list(), self._ingress_classes.list()
+        self._periods_to_rest = (len(nodes) + len(pods) + len(ingresses)) // _OBJECTS_PER_PERIOD
         turns, began_s = CooperativeLoop(self._clock), self._clock.monotonic()
-        for start in range(0, max(len(nodes), len(pods)), _OBJECTS_AT_ONCE):
+        for start in range(0, max(len(nodes), len(pods), len(ingresses)), _OBJECTS_AT_ONCE):
             part = slice(start, start + _OBJECTS_AT_ONCE)
             for one in (*workload.of_nodes(nodes[part]), *workload.of_pods(pods[part], now_ms)):
                 counts[one.cause, one.severity] += len(one.pods) or 1
+            if ingresses[part]:
+                counts.update((one.cause, one.severity) for one in of_ingresses(ingresses[part], classes))
             await turns.give()
         self._workload = counts
         busy_periods = min(_BUSY_PERIODS_MAX, int((self._clock.monotonic() - began_s) / _BUSY_S))

@@ -19,6 +19,7 @@ from controlplane.console.history import ConsoleHistory
 from controlplane.console.live import LiveSections
 from controlplane.console.workload import Selection
 from controlplane.console.writer import LEASE, NAME
+from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import ObjT
 from tests.fakes.api import FakeApi
 from tests.unit.console.rig import FakeMachine, FakeReplicas, node, pod
@@ -145,7 +146,7 @@ class OneNamespace(FakeApi):
 
     async def list(self, kind: type[ObjT], *, namespace: str = "", **said: Any) -> ListResult[ObjT]:
         if namespace != "team":
-            raise ApiError(Code.PERMISSION_DENIED, f"{kind.__name__}: alice may not")
+            raise ApiError(Code.PERMISSION_DENIED, f"{info_of(kind).kind}: alice may not")
         return await super().list(kind, namespace=namespace, **said)
 
 

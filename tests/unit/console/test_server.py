@@ -13,6 +13,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SeededRand
 from controlplane.console.server import ConsoleServer
+from controlplane.diagnosis.finding import ClusterFinding
 from tests.unit.console.rig import MARKUP, FakeMachine, Rig, console, crashing, event, node, pod
 
 
@@ -143,6 +144,18 @@ async def test_the_stream_begins_with_everything_and_goes_on_with_what_changed(
         await until(lambda: [row["name"] for row in seen["nodes"]["rows"]] == ["node-1"])
         rig.api.put(pod("web-1", "node-1"))
         await until(lambda: seen["nodes"]["ready"] == 1 and seen["serving"]["serves"])
+
+
+async def test_an_ingress_without_its_access_rules_is_a_problem(
+    rig: Rig, web: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def findings(_client: object) -> list[ClusterFinding]:
+        return [ClusterFinding("ingress_unprotected", "it is open to everyone", "Protect it", "Ingress default/admin")]
+
+    monkeypatch.setattr("controlplane.console.live.read_ingress_findings", findings)
+    async with web.get(rig.at("live"), headers=rig.headers) as answer:
+        while b"Ingress default/admin: it is open to everyone" not in (line := await answer.content.readline()):
+            assert line
 
 
 async def test_a_stream_without_news_has_a_heartbeat(web: aiohttp.ClientSession) -> None:

@@ -11,8 +11,11 @@ from controlplane.api.flow.report import CallerLoad
 from controlplane.base.clock import ManualClock
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.published import publish_request
+from controlplane.kube.encoding.unstructured import set_fields
+from controlplane.kube.ingresses import CONTROLLER, INGRESS_CLASSES, INGRESSES, OLD_CLASS
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeResponse
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.server.diagnosis import ReplicaDiagnosis
 from tests.unit.api.support import Cluster
@@ -20,10 +23,14 @@ from tests.unit.console.rig import crashing, node
 from tests.unit.node.virtual import VirtualClock
 
 
-async def test_published_findings_and_the_leaders_crashing_pods_reach_the_metric() -> None:
+async def test_published_findings_and_the_leaders_findings_about_objects_reach_the_metric() -> None:
     store, clock, registry = await Cluster().start(), VirtualClock(), CollectorRegistry()
     role = SimpleNamespace(role="leader")
     objects = {Node: [node("node-1")], Pod: [crashing(f"web-{n}", "node-1", owner="web") for n in range(300)]}
+    ours = Unstructured(metadata={"name": "ours"})
+    set_fields(ours, {"spec": {"controller": CONTROLLER}})
+    admin = Unstructured(metadata={"annotations": {OLD_CLASS: "ours", "nginx.org/basic-auth-secret": "users"}})
+    objects |= {INGRESSES: [admin], INGRESS_CLASSES: [ours]}
 
     def status() -> StatusResponse:
         diagnosis.add_to(made := StatusResponse(name="r1", leader="r1"))
@@ -44,7 +51,7 @@ async def test_published_findings_and_the_leaders_crashing_pods_reach_the_metric
     await store.kv.put(publish_request("backup", [overdue]))
     running = asyncio.create_task(diagnosis.run())
     try:
-        assert await problems_after(6) == {"pod_crashing": 300}
+        assert await problems_after(6) == {"pod_crashing": 300, "ingress_unprotected": 1}
         role.role = "follower"
         assert await problems_after(60) == {"backup_overdue": 1}
         assert [ClusterFinding.from_message(one) for one in status().findings] == [overdue]
