@@ -101,6 +101,17 @@ def type_on_machine(machines: Machines, name: str, command: str) -> None:
     machines.wait_said(name, "the replica votes" if " join " in command else " --node")
 
 
+def move_address(machines: Machines, reader: Reader, name: str) -> None:
+    """Move the free address to this machine. It prefers schedulable nodes, and then stays where it is."""
+    others = " ".join(one for one in ("m1", "m2", "m3") if one != name)
+    reader.take(*steps_of(f"```console\n$ kubectl cordon {others}\n…\n```\n"))
+    deadline = time.monotonic() + PATIENCE_S
+    while machines.hosts.holders(machines.hosts.free_address()) != [name]:
+        assert time.monotonic() < deadline, f"the address has not moved to {name}"
+        time.sleep(0.2)
+    reader.take(*steps_of(f"```console\n$ kubectl uncordon {others}\n…\n```\n"))
+
+
 @pytest.mark.hosts
 @pytest.mark.needs("kubectl", "kubernetes-client")
 @pytest.mark.needs("curl", "curl")
@@ -123,6 +134,8 @@ def test_a_database_keeps_running_through_a_pulled_plug(tmp_path: Path, nodes: i
                 type_on_machine(machines, step.machine, step.command)
             elif "check.py" in step.command:
                 primary = reader.output
+                if nodes == 3:  # the worst case: the client also loses the machine that it talks to
+                    move_address(machines, reader, primary)
                 plug = threading.Timer(5, machines.pull_plug, [primary])
                 plug.start()
                 try:
