@@ -32,7 +32,6 @@ from controlplane.local.cluster import LocalCluster
 from controlplane.local.facts import facts_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import operator_pb2
-from controlplane.rebalance.plan import concentrated
 from controlplane.transport.channel import Credentials
 
 __all__ = ["ClusterStatus", "NodeRow", "ReplicaRow", "gather", "render", "status"]
@@ -257,6 +256,8 @@ async def _workload(
 
 def _summary(nodes: Sequence[Node], pods: Sequence[Pod], local: LocalCluster | None, *, is_current: bool) -> _Workload:
     """Count nodes and pods. Without a leader, no agent can report, so the stored states prove nothing."""
+    from controlplane.rebalance.plan import concentrated  # it loads the scheduler, which other commands do not need
+
     on_node = Counter(pod.spec.nodeName for pod in pods)
     rows = [
         NodeRow(
