@@ -300,8 +300,8 @@ class JoinServer:
             return
         if machine.address in outside:
             raise RefusedError(
-                f"{machine.address} is outside the network of the cluster's API address {host}, which would be gone "
-                "while this replica leads. Join with --node, or first give `qd api-address` a name instead"
+                f"{machine.address} is outside the network of the cluster's API address {host}, so it could not "
+                "take that address over. Join with --node, or first give `qd api-address` a name instead"
             )
 
     async def _add(self, peer: str, *, votes: bool) -> None:

@@ -45,13 +45,13 @@ _TICKLE_AFTER_S: Final = (0.1, 1.5)
 #: How long the rules of a crashed agent count as up to date.
 _ORPHANED_S: Final = 10.0
 _HEARD_S: Final = 3.0
-#: These errors end by themselves: the interface is down, or its queue is full.
+#: The temporary errors of a socket: its interface is down, or its queue is full.
 _PASSING: Final = frozenset({errno.ENETDOWN, errno.ENOBUFS, errno.EAGAIN})
 
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """What the command knows for the elections. The thread reads the agent's report itself.
+    """The facts that the command supplies for the elections. The thread reads the agent's report itself.
 
     Attributes:
         replicas: ``ip:port`` of the replicas that get the connections to the API.
