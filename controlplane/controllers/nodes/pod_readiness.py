@@ -2,8 +2,8 @@
 
 An agent reports all its pods in each new session, which usually removes the marks. But it does not repeat a report if
 its session has survived, or if the mark was written after the report. This controller then restores the condition,
-which the agent had last reported as True. It waits before it does so, because the pods may have died with their
-machine, and the agent's reports must be stored first.
+which the agent had last reported as True. After a long silence, it waits before it does so, because the pods may have
+died with their machine, and the agent's reports must be stored first.
 
 ``kubelet_lifecycle`` marks the pods of kubelets.
 """
@@ -11,6 +11,7 @@ machine, and the agent's reports must be stored first.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
@@ -29,6 +30,10 @@ _REASON: Final = "NodeUnreachable"
 _EVICTION_S: Final = 0.5
 #: The time in which the reports of a returning agent are stored, and its node is marked as ready.
 _RETURN_S: Final = 5.0
+#: A node that was dead for less than ``_SHORT_S`` may have kept its session, and has hardly had the time to reboot. Its
+#: pods wait only ``_SHORT_RETURN_S``.
+_SHORT_S: Final = 10.0
+_SHORT_RETURN_S: Final = 0.5
 _PARALLEL: Final = 16
 
 
@@ -43,6 +48,8 @@ class PodReadiness(Controller):
         self._pods = env.caches.of(Pod)
         #: Node -> the time before which its pods are not changed.
         self._due_s: dict[str, float] = {}
+        #: Dead node -> the time of its death. It is minus infinity if the node was dead when this process started.
+        self._died_s: dict[str, float] = {}
         self._nodes.on_change(self._node_changed)
         self._pods.on_change(self._pod_changed)
 
@@ -53,8 +60,15 @@ class PodReadiness(Controller):
         if new is None:
             if old is not None:
                 self._due_s.pop(old.metadata.name, None)
+                self._died_s.pop(old.metadata.name, None)
         elif _is_dead(old) != _is_dead(new):
-            self._schedule(new.metadata.name, _EVICTION_S if _is_dead(new) else _RETURN_S)
+            name, now_s = new.metadata.name, self.env.clock.monotonic()
+            if _is_dead(new):
+                self._died_s[name] = -math.inf if old is None else now_s
+                self._schedule(name, _EVICTION_S)
+            else:
+                is_short = now_s - self._died_s.pop(name, -math.inf) < _SHORT_S
+                self._schedule(name, _SHORT_RETURN_S if is_short else _RETURN_S)
 
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
         if new is not None and (name := new.spec.nodeName) and name not in self._due_s:

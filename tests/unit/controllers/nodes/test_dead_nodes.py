@@ -58,12 +58,22 @@ async def test_pods_of_a_dead_node_are_not_ready_until_it_returns_even_without_a
     async with fleet() as f:
         lost = await silence_one(f)
         assert {name for name, pod in (await f.pods()).items() if pod_is_ready(pod)} == {"db-0", "db-2"}
+        await f.pass_time(10)
         f.silent.clear()
         await f.pass_time(3)
         assert not pod_is_ready((await f.pods())["db-1"]), "the pod may have died with its machine"
         await f.pass_time(4)
         again = (await f.pods())["db-1"]
         assert (again.metadata.uid, pod_is_ready(again)) == (lost.metadata.uid, True)
+
+
+async def test_pods_are_ready_with_their_node_after_a_short_silence() -> None:
+    """Regression: after an agent was paused for 7 s, its database had no endpoint for another 5 s."""
+    async with fleet() as f:
+        await silence_one(f)
+        f.silent.clear()
+        await f.pass_time(1.5)
+        assert pod_is_ready((await f.pods())["db-1"])
 
 
 async def test_a_pod_that_its_returning_agent_reports_as_not_ready_stays_so() -> None:
