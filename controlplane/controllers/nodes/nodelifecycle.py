@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from typing import Final, TypeVar
 
 from controlplane.api.nodes.node_leases import NodeLeases
@@ -114,7 +114,7 @@ class NodeLifecycle(Controller):
         self._evictions = TokenBucket(self._config.evictions_burst, self._config.evictions_per_s)
         self._next_orphan_scan_s = 0.0
         self._orphaned_nodes: set[str] = set()
-        self._movable: dict[str, bool] = {}
+        self._movable: dict[Hashable, bool] = {}
 
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
         """Update the facts that each run needs, so that a run does not read the objects of all nodes."""
@@ -255,12 +255,13 @@ class NodeLifecycle(Controller):
 
     def _may_move(self, pod: Pod) -> bool:
         """Whether the node selection of a pod allows another node. The answer is kept until the next search for
-        orphans, because a pod that cannot move is examined in each run."""
-        uid = pod.metadata.uid
-        if uid not in self._movable:
-            others = (node for name, node in self._by_name.items() if name != pod.spec.nodeName)
-            self._movable[uid] = any(selects_node(pod.spec, node) for node in others)
-        return self._movable[uid]
+        orphans, because a pod that cannot move is examined in each run. Pods with the same selection share it."""
+        spec = pod.spec
+        key = spec.nodeName, frozenset(spec.nodeSelector.items()), spec.affinity.nodeAffinity.SerializeToString()
+        if key not in self._movable:
+            others = (node for name, node in self._by_name.items() if name != spec.nodeName)
+            self._movable[key] = any(selects_node(spec, node) for node in others)
+        return self._movable[key]
 
     async def _evict_pod(self, pod: Pod, reason: str) -> None:
         if not self._is_heard(pod.spec.nodeName):

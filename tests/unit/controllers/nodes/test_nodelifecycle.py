@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import pairwise
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -20,9 +21,11 @@ from controlplane.client.interface import FencedError, NotFoundError
 from controlplane.client.shared import SharedInformers
 from controlplane.controllers.base import Environment
 from controlplane.controllers.indexes import add_indexes
+from controlplane.controllers.nodes import nodelifecycle
 from controlplane.controllers.nodes import nodelifecycle_metrics as metrics
 from controlplane.controllers.nodes.nodelifecycle import NodeLifecycle
 from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig
+from controlplane.kube.node_selection import selects_node
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Node, Pod
 from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReport
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -199,6 +202,22 @@ async def test_a_short_outage_of_a_machine_ends_only_pods_that_are_replaced_else
         assert {p.metadata.name for p in left if not p.metadata.HasField("deletionTimestamp")} == {
             "bare", "db", "pinned",
         }  # fmt: skip
+
+
+async def test_pods_with_the_same_node_selection_share_one_search_for_another_node() -> None:
+    """Regression: at 1,000 nodes, 100 pods that were tied to a dead node stalled the leader for a second."""
+    async with ship() as s:
+        silent, *living = await s.agents(3)
+        await s.rig.bound_pod("free", silent.name, "ReplicaSet")
+        pod = await s.rig.client.get(Pod, "free", namespace="default")
+        pod.spec.nodeSelector["disk"] = "only-here"
+        for number in range(20):
+            pod.metadata.name, pod.metadata.resourceVersion = f"pinned-{number}", ""
+            await s.rig.client.create(pod)
+        with patch.object(nodelifecycle, "selects_node", wraps=selects_node) as search:
+            await s.pass_time(8.0, *living)
+        assert len((await s.rig.client.list(Pod)).items) == 20
+        assert search.call_count < 10
 
 
 async def test_a_session_opened_again_on_another_replica_changes_nothing() -> None:
