@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from rich.console import Console
 
 from controlplane.cli import status
@@ -47,6 +48,14 @@ def test_the_request_is_withdrawn_after_the_timeout(rig: Rig) -> None:
     before = rig.get(ReplicaSet, crowd(rig))
     result = rig.run("rebalance", "--timeout", "1ms")
     assert (result.exit_code, "the pods are not spread" in result.stderr) == (1, True)
+    assert rig.get(ReplicaSet, before.metadata.name).metadata.annotations == before.metadata.annotations
+
+
+def test_the_command_gives_up_if_no_rebalancer_runs(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("controlplane.cli.rebalance._BEGIN_S", 0.2)
+    before = rig.get(ReplicaSet, crowd(rig))
+    result = rig.run("rebalance")
+    assert (result.exit_code, "the cluster begins no move" in result.stderr) == (1, True)
     assert rig.get(ReplicaSet, before.metadata.name).metadata.annotations == before.metadata.annotations
 
 
