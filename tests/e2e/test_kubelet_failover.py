@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
@@ -14,7 +13,7 @@ from tests.e2e.support import QD, wait_until
 pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(900)]
 
 
-def test_a_kubelet_follows_the_address_to_the_next_leader(tmp_path: Path) -> None:
+def test_a_kubelet_follows_the_address_to_the_next_holder(tmp_path: Path) -> None:
     need_kubelets(tmp_path)
     names = ["m1", "m2", "m3", "k1"]
     with machines_on(tmp_path, names, network=380) as machines, booted(machines, "k1", bridge=False) as k1:
@@ -33,7 +32,7 @@ def test_a_kubelet_follows_the_address_to_the_next_leader(tmp_path: Path) -> Non
         in_background(k1, network)
         k1.ok(kubeadm)
 
-        lost = json.loads(machines.qd("m1", "status", "-o", "json"))["leader"]
+        (lost,) = machines.hosts.holders(address)
         cluster = MixedCluster(k1, tmp_path / ("m2" if lost == "m1" else "m1") / "kubeconfig")
         cluster.wait_ready("k1")
         cluster.start("before", running(WEB))

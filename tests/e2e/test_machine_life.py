@@ -111,7 +111,7 @@ def test_a_kubeconfig_survives_a_machine_which_is_then_removed_and_replaced(mach
     )
     assert "m3" in machines.ask("m4", *kubectl).stdout
 
-    lost = json.loads(machines.qd("m1", "status", "-o", "json"))["leader"]
+    (lost,) = machines.hosts.holders(machines.hosts.address("m1") + "00")
     other = "m2" if lost == "m1" else "m1"
     machines.ask(lost, "ip", "link", "set", "eth0", "down")
     machines.die(lost)

@@ -92,7 +92,7 @@ def test_a_load_balancer_is_reached_at_every_machine(site: Site) -> None:
 
 def test_a_load_balancer_does_not_take_the_port_of_a_replica(site: Site) -> None:
     site.expose("greedy", REPLICA_PORT)
-    site.wait_event(f"cannot listen on {site.addresses[0]}:{REPLICA_PORT}/TCP: another program uses the address")
+    site.wait_event(f"port {REPLICA_PORT} belongs to the API")
     site.wait_hello(f"http://{site.addresses[1]}:{REPLICA_PORT}/")
     for name in ("m2", "client"):
         asked = site.machines.ask(name, "curl", "-sk", "--noproxy", "*", f"https://{site.addresses[0]}:{REPLICA_PORT}/")
