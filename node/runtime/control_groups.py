@@ -54,7 +54,7 @@ class ControlGroups:
                 if own is None:
                     continue
                 group = mount / os.path.relpath(own, root)
-                if not unified and own == root:
+                if not unified and own == root and os.access(group, os.W_OK):
                     return cls(group, unified=False)
                 parent = _unified_parent(group, mount) if unified else None
                 if parent is not None and _may_limit(parent, controller):

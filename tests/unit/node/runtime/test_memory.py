@@ -223,6 +223,12 @@ def test_processor_time_is_limited_in_the_same_way(tmp_path: Path, unified: bool
         assert (group / "cpu.cfs_quota_us").read_text() == "25000"
 
 
+def test_a_user_who_may_not_create_groups_has_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each agent of a plain user warned that it could not create the group for its pods."""
+    monkeypatch.setattr(os, "access", lambda _path, _mode: False)
+    assert ControlGroups.find(_proc(tmp_path, mounted="/", own="/", unified=False)) is None
+
+
 @pytest.mark.parametrize("unified", [True, False])
 def test_a_group_that_somebody_else_manages_is_not_divided(tmp_path: Path, unified: bool) -> None:
     assert ControlGroups.find(_proc(tmp_path, mounted="/", own="/user.slice/session-1", unified=unified)) is None
