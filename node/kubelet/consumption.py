@@ -151,7 +151,7 @@ class Consumption:
                 total = old = 0
                 for found in islice(disk.walk(top), _HOST_FILES_MAX if is_host_path else None):
                     total += (amount := disk.amount(found, seen))
-                    old += amount if found.st_ctime < facts.started_s else 0
+                    old += amount if found.st_mtime < facts.started_s else 0  # fsGroup changes each ctime
                 used += max(0, total - inherited.setdefault(path, old))
         if is_local:  # an open file on another file system may be on a server that does not answer
             opened = (found for pid in pids for found in disk.open_files(pid))

@@ -22,9 +22,11 @@ __all__ = ["RESERVED", "RULES", "Blame", "ReserveRule", "UsageHistory", "parse_r
 
 #: The resources that an agent reserves by default.
 RESERVED: Final = ("cpu", "memory", "disk")
-#: The pods are to blame for a loss if they account for this fraction of it. It is small, because the nodes of a local
-#: cluster share one disk, and each agent sees only its own pods.
-_BLAME_SHARE: Final = 8
+#: The pods are blamed for a loss if they account for this fraction of it.
+_BLAME_SHARE: Final = 2
+#: If less than the first fraction of the reserve is left, the second fraction of the loss is enough. The nodes of a
+#: local cluster share one machine, and each agent sees only its own pods.
+_URGENT_SHARE, _URGENT_BLAME_SHARE = 4, 8
 #: The pods are measured again when the available amount has changed by this fraction.
 _STEP_SHARE: Final = 32
 _SAMPLES_MAX: Final = 256
@@ -108,7 +110,7 @@ class UsageHistory:
 
     def has_moved(self, before: int, available: int) -> bool:
         """Return whether the available amount has changed so much that the pods should be measured again."""
-        return abs(available - before) >= max(before // _STEP_SHARE, self._rule.noise // _BLAME_SHARE)
+        return abs(available - before) >= max(before // _STEP_SHARE, self._rule.noise // _URGENT_BLAME_SHARE)
 
     def add(self, available: int, used: Mapping[str, int]) -> None:
         """Record a measurement."""
@@ -124,8 +126,9 @@ class UsageHistory:
         if now.available >= reserve or before is None:
             return None
         by_uid = {pod.metadata.uid: pod for pod in pods if pod.metadata.uid in now.used and not is_critical(pod)}
-        growth = {uid: max(0, now.used[uid] - before.used.get(uid, 0)) for uid in by_uid}
-        if sum(growth.values()) < max((before.available - now.available) // _BLAME_SHARE, self._rule.noise // 2):
+        growth = {uid: amount for uid, amount in _growth(before.used, now.used).items() if uid in by_uid}
+        share = _URGENT_BLAME_SHARE if now.available < reserve // _URGENT_SHARE else _BLAME_SHARE
+        if sum(growth.values()) < max((before.available - now.available) // share, self._rule.noise // 2):
             return None
         uses = [ContainerUsage(pod, {"": now.used[uid]}) for uid, pod in by_uid.items()]
         pod = self._choose(uses, growth)
@@ -141,6 +144,17 @@ class UsageHistory:
             greedy = (use for use in uses if use.used[""] - requested(use.pod, resource) >= self._rule.noise)
             first = next(iter(ranked(greedy, resource)), first)
         return first.pod
+
+
+def _growth(before: Mapping[str, int], now: Mapping[str, int]) -> dict[str, int]:
+    """Return the growth of each pod. New pods are not charged for the amount that earlier pods have released, because a
+    rollout takes nothing from the machine."""
+    released = sum(max(0, amount - now.get(uid, 0)) for uid, amount in before.items())
+    new = sum(amount for uid, amount in now.items() if uid not in before)
+    charged = max(0, new - released) / max(1, new)
+    return {
+        uid: max(0, amount - before[uid]) if uid in before else round(amount * charged) for uid, amount in now.items()
+    }
 
 
 def why_blamed(rule: ReserveRule, blame: Blame, available: int, reserve: int) -> str:

@@ -113,6 +113,15 @@ async def test_a_disk_that_others_fill_causes_no_eviction_and_no_pressure(node: 
     assert (node.evicted(), node.evictions.pressures) == ([], [])
 
 
+async def test_a_pod_is_not_charged_for_old_files_whose_owner_or_mode_changes_at_its_start(node: SmallDisk) -> None:
+    """``fsGroup`` changes all files of a volume, and so do the start scripts of many databases."""
+    await node.write(old := node.top / "data/file", 60)
+    os.utime(old, (0, 0))
+    await node.machine.assigned(with_volume("db", old.parent))
+    await node.write(node.top / "films", 35)
+    assert node.evicted() == []
+
+
 async def test_a_pod_is_not_charged_for_the_old_files_of_its_volume(node: SmallDisk) -> None:
     await node.write(old := node.top / "data/file", 40)
     node.machine.clock.advance(max(0, os.stat(old).st_ctime + 2 - node.machine.clock.wall_ms() / 1000))

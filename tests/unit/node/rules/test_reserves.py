@@ -47,6 +47,24 @@ def test_nobody_is_blamed_when_another_program_fills_the_disk() -> None:
     assert node.take(db=5) == ""
 
 
+@pytest.mark.parametrize("signal", ["nodefs.available", "memory.available"])
+def test_a_pod_that_only_replaces_another_is_not_blamed_for_the_growth_of_other_programs(signal: str) -> None:
+    node = Node(1_000, signal)
+    node.take(db=300)
+    assert node.take(db=-300, web=300, others=400) == ""
+    assert node.take(others=60) == ""
+    assert node.take(hog=200) == "hog"
+
+
+@pytest.mark.parametrize("signal", ["nodefs.available", "memory.available"])
+def test_a_pod_that_caused_the_smaller_part_of_a_loss_is_blamed_only_in_the_last_quarter_of_the_reserve(
+    signal: str,
+) -> None:
+    node = Node(600, signal)
+    assert node.take(web=80, others=290) == ""
+    assert node.take(web=40, others=140) == "web"
+
+
 def test_on_a_nearly_full_disk_pods_may_use_half_of_what_is_left() -> None:
     node = Node(200)
     assert node.take(web=90) == ""
